@@ -1,16 +1,19 @@
 //! BACKUP START, READ and END: the protocol with which `annulus backup` and `annulus export` read a consistent snapshot
 //! of the whole cluster. Values are sent in Redis's RDB encoding.
 
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
-use annulus_base::types::{Args, SLOTS, Slot};
+use annulus_base::types::{Args, NodeNumber, SLOTS, Slot};
 use annulus_kv::coordinator::{BackupItem, BackupPage, BackupReadOptions, BackupStart, BackupToken, BackupValue};
 use annulus_kv::replica::Failure;
 use annulus_model::causality::ClockSlew;
-use annulus_model::ring::Topology;
+use annulus_model::ring::{Member, Topology};
 use annulus_resp::{Protocol, Reply};
 
 use crate::command::arguments::{integer, is_word};
+use crate::command::cluster::endpoint_for;
 use crate::command::context::{FinishContext, FinishResult, PlanContext, finish_ok, plan_nothing};
 use crate::command::error::{CommandError, Result};
 use crate::command::functions::Libraries;
@@ -87,15 +90,24 @@ fn plan_start(planning: &mut PlanContext<'_>, _: Args<'_>) -> Result<()> {
     let (coordinator, topology) = (Arc::clone(&planning.services.coordinator), Arc::clone(&planning.services.topology));
     let libraries = Arc::clone(&planning.services.libraries);
     let protocol = if planning.session.protocol == 3 { Protocol::Resp3 } else { Protocol::Resp2 };
+    let local = planning.session.client.local_address;
+    let endpoint = |member: &Member| (member.number, endpoint_for(planning.services, local, member));
+    let endpoints = topology.topology().members().iter().map(endpoint).collect();
     planning.batch.wait_for_bytes(async move {
         let (start, mut out) = (coordinator.backups().start().await?, Vec::new());
-        put_start(&start, &topology.topology(), &libraries, &mut Reply::new(&mut out, protocol));
+        put_start(&start, &topology.topology(), &endpoints, &libraries, &mut Reply::new(&mut out, protocol));
         Ok(out)
     });
     Ok(())
 }
 
-fn put_start(start: &BackupStart, topology: &Topology, libraries: &Libraries, reply: &mut Reply<'_>) {
+fn put_start(
+    start: &BackupStart,
+    topology: &Topology,
+    endpoints: &BTreeMap<NodeNumber, SocketAddr>,
+    libraries: &Libraries,
+    reply: &mut Reply<'_>,
+) {
     let libraries = &libraries.catalog().libraries;
     reply.map(6);
     reply.bulk(b"token");
@@ -107,9 +119,9 @@ fn put_start(start: &BackupStart, topology: &Topology, libraries: &Libraries, re
     reply.bulk(b"cluster");
     reply.bulk(topology.cluster().to_string().as_bytes());
     reply.bulk(b"nodes");
-    let members: Vec<_> = start.token.nodes.iter().filter_map(|node| topology.member(*node)).collect();
-    reply.array(members.len());
-    members.iter().for_each(|member| reply.bulk(member.clients.to_string().as_bytes()));
+    let addresses: Vec<_> = start.token.nodes.iter().filter_map(|node| endpoints.get(node)).collect();
+    reply.array(addresses.len());
+    addresses.iter().for_each(|address| reply.bulk(address.to_string().as_bytes()));
     reply.bulk(b"libraries");
     reply.array(libraries.len());
     libraries.values().for_each(|library| reply.bulk(library.source.text()));

@@ -61,7 +61,7 @@ fn copies_taken_during_an_import_have_real_ttls() {
 
 /// Starts a proxy for `server` that stops a request just before `text`. Returns its address, and a channel with a handle
 /// for each such request. Dropping the handle lets the rest pass, and dropping the channel all later requests.
-fn delaying_proxy(server: &Server, text: &'static str) -> (String, Receiver<Sender<()>>) {
+pub(crate) fn delaying_proxy(server: &Server, text: &'static str) -> (String, Receiver<Sender<()>>) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let address = listener.local_addr().expect("it is bound").to_string();
     let port = server.port();

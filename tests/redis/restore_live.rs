@@ -8,7 +8,7 @@ use crate::bootstrap::{all_are_connected, start_cluster_of, wait_until};
 use crate::command_line::annulus;
 use crate::server::{Server, bulks};
 
-fn back_up(server: &Server, flags: &[&str]) -> (TempDir, String) {
+pub(crate) fn back_up(server: &Server, flags: &[&str]) -> (TempDir, String) {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let at = format!("127.0.0.1:{}", server.port());
     let (code, output) = annulus(&[&["backup", "--to", path(&directory), "--at", &at], flags].concat());
@@ -16,21 +16,22 @@ fn back_up(server: &Server, flags: &[&str]) -> (TempDir, String) {
     (directory, output)
 }
 
-fn path(directory: &TempDir) -> &str {
+pub(crate) fn path(directory: &TempDir) -> &str {
     directory.path().to_str().expect("a short path")
 }
 
 #[track_caller]
-fn restore(server: &Server, from: &str, flags: &str, expected_code: i32, expected_text: &str) {
+pub(crate) fn restore(server: &Server, from: &str, flags: &str, expected_code: i32, expected_text: &str) -> String {
     let at = format!("127.0.0.1:{}", server.port());
     let mut words = vec!["restore", "--from", from, "--at", &at];
     words.extend(flags.split_whitespace());
     let (code, output) = annulus(&words);
     assert!(code == Some(expected_code) && output.contains(expected_text), "{code:?}: {output}");
+    output
 }
 
 #[track_caller]
-fn run(server: &Server, lines: &str) {
+pub(crate) fn run(server: &Server, lines: &str) {
     let mut client = server.connect();
     for line in lines.split("; ") {
         let reply = client.line(line);

@@ -274,7 +274,8 @@ async fn run_restore(flags: &ArgMatches) -> Result<()> {
     let mut omitted = Vec::new();
     for (part, is_empty) in [(Part::Users, manifest.users.is_empty()), (Part::Settings, manifest.settings.is_empty())] {
         let name = part.name();
-        if is_empty && options.has(part) {
+        let is_missing = if part == Part::Settings { !manifest.has_settings() } else { is_empty };
+        if is_missing && options.has(part) {
             warn(&format!("backup {id} has no {name}"));
         } else if !is_empty && !options.has(part) && options.fills_new_cluster() {
             omitted.push(name);
@@ -293,6 +294,9 @@ async fn run_restore(flags: &ArgMatches) -> Result<()> {
             "note: a kept key gets nothing from the backup; to overwrite it, use --existing replace --match KEY",
         );
     }
+    if restored.expired > 0 {
+        print_error("note: an expired key is not restored, and the cluster's key of that name is left as it is");
+    }
     print(&if options.is_dry_run {
         format!("dry run of backup {id}; nothing was changed")
     } else if options.fills_new_cluster() && options.has(Part::Functions) {
@@ -300,11 +304,12 @@ async fn run_restore(flags: &ArgMatches) -> Result<()> {
     } else if !options.has(Part::Keys) {
         format!("backup {id} is restored, without keys; took {seconds:.1} s")
     } else {
-        if restored.written + restored.kept == 0 {
+        if restored.written + restored.kept + restored.expired == 0 {
             warn("this run found no key to restore; check --backup, --db and --match");
         }
         let written = counted(restored.written, "key");
-        format!("backup {id} is restored: {written} written, {} kept; took {seconds:.1} s", restored.kept)
+        let expired = if restored.expired > 0 { format!(", {} expired", restored.expired) } else { String::new() };
+        format!("backup {id} is restored: {written} written, {} kept{expired}; took {seconds:.1} s", restored.kept)
     });
     Ok(())
 }

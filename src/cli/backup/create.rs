@@ -83,10 +83,12 @@ async fn write_objects(
     progress: &Progress,
 ) -> Result<Manifest> {
     let Destination { location, id, .. } = &**destination;
-    let users = snapshot.metadata("users").await?.into_iter();
+    let users = snapshot.metadata("users").await?.into_iter().flatten();
     let users = users.map(|[name, rules]| StoredUser { name: Base64(name), rules: Base64(rules) }).collect();
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let settings = snapshot.metadata("settings").await?.iter().map(|[name, value]| (text(name), text(value))).collect();
+    let settings = snapshot.metadata("settings").await?;
+    let has_default_settings = settings.as_ref().is_some_and(Vec::is_empty);
+    let settings = settings.iter().flatten().map(|[name, value]| (text(name), text(value))).collect();
     let previous = if options.is_full { None } else { latest_of(location, &snapshot.cluster, progress).await? };
     let jobs = bases(location, previous.as_ref(), progress).await?.into_iter().map(|base| {
         let (snapshot, destination, progress) = (Arc::clone(snapshot), Arc::clone(destination), progress.clone());
@@ -113,6 +115,7 @@ async fn write_objects(
         libraries,
         users,
         settings,
+        has_default_settings,
     })
 }
 

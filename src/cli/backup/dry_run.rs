@@ -1,10 +1,14 @@
 //! `annulus restore --dry-run`: counts the selected keys of a backup, and those of them that the cluster has.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use redis_protocol::resp2::types::OwnedFrame;
 
+use crate::cli::backup::chunks::ChunkReader;
 use crate::cli::backup::error::Result;
+use crate::cli::backup::expiry::has_expired;
 use crate::cli::backup::layers::LayerMerge;
 use crate::cli::backup::location::Location;
 use crate::cli::backup::manifest::Manifest;
@@ -65,12 +69,18 @@ pub(super) async fn preview_keys(
 ) -> Result<()> {
     let progress = Progress::new("comparing", manifest.keys());
     let mut databases = BTreeMap::<u64, Selected>::new();
+    let mut expired = 0;
     for range in &manifest.ranges {
+        let reader = Arc::new(Mutex::new(ChunkReader::new(location, range.packs.clone())?));
         let mut merge = LayerMerge::open(location, &range.layers, 0).await?;
         while let Some(versions) = merge.next().await? {
             let Some(entry) = versions.latest_entry() else { continue };
             progress.advance(1, versions.latest.len() as u64);
-            if !options.selects(&entry) || options.has_expired(&entry) {
+            if !options.selects(&entry) {
+                continue;
+            }
+            if has_expired(&entry, &reader, options.now_ms())? {
+                expired += 1;
                 continue;
             }
             if let Value::Chunks(chunks) = &entry.value
@@ -88,7 +98,9 @@ pub(super) async fn preview_keys(
         }
     }
     progress.clear();
-    if databases.is_empty() {
+    if expired > 0 {
+        print(&format!("would skip {} that expired after the backup", counted(expired, "key")));
+    } else if databases.is_empty() {
         print("no key of the backup is selected");
     }
     let verb = if options.mode == WriteMode::Keep { "keep" } else { "replace" };

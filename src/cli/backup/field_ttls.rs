@@ -96,6 +96,10 @@ impl HashConverter {
         matches!(self.state, Some((_, 0))) && self.pending.is_empty()
     }
 
+    pub(super) fn has_live_field(&self) -> bool {
+        self.counts.0 > 0
+    }
+
     /// Returns the true number of fields, if it is less than the one that the output starts with.
     pub(super) fn corrected_count(&self) -> Option<u64> {
         let (written, expired) = self.counts;

@@ -40,6 +40,9 @@ pub(super) struct Manifest {
     /// The cluster-wide settings.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) settings: BTreeMap<String, String>,
+    /// Whether `settings` is empty because the cluster had none. Releases up to 0.3.0 do not record that.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) has_default_settings: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -134,6 +137,11 @@ impl SlotRange {
 impl Manifest {
     pub(super) fn keys(&self) -> u64 {
         self.ranges.iter().map(|range| range.keys).sum()
+    }
+
+    /// Whether the backup could read the settings, so that any which it lacks had no cluster-wide value.
+    pub(super) fn has_settings(&self) -> bool {
+        self.has_default_settings || !self.settings.is_empty()
     }
 
     /// Returns the name and size of every object that the backup needs.

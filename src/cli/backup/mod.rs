@@ -24,6 +24,7 @@ mod commands;
 mod create;
 mod dry_run;
 mod error;
+mod expiry;
 mod export;
 mod field_ttls;
 mod layers;

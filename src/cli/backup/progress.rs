@@ -46,6 +46,12 @@ impl Progress {
         }
     }
 
+    pub(super) fn print(&self, lines: &[String]) {
+        if !lines.is_empty() {
+            self.bar.suspend(|| print(&lines.join("\n")));
+        }
+    }
+
     pub(super) fn warn(&self, text: &str) {
         self.bar.suspend(|| warn(text));
     }

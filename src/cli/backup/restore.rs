@@ -1,9 +1,11 @@
 //! `annulus restore`: writes a backup, or a part of it, into a cluster, through the sender of `annulus import`.
 //!
 //! Sending a key is idempotent, so a resumed restore can safely repeat the keys after the last recorded position.
+//! Of the earlier keys it repeats those that were refused.
+//!
+//! Invariant: a restore succeeds only if every selected key was written, or listed as kept or expired, in some run.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use annulus_base::types::{DATABASES, plain};
@@ -18,18 +20,19 @@ use crate::cli::Access;
 use crate::cli::backup::chunks::{ChunkReader, ChunkedValue};
 use crate::cli::backup::dry_run::preview_keys;
 use crate::cli::backup::error::{BackupError, Result};
+use crate::cli::backup::expiry::{has_expired, has_ttl_passed};
 use crate::cli::backup::layers::LayerMerge;
 use crate::cli::backup::location::Location;
 use crate::cli::backup::manifest::{Manifest, SlotRange};
 use crate::cli::backup::parallel::run_jobs;
 use crate::cli::backup::progress::{Progress, contents, counted, print};
 use crate::cli::backup::record::{Entry, RDB_VERSION, Value};
-use crate::cli::backup::restore_marker::{MARKER_KEY, RestoreMarker};
+use crate::cli::backup::restore_marker::{MARKER_KEY, RangeOutcome, RestoreMarker};
 use crate::cli::backup::restore_metadata::MetadataRestore;
 use crate::cli::backup::restore_options::{Part, RestoreOptions};
 use crate::cli::backup::verify::verify;
 use crate::cli::client::unexpected_reply;
-use crate::cli::import::{KeySender, RdbPair, ReadAt as _, display_key};
+use crate::cli::import::{KeySender, RdbPair, ReadAt as _, display_key, key_id};
 
 /// How often progress is recorded in the cluster.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(500);
@@ -41,12 +44,13 @@ const MAX_VALUE_MEGABYTES: u64 = 16;
 const MAX_SIBLING_BYTES: usize = 30 << 20;
 const LIVE_ADVICE: &str = "or pass --existing keep or --existing replace";
 
-/// The result of one run. It does not count the keys of an earlier run that it has resumed.
+/// The result of a restore, including the runs that it has resumed.
 #[derive(Default)]
 pub(super) struct Restored {
     pub(super) manifest: Manifest,
     pub(super) written: u64,
     pub(super) kept: u64,
+    pub(super) expired: u64,
     skipped_keys: u64,
     skipped_libraries: usize,
     /// Users, and the change of the settings.
@@ -122,9 +126,6 @@ async fn restore_under_claim(
         place: place.to_owned(),
         access: access.clone(),
         options: options.clone(),
-        sent: AtomicU64::new(0),
-        kept: AtomicU64::new(0),
-        skipped: AtomicU64::new(0),
         marker: Mutex::new(marker.clone()),
         large_values: Semaphore::new(LARGE_VALUE_MEGABYTES),
         progress: Progress::new("restoring", manifest.keys()),
@@ -219,13 +220,22 @@ struct Restore {
     place: String,
     access: Access,
     options: RestoreOptions,
-    /// The number of keys that were sent, and how many of them existed and were kept, or were refused.
-    sent: AtomicU64,
-    kept: AtomicU64,
-    skipped: AtomicU64,
     marker: Mutex<RestoreMarker>,
     large_values: Semaphore,
     progress: Progress,
+}
+
+/// The state of the job that sends a range.
+#[derive(Default)]
+struct RangeState {
+    /// Complete only after [`Restore::settle`].
+    outcome: RangeOutcome,
+    /// The refused keys that did not fit into `outcome`.
+    unrecorded: u64,
+    /// The keys that were sent or queued since it was last settled.
+    sent: u64,
+    /// The kept and expired keys that have not been printed yet.
+    lines: Vec<String>,
 }
 
 impl Restore {
@@ -234,11 +244,14 @@ impl Restore {
         self.begin(metadata.manifest, target).await?;
         let skipped_changes = metadata.settings(target).await?;
         let skipped_libraries = metadata.libraries(target).await?;
-        self.send_all(metadata.manifest, target).await?;
-        let kept = self.kept.load(Ordering::Relaxed);
-        let skipped_keys = self.skipped.load(Ordering::Relaxed);
-        let written = self.sent.load(Ordering::Relaxed) - kept - skipped_keys;
-        Ok(Restored { written, kept, skipped_keys, skipped_libraries, skipped_changes, ..Restored::default() })
+        let mut restored = Restored { skipped_libraries, skipped_changes, ..Restored::default() };
+        for RangeState { outcome, unrecorded, .. } in self.send_all(metadata.manifest, target).await? {
+            restored.written += outcome.written;
+            restored.kept += outcome.kept;
+            restored.expired += outcome.expired;
+            restored.skipped_keys += outcome.refused.len() as u64 + unrecorded;
+        }
+        Ok(restored)
     }
 
     /// Checks once more that the cluster is empty: another restore may have run from start to end before the claim.
@@ -251,23 +264,33 @@ impl Restore {
             }
             checked?;
         }
-        marker.positions.resize(manifest.ranges.len(), Vec::new());
+        let ranges = manifest.ranges.len();
+        if marker.outcomes.len() != ranges || marker.positions.len() != ranges {
+            if marker.positions.iter().any(|position| !position.is_empty()) {
+                self.progress.warn("an older release does not record which keys it has skipped, so all are sent again");
+            }
+            marker.rewind(ranges);
+        }
+        let listed: u64 = marker.outcomes.iter().map(|outcome| outcome.kept + outcome.expired).sum();
+        if listed > 0 {
+            self.progress.print(&[format!("earlier runs have listed {} as kept or expired", counted(listed, "key"))]);
+        }
         marker.save(target).await?;
         *self.marker.lock() = marker;
         Ok(())
     }
 
     /// Sends all ranges while it records their progress, and then removes the marker.
-    async fn send_all(self: &Arc<Self>, manifest: &Manifest, target: &mut KeySender) -> Result<()> {
+    async fn send_all(self: &Arc<Self>, manifest: &Manifest, target: &mut KeySender) -> Result<Vec<RangeState>> {
         let jobs = manifest.ranges.iter().cloned().enumerate().map(|(index, range)| {
             let shared = Arc::clone(self);
             async move || shared.send_range(index, range).await
         });
         let (marker, finished) = (|| self.marker.lock().clone(), Notify::new());
         let send = async {
-            run_jobs(jobs, manifest.ranges.len().max(1)).await?;
+            let states = run_jobs(jobs, manifest.ranges.len().max(1)).await?;
             finished.notify_one();
-            Ok(())
+            Ok(states)
         };
         let record = async {
             while timeout(CHECKPOINT_INTERVAL, finished.notified()).await.is_err() {
@@ -275,42 +298,66 @@ impl Restore {
             }
             marker().remove(target).await
         };
-        tokio::try_join!(send, record).map(drop)
+        tokio::try_join!(send, record).map(|(states, ())| states)
     }
 
-    async fn send_range(&self, index: usize, range: SlotRange) -> Result<()> {
+    async fn send_range(&self, index: usize, range: SlotRange) -> Result<RangeState> {
         let mut merge = LayerMerge::open(&self.location, &range.layers, 0).await?;
         let chunks = Arc::new(Mutex::new(ChunkReader::new(&self.location, range.packs)?));
         let mut sender = connect(&self.place, &self.access, &self.options).await?;
         sender.set_fence(Some(self.marker.lock().fence()));
-        let restored = self.marker.lock().positions[index].clone();
+        let resumed_at = self.marker.lock().positions[index].clone();
+        let mut state = RangeState { outcome: self.marker.lock().outcomes[index].clone(), ..RangeState::default() };
         let (mut keys, mut bytes, mut last_checkpoint) = (0, 0, Instant::now());
         while let Some(versions) = merge.next().await? {
-            let is_new = versions.position[..] > restored[..];
+            let is_new = versions.position[..] > resumed_at[..];
             if let Some(entry) = versions.latest_entry() {
                 keys += 1;
-                if is_new && self.options.selects(&entry) {
-                    bytes += self.send(&mut sender, entry, &chunks).await?;
+                let is_due = is_new || state.outcome.refused.remove(&key_id(entry.database, entry.key));
+                if is_due && self.options.selects(&entry) {
+                    if self.options.is_live() && has_expired(&entry, &chunks, self.options.now_ms())? {
+                        state.outcome.expired += 1;
+                        state.lines.push(format!("expired: {} [database {}]", display_key(entry.key), entry.database));
+                    } else {
+                        state.sent += 1;
+                        bytes += self.send(&mut sender, entry, &chunks).await?;
+                    }
                 }
             }
             if merge.peek().is_none() || last_checkpoint.elapsed() >= CHECKPOINT_INTERVAL {
-                sender.flush().await?;
-                for line in sender.refused.lines.drain(..) {
-                    let text = format!("the cluster refused the key {line}");
-                    if !self.options.skips_refused {
-                        return Err(BackupError::Failed(text));
+                self.settle(&mut sender, &mut state).await?;
+                if state.unrecorded == 0 {
+                    let mut marker = self.marker.lock();
+                    marker.outcomes[index].clone_from(&state.outcome);
+                    if is_new {
+                        marker.positions[index] = versions.position.to_vec();
                     }
-                    self.skipped.fetch_add(1, Ordering::Relaxed);
-                    self.progress.warn(&text);
-                }
-                if is_new {
-                    self.marker.lock().positions[index] = versions.position.to_vec();
                 }
                 self.progress.advance(std::mem::take(&mut keys), std::mem::take(&mut bytes));
                 last_checkpoint = Instant::now();
             }
         }
-        self.kept.fetch_add(sender.kept, Ordering::Relaxed);
+        Ok(state)
+    }
+
+    /// Sends the queued keys, and lists and counts those that were not written.
+    async fn settle(&self, sender: &mut KeySender, state: &mut RangeState) -> Result<()> {
+        sender.flush().await?;
+        let kept = sender.kept.len() as u64;
+        state.outcome.kept += kept;
+        state.outcome.written += std::mem::take(&mut state.sent) - kept - sender.refused.lines.len() as u64;
+        state.lines.extend(sender.kept.drain(..).map(|(database, key)| format!("kept: {key} [database {database}]")));
+        self.progress.print(&std::mem::take(&mut state.lines));
+        for refusal in sender.refused.lines.drain(..) {
+            let text = format!("the cluster refused the key {refusal}");
+            if !self.options.skips_refused {
+                return Err(BackupError::Failed(text));
+            }
+            self.progress.warn(&text);
+            let refused = &mut state.outcome.refused;
+            let is_recorded = refused.len() < RangeOutcome::MAX_REFUSED && refused.insert(refusal.id);
+            state.unrecorded += u64::from(!is_recorded);
+        }
         Ok(())
     }
 
@@ -336,14 +383,13 @@ impl Restore {
             }
         };
         let size = pair.size;
-        self.sent.fetch_add(1, Ordering::Relaxed);
         sender.restore(pair, &mut |_| self.progress.advance(0, 0)).await?;
         Ok(size)
     }
 
     async fn send_siblings(&self, sender: &mut KeySender, entry: &Entry<'_>, encoded: &[u8]) -> Result<u64> {
         // An expired value hides the older ones.
-        if self.options.has_expired(entry) {
+        if has_ttl_passed(entry, self.options.now_ms()) {
             return Ok(0);
         }
         let key = display_key(entry.key);
@@ -357,7 +403,6 @@ impl Restore {
             let count = latest.len();
             self.progress.warn(&format!("`{key}` has {} siblings; only the latest {count} fit", siblings.len()));
         }
-        self.sent.fetch_add(1, Ordering::Relaxed);
         sender.restore_siblings(entry.key, latest).await?;
         Ok(encoded.len() as u64)
     }

@@ -3,6 +3,7 @@
 //! It lives in the target cluster, so that a restore can be resumed from any machine and needs no writable storage. It
 //! also distinguishes a half-restored cluster from one that is in use, and is the fence for all writes of a restore.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
 use crate::cli::backup::error::{BackupError, Result};
+use crate::cli::client::ErrorReply;
 use crate::cli::import::{Fence, KeySender, TAKEOVER_DELAY};
 
 /// The name of the key, in database 0.
@@ -21,15 +23,33 @@ pub(super) const MARKER_KEY: &[u8] = annulus_kv::replica::RESTORE_MARKER_KEY;
 const EXPLAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The value of the key.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct RestoreMarker {
     /// The backup's id, followed by the flags that choose keys, if any.
     pub(super) backup: String,
     /// Identifies the process that is restoring. One that resumes takes over, and the other stops.
     run: u64,
-    /// For each range, the position up to which all keys have been restored. Empty until the cluster has been found
-    /// empty with the marker in place.
+    /// For each range, the position up to which all keys have been sent. Empty until the cluster has been found empty
+    /// with the marker in place.
     pub(super) positions: Vec<Vec<u8>>,
+    /// For each range, what became of those keys. Releases up to 0.3.0 do not record it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) outcomes: Vec<RangeOutcome>,
+}
+
+/// What became of the keys of a range, in all runs.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct RangeOutcome {
+    pub(super) written: u64,
+    pub(super) kept: u64,
+    pub(super) expired: u64,
+    /// The [ids](crate::cli::import::key_id) of the refused keys, which the next run sends again.
+    pub(super) refused: BTreeSet<u64>,
+}
+
+impl RangeOutcome {
+    /// The most refused keys that are recorded. After more, the position of the range stops advancing.
+    pub(super) const MAX_REFUSED: usize = 256;
 }
 
 impl RestoreMarker {
@@ -52,18 +72,22 @@ impl RestoreMarker {
         backup: &str,
         mut earlier: Option<RestoreMarker>,
     ) -> Result<RestoreMarker> {
-        let mut marker = RestoreMarker { backup: backup.to_owned(), run: OsRandom.next_u64(), positions: Vec::new() };
+        let mut marker = RestoreMarker {
+            backup: backup.to_owned(),
+            run: OsRandom.next_u64(),
+            positions: Vec::new(),
+            outcomes: Vec::new(),
+        };
         let takes_over = earlier.is_some();
         if !takes_over {
             marker.write(target, &[b"NX"]).await?;
         }
         while let Some(replaced) = earlier {
-            marker.positions.clone_from(&replaced.positions);
+            marker = RestoreMarker { run: marker.run, ..replaced.clone() };
             marker.write(target, &[b"IFEQ", &replaced.json()]).await?;
             // The earlier run may just have recorded more progress.
-            earlier = RestoreMarker::read(target)
-                .await?
-                .filter(|found| found.run == replaced.run && found.positions != replaced.positions);
+            earlier =
+                RestoreMarker::read(target).await?.filter(|found| found.run == replaced.run && *found != replaced);
         }
         marker.check_owner(target).await?;
         if takes_over {
@@ -71,6 +95,12 @@ impl RestoreMarker {
         }
         target.set_fence(Some(marker.fence()));
         Ok(marker)
+    }
+
+    /// Forgets the progress in all `ranges`.
+    pub(super) fn rewind(&mut self, ranges: usize) {
+        self.positions = vec![Vec::new(); ranges];
+        self.outcomes = vec![RangeOutcome::default(); ranges];
     }
 
     pub(super) fn fence(&self) -> Fence {
@@ -109,7 +139,19 @@ impl RestoreMarker {
         serde_json::to_vec(self).expect("it has no maps")
     }
 
+    /// Stores the marker. If the cluster refuses it, as under a small `max-pair-bytes`, it is stored without progress.
     async fn write(&self, target: &mut KeySender, condition: &[&[u8]]) -> io::Result<()> {
+        match self.set(target, condition).await {
+            Err(error) if ErrorReply::text_of(&error).is_some_and(|why| why.starts_with("ERR ")) => {
+                let mut short = self.clone();
+                short.rewind(self.positions.len());
+                short.set(target, condition).await
+            }
+            written => written,
+        }
+    }
+
+    async fn set(&self, target: &mut KeySender, condition: &[&[u8]]) -> io::Result<()> {
         let json = self.json();
         let set: [&[u8]; 3] = [b"SET", MARKER_KEY, &json];
         target.select(0);

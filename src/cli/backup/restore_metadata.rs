@@ -1,6 +1,7 @@
 //! Restores what a manifest holds beside keys: cluster settings, function libraries and users.
 
 use std::collections::BTreeSet;
+use std::io;
 
 use annulus_base::types::plain;
 use annulus_script::LibrarySource;
@@ -23,18 +24,57 @@ pub(super) struct MetadataRestore<'a> {
 }
 
 impl MetadataRestore<'_> {
-    /// Makes one change, because some settings are valid only together.
+    /// Unless existing settings are kept, it also removes those that the cluster did not have at the time of the backup.
     pub(super) async fn settings(self, target: &mut KeySender) -> Result<usize> {
         if !self.options.has(Part::Settings) {
             return Ok(0);
         }
-        let listed = self.list_kept(target, &[b"RING", b"CONFIG", b"GET", b"*"]).await?;
-        let kept = names(listed.iter().step_by(2));
+        let listed = match target.call_with_retry(&[b"RING", b"CONFIG", b"GET", b"*"]).await {
+            Ok(OwnedFrame::Array(items)) => items,
+            Ok(_) => return Err(unexpected_reply().into()),
+            Err(error) => return self.skip_refusal("read the settings", &error),
+        };
+        let mut present = names(listed.iter().step_by(2));
+        if self.options.mode == WriteMode::Keep {
+            return self.set_settings(target, &present).await;
+        }
+        present.retain(|name| !self.manifest.settings.keys().any(|stored| stored.as_bytes() == *name));
+        if !self.manifest.has_settings() && !present.is_empty() {
+            warn(&format!(
+                "the backup does not say whether the cluster had settings, so these are unchanged: {}. To remove them, \
+                 use RING CONFIG RESET",
+                quoted(&Vec::from_iter(present))
+            ));
+            return Ok(usize::from(self.options.is_live() && !self.options.is_dry_run));
+        }
+        // Removing comes first, or a restored `max-data-bytes` would evict keys under a policy that is about to go.
+        let mut remaining = Vec::new();
+        for name in present {
+            if !self.options.is_dry_run && target.call_with_retry(&[b"RING", b"CONFIG", b"RESET", name]).await.is_ok() {
+                print(&format!("done: reset {}", quoted(&[name])));
+            } else {
+                remaining.push(name);
+            }
+        }
+        let mut skipped = self.set_settings(target, &BTreeSet::new()).await?;
+        // Other settings may have depended on these until now.
+        if !remaining.is_empty() {
+            let reset: [&[u8]; 3] = [b"RING", b"CONFIG", b"RESET"];
+            let words = [&reset[..], &remaining[..]].concat();
+            skipped += self.change(target, &format!("reset {}", quoted(&remaining)), &words).await?;
+        }
+        Ok(skipped)
+    }
+
+    /// Makes one change, because some settings are valid only together.
+    async fn set_settings(self, target: &mut KeySender, kept: &BTreeSet<&[u8]>) -> Result<usize> {
         let mut words: Vec<&[u8]> = vec![b"RING", b"CONFIG", b"SET"];
         let mut shown = Vec::new();
-        for (name, value) in self.manifest.settings.iter().filter(|(name, _)| !kept.contains(name.as_bytes())) {
-            words.extend([name.as_bytes(), value.as_bytes()]);
-            shown.push(format!("`{} {}`", plain(name), plain(value)));
+        for (name, value) in &self.manifest.settings {
+            if !self.keeps(kept, "setting", name.as_bytes()) {
+                words.extend([name.as_bytes(), value.as_bytes()]);
+                shown.push(format!("`{} {}`", plain(name), plain(value)));
+            }
         }
         if shown.is_empty() {
             return Ok(0);
@@ -54,7 +94,7 @@ impl MetadataRestore<'_> {
         let mut skipped = 0;
         for Base64(text) in &self.manifest.libraries {
             let name = LibrarySource::new(text).map(|source| source.name).unwrap_or_default();
-            if !kept.contains(name.as_bytes()) {
+            if !self.keeps(&kept, "function library", name.as_bytes()) {
                 let action = format!("load the function library `{name}`");
                 skipped += self.change(target, &action, &[b"FUNCTION", b"LOAD", b"REPLACE", text]).await?;
             }
@@ -70,7 +110,8 @@ impl MetadataRestore<'_> {
         let listed = self.list_kept(target, &[b"ACL", b"USERS"]).await?;
         let kept = names(listed.iter());
         let own = access.user.as_ref().map_or(DEFAULT_USER, |name| name.as_bytes());
-        let mut users: Vec<_> = self.manifest.users.iter().filter(|user| !kept.contains(&user.name.0[..])).collect();
+        let mut users: Vec<_> =
+            self.manifest.users.iter().filter(|user| !self.keeps(&kept, "user", &user.name.0)).collect();
         users.sort_by_key(|user| user.name.0 == own);
         let mut skipped = 0;
         for user in users {
@@ -92,6 +133,16 @@ impl MetadataRestore<'_> {
         }
     }
 
+    /// Returns whether `name` is among those that are `kept`, and lists it if so.
+    fn keeps(self, kept: &BTreeSet<&[u8]>, kind: &str, name: &[u8]) -> bool {
+        let is_kept = kept.contains(name);
+        if is_kept {
+            let verb = if self.options.is_dry_run { "would keep" } else { "kept:" };
+            print(&format!("{verb} the {kind} {}", quoted(&[name])));
+        }
+        is_kept
+    }
+
     async fn change(self, target: &mut KeySender, action: &str, words: &[&[u8]]) -> Result<usize> {
         if self.options.is_dry_run {
             print(&format!("would {action}"));
@@ -103,6 +154,11 @@ impl MetadataRestore<'_> {
             }
             return Ok(0);
         };
+        self.skip_refusal(action, &error)
+    }
+
+    /// Fails, unless the cluster has refused `action` and that may be skipped.
+    fn skip_refusal(self, action: &str, error: &io::Error) -> Result<usize> {
         let why = error.to_string();
         let is_refused = why.starts_with("ERR ") || why.starts_with("NOPERM ");
         let problem = format!("cannot {action}: {why}");
@@ -113,6 +169,10 @@ impl MetadataRestore<'_> {
         let skipping = if is_refused { "\nWith --skip-refused it goes on without that." } else { "" };
         Err(BackupError::Failed(format!("{problem}{skipping}")))
     }
+}
+
+fn quoted(names: &[&[u8]]) -> String {
+    Vec::from_iter(names.iter().map(|name| format!("`{}`", display_key(name)))).join(", ")
 }
 
 fn names<'a>(frames: impl Iterator<Item = &'a OwnedFrame>) -> BTreeSet<&'a [u8]> {

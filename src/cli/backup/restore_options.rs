@@ -131,10 +131,7 @@ impl RestoreOptions {
         // A backup that was taken during a restore contains the keys of that restore.
         let is_internal =
             (entry.database, entry.key) == (0, MARKER_KEY) || entry.key.starts_with(STAGING_PREFIX.as_bytes());
-        // Sending an expired key would delete the present one.
-        let is_harmful = self.is_live() && self.has_expired(entry);
         !is_internal
-            && !is_harmful
             && (self.databases.is_empty() || self.databases.contains(&entry.database))
             && (self.patterns.is_empty() || self.patterns.iter().any(|glob| glob_match(glob.as_bytes(), entry.key)))
     }
@@ -155,7 +152,7 @@ impl RestoreOptions {
         text
     }
 
-    pub(super) fn has_expired(&self, entry: &Entry<'_>) -> bool {
-        entry.expiry > 0 && entry.expiry <= self.clock.wall_ms()
+    pub(super) fn now_ms(&self) -> u64 {
+        self.clock.wall_ms()
     }
 }

@@ -136,8 +136,9 @@ impl Snapshot {
         Err(last_error)
     }
 
-    /// Returns the names and values of the cluster's `users` or `settings`. Warns if the node does not reveal them.
-    pub(super) async fn metadata(&self, what: &str) -> Result<Vec<[Vec<u8>; 2]>> {
+    /// Returns the names and values of the cluster's `users` or `settings`. Warns and returns `None` if the node does
+    /// not reveal them.
+    pub(super) async fn metadata(&self, what: &str) -> Result<Option<Vec<[Vec<u8>; 2]>>> {
         match self.read((0, 0)).call_with_retry(&[b"BACKUP", what.as_bytes()]).await? {
             OwnedFrame::Error(why) => {
                 let why = match why.starts_with("NOPERM ") {
@@ -146,11 +147,11 @@ impl Snapshot {
                     false => "the node runs an older release",
                 };
                 warn(&format!("the backup has no {what}: {}", plain(why)));
-                Ok(Vec::new())
+                Ok(None)
             }
             OwnedFrame::Array(items) => {
                 let parse = |pair: &[OwnedFrame]| Some([bytes(pair[0].clone())?, bytes(pair.get(1)?.clone())?]);
-                Ok(items.chunks(2).map(parse).collect::<Option<Vec<_>>>().ok_or_else(unexpected_reply)?)
+                Ok(Some(items.chunks(2).map(parse).collect::<Option<Vec<_>>>().ok_or_else(unexpected_reply)?))
             }
             _ => Err(unexpected_reply().into()),
         }

@@ -6,20 +6,24 @@
 use std::io;
 use std::time::Duration;
 
+use annulus_model::quorum::ConsistencyLevel;
 use futures_util::future::try_join_all;
 use redis_protocol::resp2::types::OwnedFrame;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cli::Access;
-use crate::cli::client::{ErrorReply, NodeClient, unexpected_reply};
+use crate::cli::client::{ErrorReply, NodeClient, pairs, unexpected_reply};
 use crate::cli::import::fence::{FENCED, Fence};
 use crate::cli::import::large::encode_request;
 use crate::cli::import::source::parse_slots;
+use crate::config::parse_size;
 
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// How long a node may take for a batch, and how long [`Connections::query`] retries.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// A connection that has been idle for this long is tested before it is used. A server's `timeout` is at least a second.
+const IDLE_TEST_AFTER: Duration = Duration::from_millis(500);
 const MAX_CONNECTIONS: usize = 8;
 /// One more connection is used for every so many requests.
 const REQUESTS_PER_CONNECTION: usize = 16;
@@ -36,6 +40,8 @@ pub(super) struct Connections {
     uses_quorums: bool,
     /// Whether the server is the node that is written to.
     is_target: bool,
+    /// Whether a transaction may be open between two calls, so that a connection must not be replaced unnoticed.
+    holds_transactions: bool,
     fence: Option<Fence>,
     open: Vec<Connection>,
 }
@@ -43,6 +49,8 @@ pub(super) struct Connections {
 struct Connection {
     client: NodeClient,
     database: u64,
+    /// When the last request was sent. The server's idle time starts no earlier.
+    used_at: Instant,
 }
 
 impl Connections {
@@ -54,6 +62,7 @@ impl Connections {
             fails_over: false,
             uses_quorums: false,
             is_target: false,
+            holds_transactions: false,
             fence: None,
             open,
         })
@@ -62,6 +71,7 @@ impl Connections {
     pub(super) async fn open_target(address: &str, access: &Access) -> io::Result<Connections> {
         let mut connections = Connections::open(address, access).await?;
         connections.is_target = true;
+        connections.open[0].raise_weak_levels().await?;
         connections.open[0].order_by_slot().await?;
         Ok(connections)
     }
@@ -72,11 +82,8 @@ impl Connections {
         let mut first = Connection::open(address, access).await?;
         first.use_quorums().await?;
         first.order_by_slot().await?;
-        // A node that presents itself as a standalone server names no members.
-        let slots = first.send(&encode_request(&[b"CLUSTER", b"SLOTS"]), 1).await?;
-        let primaries = slots.first().and_then(|slots| parse_slots(slots, address)).unwrap_or_default();
         let mut addresses = vec![address.to_owned()];
-        for member in primaries.into_iter().map(|primary| primary.address) {
+        for member in first.members(address).await? {
             if !addresses.contains(&member) {
                 addresses.push(member);
             }
@@ -87,6 +94,7 @@ impl Connections {
             fails_over: true,
             uses_quorums: true,
             is_target: true,
+            holds_transactions: false,
             fence: None,
             open: vec![first],
         })
@@ -103,6 +111,11 @@ impl Connections {
         }
     }
 
+    /// Like [`Connections::duplicate`]. Unless a call fails, the next one uses the same connection.
+    pub(super) fn duplicate_for_transactions(&self) -> Connections {
+        Connections { holds_transactions: true, ..self.duplicate() }
+    }
+
     /// Closes the connections. Those that replace them read and write at `QUORUM`.
     pub(super) fn require_quorums(&mut self) {
         self.uses_quorums = true;
@@ -115,8 +128,7 @@ impl Connections {
         self.open.clear();
     }
 
-    /// Sends `count` requests in order, and returns their replies. Unless a call fails, the next one uses the same
-    /// connection.
+    /// Sends `count` requests in order, and returns their replies.
     pub(super) async fn pipeline(
         &mut self,
         database: u64,
@@ -190,11 +202,22 @@ impl Connections {
         Ok(Some(keys))
     }
 
+    /// Makes sure that the first `count` connections are open.
     async fn grow(&mut self, count: usize) -> io::Result<()> {
+        let mut tested = 0;
+        while !self.holds_transactions && tested < count.min(self.open.len()) {
+            if self.open[tested].is_open().await? {
+                tested += 1;
+            } else {
+                self.open.remove(tested);
+            }
+        }
         while self.open.len() < count {
             let mut connection = Connection::open(&self.addresses[0], &self.access).await?;
             if self.uses_quorums {
                 connection.use_quorums().await?;
+            } else if self.is_target {
+                connection.raise_weak_levels().await?;
             }
             if self.is_target {
                 connection.order_by_slot().await?;
@@ -227,17 +250,52 @@ impl Connections {
 impl Connection {
     async fn open(address: &str, access: &Access) -> io::Result<Connection> {
         let connected = timeout(CONNECT_TIMEOUT, NodeClient::connect_with(address, access)).await;
-        Ok(Connection { client: connected.map_err(|_| timed_out())??, database: 0 })
+        Ok(Connection { client: connected.map_err(|_| timed_out())??, database: 0, used_at: Instant::now() })
+    }
+
+    /// Returns whether the server has kept the connection while it was idle. Every user may send HELLO.
+    async fn is_open(&mut self) -> io::Result<bool> {
+        if self.used_at.elapsed() < IDLE_TEST_AFTER {
+            return Ok(true);
+        }
+        match self.send_one(&[b"HELLO"]).await {
+            Err(error) if error.kind() == io::ErrorKind::TimedOut => Err(error),
+            reply => Ok(reply.is_ok()),
+        }
+    }
+
+    /// Returns the client addresses of the members, as far as the user may ask for them.
+    async fn members(&mut self, address: &str) -> io::Result<Vec<String>> {
+        if let Some(primaries) = parse_slots(&self.send_one(&[b"CLUSTER", b"SLOTS"]).await?, address) {
+            return Ok(primaries.into_iter().map(|primary| primary.address).collect());
+        }
+        // With `cluster-mode no`, only RING names them.
+        let nodes = into_items(self.send_one(&[b"RING", b"NODES"]).await?).unwrap_or_default();
+        Ok(nodes.into_iter().filter_map(|node| Some(pairs(node)["clients"].as_str()?.to_owned())).collect())
+    }
+
+    /// Replaces default levels that are a fixed number of replicas with quorums, because the tools read what they have
+    /// written. A user who may not run CONSISTENCY keeps the defaults.
+    async fn raise_weak_levels(&mut self) -> io::Result<()> {
+        let levels = pairs(self.send_one(&[b"CONSISTENCY"]).await?);
+        for name in ["read", "write"] {
+            let quorum = match levels[name].as_str().and_then(|level| level.parse::<ConsistencyLevel>().ok()) {
+                Some(ConsistencyLevel::LocalOne) => "LOCAL_QUORUM",
+                Some(level) if !level.has_query() => "QUORUM",
+                _ => continue,
+            };
+            self.send_one(&[b"CONSISTENCY", name.as_bytes(), quorum.as_bytes()]).await?;
+        }
+        Ok(())
     }
 
     /// Lets the node write different keys concurrently. That affects only speed, so the error of an earlier release is ignored.
     async fn order_by_slot(&mut self) -> io::Result<()> {
-        self.send(&encode_request(&[b"CONSISTENCY", b"ORDERING", b"SLOT"]), 1).await.map(drop)
+        self.send_one(&[b"CONSISTENCY", b"ORDERING", b"SLOT"]).await.map(drop)
     }
 
     async fn use_quorums(&mut self) -> io::Result<()> {
-        let request = encode_request(&[b"CONSISTENCY", b"READ", b"QUORUM", b"WRITE", b"QUORUM"]);
-        match checked(self.send(&request, 1).await?.pop().ok_or_else(unexpected_reply)?) {
+        match checked(self.send_one(&[b"CONSISTENCY", b"READ", b"QUORUM", b"WRITE", b"QUORUM"]).await?) {
             Err(error) if is_unknown_command(&error) => Err(unexpected_reply()),
             reply => reply.map(drop),
         }
@@ -258,7 +316,12 @@ impl Connection {
         self.send(requests, count).await
     }
 
+    async fn send_one(&mut self, words: &[&[u8]]) -> io::Result<OwnedFrame> {
+        self.send(&encode_request(words), 1).await?.pop().ok_or_else(unexpected_reply)
+    }
+
     async fn send(&mut self, requests: &[u8], count: usize) -> io::Result<Vec<OwnedFrame>> {
+        self.used_at = Instant::now();
         let replies = timeout(TIMEOUT, self.client.pipeline(requests, count)).await.map_err(|_| timed_out())??;
         match replies.last().and_then(error) {
             Some(why) if why.starts_with(FENCED) => Err(reply_error(why)),
@@ -311,6 +374,13 @@ pub(super) fn into_items(reply: OwnedFrame) -> io::Result<Vec<OwnedFrame>> {
 
 pub(super) fn into_strings(reply: OwnedFrame) -> io::Result<Vec<Vec<u8>>> {
     into_items(reply)?.into_iter().map(into_bytes).collect()
+}
+
+/// Parses the reply to CONFIG GET of one size.
+pub(super) fn into_size(reply: OwnedFrame) -> io::Result<usize> {
+    let value = into_strings(reply)?.pop().unwrap_or_default();
+    let size = str::from_utf8(&value).ok().and_then(parse_size);
+    size.map(|bytes| bytes as usize).ok_or_else(unexpected_reply)
 }
 
 /// The cursor of a scan, or `None` once it has ended.

@@ -1,5 +1,6 @@
 //! Sends keys to a node in batches, and retries those that fail with a transient error.
 
+use std::fmt;
 use std::io::{self, Write as _};
 use std::time::Duration;
 
@@ -13,13 +14,15 @@ use tokio::time::{Instant, sleep};
 
 use crate::cli::Access;
 use crate::cli::client::{ErrorReply, unexpected_reply};
-use crate::cli::import::connections::{Connections, RETRY_DELAY, error, first_cursor, is_transient};
+use crate::cli::import::connections::{
+    Connections, RETRY_DELAY, error, first_cursor, into_bytes, into_size, is_transient,
+};
 use crate::cli::import::fence::Fence;
 use crate::cli::import::large::{LargeValue, NodeLimits, SendError, SendPlan, encode_request};
 use crate::cli::import::rdb::{RdbPair, RdbValue};
+use crate::cli::import::source::info_field;
 use crate::cli::import::{VALUE_BYTES, display_key};
 use crate::command::payload::decode;
-use crate::config::parse_size;
 
 /// The maximum size of a collection in a cluster whose `INFO` does not state one.
 const UNSTATED_COLLECTION_LIMIT: usize = 32 << 20;
@@ -30,8 +33,8 @@ const BATCH_KEYS: usize = 1000;
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The transient error codes that guarantee that the request had no effect.
 const NOT_APPLIED: [&str; 2] = ["BUSY ", "LOADING "];
-/// The error text for a RESTORE whose value is too large once decompressed.
-const TOO_LARGE_AT_ONCE: &str = "is longer than this node takes at once";
+/// The error texts for a RESTORE whose value is too large once decompressed, or that is too long as a request.
+const TOO_LARGE_AT_ONCE: [&str; 2] = ["is longer than this node takes at once", "exceeds query-buffer-max"];
 const NO_SUCH_KEY: &str = "ERR no such key";
 /// How often a collection is sent from its start, even after [`TIMEOUT`] has passed.
 const MIN_ATTEMPTS: usize = 3;
@@ -78,12 +81,27 @@ pub(in crate::cli) enum WriteMode {
 #[derive(Debug, Default)]
 pub(in crate::cli) struct RefusedKeys {
     pub(super) count: u64,
-    /// One line for each refused key that has not been printed yet.
-    pub(in crate::cli) lines: Vec<String>,
+    /// Those that have not been printed yet.
+    pub(in crate::cli) lines: Vec<Refusal>,
+}
+
+/// A refused key. It is displayed as one line, with the reason.
+#[derive(Debug)]
+pub(in crate::cli) struct Refusal {
+    /// Its [`key_id`].
+    pub(in crate::cli) id: u64,
+    line: String,
+}
+
+impl fmt::Display for Refusal {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(&self.line)
+    }
 }
 
 /// Identifies a key in the report.
 struct KeyLabel {
+    id: u64,
     key: String,
     database: u64,
     size: u64,
@@ -109,8 +127,8 @@ pub(in crate::cli) struct KeySender {
     /// Whether a collection that cannot appear at once is built under its key, at the risk of clients' writes, or refused.
     pub(in crate::cli) allows_in_place: bool,
     uses_mset: bool,
-    /// The number of keys that existed, under [`WriteMode::Keep`].
-    pub(in crate::cli) kept: u64,
+    /// The database and printable name of each key that existed under [`WriteMode::Keep`], until the caller takes them.
+    pub(in crate::cli) kept: Vec<(u64, String)>,
     pub(in crate::cli) refused: RefusedKeys,
 }
 
@@ -129,7 +147,7 @@ impl KeySender {
             mode: WriteMode::InPlace,
             allows_in_place: false,
             uses_mset: false,
-            kept: 0,
+            kept: Vec::new(),
             refused: RefusedKeys::default(),
         }
     }
@@ -155,7 +173,7 @@ impl KeySender {
 
     /// Sends or queues a pair. `reporter` hears of each part of a large collection.
     pub(in crate::cli) async fn restore(&mut self, pair: RdbPair, reporter: &mut dyn FnMut(&str)) -> io::Result<()> {
-        let label = KeyLabel { key: display_key(&pair.key), database: self.database, size: pair.size };
+        let label = self.label(&pair.key, pair.size);
         // Zero would mean no expiry.
         let expiry = pair.expiry.map(|expiry| expiry.max(1).to_string());
         let payload = match pair.value {
@@ -196,8 +214,16 @@ impl KeySender {
             words.extend([sibling.value, expiry.as_bytes()]);
         }
         let size = siblings.iter().map(|sibling| sibling.value.len() as u64).sum();
-        let label = KeyLabel { key: display_key(key), database: self.database, size };
+        let label = self.label(key, size);
         self.queue(QueuedKey { label, request: encode_request(&words), is_set: false }).await
+    }
+
+    fn label(&self, key: &[u8], size: u64) -> KeyLabel {
+        KeyLabel { id: key_id(self.database, key), key: display_key(key), database: self.database, size }
+    }
+
+    fn record_kept(&mut self, key: &[u8]) {
+        self.kept.push((self.database, display_key(key)));
     }
 
     async fn queue(&mut self, key: QueuedKey) -> io::Result<()> {
@@ -222,18 +248,12 @@ impl KeySender {
         if let Some(limits) = self.limits {
             return Ok(limits);
         }
-        let OwnedFrame::Array(setting) = self.call_with_retry(&[b"CONFIG", b"GET", b"max-pair-bytes"]).await? else {
-            return Err(unexpected_reply());
-        };
-        let pair_bytes = setting.last().and_then(text).and_then(parse_size).ok_or_else(unexpected_reply)? as usize;
-        let info = self.call_with_retry(&[b"CLUSTER", b"INFO"]).await?;
-        let nodes =
-            text(&info).and_then(|info| info.lines().find_map(|line| line.strip_prefix("cluster_known_nodes:")));
-        let is_cluster = nodes.ok_or_else(unexpected_reply)? != "1";
-        let info = self.call_with_retry(&[b"INFO", b"cluster"]).await?;
-        let stated =
-            text(&info).and_then(|info| info.lines().find_map(|line| line.strip_prefix("collection_max_bytes:")));
+        let pair_bytes = into_size(self.call_with_retry(&[b"CONFIG", b"GET", b"max-pair-bytes"]).await?)?;
+        let info = into_bytes(self.call_with_retry(&[b"INFO", b"cluster"]).await?)?;
+        let info = String::from_utf8_lossy(&info);
+        let is_cluster = info_field(&info, "cluster_nodes") != Some("1");
         // Older releases do not state their limit.
+        let stated = info_field(&info, "collection_max_bytes");
         let limit = stated.map_or(Ok(UNSTATED_COLLECTION_LIMIT), str::parse).map_err(|_| unexpected_reply())?;
         let collection_bytes = Some(limit).filter(|limit| is_cluster && *limit > 0);
         Ok(*self.limits.insert(NodeLimits { pair_bytes, collection_bytes }))
@@ -254,10 +274,10 @@ impl KeySender {
             match error(&self.send_with_retry(&request).await.map_err(SendError::Failed)?) {
                 None => return Ok(()),
                 Some(why) if why.starts_with("BUSYKEY ") => {
-                    self.kept += 1;
+                    self.record_kept(key);
                     return Ok(());
                 }
-                Some(why) if why.contains(TOO_LARGE_AT_ONCE) => {}
+                Some(why) if TOO_LARGE_AT_ONCE.iter().any(|text| why.contains(text)) => {}
                 Some(why) => return Err(SendError::Refused(why.to_owned())),
             }
         }
@@ -323,7 +343,9 @@ impl KeySender {
         if is_repeated {
             reply = self.send_with_retry(&request).await.map_err(SendError::Failed)?;
         }
-        self.kept += u64::from(reply == OwnedFrame::Integer(0));
+        if reply == OwnedFrame::Integer(0) {
+            self.record_kept(key);
+        }
         match error(&reply) {
             None => Ok(true),
             // An attempt that timed out has moved it.
@@ -338,10 +360,12 @@ impl KeySender {
         Ok(self.call_with_retry(&[b"EXISTS", key]).await.map_err(SendError::Failed)? == OwnedFrame::Integer(1))
     }
 
-    /// Returns whether the key is kept, and counts it if so.
+    /// Returns whether the key is kept, and records it if so.
     async fn keep_existing(&mut self, key: &[u8]) -> Result<bool, SendError> {
         let is_kept = self.mode == WriteMode::Keep && self.exists(key).await?;
-        self.kept += u64::from(is_kept);
+        if is_kept {
+            self.record_kept(key);
+        }
         Ok(is_kept)
     }
 
@@ -531,7 +555,7 @@ impl KeySender {
             }
             for (key, reply) in std::mem::take(&mut batch).into_iter().zip(replies) {
                 if reply == OwnedFrame::Null || error(&reply).is_some_and(|why| why.starts_with("BUSYKEY ")) {
-                    self.kept += 1;
+                    self.kept.push((key.label.database, key.label.key));
                     continue;
                 }
                 let OwnedFrame::Error(why) = reply else { continue };
@@ -564,10 +588,16 @@ impl KeySender {
 }
 
 impl RefusedKeys {
-    fn add(&mut self, KeyLabel { key, database, size }: &KeyLabel, why: &str) {
+    fn add(&mut self, KeyLabel { id, key, database, size }: &KeyLabel, why: &str) {
         self.count += 1;
-        self.lines.push(format!("{key}: {} [database {database}, {size} bytes]", plain(why)));
+        self.lines
+            .push(Refusal { id: *id, line: format!("{key}: {} [database {database}, {size} bytes]", plain(why)) });
     }
+}
+
+/// Returns a hash by which a restore remembers a key. Markers store it, so it must not change.
+pub(in crate::cli) fn key_id(database: u64, key: &[u8]) -> u64 {
+    crc64(key).wrapping_add(database)
 }
 
 /// Returns a name in the slot of `key`, so that the RENAME holds up only transactions of that partition.
@@ -604,10 +634,6 @@ fn set_request(key: &[u8], expiry: Option<&str>, payload: &[u8], mode: WriteMode
 
 fn begins_with(error: &str, codes: &[&str]) -> bool {
     codes.iter().any(|code| error.starts_with(code))
-}
-
-fn text(reply: &OwnedFrame) -> Option<&str> {
-    if let OwnedFrame::BulkString(bytes) = reply { std::str::from_utf8(bytes).ok() } else { None }
 }
 
 /// Reports that a partly imported key was deleted after the error `why`.

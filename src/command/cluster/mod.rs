@@ -28,7 +28,7 @@ use annulus_model::membership::ProtocolLevel;
 use annulus_model::ring::{Member, Topology};
 use annulus_resp::{Reply, parse_i64};
 
-use crate::command::context::{FinishContext, FinishResult, PlanContext, finish_ok, plan_nothing};
+use crate::command::context::{FinishContext, FinishResult, PlanContext, Services, finish_ok, plan_nothing};
 use crate::command::error::{CommandError, Result};
 use crate::command::help::reply_help;
 use crate::command::inert::finish_replicas;
@@ -107,14 +107,18 @@ fn finish_help(finishing: &mut FinishContext<'_>) -> FinishResult {
 /// unless the node announces another. For other members it is their announced client address, with their TLS
 /// port if the client connected to this node's.
 pub(super) fn endpoint(finishing: &FinishContext<'_>, member: &Member) -> SocketAddr {
-    let identity = finishing.services.admin.identity();
-    let local = finishing.session.client.local_address;
+    endpoint_for(finishing.services, finishing.session.client.local_address, member)
+}
+
+/// Like [`endpoint`], for a client that has connected to the address `local`.
+pub(super) fn endpoint_for(services: &Services, local: SocketAddr, member: &Member) -> SocketAddr {
+    let identity = services.admin.identity();
     let local = SocketAddr::new(local.ip().to_canonical(), local.port());
     let is_known = !local.ip().is_unspecified() && local.port() != 0;
     if member.id == identity.node_id && !identity.is_announced && is_known {
         return local;
     }
-    let tls_port = |node| finishing.services.admin.tls_port(node);
+    let tls_port = |node| services.admin.tls_port(node);
     let port = (tls_port(identity.node_id) == Some(local.port())).then(|| tls_port(member.id)).flatten();
     SocketAddr::new(member.clients.ip(), port.unwrap_or(member.clients.port()))
 }

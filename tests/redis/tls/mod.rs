@@ -187,6 +187,19 @@ fn one_port_serves_only_tls_and_the_tools_use_it() {
 }
 
 #[test]
+fn backup_over_tls_fails_over_to_tls_ports() {
+    let pki = Pki::new("ca");
+    let ports = free_ports();
+    let nodes = three(|index| format!("--tls-port {} {}", ports[index], pki.flags("node")));
+    expect_whole(&nodes);
+    for port in ports {
+        until(&format!("127.0.0.1:{port}"), || pki.client(Some("app")).ask(ports[0], "RING NODES"));
+    }
+    let started = pki.client(Some("app")).ask(ports[0], "BACKUP START");
+    assert!(ports.iter().filter(|port| started.contains(&format!("127.0.0.1:{port}\r"))).count() >= 2, "{started}");
+}
+
+#[test]
 fn unusable_certificate_stops_the_start() {
     let pki = Pki::new("ca");
     pki.issue("old", 2001);

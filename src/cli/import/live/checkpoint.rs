@@ -46,6 +46,9 @@ pub(in crate::cli::import) struct Checkpoint {
     pub(in crate::cli::import) positions: Vec<Position>,
     /// The number of keys, libraries and commands that were refused.
     pub(super) refused: u64,
+    /// Descriptions of the first of them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) refusals: Vec<String>,
     pub(super) has_field_ttls: bool,
 }
 
@@ -138,7 +141,8 @@ pub(super) struct Target {
 
 impl Target {
     pub(super) fn new(node: &Connections, console: &Console, stop: &CancellationToken) -> Target {
-        let (node, run, console, stop) = (node.duplicate(), OsRandom.next_u64(), console.clone(), stop.clone());
+        let (node, run, console, stop) =
+            (node.duplicate_for_transactions(), OsRandom.next_u64(), console.clone(), stop.clone());
         Target {
             node,
             run,

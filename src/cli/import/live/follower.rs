@@ -56,6 +56,7 @@ pub(super) struct Follower<'a, 'b> {
 impl<'a, 'b> Follower<'a, 'b> {
     pub(super) fn new(session: &'a mut Session<'b>, checkpoint: Checkpoint) -> Self {
         let shards = checkpoint.positions.len();
+        session.refusals.lines = checkpoint.refusals;
         let mut follower = Follower {
             session,
             confirmed: Vec::new(),
@@ -90,11 +91,17 @@ impl<'a, 'b> Follower<'a, 'b> {
             return Err(LiveError::Stopped("clients are still writing to the source"));
         }
         self.check_slots().await?;
-        let refused = self.refused;
-        self.session
-            .target
-            .update(&Requests::default(), |next| (next.phase, next.refused) = (Phase::Finishing, refused))
-            .await
+        self.record(Phase::Finishing).await
+    }
+
+    /// Stores the phase and the refusals so far in the checkpoint.
+    async fn record(&mut self, phase: Phase) -> Result<Checkpoint, LiveError> {
+        let change = |next: &mut Checkpoint| {
+            next.phase = phase;
+            next.refused = self.refused;
+            next.refusals.clone_from(&self.session.refusals.lines);
+        };
+        self.session.target.update(&Requests::default(), change).await
     }
 
     /// Fails unless the shards still have all keys of a cluster. Their monitors see no primary without slots.
@@ -172,10 +179,11 @@ impl<'a, 'b> Follower<'a, 'b> {
         for (id, line) in &batch.skipped {
             if self.reported.insert(*id) {
                 self.refused += 1;
-                self.session.console.event(&format!("refused: {line}"));
+                self.session.report_refusal(line.clone());
             }
         }
         batch.next.refused = self.refused;
+        batch.next.refusals.clone_from(&self.session.refusals.lines);
         if let Some(what) = batch.unneeded.filter(|what| self.unneeded.insert(what)) {
             self.session.console.event(&format!("skipped: {what}"));
         }
@@ -226,12 +234,11 @@ impl<'a, 'b> Follower<'a, 'b> {
         }
         for (request, why) in errors {
             let line = batch.origin_of(*request).map_or_else(|| why.clone(), |origin| origin.describe(why));
-            self.session.console.event(&format!("refused: {line}"));
+            self.session.report_refusal(line);
         }
         self.refused += errors.len() as u64;
-        let refused = self.refused;
-        self.session.target.update(&Requests::default(), |next| next.refused = refused).await?;
-        if self.session.import.skips_refused { Ok(()) } else { Err(refusal_error(refused)) }
+        self.record(Phase::Following).await?;
+        if self.session.import.skips_refused { Ok(()) } else { Err(refusal_error(self.refused)) }
     }
 
     /// Runs the prelude of a batch, and starts its transaction again. Returns whether that may be committed.

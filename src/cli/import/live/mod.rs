@@ -14,6 +14,7 @@ pub(super) mod checkpoint;
 pub(super) mod console;
 mod follower;
 mod link;
+mod refusals;
 mod scan;
 mod shard;
 mod snapshot;
@@ -41,6 +42,7 @@ use crate::cli::import::live::checkpoint::{Checkpoint, Phase, Requests, Target};
 use crate::cli::import::live::console::Console;
 use crate::cli::import::live::follower::Follower;
 use crate::cli::import::live::link::{Link, next_snapshot_delay};
+use crate::cli::import::live::refusals::{Refusals, list_refusals};
 use crate::cli::import::live::shard::Shard;
 use crate::cli::import::live::spool::{Spool, spool_error, temporary_file};
 use crate::cli::import::source::{Primary, Source, info_field};
@@ -118,6 +120,7 @@ impl LiveImport {
             shards: Vec::new(),
             changed: Arc::default(),
             tasks: JoinSet::new(),
+            refusals: Refusals::default(),
             is_loading: false,
             is_finishing: false,
         };
@@ -160,6 +163,7 @@ struct Session<'a> {
     changed: Arc<Notify>,
     /// The link and the monitor of each shard.
     tasks: JoinSet<()>,
+    refusals: Refusals,
     is_loading: bool,
     is_finishing: bool,
 }
@@ -183,6 +187,7 @@ impl Session<'_> {
         let dir = &self.import.spool_dir;
         temporary_file(dir).map_err(|error| spool_error(dir, &error))?;
         self.target.note_owner().await?;
+        self.refusals = Refusals::for_node(&mut self.node).await;
         self.console
             .event("users and settings are not copied: save the source's ACL LIST as an aclfile, and run ACL LOAD");
         let mut ended = match self.target.begin_complete().await {
@@ -255,6 +260,7 @@ impl Session<'_> {
         } else if !slots.eq(primaries.iter().map(|primary| &primary.slots)) {
             "the source has other slots than that of an earlier import"
         } else if checkpoint.refused > 0 && !self.import.skips_refused {
+            list_refusals(checkpoint, &self.console);
             return Err(refusal_error(checkpoint.refused));
         } else {
             return Ok(());
@@ -339,6 +345,9 @@ impl Session<'_> {
     }
 
     async fn finish(&mut self, checkpoint: Option<&Checkpoint>) -> Result<ExitCode, LiveError> {
+        if let Some(checkpoint) = checkpoint {
+            list_refusals(checkpoint, &self.console);
+        }
         match checkpoint {
             None => {
                 self.console.warn("Annulus has no unfinished import, so it is unknown whether its data is complete")
@@ -371,6 +380,11 @@ impl Session<'_> {
             });
         }
         Ok(if is_whole { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    }
+
+    fn report_refusal(&mut self, line: String) {
+        self.console.event(&format!("refused: {line}"));
+        self.refusals.add(line);
     }
 
     /// Fails if a link or a monitor has.

@@ -58,7 +58,10 @@ impl Session<'_> {
         imported.refused = sender.finish().await?;
         self.console.event(imported.text().trim_end());
         let refused = imported.refused.count + imported.refused_libraries.len() as u64;
+        imported.refused_libraries.iter().for_each(|line| self.refusals.add(format!("function library {line}")));
+        imported.refused.lines.iter().for_each(|line| self.refusals.add(line.to_string()));
         let loaded = |next: &mut Checkpoint| {
+            next.refusals.clone_from(&self.refusals.lines);
             (next.phase, next.refused, next.has_field_ttls) = (Phase::Following, refused, has_field_ttls);
             next.positions.clone_from(&positions);
         };
@@ -96,6 +99,7 @@ impl Session<'_> {
         fenced.set_fence(Some(self.target.fence()));
         self.claim_empty(&mut fenced).await?;
         self.is_loading = true;
+        self.refusals.lines.clear();
         Ok(KeySender::new(fenced))
     }
 
@@ -162,7 +166,7 @@ impl Session<'_> {
         self.check_owner().await?;
         imported.send(item, sender, &mut |line| self.console.status(|| line.to_owned())).await?;
         if sender.refused.lines.len() >= MAX_BUFFERED_REFUSALS {
-            sender.refused.lines.drain(..).for_each(|line| self.console.event(&format!("refused: {line}")));
+            sender.refused.lines.drain(..).for_each(|line| self.report_refusal(line.to_string()));
         }
         Ok(())
     }
