@@ -128,11 +128,6 @@ impl CommandFlags {
     /// Processes a long list of keys in parts, and is then planned on its own.
     pub(crate) const CHUNKED: CommandFlags = CommandFlags(1 << 19);
 
-    /// Removes its first key and gives the value to another one: `RENAME`.
-    pub(crate) const MOVES_KEY: CommandFlags = CommandFlags(1 << 20);
-    /// Writes its second key only if that does not exist: `RENAMENX`, `COPY`.
-    pub(crate) const INSERTS_KEY: CommandFlags = CommandFlags(1 << 21);
-
     /// Pops from its first non-empty key. Used with `ATOMIC`.
     pub(crate) const FIRST_NON_EMPTY: CommandFlags = CommandFlags(1 << 25);
 

@@ -16,17 +16,16 @@ use crate::command::table::{Command, CommandFlags, CommandGroup, KeyRange};
 const ATOMIC_WRITE: CommandFlags = CommandFlags::WRITE.with(CommandFlags::UNBATCHED).with(CommandFlags::ATOMIC);
 /// The keys are the first two arguments.
 const PAIR: KeyRange = KeyRange { first: 1, last: 2, step: 1 };
-const INSERTS: CommandFlags = ATOMIC_WRITE.with(CommandFlags::INSERTS_KEY);
-const COPY_FLAGS: CommandFlags = INSERTS.with(CommandFlags::DENYOOM).with(CommandFlags::ANY_DATABASE);
-const MOVE_FLAGS: CommandFlags = INSERTS.with(CommandFlags::FAST).with(CommandFlags::CHANGES_DATABASE);
+const COPY_FLAGS: CommandFlags = ATOMIC_WRITE.with(CommandFlags::DENYOOM).with(CommandFlags::ANY_DATABASE);
+const MOVE_FLAGS: CommandFlags = ATOMIC_WRITE.with(CommandFlags::FAST).with(CommandFlags::CHANGES_DATABASE);
 
 /// This family's entries in the command table.
 pub(in crate::command) static COMMANDS: &[Command] = &[
-    Command::new("rename key newkey", 3, ATOMIC_WRITE.with(CommandFlags::MOVES_KEY), (plan_rename, finish_rename))
+    Command::new("rename key newkey", 3, ATOMIC_WRITE, (plan_rename, finish_rename))
         .keys(PAIR)
         .key_flags(&["RW access delete", "OW update"])
         .docs(CommandGroup::Generic, "1.0.0", "Renames a key, overwriting the destination."),
-    Command::new("renamenx key newkey", 3, INSERTS.with(CommandFlags::FAST), (plan_renamenx, finish_renamenx))
+    Command::new("renamenx key newkey", 3, ATOMIC_WRITE.with(CommandFlags::FAST), (plan_renamenx, finish_renamenx))
         .keys(PAIR)
         .key_flags(&["RW access delete", "OW insert"])
         .docs(CommandGroup::Generic, "1.0.0", "Renames a key only if the destination does not exist."),

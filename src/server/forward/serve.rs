@@ -26,14 +26,13 @@ use annulus_resp::AuthState;
 use tokio::time::Instant;
 
 use crate::command::{
-    Command, CommandError, CommandFlags, FinishResult, ResolvedCommand, Services, answer_pubsub_query,
-    publish_deferred, resolve_internal,
+    Command, CommandError, CommandFlags, FinishResult, Services, answer_pubsub_query, publish_deferred,
+    resolve_internal,
 };
 use crate::server::backpressure;
 use crate::server::forward::envelope::{Envelope, attach, attach_denials, attached_user, header_length};
-use crate::server::pipeline::command::{ExecContext, ParsedCommand, RunningCommand};
+use crate::server::pipeline::command::{ExecContext, RunningCommand};
 use crate::server::scripts::ScriptRuntime;
-use crate::server::txn::routing_key;
 use crate::session::{LevelChoice, Session, User};
 
 const MULTI_STEP: CommandError =
@@ -51,8 +50,6 @@ pub(crate) struct ForwardedService {
 enum Disposition {
     /// A single-key command, already planned.
     Planned(RunningCommand),
-    /// A command that reads its keys first, and is planned when it runs.
-    Atomic(ResolvedCommand),
     /// A whole transaction.
     Transaction,
     /// A request for the next page of a streamed reply.
@@ -246,7 +243,7 @@ impl ForwardedService {
         let (services, session, batch, output) = (&*self.services, &mut session, &mut batch, &mut output);
         let mut stage = ExecContext { session, services, batch, output, is_isolated: false, is_counted: false };
         let dispositions = plan_group(&mut stage, commands, response.sender);
-        stage.batch.limit_work(self.may_return_long(commands, &dispositions));
+        stage.batch.limit_work(self.may_return_long(commands));
         let (until, planned) = (stage.batch.len(), stage.batch.arena_bytes());
         if response.stop_reason().is_none() && are_all_planned(&dispositions) {
             services.coordinator.execute_shared(stage.batch, body).await;
@@ -283,7 +280,6 @@ impl ForwardedService {
                         stage.write_error(&MULTI_STEP);
                     }
                 }
-                Disposition::Atomic(resolved) => self.run_atomic(&mut stage, resolved, command.arguments).await,
                 Disposition::Transaction => {
                     if let Some(Envelope::Txn { header, body, .. }) = Envelope::decode(command.arguments) {
                         verdict = Box::pin(stage.run_forwarded_txn(header, body, &self.scripting)).await;
@@ -320,15 +316,8 @@ impl ForwardedService {
     }
 
     /// Whether the sender takes a long command back. It does for those of a client's pipeline, which ask for no verdict.
-    fn may_return_long(&self, commands: &[OutgoingCommand<'_>], dispositions: &[(usize, Disposition)]) -> bool {
-        !self.services.coordinator.is_standalone()
-            && commands.iter().all(|command| !command.wants_verdict)
-            && !dispositions.iter().any(|(_, disposition)| matches!(disposition, Disposition::Atomic(_)))
-    }
-
-    /// Runs a script or another command that reads its keys first.
-    async fn run_atomic(&self, stage: &mut ExecContext<'_>, resolved: ResolvedCommand, args: Args<'_>) {
-        Box::pin(stage.run_as_leader(&ParsedCommand { resolved, args }, &self.scripting)).await;
+    fn may_return_long(&self, commands: &[OutgoingCommand<'_>]) -> bool {
+        !self.services.coordinator.is_standalone() && commands.iter().all(|command| !command.wants_verdict)
     }
 
     /// Creates a batch. With `expected`, its command runs only if the key still has that fingerprint.
@@ -449,18 +438,6 @@ fn plan(stage: &mut ExecContext<'_>, args: Args<'_>, is_only: bool) -> Dispositi
     let resolved = match resolve_internal(args) {
         Ok(resolved) if is_single_key(resolved.command, args.count()) => resolved,
         Ok(resolved) if resolved.command.is_single_pop(args) => resolved,
-        Ok(resolved) if is_only => {
-            let is_replica = |key| stage.services.coordinator.coordinates_key(key);
-            // A script without keys is sent to the node that has the keys it turned out to access.
-            let is_keyless = resolved.command.flags.has(CommandFlags::RUNS_SCRIPT)
-                && resolved.command.key_indexes(args).count() == 0;
-            return if is_keyless || routing_key(stage.session.database, resolved.command, args).is_some_and(is_replica)
-            {
-                Disposition::Atomic(resolved)
-            } else {
-                Disposition::WrongNode
-            };
-        }
         Ok(_) => return Disposition::WrongNode,
         Err(error) => {
             return match Envelope::decode(args) {

@@ -5,7 +5,7 @@
 //! name        "txn attempt " | kind u8 | whether sources are omitted u8 | the attempt's header; below protocol level 2, see [`NAMES`]
 //! body        items: number of watched keys | for each: database, key, hash, time | for each command: number of arguments, arguments
 //! number      u32; from protocol level 3, the highest bit of a command's says that it begins an execution unit
-//! database    one byte; for an absent key, then `Watched::checked_until`, which the previous release omits and ignores
+//! database    one byte; for an absent key, then `Watched::checked_until`
 //! ```
 
 use annulus_base::codec::{Items, put_item};
@@ -34,8 +34,6 @@ pub(super) enum Destination<'a> {
     Attempt(&'a [u8]),
     Global,
     ByKeys,
-    /// By its keys, which share a slot. Only a starting node of the previous release sends this.
-    Slot,
 }
 
 impl<'a> Destination<'a> {
@@ -50,8 +48,8 @@ impl<'a> Destination<'a> {
 const STARTS_UNIT: u32 = 1 << 31;
 /// No real command has a space in its name.
 const ATTEMPT: &[u8] = b"txn attempt ";
-const NAMES: [(&[u8], TxnKind, Destination<'_>); 5] = [
-    (b"exec whole", TxnKind::Exec, Destination::Slot),
+/// The names in a cluster at protocol level 1, where attempts are not numbered.
+const NAMES: [(&[u8], TxnKind, Destination<'_>); 4] = [
     (b"txn exec", TxnKind::Exec, Destination::ByKeys),
     (b"txn command", TxnKind::Command, Destination::ByKeys),
     (b"txn global exec", TxnKind::Exec, Destination::Global),

@@ -3,7 +3,6 @@
 //! Invariant: after a lost answer, the origin sends a transaction again only once the log has fenced the earlier attempt.
 
 use std::collections::BTreeSet;
-use std::slice;
 
 use annulus_base::types::{NodeNumber, PartitionId};
 use annulus_kv::coordinator::{AttemptOutcome, ForwardedAttempt, ForwardedReply};
@@ -15,7 +14,6 @@ use annulus_resp::split_replies;
 use crate::command::{CommandError, CommandFlags, OwnedArgs, resolve};
 use crate::server::buffer_pool::ForwardRoute;
 use crate::server::connection::Reactor;
-use crate::server::forward::{Step, follow_leader};
 use crate::server::pipeline::command::{ExecContext, ParsedCommand};
 use crate::server::scripts::{NO_SCRIPT, ScriptRuntime};
 use crate::server::txn::cause::FailureCause;
@@ -26,12 +24,6 @@ use crate::server::txn::policy::COMMAND_TOO_LARGE;
 use crate::server::txn::route::{ClusterTxn, TxnKind, TxnSource};
 use crate::server::txn::runner::TxnOutcome;
 use crate::server::txn::script::{for_forwarding, inline_sources, is_cached};
-
-/// At a weak level, an executor of the previous release does not say why it could not lock the keys.
-const NOT_LOCKED: CommandError = CommandError::new(
-    ErrorKind::Unavailable,
-    "UNAVAILABLE no majority of the replicas is reachable, or the keys are too large to process atomically; the command was not executed",
-);
 
 /// The reply to each command of a forwarded transaction if one of them is of a later release.
 const UNKNOWN_TO_LEADER: CommandError = CommandError::new(
@@ -121,10 +113,7 @@ impl ExecContext<'_> {
             CommandVerdict::NeedsGlobalLog => return TxnOutcome::Elsewhere(self.services.coordinator.global_log()),
             CommandVerdict::NotLeader => return TxnOutcome::NotLeader,
             CommandVerdict::UnknownScript => return txn.refuse(self, &NO_SCRIPT, FailureCause::Refused),
-            CommandVerdict::Sequential if txn.levels.write.has_query() => {
-                return txn.refuse(self, &COMMAND_TOO_LARGE, FailureCause::TooLarge);
-            }
-            CommandVerdict::Sequential => return txn.refuse(self, &NOT_LOCKED, FailureCause::Unavailable),
+            CommandVerdict::Sequential => return txn.refuse(self, &COMMAND_TOO_LARGE, FailureCause::TooLarge),
             CommandVerdict::Done | CommandVerdict::Nothing => TxnOutcome::Done,
             CommandVerdict::TooLarge => TxnOutcome::Failed(FailureCause::TooLarge),
             CommandVerdict::Refused | CommandVerdict::WrongType => TxnOutcome::Failed(FailureCause::Refused),
@@ -178,9 +167,7 @@ impl ExecContext<'_> {
         let (attempt, log) = match header.destination {
             Destination::Attempt(bytes) => coordinator.accept_attempt(bytes).map(|it| (Some(it), Some(it.log)))?,
             Destination::Global => (None, Some(coordinator.global_log())),
-            Destination::ByKeys | Destination::Slot => {
-                (None, coordinator.log_for(&txn_keys(self.session.database, &commands, &watched)))
-            }
+            Destination::ByKeys => (None, coordinator.log_for(&txn_keys(self.session.database, &commands, &watched))),
         };
         // The sender has not seen the protocol level rise, and has chosen this node for a partition's log.
         if header.destination == Destination::ByKeys && log == Some(GLOBAL_LOG) {
@@ -200,9 +187,7 @@ impl ExecContext<'_> {
             // The origin cannot tell hits from misses.
             services.stats.count_lookups(self.batch.lookups(0, self.batch.done()));
         }
-        // That sender understands neither the written keys nor a request for the global log.
-        let is_for_slot = header.destination == Destination::Slot;
-        if outcome.has_replies() && !is_for_slot {
+        if outcome.has_replies() {
             self.attach_written_keys();
         }
         Some(match outcome {
@@ -212,32 +197,8 @@ impl ExecContext<'_> {
             TxnOutcome::Failed(cause) if attempt.is_some() => cause.verdict(),
             TxnOutcome::Failed(_) | TxnOutcome::Killed | TxnOutcome::Unknown => CommandVerdict::Failed,
             TxnOutcome::WatchChanged | TxnOutcome::WatchUnknown(_) => CommandVerdict::Changed,
-            TxnOutcome::Elsewhere(_) if !is_for_slot => CommandVerdict::NeedsGlobalLog,
-            TxnOutcome::Elsewhere(_) | TxnOutcome::NotLeader => CommandVerdict::NotLeader,
+            TxnOutcome::Elsewhere(_) => CommandVerdict::NeedsGlobalLog,
+            TxnOutcome::NotLeader => CommandVerdict::NotLeader,
         })
-    }
-
-    /// Runs one command as a transaction on this node. A node of the previous release has forwarded it as it is, and cannot take it
-    /// to another log.
-    pub(in crate::server) async fn run_as_leader(&mut self, command: &ParsedCommand<'_>, scripting: &ScriptRuntime) {
-        let commands = slice::from_ref(command);
-        let txn = ClusterTxn::new(commands, TxnKind::Command, self.session_levels());
-        if !self.validate(command) {
-            return;
-        }
-        let coordinator = &self.services.coordinator;
-        let log = coordinator.log_for(&txn_keys(self.session.database, commands, &[]));
-        let attempt = async || {
-            let may_run = log.is_none_or(|log| log != coordinator.global_log() || coordinator.is_log_leader(log));
-            // Another log may only have locked one of the keys for a moment.
-            if may_run && txn.run_here(self, scripting, log, TxnSource::Peer(None)).await.has_replies() {
-                Step::Done(())
-            } else {
-                Step::Retry
-            }
-        };
-        if follow_leader(coordinator, attempt).await.is_none() {
-            self.refuse(command, &CommandError::from(&Failure::NotFirst));
-        }
     }
 }

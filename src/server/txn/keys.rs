@@ -1,6 +1,6 @@
-//! Which keys a command or a transaction names, whether they share a slot, and by which of them it is routed.
+//! Which keys a command or a transaction names.
 
-use annulus_base::types::{Args, DATABASES, Database, slot_of};
+use annulus_base::types::{Args, DATABASES, Database};
 use annulus_resp::parse_i64;
 
 use crate::command::{Command, CommandFlags, CommandRole, KeyRange};
@@ -97,41 +97,13 @@ pub(in crate::server) fn touches_keys(part: &ParsedCommand<'_>) -> bool {
     part.is_script() || !command.flags.has(CommandFlags::PUBSUB) && command.key_indexes(part.args).next().is_some()
 }
 
-fn share_slot<'a>(keys: impl Iterator<Item = KeyRef<'a>>) -> bool {
-    let mut slots = keys.map(|(database, key)| slot_of(database, key));
-    let first = slots.next();
-    slots.all(|slot| Some(slot) == first)
-}
-
-/// Whether all keys of a command share a slot.
-fn is_single_slot(database: Database, command: &Command, args: Args<'_>) -> bool {
-    share_slot(command_keys(database, command, args))
-}
-
-/// The key to whose leader the previous release may forward an atomic command as it is.
-pub(in crate::server) fn routing_key<'a>(database: Database, command: &Command, args: Args<'a>) -> Option<KeyRef<'a>> {
-    let mut keys = command_keys(database, command, args);
-    let first = keys.next().filter(|_| command.flags.has(CommandFlags::ATOMIC) && !runs_anywhere(command))?;
-    if command.flags.has(CommandFlags::INSERTS_KEY) {
-        return keys.next();
-    }
-    (command.flags.has(CommandFlags::MOVES_KEY) || is_single_slot(database, command, args)).then_some(first)
-}
-
-/// Whether a command is atomic only on a standalone node: SORT, whose keys depend on its elements, and XREAD, whose client may go on to
-/// wait for entries after the current last ids.
-fn runs_anywhere(command: &Command) -> bool {
-    let flags = command.flags;
-    flags.has(CommandFlags::GLOBAL) || flags.has(CommandFlags::STREAMS) && flags.has(CommandFlags::READONLY)
-}
-
 #[cfg(test)]
 mod tests {
-    use annulus_base::types::Database;
+    use annulus_base::types::{Database, slot_of};
     use annulus_kv::replica::Fingerprint;
     use annulus_model::causality::Time;
 
-    use super::{needs_whole_store, routing_key, share_slot, txn_keys};
+    use super::{needs_whole_store, txn_keys};
     use crate::command::{OwnedArgs, resolve};
     use crate::server::pipeline::command::ParsedCommand;
     use crate::session::Watched;
@@ -163,39 +135,11 @@ mod tests {
             let seen = Fingerprint { hash: 7, newest: Time(9) };
             let watched =
                 [Watched { database: Database(3), key: watched_key.into(), fingerprint: seen, checked_until: None }];
-            let is_in_one_slot =
-                share_slot(txn_keys(Database(3), &parts, &watched).into_iter()) && !parts.iter().any(needs_whole_store);
+            let slots =
+                txn_keys(Database(3), &parts, &watched).into_iter().map(|(database, key)| slot_of(database, key));
+            let slots = Vec::from_iter(slots);
+            let is_in_one_slot = slots.iter().all(|slot| *slot == slots[0]) && !parts.iter().any(needs_whole_store);
             assert_eq!(is_in_one_slot, expected, "{line}");
-        }
-    }
-
-    #[test]
-    fn an_atomic_command_is_routed_by_the_key_it_depends_on() {
-        for (line, expected) in [
-            ("RENAME a{t} b{t}", "a{t}"),
-            ("RENAME a b", "a"),
-            ("RENAMENX a b", "b"),
-            ("COPY a b REPLACE", "b"),
-            ("COPY a db DB 17", "db"),
-            ("COPY a b DB 99", "b"),
-            ("MSETNX k v", "k"),
-            ("MSETNX {t}a 1 {t}b 2", "{t}a"),
-            ("RESTORE k 0 x", "k"),
-            ("BITOP AND {t}a {t}b {t}c", "{t}a"),
-            ("BITOP AND a b c", ""),
-            ("EVAL x 2 {t}a {t}b c", "{t}a"),
-            ("EVAL x 2 a b c", ""),
-            ("MSETNX a 1 b 2", ""),
-            ("EXEC", ""),
-            ("MSET {t}a 1 {t}b 2", ""),
-            ("GET k", ""),
-            ("FLUSHALL", ""),
-        ] {
-            let command: OwnedArgs = line.split(' ').map(str::as_bytes).collect();
-            let args = command.args();
-            let resolved = resolve(args).expect("a valid command");
-            let key = routing_key(Database(0), resolved.command, args).map_or(&b""[..], |(_, key)| key);
-            assert_eq!(key, expected.as_bytes(), "{line}");
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Tells the client's node which keys a forwarded transaction has written, for `WAIT`. Only the executor knows the keys
 //! of a script.
 //!
-//! The replies are preceded by [`MARKER`] and the encoded keys. A starting node of the previous release may omit them; any
-//! key may then have been written. A transaction that has flushed puts [`FLUSH_MARKER`] and its [`Flushes`] first.
+//! The replies are preceded by [`MARKER`] and the encoded keys. Without them, any
+//! key may have been written. A transaction that has flushed puts [`FLUSH_MARKER`] and its [`Flushes`] first.
 //! While clients track keys, each written version comes before all that, for `NOLOOP`: [`DOT_MARKER`], actor u64, time u64.
 
 use annulus_base::codec::{Reader, put_u64};

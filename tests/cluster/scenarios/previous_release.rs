@@ -1,19 +1,15 @@
-//! Tests of what the previous release leaves to this one: entries in the older transaction log, and the forms in which a
-//! starting node forwards transactions. No node of this release produces either, so the tests do.
+//! Tests of the entries that releases before 0.3.0 leave in the older transaction log. No node of this release writes any, so the
+//! tests do.
 
 use std::time::Duration;
 
-use annulus_base::codec::{Reader, put_bytes, put_item};
-use annulus_base::types::{Args, Database, PartitionId, Span};
-use annulus_kv::coordinator::{
-    Batch, ConsistencyLevels, Coordinator, ExecMode, ForwardRetry, ForwardTarget, OutboundCommand,
-};
+use annulus_base::codec::{Reader, put_bytes};
+use annulus_base::types::{Database, PartitionId};
+use annulus_kv::coordinator::{Batch, ConsistencyLevels, Coordinator, ExecMode};
 use annulus_kv::replica::{Action, Outcome};
-use annulus_kv::wire::{CommandVerdict, RespVersion};
 use annulus_model::quorum::ConsistencyLevel;
 use tokio::time::sleep;
 
-use crate::scenarios::schedules::preference_list;
 use crate::scenarios::txn_log::{DETECTION_TIME, ask_integer, found, send_and_advance, transfer};
 use crate::sim::faults::{Fault, node_name};
 use crate::sim::machine::CrashKind;
@@ -179,72 +175,4 @@ fn successor_recovers_the_older_log_while_its_keys_are_locked() {
     trio.world.advance(DETECTION_TIME);
     let pair = [&from, &to].map(|key| ask_integer(&mut trio, 1, &format!("INCRBY {key} 0")));
     assert!(pair == [-1, 1] || pair == [-2, 2], "{pair:?}");
-}
-
-/// Forwards `arguments` unchanged from node 2 to the leader of `key`.
-fn forward(trio: &mut Trio, key: &str, arguments: &[&[u8]]) -> (CommandVerdict, String) {
-    let mut buffer = Vec::new();
-    let mut spans = Vec::new();
-    for argument in arguments {
-        spans.push(Span::new(buffer.len(), argument.len()));
-        buffer.extend_from_slice(argument);
-    }
-    let key = key.to_owned();
-    trio.world.with_coordinator(node_name(2), |coordinator| async move {
-        let members = coordinator.leader_candidates((Database(0), key.as_bytes()));
-        let target = ForwardTarget { members: &members, retry: ForwardRetry::IfUnsent, receipt: None, as_of: None };
-        let levels = ConsistencyLevels { read: ConsistencyLevel::Quorum, write: ConsistencyLevel::Quorum };
-        let command = OutboundCommand::new(Args::new(&buffer, &spans), Database(0), levels, RespVersion::Resp2);
-        let commands = [OutboundCommand { wants_verdict: true, ..command }];
-        let reply = coordinator.forward(target, &commands).await.unwrap().remove(0).unwrap();
-        (reply.verdict, String::from_utf8(reply.bytes).unwrap())
-    })
-}
-
-fn forward_command(trio: &mut Trio, key: &str, line: &str) -> String {
-    forward(trio, key, &Vec::from_iter(line.split(' ').map(str::as_bytes))).1
-}
-
-/// Forwards an `EXEC` without watched keys in its old form.
-fn forward_exec(trio: &mut Trio, key: &str, commands: &str) -> (CommandVerdict, String) {
-    let mut body = Vec::new();
-    put_item(&mut body, &0_u32.to_le_bytes());
-    for line in commands.lines() {
-        put_item(&mut body, &(line.split(' ').count() as u32).to_le_bytes());
-        line.split(' ').for_each(|word| put_item(&mut body, word.as_bytes()));
-    }
-    forward(trio, key, &[b"exec whole", &body, key.as_bytes()])
-}
-
-#[test]
-fn old_forwarded_forms_run_without_the_older_log() {
-    let (mut trio, [from, to]) = found(998);
-    let done = |replies: &str| (CommandVerdict::Done, replies.to_owned());
-    assert_eq!(forward_exec(&mut trio, &from, &format!("RPUSH {from} a b\nLLEN {from}")), done(":2\r\n:2\r\n"));
-    assert_eq!(forward_exec(&mut trio, &from, &format!("RPUSH {from} c\nRPUSH {to} d")), done(":3\r\n:1\r\n"));
-    for (line, element) in [
-        (format!("LMOVE {from} {to} RIGHT LEFT"), 'c'),
-        (format!("EVAL return(redis.call('rpoplpush',KEYS[1],KEYS[2])) 2 {from} {to}"), 'b'),
-        (format!("EVAL return(redis.call('rpoplpush',ARGV[1],ARGV[2])) 0 {from} {to}"), 'a'),
-    ] {
-        assert_eq!(forward_command(&mut trio, &from, &line), format!("$1\r\n{element}\r\n"), "{line}");
-    }
-    assert_eq!(forward_command(&mut trio, &from, &format!("RENAME {to} {from}")), "+OK\r\n");
-    assert_eq!(access_older_log(&mut trio, &from, None), None);
-    assert_eq!(lengths(&mut trio, &[from, to]), [4, 0]);
-}
-
-/// Their sender would take a request for the global log as a transaction that has run.
-#[test]
-fn old_forwarded_forms_that_need_the_global_log_have_no_effect() {
-    let (mut trio, _) = found(999);
-    let in_first_slot = "06S";
-    let excluded = [2, preference_list(&mut trio, in_first_slot)[0]];
-    let mut keys = (0..200).map(|key| key.to_string());
-    let key = keys.find(|key| !excluded.contains(&preference_list(&mut trio, key)[0])).unwrap();
-    let script = format!("EVAL redis.call('incr',KEYS[1]);redis.call('incr',ARGV[1]) 1 {key} {in_first_slot}");
-    assert_eq!(forward_exec(&mut trio, &key, &script), (CommandVerdict::NotLeader, String::new()));
-    let reply = forward_command(&mut trio, &key, &script);
-    assert!(reply.starts_with("-UNAVAILABLE"), "{reply}");
-    assert_eq!(ask_integer(&mut trio, 0, "DBSIZE"), 0);
 }
