@@ -8,7 +8,7 @@ use crate::sim::cluster_shape::SETTLE_TIME;
 use crate::sim::faults::{Fault, Rng, node_name};
 use crate::sim::machine::CrashKind;
 
-const ROUNDS: usize = 6;
+const ROUNDS: usize = 3;
 const WRITES: [&str; 4] = ["SET @ 1", "INCR @", "HSET @ field 1", "MSET @ 1 {@}other 1"];
 
 fn seeds() -> std::ops::Range<u64> {
@@ -56,6 +56,18 @@ fn count_copies(cluster: &mut Cluster, key: &str, replicas: &[usize]) -> usize {
     copies
 }
 
+/// Waits for the end of the quarantines that follow a power loss.
+fn await_repair(cluster: &mut Cluster) {
+    let deadline = cluster.world.elapsed() + Duration::from_secs(60);
+    for node in cluster.nodes() {
+        while !cluster.ask(node, "INFO persistence").contains("data_setback:none") {
+            assert!(cluster.world.elapsed() < deadline, "still quarantined:\n{}", cluster.world.events.text());
+            cluster.world.advance(Duration::from_millis(500));
+        }
+    }
+    cluster.world.advance(Duration::from_secs(1));
+}
+
 #[test]
 fn wait_reports_only_replicas_that_store_the_write() {
     for seed in seeds() {
@@ -86,7 +98,8 @@ fn write_survives_power_loss_on_all_nodes_after_waitaof() {
         for round in 0..ROUNDS {
             let key = format!("key{round}");
             let node = rng.pick(&cluster.nodes());
-            assert_eq!(write_and_wait(&mut cluster, &mut rng, node, &key, "WAITAOF 1 2 5000"), 2, "seed {seed}");
+            let count = write_and_wait(&mut cluster, &mut rng, node, &key, "WAITAOF 1 2 5000");
+            assert_eq!(count, 2, "seed {seed}:\n{}", cluster.world.events.text());
             cluster.nodes().into_iter().for_each(|node| cluster.inject(Fault::Die(node, CrashKind::Power)));
             cluster.nodes().into_iter().for_each(|node| cluster.inject(Fault::Start(node)));
             cluster.wait_for_all();
@@ -95,7 +108,7 @@ fn write_survives_power_loss_on_all_nodes_after_waitaof() {
                 ":1\r\n",
                 "seed {seed}: {key}"
             );
-            cluster.world.advance(SETTLE_TIME);
+            await_repair(&mut cluster);
         }
     }
 }

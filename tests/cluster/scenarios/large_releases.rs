@@ -15,13 +15,15 @@ fn node_that_returns_during_a_release_delays_no_transaction() {
     let mut nodes = [0, 1, 2];
     nodes.sort_by_key(|node| placement.find(&format!("\r\n{}\r\n", node_name(*node))));
     let [executor, distant, restarted] = nodes;
-    let set = cluster.send_long(executor, &format!("SET large {}", "x".repeat(1_100_000)));
-    assert_eq!(cluster.await_reply(&set).unwrap(), "+OK\r\n");
+    for key in ["first", "second"] {
+        let set = cluster.send_long(executor, &format!("SET {key} {}", "x".repeat(600_000)));
+        assert_eq!(cluster.await_reply(&set).unwrap(), "+OK\r\n");
+    }
     cluster.inject(Fault::Delay(executor, distant, 100));
     for down_ms in (200..=1000).step_by(100) {
         cluster.world.advance(SETTLE_TIME);
         let began = cluster.world.elapsed();
-        let pending = cluster.send(executor, "MULTI\nEXISTS large\nINCR counter\nEXEC");
+        let pending = cluster.send(executor, "MULTI\nEXISTS first second\nINCR counter\nEXEC");
         cluster.inject(Fault::Hold(executor, restarted));
         cluster.world.advance(Duration::from_millis(10));
         cluster.inject(Fault::Die(restarted, CrashKind::Kill));
@@ -30,7 +32,7 @@ fn node_that_returns_during_a_release_delays_no_transaction() {
         cluster.inject(Fault::Start(restarted));
         let reply = cluster.await_reply(&pending);
         let elapsed = cluster.world.elapsed() - began;
-        let expected = format!("*2\r\n:1\r\n:{}\r\n", down_ms / 100 - 1);
+        let expected = format!("*2\r\n:2\r\n:{}\r\n", down_ms / 100 - 1);
         assert!(reply.as_ref().is_some_and(|reply| reply.ends_with(&expected)), "down for {down_ms} ms: {reply:?}");
         assert!(elapsed < Duration::from_secs(3), "down for {down_ms} ms: {elapsed:?}");
     }
