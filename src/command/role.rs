@@ -43,6 +43,8 @@ pub(crate) enum CommandRole {
     FlushDb,
     /// `SWAPDB`.
     SwapDb,
+    /// `TIME`, which a transaction reads where it runs.
+    Time,
     /// `WAIT` and `WAITAOF`.
     Wait,
 }

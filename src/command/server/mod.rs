@@ -26,51 +26,50 @@ const FLUSH: CommandFlags =
     CommandFlags::WRITE.with(CommandFlags::UNBATCHED).with(CommandFlags::GLOBAL).with(CommandFlags::AUDITED);
 
 /// This family's entries in the command table.
-pub(super) static COMMANDS: &[Command] = &[
-    Command::new("time", 1, COLD.with(CommandFlags::FAST), (plan_nothing, finish_time)).docs(
-        CommandGroup::Server,
-        "2.6.0",
-        "Returns the server time in seconds and microseconds.",
-    ),
-    Command::new("flushall [ASYNC | SYNC]", -1, FLUSH, (plan_flushall, finish_ok)).docs(
-        CommandGroup::Server,
-        "1.0.0",
-        "Deletes all keys of all databases.",
-    ),
-    Command::new("flushdb [ASYNC | SYNC]", -1, FLUSH, (plan_flushdb, finish_ok)).role(CommandRole::FlushDb).docs(
-        CommandGroup::Server,
-        "1.0.0",
-        "Deletes all keys of the selected database.",
-    ),
-    Command::new(
-        "shutdown [NOSAVE | SAVE] [NOW] [FORCE] [ABORT]",
-        -1,
-        COLD.with(CommandFlags::ADMIN).with(CommandFlags::NO_MULTI),
-        (plan_shutdown, finish_shutdown),
-    )
-    .docs(CommandGroup::Server, "1.0.0", "Shuts down the node after commands in progress have finished."),
-    Command::new("snapshot name", 2, SNAPSHOT, (plan_snapshot, finish_ok)).docs(
-        CommandGroup::Server,
-        "0.1.0",
-        "Writes a verified snapshot of all data to a new directory in snapshot-dir. A node can start from it.",
-    ),
-    Command::new("role", 1, COLD.with(CommandFlags::FAST), (plan_nothing, finish_role))
-        .also(CommandFlags::ALLOW_PAUSED)
-        .docs(CommandGroup::Server, "2.8.12", "Returns the replication role; every node accepts writes."),
-    Command::new("lastsave", 1, COLD.with(CommandFlags::FAST), (plan_nothing, finish_lastsave)).docs(
-        CommandGroup::Server,
-        "1.0.0",
-        "Returns the current time, because every acknowledged write is already saved.",
-    ),
-    save_command("save", 1, CommandFlags::NO_MULTI, "Not supported: every acknowledged write is already on disk."),
-    save_command(
-        "bgsave [SCHEDULE]",
-        -1,
-        CommandFlags::NONE,
-        "Not supported: every acknowledged write is already on disk.",
-    ),
-    save_command("bgrewriteaof", 1, CommandFlags::NONE, "Not supported: the WAL is truncated automatically."),
-];
+pub(super) static COMMANDS: &[Command] =
+    &[
+        Command::new("time", 1, COLD.with(CommandFlags::FAST), (plan_nothing, finish_time))
+            .role(CommandRole::Time)
+            .docs(CommandGroup::Server, "2.6.0", "Returns the server time in seconds and microseconds."),
+        Command::new("flushall [ASYNC | SYNC]", -1, FLUSH, (plan_flushall, finish_ok)).docs(
+            CommandGroup::Server,
+            "1.0.0",
+            "Deletes all keys of all databases.",
+        ),
+        Command::new("flushdb [ASYNC | SYNC]", -1, FLUSH, (plan_flushdb, finish_ok)).role(CommandRole::FlushDb).docs(
+            CommandGroup::Server,
+            "1.0.0",
+            "Deletes all keys of the selected database.",
+        ),
+        Command::new(
+            "shutdown [NOSAVE | SAVE] [NOW] [FORCE] [ABORT]",
+            -1,
+            COLD.with(CommandFlags::ADMIN).with(CommandFlags::NO_MULTI),
+            (plan_shutdown, finish_shutdown),
+        )
+        .docs(CommandGroup::Server, "1.0.0", "Shuts down the node after commands in progress have finished."),
+        Command::new("snapshot name", 2, SNAPSHOT, (plan_snapshot, finish_ok)).docs(
+            CommandGroup::Server,
+            "0.1.0",
+            "Writes a verified snapshot of all data to a new directory in snapshot-dir. A node can start from it.",
+        ),
+        Command::new("role", 1, COLD.with(CommandFlags::FAST), (plan_nothing, finish_role))
+            .also(CommandFlags::ALLOW_PAUSED)
+            .docs(CommandGroup::Server, "2.8.12", "Returns the replication role; every node accepts writes."),
+        Command::new("lastsave", 1, COLD.with(CommandFlags::FAST), (plan_nothing, finish_lastsave)).docs(
+            CommandGroup::Server,
+            "1.0.0",
+            "Returns the current time, because every acknowledged write is already saved.",
+        ),
+        save_command("save", 1, CommandFlags::NO_MULTI, "Not supported: every acknowledged write is already on disk."),
+        save_command(
+            "bgsave [SCHEDULE]",
+            -1,
+            CommandFlags::NONE,
+            "Not supported: every acknowledged write is already on disk.",
+        ),
+        save_command("bgrewriteaof", 1, CommandFlags::NONE, "Not supported: the WAL is truncated automatically."),
+    ];
 
 const fn save_command(usage: &'static str, arity: i16, flags: CommandFlags, summary: &'static str) -> Command {
     let flags = flags.with(CommandFlags::ADMIN).with(CommandFlags::NOSCRIPT);

@@ -1,5 +1,5 @@
-//! Splits an `EXEC` in a cluster. Its commands on keys and PUBLISH run on the executor. The others (PING, CONFIG) concern the client's
-//! connection and node, so they run there after the commit, and their replies are merged in.
+//! Splits an `EXEC` in a cluster. Its commands on keys, PUBLISH and TIME run on the executor. The others (PING, CONFIG) concern the
+//! client's connection and node, so they run there after the commit, and their replies are merged in.
 //!
 //! Some of those affect the commands that follow them. That effect is worked out beforehand:
 //!
@@ -113,6 +113,8 @@ impl<'a> SplitExec<'a> {
                 self.add_keyed(exec, command);
             } else if is_publish(command) {
                 self.steps.push(Step::Publish(*command, 0));
+            } else if command.resolved.command.role == CommandRole::Time {
+                self.steps.push(Step::Executor(*command, None));
             } else {
                 self.add_keyless(exec, command)?;
             }
