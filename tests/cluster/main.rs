@@ -205,6 +205,7 @@
 //! | grants count only within one request timeout, and a restored replica waits that long before it syncs | `grant_after_the_request_timeout_does_not_count`, `restored_replica_waits_for_the_highest_request_timeout_before_it_syncs` |
 //! | a flush locks whole databases until its time is in the topology | `flush_removes_all_of_a_transaction_or_nothing` |
 //! | the listing of a transaction compares tombstones | `listing_of_a_transaction_completes_a_partial_delete` |
+//! | a large batch awaits its release only at the nodes that were sent it | `node_that_returns_during_a_release_delays_no_transaction` |
 //! | the reaper skips locked keys | `reaper_spares_a_locked_list_whose_ttl_a_transaction_has_removed` |
 //! | **13 Backups** | |
 //! | views are opened under a lock on all databases, and read from a majority | `backups_show_one_moment_under_faults`, `backups_show_one_moment_under_churn` |

@@ -9,7 +9,7 @@
 //!
 //! Invariant: no task is woken under the lock, because a woken task may close a connection.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::poll_fn;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
@@ -108,6 +108,12 @@ impl Socket {
         }
     }
 
+    fn abort(&mut self, woken: &mut Vec<Waker>) {
+        self.is_reset = true;
+        woken.extend(self.reader.take());
+        woken.extend(self.writer.take());
+    }
+
     fn next_sequence(&mut self) -> u64 {
         self.sent += 1;
         self.sent
@@ -146,6 +152,8 @@ struct NetState {
     sent_bytes: usize,
     /// How long hosts wait before they open a connection.
     connect_delays: BTreeMap<IpAddr, Duration>,
+    /// The connections whose segments are all lost.
+    broken: BTreeSet<u64>,
     /// While a process is being killed, the sockets that it has dropped.
     closing: Option<Vec<Endpoint>>,
 }
@@ -166,6 +174,7 @@ impl Network {
             bandwidth: None,
             sent_bytes: 0,
             connect_delays: BTreeMap::new(),
+            broken: BTreeSet::new(),
             closing: None,
         }))
     }
@@ -183,14 +192,26 @@ impl Network {
         })
     }
 
-    /// Sends a reset to both ends of the connections that `client` has opened to `server`, as a firewall may.
-    pub(crate) fn reset_connections(&self, client: IpAddr, server: IpAddr) {
+    /// Breaks the connections that `client` has opened to `server`, as a firewall may. Only `server` notices, until
+    /// [`Network::reset_broken`].
+    pub(crate) fn break_connections(&self, client: IpAddr, server: IpAddr) {
         self.with(|state| {
-            let opened =
-                state.sockets.iter().filter(|(end, one)| end.is_client && (one.host, one.other) == (client, server));
-            for end in Vec::from_iter(opened.map(|(end, _)| *end)) {
-                state.reset(server, client, end);
-                state.reset(client, server, end.other());
+            for (end, socket) in &mut state.sockets {
+                if !end.is_client && (socket.host, socket.other) == (server, client) {
+                    state.broken.insert(end.connection);
+                    socket.abort(&mut state.woken);
+                }
+            }
+        });
+    }
+
+    /// Lets the clients of broken connections notice too.
+    pub(crate) fn reset_broken(&self) {
+        self.with(|state| {
+            for connection in std::mem::take(&mut state.broken) {
+                if let Some(socket) = state.sockets.get_mut(&Endpoint { connection, is_client: true }) {
+                    socket.abort(&mut state.woken);
+                }
             }
         });
     }
@@ -262,6 +283,9 @@ impl NetState {
     }
 
     fn receive(&mut self, (from, host): (IpAddr, IpAddr), NetMessage { to, segment }: NetMessage) {
+        if self.broken.contains(&to.connection) {
+            return;
+        }
         if let Segment::Syn(caller, address) = segment {
             let Some(listener) = self.listeners.get_mut(&address) else { return self.reset(host, from, to.other()) };
             listener.pending.push_back((to, caller));

@@ -130,9 +130,13 @@ impl Run {
             for other in &others {
                 let ends = [*other, node_name(victim)];
                 let [client, server] = if self.rng.one_in(5) { [ends[1], ends[0]] } else { ends };
-                self.cluster.world.log(&format!("the connection from {client} to {server} is reset"));
-                self.cluster.world.network.reset_connections(ip(client), ip(server));
+                self.cluster.world.log(&format!("the connection from {client} to {server} breaks"));
+                self.cluster.world.network.break_connections(ip(client), ip(server));
             }
+            // If the others noticed at once, they would mostly take over before the victim commits anything.
+            let delay_ms = self.rng.pick(&[0, 40, 100, 100]);
+            self.advance(delay_ms);
+            self.cluster.world.network.reset_broken();
             self.await_clients(&round, self.now() + RECOVERY_LIMIT);
             self.advance_up_to(500);
         }
