@@ -261,8 +261,9 @@ impl Ledger {
     /// # Errors
     /// Those of [`Ledger::update`].
     pub(crate) fn mark_salvaged_online(&self, now_ms: u64) -> Result<(), Error> {
-        let suspect_data = Some(SuspectData { cause: Cause::Salvaged, wall_ms: now_ms });
-        self.update(|facts| facts.suspect_data = suspect_data).map(|_| ())
+        let salvaged = Some(SuspectData { cause: Cause::Salvaged, wall_ms: now_ms });
+        let is_final = |last: &SuspectData| last.cause == Cause::GivenUp;
+        self.update(|facts| facts.suspect_data = facts.suspect_data.filter(is_final).or(salvaged)).map(|_| ())
     }
 
     /// Marks the data as salvaged at wall time `now_ms` and starts a new incarnation in the same write, so that no dot

@@ -125,6 +125,16 @@ impl Replica {
         Ok(self.ledger.mark_salvaged_online(self.next_salvage_mark().wall_ms)?)
     }
 
+    /// Removes the mark of [`Replica::begin_salvage`]. Call it only if no data was removed, and none was suspect before.
+    /// Blocks on disk.
+    ///
+    /// # Errors
+    /// Fails if the ledger cannot be written.
+    pub fn cancel_salvage(&self) -> Result<(), Failure> {
+        let pending = self.quarantine.lock().pending_salvage;
+        pending.map_or(Ok(()), |mark| self.mark_repaired(mark))
+    }
+
     /// Whether `loss` is the mark of a salvage that has yet to remove data, so that no comparison can repair it.
     pub(crate) fn is_salvage_pending(&self, loss: SuspectData) -> bool {
         self.quarantine.lock().pending_salvage == Some(loss)

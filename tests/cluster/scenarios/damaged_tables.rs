@@ -116,7 +116,9 @@ pub(super) fn damage_element(disk: &SimDisk, kind: &str, key: &str, generation: 
             let element = element(key, generation, index);
             bytes.windows(element.len()).position(|window| window == element.as_bytes())
         };
-        let offset = (ELEMENTS / 2..ELEMENTS).find_map(offset_of)?;
+        // The newest entries of a stream are in its record.
+        let first = if key == "stream" { ELEMENTS / 10 } else { ELEMENTS / 2 };
+        let offset = (first..ELEMENTS).find_map(offset_of)?;
         Some((path, offset))
     });
     let (path, offset) = found.unwrap_or_else(|| panic!("no {kind} file has an element of {key}"));

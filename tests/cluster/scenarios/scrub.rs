@@ -116,7 +116,7 @@ fn stale_chunks_are_outvoted_and_restored() {
     assert_eq!(trio.persistence_field(1, "scrub_passes"), "0");
 }
 
-/// No replica can supply the lost chunk, but the rest of the string must stay.
+/// No replica can supply the lost chunk, but the rest of the string must stay, and so must a quorum.
 #[test]
 fn replicas_that_are_damaged_together_keep_the_collection() {
     let mut trio = Cluster::with_nodes(3, 6718, SETTINGS);
@@ -132,7 +132,7 @@ fn replicas_that_are_damaged_together_keep_the_collection() {
     trio.world.advance(5 * SECOND);
     let reads = [0, 1, 2].map(|node| trio.send_at_level(node, "ONE", "GET string"));
     reads.iter().for_each(|read| drop(trio.await_reply(read)));
-    trio.world.advance(30 * SECOND);
+    trio.world.advance(12 * SECOND);
     assert_eq!(trio.ask(0, "STRLEN string"), format!(":{}\r\n", 2400 * 32));
     assert_eq!(trio.elements(1)[..5], expected[..5]);
 }

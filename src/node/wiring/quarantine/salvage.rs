@@ -31,6 +31,7 @@ impl QuarantineMonitor {
     /// Quarantines this node and removes its damaged data. Returns whether that succeeded. Anti-entropy may find another
     /// corrupt table afterwards.
     pub(super) async fn salvage(&self, state: &mut MonitorState) -> bool {
+        let was_suspect = self.replica.data_loss().is_some();
         let replica = Arc::clone(&self.replica);
         if !self.on_pool(move || replica.begin_salvage()).await {
             return false;
@@ -44,10 +45,13 @@ impl QuarantineMonitor {
             }
             salvaged.map(|_| ())
         };
-        let is_done = self.wait_for_turn(state).await && self.on_pool(salvage).await;
+        let has_turn = self.wait_for_turn(state).await;
+        let is_done = has_turn && self.on_pool(salvage).await;
+        // A node that has lost nothing must count again: its damage may keep anti-entropy from ending the quarantine.
+        let finish = if has_turn || was_suspect { Replica::end_salvage } else { Replica::cancel_salvage };
         loop {
             let replica = Arc::clone(&self.replica);
-            if self.on_pool(move || replica.end_salvage()).await {
+            if self.on_pool(move || finish(&replica)).await {
                 return is_done;
             }
             sleep(REPLY_TIMEOUT).await;
