@@ -83,6 +83,9 @@
 //! | a write without a query is repeated if a flush unknown to its coordinator superseded it | `write_after_flush_survives_on_any_coordinator` |
 //! | a write that had queried a majority is ordered before the flush and does not reappear | `value_read_before_flush_does_not_reappear` |
 //! | an update's result is ordered directly after its base and hides nothing else | `update_hides_no_value_it_had_not_seen` |
+//! | a write that does not use the old value hides earlier SETs, and no other update does | `write_that_does_not_use_the_value_wins_over_a_stranded_set`, `write_that_has_used_the_value_is_ordered_before_an_unseen_set`, `delete_that_its_leader_could_not_finish_hides_no_later_update` |
+//! | an attempt's writes and its reply enter the batch in one step | `transaction_in_a_large_batch_runs_once_if_its_connection_closes` |
+//! | transactions that share a key see increasing microseconds | `transactions_that_share_a_key_see_increasing_microseconds`, `time_stands_still_within_a_block_of_a_pipeline` |
 //! | of two concurrent leaders, the later one wins | `competing_leaders_return_each_count_once`, `deposed_leaders_unreplicated_results_hide_nothing`, `resumed_leader_loses_no_updates_of_its_successor` |
 //! | a deposed leader's writes never count, whichever node delivers them | `late_write_of_deposed_leader_does_not_count`, `replicas_converge_after_competing_leaders` |
 //! | promises and results survive a power loss | `promises_survive_power_loss_of_shared_follower`, `restarted_leader_builds_on_its_visible_result` |

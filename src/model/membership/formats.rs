@@ -64,8 +64,6 @@ impl ProtocolLevel {
     pub const EXECUTION_UNITS: ProtocolLevel = ProtocolLevel(3);
     /// No member forwards a lone `DEL` as an update.
     pub const DELETES_IN_TXNS: ProtocolLevel = ProtocolLevel(3);
-    /// Members report which of their peers they cannot reach.
-    pub const LINK_REPORTS: ProtocolLevel = ProtocolLevel(3);
     /// Replicas compare digests of the elements of large collections.
     pub const ELEMENT_DIGESTS: ProtocolLevel = ProtocolLevel(3);
 
