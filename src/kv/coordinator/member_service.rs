@@ -54,6 +54,9 @@ const POLL_PAUSE: Duration = Duration::from_millis(1);
 /// For this long after a write of a key, it is worth waiting for a delta that another has overtaken.
 pub(super) const HOT_KEY_MS: u64 = 1000;
 
+/// How often the refused collections of one message are fetched or reproposed.
+const COLLECTION_ATTEMPTS: usize = 4;
+
 /// Serves other members' requests to the local replica.
 pub struct MemberService {
     coordinator: Arc<Coordinator>,
@@ -326,7 +329,7 @@ impl MemberService {
         let latest = self.coordinator.replica().clock().max_accepted_time(self.cluster.options().max_skew);
         let mut loader = CellLoader::new(&self.coordinator);
         let mut batch = MessageBuilder::new(MessageKind::WriteAnswer);
-        let (mut written, mut has_resolved, mut relayed) = (Lsn(0), false, RelayedWrites::default());
+        let (mut written, mut resolves, mut relayed) = (Lsn(0), ResolveBudget::default(), RelayedWrites::default());
         let (mut cell, mut items) = (Vec::with_capacity(CELL_BYTES), items);
         let (mut blockers, mut stalled_message) = (Blockers::new(), None);
         let refused = |reason| WriteAnswer::Refused(Refusal::bare(reason));
@@ -346,15 +349,12 @@ impl MemberService {
                     }
                     Ok(MergeResult::Deposed)
                 }
-                Ok(record) => match loader.merge(&cell, &upcoming, (&record, origin)).await {
-                    Ok(MergeResult::Deposed) if !counts_for_quorum && !has_resolved => {
-                        has_resolved = true;
-                        let rest: Vec<_> = std::iter::once(item).chain(items.clone()).collect();
-                        let until = Instant::now() + Duration::from_millis(frame.header.time_left_ms.into()) / 2;
-                        Box::pin(self.coordinator.resolve_refused(&self.cluster, &rest, until)).await;
-                        loader.merge(&cell, &upcoming, (&record, origin)).await
-                    }
-                    taken => taken,
+                Ok(record) => loop {
+                    let taken = loader.merge(&cell, &upcoming, (&record, origin)).await;
+                    let is_refused = matches!(taken, Ok(MergeResult::Deposed)) && !counts_for_quorum;
+                    let Some(until) = is_refused.then(|| resolves.take(&record, frame)).flatten() else { break taken };
+                    let rest: Vec<_> = std::iter::once(item).chain(items.clone()).collect();
+                    Box::pin(self.coordinator.resolve_refused(&self.cluster, &rest, until)).await;
                 },
                 Err(error) => {
                     let text = error.to_string();
@@ -437,6 +437,27 @@ impl MemberService {
 
     pub(super) async fn await_durable(&self, position: Lsn) -> Result<(), String> {
         self.commit.wait(position).await.map_err(|error| error.to_string())
+    }
+}
+
+/// Limits how often and how long the refused records of one message are resolved before it is answered.
+#[derive(Default)]
+struct ResolveBudget {
+    attempts: usize,
+    until: Option<Instant>,
+}
+
+impl ResolveBudget {
+    /// Returns the deadline of another attempt for `record`, if one is left. A collection may need several, because its
+    /// ballot can end while its elements are fetched, and the leader answers before a long repair is done.
+    fn take(&mut self, record: &RecordView<'_>, frame: &Frame) -> Option<Instant> {
+        let now = Instant::now();
+        let until = *self.until.get_or_insert(now + Duration::from_millis(frame.header.time_left_ms.into()) / 2);
+        if now >= until || self.attempts >= if has_delta(record) { COLLECTION_ATTEMPTS } else { 1 } {
+            return None;
+        }
+        self.attempts += 1;
+        Some(until)
     }
 }
 

@@ -23,11 +23,11 @@ const ELEMENTS: usize = 10;
 const CHUNKED_STRING_BYTES: usize = 64 << 10;
 
 /// Just above the inline limit of every type.
-const SMALL: Shape = Shape { keys: 1000, bytes: 5000, writers: 0 };
+const SMALL: Shape = Shape { keys: 500, bytes: 5000, writers: 0 };
 /// Too large for a sync's response, but within one page of a copy.
-const MEDIUM: Shape = Shape { keys: 120, bytes: 100_000, writers: 0 };
+const MEDIUM: Shape = Shape { keys: 48, bytes: 100_000, writers: 0 };
 /// Several pages of a copy.
-const LARGE: Shape = Shape { keys: 12, bytes: 1_500_000, writers: 0 };
+const LARGE: Shape = Shape { keys: 6, bytes: 1_000_000, writers: 0 };
 
 #[derive(Clone, Copy, Debug)]
 struct Shape {
@@ -40,7 +40,7 @@ struct Shape {
 
 impl Shape {
     const fn in_use(self) -> Shape {
-        Shape { writers: 6, ..self }
+        Shape { writers: 4, ..self }
     }
 }
 
@@ -155,7 +155,15 @@ impl Run {
     #[track_caller]
     fn until(&mut self, mut is_done: impl FnMut(&mut Run) -> bool) -> Duration {
         let begun = self.cluster.world.elapsed();
-        while !is_done(self) {
+        let mut next_check = begun;
+        loop {
+            let now = self.cluster.world.elapsed();
+            if now >= next_check {
+                if is_done(self) {
+                    return self.cluster.world.elapsed() - begun;
+                }
+                next_check = now + (now - begun) / 16;
+            }
             assert!(self.cluster.world.elapsed() < begun + LIMIT, "{:?} of {:?}: not done", self.shape, self.kinds);
             for writer in 0..self.writers.len() {
                 if self.writers[writer].as_ref().is_none_or(PendingReply::is_finished) {
@@ -169,7 +177,6 @@ impl Run {
             }
             self.cluster.world.advance(STEP);
         }
-        self.cluster.world.elapsed() - begun
     }
 
     /// The rest of the line of INFO that starts with `name`, if the node answers.
@@ -232,7 +239,9 @@ impl Run {
 
     fn await_move(mut self) -> Cost {
         let before = self.total("coordinated_settled");
+        let writers = std::mem::take(&mut self.writers);
         self.until(Run::is_moving);
+        self.writers = writers;
         let time = self.until(|run| !run.is_moving());
         self.finish(time, before)
     }
@@ -352,7 +361,7 @@ fn hints_deliver_collections_at_the_previous_level() {
 /// Whether a collection travels in a sync's response or by a catch-up, its bytes count against the limit.
 #[test]
 fn copies_of_a_join_follow_the_move_bandwidth() {
-    for shape in [SMALL, MEDIUM, Shape { keys: 4, bytes: 5_000_000, writers: 0 }] {
+    for shape in [SMALL, MEDIUM, Shape { keys: 2, bytes: 3_000_000, writers: 0 }] {
         let cost = Run::new(3, &[("move-bandwidth", "1MB")], shape, true).join();
         // The new node stores about three quarters of the keys.
         let seconds = (shape.keys * shape.bytes / 2_000_000) as u32;

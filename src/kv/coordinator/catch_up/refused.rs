@@ -86,10 +86,6 @@ impl Coordinator {
             let (key, cell) = ((item.database, item.key.to_vec()), Replica::cell(item.database, item.key));
             let record = RecordView::decode(item.record).unwrap_or_default();
             let has_old_ballot = self.replica.has_old_ballot(&cell, &record);
-            if std::env::var_os("SYNC_OFF").is_some() && has_delta(&record) {
-                remedies.reproposals.push(key);
-                continue;
-            } // TEMP
             let mut missing = None;
             if has_delta(&record) {
                 let theirs = record.after_flush(self.replica.flush_time(item.database));

@@ -587,9 +587,6 @@ impl SyncJob {
             return Ok(SyncProgress::Later(COMMIT_POLL));
         }
         engine.sync_to(position)?;
-        if std::env::var_os("SYNC_OFF").is_some() && self.has_refused {
-            return Ok(SyncProgress::Failed);
-        } // TEMP
         if self.has_peer_failed {
             return Ok(SyncProgress::Failed);
         }

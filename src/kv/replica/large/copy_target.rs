@@ -187,9 +187,6 @@ impl Replica {
         let (bytes, _) = BlockingCells(&self.engine).get(cell)?;
         let mine = self.visible_record(cell, bytes.as_deref())?;
         let theirs = theirs.after_flush(self.flush_time(key_head(cell).unwrap_or_default().1));
-        if std::env::var_os("SYNC_OFF").is_some() {
-            return Ok(None);
-        } // TEMP
         let missing: Vec<Version<'_>> = missing_versions(&mine, &theirs).collect();
         let is_refused =
             self.has_stale_ballot(self.partition_of_cell(cell), &mine, missing.iter().copied(), Some(node));

@@ -73,9 +73,6 @@ impl Replica {
     fn read_small_collections(&self, cell: &[u8], record: &RecordView<'_>) -> Option<Vec<(Dot, Vec<u8>)>> {
         let large = || record.versions().filter(is_large);
         let bytes = large().map(|version| large_bytes(version.kind, version.payload)).reduce(usize::saturating_add)?;
-        if std::env::var_os("SYNC_OFF").is_some() {
-            return None;
-        } // TEMP
         if bytes > Threshold::WholeCollectionBytes.get() {
             return None;
         }
