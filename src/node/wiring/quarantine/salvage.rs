@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use annulus_kv::replica::Replica;
 use annulus_model::ring::{Member, Topology};
 use tokio::time::{Instant, sleep};
 
