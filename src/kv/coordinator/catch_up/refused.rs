@@ -15,7 +15,7 @@ use annulus_base::types::{Lsn, NodeNumber};
 use annulus_model::causality::{Dot, Record, RecordView, Time};
 use annulus_model::membership::ProtocolLevel;
 use futures_util::future::{join, join_all};
-use futures_util::stream::{self, StreamExt as _};
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::time::{Instant, timeout_at};
 
 use crate::coordinator::catch_up::message::{put_whole, read_whole};
@@ -66,16 +66,25 @@ impl Coordinator {
         let small = std::mem::take(&mut remedies.small).into_iter();
         let left = join_all(small.map(|(node, wanted)| self.fetch_small(cluster, node, wanted, until))).await;
         left.into_iter().flatten().for_each(|wanted| remedies.add_single(wanted));
-        let catch_ups = stream::iter(remedies.catch_ups).for_each_concurrent(COPY_PERMITS, |wanted| async move {
-            let sources = self.followers(cluster, &wanted.key).0;
-            if let Ok(done) = cluster.start_catch_up(&wanted.key, Goal::AtLeast(wanted.dot), sources, None) {
-                done.cancelled().await;
-            }
-        });
-        let reproposals = self.repropose_for_repair(cluster, remedies.reproposals);
-        if let (Err(failure), _) = join(reproposals, timeout_at(until, catch_ups)).await {
+        let catch_ups = self.run_catch_ups(cluster, remedies.catch_ups, until);
+        if let (Err(failure), ()) = join(self.repropose_for_repair(cluster, remedies.reproposals), catch_ups).await {
             tracing::debug!(%failure, "cannot reconcile keys that differ on another replica now");
         }
+    }
+
+    /// Runs a few catch-ups at a time, and starts none after `until`.
+    async fn run_catch_ups(&self, cluster: &Cluster, all: Vec<Wanted>, until: Instant) {
+        let mut running = FuturesUnordered::new();
+        for wanted in all {
+            if running.len() >= COPY_PERMITS && timeout_at(until, running.next()).await.is_err() {
+                return;
+            }
+            let sources = self.followers(cluster, &wanted.key).0;
+            if let Ok(done) = cluster.start_catch_up(&wanted.key, Goal::AtLeast(wanted.dot), sources, None) {
+                running.push(done.cancelled_owned());
+            }
+        }
+        while let Ok(Some(())) = timeout_at(until, running.next()).await {}
     }
 
     async fn find_remedies(&self, cluster: &Cluster, items: &[WriteItem<'_>]) -> Remedies {
