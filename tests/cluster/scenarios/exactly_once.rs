@@ -144,10 +144,9 @@ fn count_in_large_batches() -> Option<String> {
         let pending = cluster.send(origin, "MULTI\nEXISTS large1 large2\nINCR n\nEXEC");
         cluster.world.advance(count * 9 * MS);
         // If the origin noticed at once, its lookup would depose the executor before the commit.
-        cluster.world.hold_one_way(node_name(executor), node_name(origin));
-        cluster.world.network.reset_connections(ip(node_name(origin)), ip(node_name(executor)));
+        cluster.world.network.break_connections(ip(node_name(origin)), ip(node_name(executor)));
         cluster.world.advance(150 * MS);
-        cluster.inject(Fault::Release(executor, origin));
+        cluster.world.network.reset_broken();
         let reply = cluster.await_reply(&pending).unwrap();
         assert!(reply.contains("*2\r\n:2\r\n:"), "call {count}: {reply}");
         cluster.world.advance(2 * SECOND);
