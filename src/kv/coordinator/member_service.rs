@@ -380,12 +380,7 @@ impl MemberService {
                     batch.push(&WriteAnswer::Ignored);
                 }
                 Ok(MergeResult::TooFarAhead) => batch.push(&refused(RefusalReason::Skew)),
-                Ok(MergeResult::Deposed | MergeResult::MissingBase) => {
-                    if !counts_for_quorum {
-                        self.repropose_if_stuck(&cell);
-                    }
-                    batch.push(&refused(RefusalReason::Deposed));
-                }
+                Ok(MergeResult::Deposed | MergeResult::MissingBase) => batch.push(&self.refuse_outdated(&cell, origin)),
                 Ok(MergeResult::Cold | MergeResult::Busy) => batch.push(&refused(RefusalReason::Busy)),
                 Err(failure) => batch.push(&WriteAnswer::Refused(refusal_for(&failure, &failure.to_string()))),
             }
@@ -410,11 +405,13 @@ impl MemberService {
         }
     }
 
-    /// Has a hint or an anti-entropy record reproposed that is still refused, unless its elements are on their way.
-    fn repropose_if_stuck(&self, cell: &[u8]) {
-        if !self.cluster.is_catching_up(cell) {
+    /// Refuses a record with an old ballot or a missing base. The key of a hint or an anti-entropy record is then
+    /// reproposed, unless its elements are on their way.
+    fn refuse_outdated(&self, cell: &[u8], origin: RecordOrigin) -> WriteAnswer<'static> {
+        if !origin.counts_for_quorum && !self.cluster.is_catching_up(cell) {
             self.coordinator.replica().leadership().queue_reproposal(cell);
         }
+        WriteAnswer::Refused(Refusal::bare(RefusalReason::Deposed))
     }
 
     /// Returns the finished message once `position` is durable and `blockers` have released their locks.

@@ -272,16 +272,26 @@ impl Run {
         self.finish(time, before)
     }
 
-    /// A node was stopped while the values were written.
-    fn deliver_hints(mut self) -> Cost {
+    /// Writes the values while a node is stopped, and returns the number of its hints.
+    fn load_without_one_node(&mut self) -> usize {
         self.cluster.send(2, "SHUTDOWN");
         self.cluster.world.advance_until(LIMIT, |events| events.count(node_name(2), "ended") > 0);
         self.cluster.inject(Fault::Die(2, CrashKind::Kill));
         self.load();
-        assert!(self.total("hints_bytes") > 0);
+        self.cluster.world.advance(3 * SECOND);
+        let info = self.cluster.ask(0, "INFO cluster");
+        let kept = info.split([',', '\r']).filter_map(|field| field.strip_prefix("hints_kept="));
+        let hints = kept.map(|count| count.parse::<usize>().unwrap()).sum();
+        assert!(hints >= self.shape.keys / 3, "{info}");
+        hints
+    }
+
+    /// Hints of the writers' later changes wait for the next scan, and are not timed.
+    fn deliver_hints(mut self) -> Cost {
+        let delivered = self.load_without_one_node() + self.total("hints_delivered");
         let before = self.total("coordinated_settled");
         self.cluster.inject(Fault::Start(2));
-        let time = self.until(|run| run.total("hints_bytes") == 0);
+        let time = self.until(|run| run.total("hints_delivered") >= delivered);
         self.finish(time, before)
     }
 }
@@ -346,10 +356,24 @@ fn hints_deliver_collections_without_reproposals() {
     compare_idle(Run::deliver_hints, 3, SETTINGS);
 }
 
-/// The writers make the node take the lead back, so that the hints of its partitions have an old ballot.
 #[test]
 fn hints_deliver_collections_in_use() {
     compare_in_use(Run::deliver_hints, 5);
+}
+
+/// Updates of other keys make the node take the lead back, so that the hints of its partitions have an old ballot.
+#[test]
+fn leader_fetches_and_reproposes_small_collections_together() {
+    let mut run = Run::new(3, &[("handoff-bandwidth", "512KB")], SMALL, true);
+    run.load_without_one_node();
+    run.cluster.inject(Fault::Start(2));
+    let time = run.until(|run| {
+        (0..10).for_each(|key| drop(run.cluster.send(0, &format!("INCR count{key}"))));
+        run.total("hints_bytes") == 0
+    });
+    assert_eq!((run.total("collection_copies"), run.total("hints_refused")), (0, 0));
+    let cost = run.finish(time, 0);
+    assert!(cost.reproposals > SMALL.keys / 20, "{cost:?}");
 }
 
 #[test]

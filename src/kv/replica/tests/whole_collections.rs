@@ -50,15 +50,19 @@ fn collection_is_sent_whole_only_if_it_is_small_unchanged_and_complete() {
     let (source, _) = pair();
     store_hash(&source, "small", 100);
     assert!(!lacks_elements(&for_repair(&source, "small").view()));
+    source.compact();
+    let fetched = source.replica.fetch(vec![cell("small")]).expect("a sound disk");
     let (key, (chunk, _)) = (cell("small"), source.chunks().swap_remove(0));
-    let Ok(Begin::Ready(mut locked)) = source.replica.engine().begin(&[&key], &[], (Access::Change, MAX_TXN_BYTES))
+    let Ok(Begin::Ready(mut locked)) =
+        source.replica.engine().begin(&[&key], &fetched, (Access::Change, MAX_TXN_BYTES))
     else {
-        panic!("the key is in memory")
+        panic!("the key was fetched")
     };
     locked.put_companion(chunk, CHUNK_TOMBSTONE, -1);
     locked.commit().expect("a sound disk");
     assert!(lacks_elements(&for_repair(&source, "small").view()), "a bucket is lost");
 
+    source.compact();
     store_hash(&source, "large", 650);
     let large = for_repair(&source, "large");
     assert!(lacks_elements(&large.view()) && !is_small(&large.view()));
