@@ -350,44 +350,32 @@ impl ExecContext<'_> {
                 running.await
             }
         };
-        match ran {
-            Ok(ScriptJobResult {
-                result,
-                error,
-                last_error,
-                output,
-                position,
-                has_written,
-                dots,
-                messages: announced,
-                denials,
-                flushes,
-                trace,
-                turn: returned,
-            }) => {
-                (*turn, self.session.script_trace) = (returned, trace);
-                result?;
-                self.session.txn_error = self.session.txn_error.take().or(error);
-                self.session.script_denials = denials;
-                self.session.flushes.merge(flushes);
-                self.batch.record_written(has_written);
-                self.batch.traces().add_own_dots(&dots);
-                if has_written {
-                    self.session.record_write(self.session.levels.write().0);
-                    self.session.writes.add_any_key(self.batch.now());
-                }
-                self.batch.extend_deferred(&announced);
-                let before = self.output.len();
-                self.output.extend_from_slice(&output);
-                self.session.last_error = last_error.or(self.session.last_error);
-                self.batch.raise_position(position);
-                // An error reply was already counted on the script's thread.
-                let is_counted = std::mem::replace(&mut self.is_counted, false);
-                self.end(before, Some(part.resolved));
-                self.is_counted = is_counted;
-            }
-            Err(failure) => return Err(Abort::Failure(failure)),
+        let mut ran = ran.map_err(Abort::Failure)?;
+        *turn = ran.turn.take();
+        self.accept_script_result(part, ran)
+    }
+
+    fn accept_script_result(&mut self, part: &ParsedCommand<'_>, ran: ScriptJobResult) -> Result<(), Abort> {
+        self.session.script_trace = ran.trace;
+        ran.result?;
+        self.session.txn_error = self.session.txn_error.take().or(ran.error);
+        self.session.script_denials = ran.denials;
+        self.session.flushes.merge(ran.flushes);
+        self.batch.record_written(ran.has_written);
+        self.batch.traces().add_own_dots(&ran.dots);
+        if ran.has_written {
+            self.session.record_write(self.session.levels.write().0);
+            self.session.writes.add_any_key(self.batch.now());
         }
+        self.batch.extend_deferred(&ran.messages);
+        let before = self.output.len();
+        self.output.extend_from_slice(&ran.output);
+        self.session.last_error = ran.last_error.or(self.session.last_error);
+        self.batch.raise_position(ran.position);
+        // An error reply was already counted on the script's thread.
+        let is_counted = std::mem::replace(&mut self.is_counted, false);
+        self.end(before, Some(part.resolved));
+        self.is_counted = is_counted;
         Ok(())
     }
 }
