@@ -382,12 +382,7 @@ impl ExecutorTask {
                 let due = self.state.dirty.clone();
                 let sent = self.release();
                 // A node that is away gets no message, so it would not answer if it came back meanwhile.
-                if std::env::var("OLD").is_err()
-                // TEMP
-                {
-                    // TEMP
-                    silent.retain(|node| sent.contains(node) || !due.contains(node));
-                } // TEMP
+                silent.retain(|node| sent.contains(node) || !due.contains(node));
                 next_send = Instant::now() + RESEND_PAUSE;
             }
             let answer = self.next_event(next_send).await;
