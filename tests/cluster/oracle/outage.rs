@@ -42,12 +42,14 @@ pub(crate) struct Outage {
     node: usize,
     /// The old data that a restore goes back to.
     snapshot: Option<SimDisk>,
+    /// How often the node has exited before.
+    exits: usize,
 }
 
 impl Outage {
     pub(crate) fn prepare(cluster: &mut Cluster, kind: Feature, node: usize) -> Outage {
         let snapshot = (kind == Feature::Restores).then(|| cluster.world.machine(node_name(node)).copy_disk());
-        Outage { kind, node, snapshot }
+        Outage { kind, node, snapshot, exits: cluster.world.events.count(node_name(node), "ended") }
     }
 
     pub(crate) fn begin(&mut self, cluster: &mut Cluster, mix: &Mix, rng: &mut Rng) {
@@ -109,12 +111,10 @@ impl Outage {
 
     fn await_exit(&self, cluster: &mut Cluster) {
         let name = node_name(self.node);
-        let deadline = cluster.world.elapsed() + STOP_LIMIT;
-        while !cluster.world.is_dead(name) && !cluster.world.has_ended(name) {
-            assert!(cluster.world.elapsed() < deadline, "{name} does not stop:\n{}", cluster.world.events.text());
-            cluster.world.advance(Duration::from_millis(1));
+        cluster.world.advance_until(STOP_LIMIT, |events| events.count(name, "ended") > self.exits);
+        if cluster.world.has_ended(name) {
+            cluster.inject(Fault::Die(self.node, CrashKind::Kill));
         }
-        cluster.inject(Fault::Die(self.node, CrashKind::Kill));
     }
 
     pub(crate) fn end(self, cluster: &mut Cluster) {

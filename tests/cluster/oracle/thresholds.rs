@@ -5,6 +5,14 @@ use annulus_kv::thresholds::{THRESHOLDS, Threshold};
 use crate::oracle::mix::{Feature, Mix};
 use crate::sim::faults::Rng;
 
+/// With these, a command may take a round trip for each of its keys.
+const ROUND_TRIP_THRESHOLDS: [Threshold; 4] = [
+    Threshold::SegmentOperations,
+    Threshold::SegmentReadBytes,
+    Threshold::SegmentWrittenBytes,
+    Threshold::FlowWindowBytes,
+];
+
 /// The thresholds that a seed has shrunk on this thread. Dropping it restores them.
 #[derive(Debug)]
 pub(crate) struct SmallThresholds(Vec<(Threshold, usize)>);
@@ -15,9 +23,11 @@ impl SmallThresholds {
         let mut rng = Rng(mix.seed ^ 0x0074_6872);
         let percent = if mix.has(Feature::SmallThresholds) { rng.pick(&[15, 50, 50, 85]) } else { 0 };
         let chosen = std::env::var("ANNULUS_CLUSTER_THRESHOLDS").ok();
+        // An MSET of over a thousand keys then fills the memtables.
+        let has_many_keys = mix.has(Feature::FullMemtables) && mix.has(Feature::SizeLimits);
         let mut shrunk = Vec::new();
         for &threshold in THRESHOLDS {
-            let is_drawn = rng.below(100) < percent;
+            let is_drawn = rng.below(100) < percent && !(has_many_keys && ROUND_TRIP_THRESHOLDS.contains(&threshold));
             let value = (threshold.least() * rng.pick(&[1, 1, 2, 4, 16])).min(threshold.production());
             let name = format!("{threshold:?}");
             if is_drawn && chosen.as_ref().is_none_or(|chosen| chosen.split(' ').any(|one| one == name)) {

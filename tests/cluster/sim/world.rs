@@ -35,9 +35,6 @@ pub(crate) struct EventLog {
 impl EventLog {
     /// Logs an event of `host` with the current time.
     pub(crate) fn log(&self, host: &str, what: &str) {
-        if std::env::var("DBG").is_ok() && host != "client" {
-            println!("@{:?} {host}: {what}", self.now.get());
-        } // TEMP
         self.lines.borrow_mut().push(format!("{:>9.3} {host}: {what}", self.now.get().as_secs_f64()));
     }
 

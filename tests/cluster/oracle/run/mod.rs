@@ -63,9 +63,6 @@ pub(crate) struct Run {
 impl Run {
     pub(crate) fn start(mix: Mix) -> Run {
         let mut rng = Rng(mix.seed ^ 0x0072_756e);
-        if std::env::var("DBG").is_ok() {
-            drop(tracing_subscriber::fmt().without_time().with_max_level(tracing::Level::DEBUG).try_init());
-        } // TEMP
         #[cfg(debug_assertions)]
         let thresholds = SmallThresholds::draw(&mix);
         let mut cluster = Cluster::with_nodes(mix.nodes, mix.seed, with_reactors(mix.seed, mix.settings(&mut rng)));
@@ -269,7 +266,6 @@ impl Run {
     fn await_clients(&mut self, round: &Round, deadline: Duration) {
         while !self.clients.iter().all(JoinHandle::is_finished) {
             if self.now() > deadline {
-                self.debug(); // TEMP
                 self.fail(&format!("commands still fail or hang after {RECOVERY_LIMIT:?}:\n{}", last_failures(round)));
             }
             self.advance(1);
@@ -297,7 +293,6 @@ impl Run {
             evictable: self.mix.evictable(),
         };
         if let Err(report) = verify(&round.history.borrow(), tolerance) {
-            self.debug(); // TEMP
             self.fail(&report);
         }
         let history = round.history.borrow();
@@ -421,7 +416,6 @@ impl Run {
         }
     }
 
-    #[rustfmt::skip]    fn debug(&mut self) { let Ok(commands) = std::env::var("DBG") else { return }; for one in self.rounds.last().unwrap().history.borrow().iter() { println!("{}", one.to_string().replace(PADDING, "")); } for pass in 0..2 { for node in self.cluster.nodes() { for command in commands.split(';') { let p = self.cluster.send(node, command); self.cluster.world.advance(Duration::from_millis(100)); if p.is_finished() { for line in self.cluster.await_reply(&p).unwrap_or_default().lines() { println!("DBG{pass} {} {line}", node_name(node)); } } } } self.cluster.world.advance(Duration::from_secs(1)); } } // TEMP
     fn fail(&self, problem: &str) -> ! {
         let events = self.cluster.world.events.text();
         let faults = Vec::from_iter(events.lines().filter(|line| !line.contains(" client: ")).skip(self.mix.nodes));

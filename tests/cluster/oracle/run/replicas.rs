@@ -26,7 +26,6 @@ impl Run {
         let deadline = self.now() + BACKGROUND_LIMIT;
         while let Some(difference) = self.remove_equal(&mut keys) {
             if self.now() > deadline {
-                self.debug(); // TEMP
                 self.fail(&format!(
                     "replicas still differ after {BACKGROUND_LIMIT:?}:\n{}",
                     difference.replace(PADDING, "")
