@@ -1,4 +1,6 @@
 //! Joins, replacements, quarantines and hints move chunked collections at least half as fast as equal bytes of strings.
+//!
+//! Each test takes some sizes of collections, and all of them if `ANNULUS_CLUSTER_SEEDS` is set.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -305,60 +307,64 @@ fn compare(operation: fn(Run) -> Cost, nodes: usize, settings: Overrides, shape:
     collections
 }
 
+fn shapes(usual: &[Shape]) -> &[Shape] {
+    if std::env::var_os("ANNULUS_CLUSTER_SEEDS").is_some() { &[SMALL, MEDIUM, LARGE] } else { usual }
+}
+
 /// Like [`compare`], and nothing may be done twice.
 #[track_caller]
-fn compare_idle(operation: fn(Run) -> Cost, nodes: usize, settings: Overrides) {
-    for shape in [SMALL, MEDIUM, LARGE] {
+fn compare_idle(operation: fn(Run) -> Cost, nodes: usize, settings: Overrides, usual: &[Shape]) {
+    for &shape in shapes(usual) {
         let cost = compare(operation, nodes, settings, shape);
         assert_eq!((cost.failed_syncs, cost.reproposals), (0, 0), "{shape:?}");
     }
 }
 
 #[track_caller]
-fn compare_in_use(operation: fn(Run) -> Cost, nodes: usize) {
-    for shape in [SMALL, MEDIUM, LARGE] {
+fn compare_in_use(operation: fn(Run) -> Cost, nodes: usize, usual: &[Shape]) {
+    for shape in shapes(usual) {
         compare(operation, nodes, SETTINGS, shape.in_use());
     }
 }
 
 #[test]
 fn join_copies_collections_without_reproposals() {
-    compare_idle(Run::join, 3, SETTINGS);
+    compare_idle(Run::join, 3, SETTINGS, &[SMALL]);
 }
 
 #[test]
 fn join_copies_collections_at_the_previous_level() {
-    compare_idle(Run::join, 3, HELD);
+    compare_idle(Run::join, 3, HELD, &[LARGE]);
 }
 
 #[test]
 fn join_copies_collections_in_use() {
-    compare_in_use(Run::join, 3);
+    compare_in_use(Run::join, 3, &[MEDIUM]);
 }
 
 #[test]
 fn replacement_copies_collections_without_reproposals() {
-    compare_idle(Run::replace, 5, SETTINGS);
+    compare_idle(Run::replace, 5, SETTINGS, &[MEDIUM]);
 }
 
 #[test]
 fn quarantine_copies_collections_without_reproposals() {
-    compare_idle(Run::quarantine, 3, SETTINGS);
+    compare_idle(Run::quarantine, 3, SETTINGS, &[SMALL]);
 }
 
 #[test]
 fn quarantine_copies_collections_in_use() {
-    compare_in_use(Run::quarantine, 5);
+    compare_in_use(Run::quarantine, 5, &[LARGE]);
 }
 
 #[test]
 fn hints_deliver_collections_without_reproposals() {
-    compare_idle(Run::deliver_hints, 3, SETTINGS);
+    compare_idle(Run::deliver_hints, 3, SETTINGS, &[SMALL, LARGE]);
 }
 
 #[test]
 fn hints_deliver_collections_in_use() {
-    compare_in_use(Run::deliver_hints, 5);
+    compare_in_use(Run::deliver_hints, 5, &[MEDIUM]);
 }
 
 /// Updates of other keys make the node take the lead back, so that the hints of its partitions have an old ballot.
@@ -385,10 +391,10 @@ fn hints_deliver_collections_at_the_previous_level() {
 /// Whether a collection travels in a sync's response or by a catch-up, its bytes count against the limit.
 #[test]
 fn copies_of_a_join_follow_the_move_bandwidth() {
-    for shape in [SMALL, MEDIUM, Shape { keys: 2, bytes: 3_000_000, writers: 0 }] {
-        let cost = Run::new(3, &[("move-bandwidth", "1MB")], shape, true).join();
+    for &shape in shapes(&[LARGE]) {
+        let cost = Run::new(3, &[("move-bandwidth", "256KB")], shape, true).join();
         // The new node stores about three quarters of the keys.
-        let seconds = (shape.keys * shape.bytes / 2_000_000) as u32;
+        let seconds = (shape.keys * shape.bytes / 500_000) as u32;
         assert!(cost.time >= seconds * SECOND, "{shape:?}: {cost:?}");
     }
 }

@@ -97,4 +97,17 @@ fn replaced_value_stays_hidden_after_expiry() {
 }
 
 #[test] // TEMP
-fn temp_seeds() { for scrub in [&[][..], &[("scrub-interval", "0s")]] { for seed in 85..95 { let mut trio = Trio::found_with(seed, scrub); trio.suppress_health_reports(); trio.inject(Fault::Delay(0, 1, 450)); trio.inject(Fault::Delay(0, 2, 1500)); trio.world.advance(10 * SECOND); let t = trio.world.elapsed(); let r = trio.ask(2, "RENAME old new"); println!("{seed} {scrub:?} {r:?} {:?}", trio.world.elapsed() - t); } } } // TEMP
+fn temp_seeds() {
+    for scrub in [&[][..], &[("scrub-interval", "0s")]] {
+        for seed in 85..95 {
+            let mut trio = Trio::found_with(seed, scrub);
+            trio.suppress_health_reports();
+            trio.inject(Fault::Delay(0, 1, 450));
+            trio.inject(Fault::Delay(0, 2, 1500));
+            trio.world.advance(10 * SECOND);
+            let t = trio.world.elapsed();
+            let r = trio.ask(2, "RENAME old new");
+            println!("{seed} {scrub:?} {r:?} {:?}", trio.world.elapsed() - t);
+        }
+    }
+} // TEMP
