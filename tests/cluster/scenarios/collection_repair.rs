@@ -282,7 +282,7 @@ impl Run {
         self.load();
         self.cluster.world.advance(3 * SECOND);
         let info = self.cluster.ask(0, "INFO cluster");
-        let kept = info.split([',', '\r']).filter_map(|field| field.strip_prefix("hints_kept="));
+        let kept = info.split([',', '\r']).filter_map(|field| field.strip_prefix("hints="));
         let hints = kept.map(|count| count.parse::<usize>().unwrap()).sum();
         assert!(hints >= self.shape.keys / 3, "{info}");
         hints
@@ -373,11 +373,15 @@ fn leader_fetches_and_reproposes_small_collections_together() {
     let mut run = Run::new(3, &[("handoff-bandwidth", "512KB")], SMALL, true);
     run.load_without_one_node();
     run.cluster.inject(Fault::Start(2));
+    // The first pages may arrive before the node can send requests.
+    run.until(|run| run.total("hints_delivered") > 0);
+    run.cluster.world.advance(SECOND / 2);
+    let copies = run.total("collection_copies");
     let time = run.until(|run| {
         (0..10).for_each(|key| drop(run.cluster.send(0, &format!("INCR count{key}"))));
         run.total("hints_bytes") == 0
     });
-    assert_eq!((run.total("collection_copies"), run.total("hints_refused")), (0, 0));
+    assert_eq!((run.total("collection_copies"), run.total("hints_refused")), (copies, 0));
     let cost = run.finish(time, 0);
     assert!(cost.reproposals > SMALL.keys / 20, "{cost:?}");
 }

@@ -78,7 +78,7 @@ fn missed_delta_requires_the_base_or_all_elements() {
     let (missed, late) = (push(&one, 400), push(&one, 401));
     assert_eq!(merge_record(&other, "list", &late.view(), REPAIR), MergeResult::MissingBase);
     assert_eq!(list(&other).len(), 400, "nothing was done");
-    assert!(!other.replica.leadership().take_pending_reproposals().is_empty());
+    assert!(!other.replica.leadership().has_pending_reproposals(), "the caller decides whether to fetch or repropose");
     // The deltas apply in order, and duplicates are harmless.
     [&missed, &late, &late, &missed].into_iter().for_each(|record| assert_stored(&other, record));
     assert_eq!(list(&other), list(&one));
