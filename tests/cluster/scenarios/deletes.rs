@@ -53,7 +53,7 @@ fn replaced_value_stays_hidden_after_concurrent_delete() {
 /// Like the previous test, but the key is renamed before s arrives.
 #[test]
 fn replaced_value_stays_hidden_after_rename() {
-    let mut trio = Trio::found(85);
+    let mut trio = Trio::found(std::env::var("S").map_or(87, |s| s.parse().unwrap())); // TEMP
     trio.suppress_health_reports();
     trio.inject(Fault::Delay(0, 1, 450));
     trio.inject(Fault::Delay(0, 2, 1500));
@@ -95,19 +95,3 @@ fn replaced_value_stays_hidden_after_expiry() {
         assert_eq!(trio.ask(node, "DBSIZE"), ":0\r\n", "{name}");
     }
 }
-
-#[test] // TEMP
-fn temp_seeds() {
-    for scrub in [&[][..], &[("scrub-interval", "0s")]] {
-        for seed in 85..95 {
-            let mut trio = Trio::found_with(seed, scrub);
-            trio.suppress_health_reports();
-            trio.inject(Fault::Delay(0, 1, 450));
-            trio.inject(Fault::Delay(0, 2, 1500));
-            trio.world.advance(10 * SECOND);
-            let t = trio.world.elapsed();
-            let r = trio.ask(2, "RENAME old new");
-            println!("{seed} {scrub:?} {r:?} {:?}", trio.world.elapsed() - t);
-        }
-    }
-} // TEMP

@@ -63,7 +63,8 @@ fn mixed_pipeline_is_one_transaction() {
 fn ordering_and_levels_decide_what_is_a_transaction() {
     let mut cluster = found(3, &[]);
     for (pipeline, replies, runs) in [
-        ("SET a 1; INCR a; GET a; DEL a", "+OK :2 2 :1", 0),
+        ("SET a 1; INCR a; GET a; GETDEL a", "+OK :2 2 2", 0),
+        ("DEL a", ":0", 1),
         ("MSET a 1 b 2", "+OK", 1),
         ("GET a; GET b", "1 2", 1),
         ("CONSISTENCY ORDERING SLOT; SET a 1; INCR b; MSET a 1 b 2; MGET a b", "+OK +OK :3 +OK *2 1 2", 0),
@@ -78,7 +79,7 @@ fn ordering_and_levels_decide_what_is_a_transaction() {
         ("CONFIG SET exactly-once-updates yes; INCR a; INCR a", "+OK :2 :3", 1),
         ("SET a 1 EX 100", "+OK", 0),
         ("SET a 1 NX", "$-1", 1),
-        ("DEL a", ":1", 1),
+        ("GETDEL a", "1", 1),
         ("UNLINK a", ":0", 1),
     ] {
         check(&mut cluster, 0, pipeline, replies, runs);
