@@ -220,7 +220,9 @@ fn single_node_reports_a_damaged_hash_and_never_returns_a_part_as_the_whole() {
     alone.repair_like_previous_release(0, &["hash", "list"], 0);
     alone.start_and_scrub(0);
     assert_eq!(alone.persistence_field(0, "collections_damaged"), "2");
-    assert_eq!(alone.ask(0, "HGETALL hash"), "-ERR the stored value cannot be read\r\n");
+    for command in ["HGETALL hash", "DUMP hash"] {
+        assert_eq!(alone.ask(0, command), "-ERR the stored value cannot be read\r\n");
+    }
     assert_eq!(alone.ask(0, "DEL list"), ":1\r\n");
     alone.world.advance(11 * SECOND);
     assert_eq!(alone.persistence_field(0, "collections_damaged"), "1");

@@ -11,9 +11,9 @@ use annulus_model::collection::chunks::MissingChunk;
 use annulus_model::collection::list::large::LargeList;
 use annulus_model::collection::sorted::{LargeSortedSet, SortedSet};
 use annulus_model::collection::string::ChunkedString;
-use annulus_model::collection::{HashCodec, LargeMap, SetCodec, Unreadable, first_expiry};
-use serde::Serialize;
+use annulus_model::collection::{Element, ElementCodec, HashCodec, LargeMap, SetCodec, Unreadable, first_expiry};
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 
 use crate::command::keys::dump::collections::{put_field, put_header, put_members};
 use crate::command::keys::dump::payload::{TYPE_STRING, put_length, put_string};
@@ -56,14 +56,16 @@ pub(crate) fn encode_piece(
         ValueKind::Set => {
             let set = LargeMap::<SetCodec>::read(header, NO_INLINE_LIMIT)?;
             let start = |out: &mut Vec<u8>| put_header(kind, set.len(), None, out);
-            fill(position, start, |hash, out| set.visit_bucket(hash, chunks, |member| put_string(member.name, out)))
+            fill(position, start, |at, out| visit_bucket(&set, at, chunks, |member| put_string(member.name, out)))
         }
         ValueKind::Hash => {
             let hash = LargeMap::<HashCodec>::read(header, NO_INLINE_LIMIT)?;
             // Expired fields are counted in the header, so they are written too. Readers drop them.
             let base = first_expiry(header).map(|_| EXPIRY_BASE);
             let start = |out: &mut Vec<u8>| put_header(kind, hash.len(), base, out);
-            fill(position, start, |at, out| hash.visit_bucket(at, chunks, |field| put_field(field, (base, slew), out)))
+            fill(position, start, |at, out| {
+                visit_bucket(&hash, at, chunks, |field| put_field(field, (base, slew), out))
+            })
         }
         ValueKind::SortedSet => {
             let set = LargeSortedSet::read(header, NO_INLINE_LIMIT)?;
@@ -77,6 +79,33 @@ pub(crate) fn encode_piece(
             })
         }
     }
+}
+
+/// A position in a hash or a set.
+#[derive(Default, Serialize, Deserialize)]
+struct BucketPosition {
+    /// The lowest hash of the bucket.
+    from: u32,
+    /// The number of elements before it.
+    count: usize,
+}
+
+/// Visits one bucket and returns the position of the next. A lost bucket looks like an empty one, so this fails if the
+/// buckets do not add up to the count that the encoding began with.
+fn visit_bucket<F: ElementCodec>(
+    map: &LargeMap<F>,
+    BucketPosition { from, mut count }: BucketPosition,
+    chunks: &mut ViewChunks<'_>,
+    mut visit: impl FnMut(Element<'_>),
+) -> Result<Option<BucketPosition>, MissingChunk> {
+    let next = map.visit_bucket(from, chunks, |element| {
+        count += 1;
+        visit(element);
+    })?;
+    if next.is_none() && count != map.len() {
+        return Err(MissingChunk::Unreadable);
+    }
+    Ok(next.map(|from| BucketPosition { from, count }))
 }
 
 /// Builds a piece from steps, each of which appends some bytes and returns the position of the next. `start` writes
