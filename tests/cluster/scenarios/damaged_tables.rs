@@ -1,4 +1,6 @@
 //! Tests that all replicas have equal elements again after a block of an SSTable is damaged on one of them.
+//!
+//! `ANNULUS_CLUSTER_SEEDS` above 1 damages more blocks, and fails the power at every point.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -9,6 +11,7 @@ use annulus::cli::{LostLedger, SalvageMode, salvage};
 use annulus_env::sim::{self, OperationKind, SimDisk};
 use annulus_env::{Disk as _, OpenMode};
 
+use crate::scenarios::random_registers::env_number;
 use crate::sim::cluster::{Cluster, Overrides};
 use crate::sim::faults::{Fault, Rng, node_name};
 use crate::sim::machine::CrashKind;
@@ -22,6 +25,8 @@ const STRING_ELEMENTS: u64 = 2400;
 const ELEMENT_BYTES: u64 = 32;
 
 pub(super) const SETTINGS: Overrides = &[("reactors", "4")];
+/// For the tests that mostly wait.
+pub(super) const ONE_REACTOR: Overrides = &[("reactors", "1")];
 /// One collection of each chunked type.
 pub(super) const KEYS: [&str; 7] = ["hash", "set", "zset", "list", "stream", "string", "ttls"];
 
@@ -278,7 +283,7 @@ fn any_block_may_be_damaged() {
     let mut trio = Cluster::with_nodes(3, 6704, SETTINGS);
     let mut rng = Rng(6704);
     trio.write_generation(0);
-    for round in 1..=7 {
+    for round in 1..=2 * env_number("ANNULUS_CLUSTER_SEEDS", 1) {
         let node = round as usize % 3;
         trio.flush_memtable(node);
         trio.write_generation(round);
@@ -288,10 +293,10 @@ fn any_block_may_be_damaged() {
         let table = &store_files(&disk, ".table")[0];
         let bytes = read_file(&disk, table).len() as u64;
         match round {
-            1 => disk.flip_bit(table, 8 * 20),
+            1 => disk.cut(table, bytes / 2),
             2 => disk.flip_bit(table, 8 * bytes - 1),
             3 => disk.flip_bit(table, 8 * (bytes - 400)),
-            4 => disk.cut(table, bytes / 2),
+            4 => disk.flip_bit(table, 8 * 20),
             5 => disk.cut(table, 0),
             _ => disk.flip_bit(table, rng.below(8 * bytes)),
         }
@@ -321,22 +326,23 @@ fn fail_during_salvage(disk: &SimDisk, change: u64) -> Arc<AtomicBool> {
 /// The power fails later and later in the salvage, until one of them has replaced the table.
 #[test]
 fn salvage_survives_a_power_loss_at_any_point() {
-    let mut trio = Cluster::with_nodes(3, 6705, SETTINGS);
+    let mut trio = Cluster::with_nodes(3, 6705, ONE_REACTOR);
     trio.write_two_tables(1);
     let disk = trio.stop_for_damage(1);
     let expected = trio.elements(0);
     KEYS.iter().for_each(|key| damage_element(&disk, ".table", key, 1));
-    let mut crashes = 0;
+    let step = if env_number("ANNULUS_CLUSTER_SEEDS", 1) > 1 { 1 } else { 4 };
+    let mut change = 0;
     trio.start_and_find_damage(1);
     while trio.persistence_field(1, "tables_damaged") != "0" {
         let disk = trio.world.machine(node_name(1)).disk();
-        let has_failed = fail_during_salvage(&disk, crashes);
+        let has_failed = fail_during_salvage(&disk, change);
         trio.world.advance_until(90 * SECOND, |_| has_failed.load(Ordering::Relaxed));
         trio.inject(Fault::Die(1, CrashKind::Power));
-        crashes += 1;
+        change += step;
         trio.start_and_find_damage(1);
     }
-    assert!(crashes > 5, "{crashes}");
+    assert!(change > 5, "{change}");
     trio.wait_until_repaired(1);
     assert_eq!(trio.wrong_keys(&expected), []);
     assert!(trio.ask(1, "INFO keyspace").contains("keys=7,"), "{}", trio.ask(1, "INFO keyspace"));
@@ -359,7 +365,7 @@ fn offline_salvage_of_a_table_has_the_collections_copied() {
 /// The later frames have newer records, which refer to the lost chunks.
 #[test]
 fn offline_salvage_of_the_wal_has_the_collections_copied() {
-    let mut trio = Cluster::with_nodes(3, 6707, SETTINGS);
+    let mut trio = Cluster::with_nodes(3, 6707, ONE_REACTOR);
     trio.write_generation(0);
     trio.flush_memtable(1);
     trio.write_generation(1);

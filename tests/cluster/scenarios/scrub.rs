@@ -9,7 +9,7 @@ use annulus::storage::{Durability, Options};
 use annulus_env::Disk;
 use annulus_kv::replica::recount;
 
-use crate::scenarios::damaged_tables::{KEYS, SETTINGS, damage_element, damage_middle};
+use crate::scenarios::damaged_tables::{KEYS, ONE_REACTOR, SETTINGS, damage_element, damage_middle};
 use crate::sim::cluster::{Cluster, Overrides};
 use crate::sim::faults::{Fault, node_name};
 use crate::sim::resp_value::RespValue;
@@ -99,7 +99,7 @@ fn missing_chunks_are_found_and_restored_at_level_2() {
 /// The older chunks of the hash, the list and the string have the same counts and sizes as the lost ones.
 #[test]
 fn stale_chunks_are_outvoted_and_restored() {
-    let mut trio = Cluster::with_nodes(3, 6713, SETTINGS);
+    let mut trio = Cluster::with_nodes(3, 6713, ONE_REACTOR);
     trio.write_two_tables(1);
     trio.repair_like_previous_release(1, &KEYS, 1);
     let expected = trio.elements(0);
@@ -119,7 +119,7 @@ fn stale_chunks_are_outvoted_and_restored() {
 /// No replica can supply the lost chunk, but the rest of the string must stay, and so must a quorum.
 #[test]
 fn replicas_that_are_damaged_together_keep_the_collection() {
-    let mut trio = Cluster::with_nodes(3, 6718, SETTINGS);
+    let mut trio = Cluster::with_nodes(3, 6718, ONE_REACTOR);
     trio.write_generation(0);
     let expected = trio.elements(0);
     (0..3).for_each(|node| trio.flush_memtable(node));
@@ -139,7 +139,7 @@ fn replicas_that_are_damaged_together_keep_the_collection() {
 
 #[test]
 fn comparison_waits_for_an_absent_replica() {
-    let mut trio = Cluster::with_nodes(3, 6714, SETTINGS);
+    let mut trio = Cluster::with_nodes(3, 6714, ONE_REACTOR);
     trio.write_two_tables(1);
     trio.repair_like_previous_release(1, &["string"], 1);
     let expected = trio.elements(0);
@@ -156,7 +156,7 @@ fn comparison_waits_for_an_absent_replica() {
 
 #[test]
 fn damaged_copy_is_not_used_while_it_cannot_be_repaired() {
-    let mut trio = Cluster::with_nodes(3, 6715, SETTINGS);
+    let mut trio = Cluster::with_nodes(3, 6715, ONE_REACTOR);
     trio.write_generation(0);
     trio.flush_memtable(1);
     let expected = trio.elements(0);
