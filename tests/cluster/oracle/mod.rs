@@ -36,7 +36,7 @@ use crate::oracle::run::Run;
 use crate::scenarios::random_registers::env_number;
 
 /// They cover all cluster sizes and features in about a minute.
-const FIXED_SEEDS: &[u64] = &[0, 1, 3, 5, 9, 13, 19, 20, 29, 476, 10014, 41937];
+const FIXED_SEEDS: &[u64] = &[5, 9, 104, 105, 114, 124, 134, 138, 200, 202, 205, 476];
 
 #[test]
 fn histories_are_those_of_a_single_redis() {

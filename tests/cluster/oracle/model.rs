@@ -27,7 +27,7 @@ pub(crate) struct Tolerance {
     pub(crate) subscriber_count: bool,
     /// Whether the messages of a channel may overtake each other.
     pub(crate) message_order: bool,
-    /// Whether TIME may go back.
+    /// Whether TIME may stand still or go back.
     pub(crate) time_order: bool,
     pub(crate) evictable: Evictable,
 }

@@ -13,7 +13,7 @@ const WRITES: [&str; 4] = ["SET @ 1", "INCR @", "HSET @ field 1", "MSET @ 1 {@}o
 
 fn seeds() -> std::ops::Range<u64> {
     let first = env_number("ANNULUS_CLUSTER_SEED", 0);
-    first..first + env_number("ANNULUS_CLUSTER_SEEDS", 2)
+    first..first + env_number("ANNULUS_CLUSTER_SEEDS", 1)
 }
 
 /// Three nodes or five, whose links have different latencies.

@@ -13,8 +13,10 @@ fn is_still(ring: &str) -> bool {
 impl Run {
     pub(super) fn join(&mut self) {
         let by = self.staying_node();
-        self.cluster.join(by);
-        self.work_until(by, "RING", |ring| !is_still(ring));
+        let name = format!("\r\n{}\r\n", node_name(self.cluster.join(by)));
+        // All moves may pass during one round, so RING need not show any.
+        let placements = Vec::from_iter((0..40).map(|key| format!("RING KEY {key}"))).join("\n");
+        self.work_until(by, &placements, |replies| replies.contains(&name));
         self.work_until(by, "RING", is_still);
     }
 

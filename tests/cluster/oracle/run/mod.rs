@@ -284,12 +284,14 @@ impl Run {
             self.spawn(Rc::clone(round).retry_all(node, requests));
             self.await_clients(round, deadline);
         }
+        // At level 2, a pipeline that runs on another node has one TIME.
+        let pipelines_share_time = self.mix.has(Feature::HeldLevel) && self.mix.has(Feature::Pipelines);
         let tolerance = Tolerance {
             clock_ms: if self.is_healthy { HEALTHY_SKEW_MS } else { MAX_SKEW_MS },
             slot_order: self.mix.has(Feature::SlotOrdering),
             subscriber_count: !self.is_healthy,
             message_order: !self.is_healthy || !self.mix.has(Feature::MessageOrder),
-            time_order: !self.is_healthy && self.mix.has(Feature::ClockSteps),
+            time_order: !self.is_healthy && self.mix.has(Feature::ClockSteps) || pipelines_share_time,
             evictable: self.mix.evictable(),
         };
         if let Err(report) = verify(&round.history.borrow(), tolerance) {
