@@ -74,6 +74,8 @@ bugs! {
     BatchIgnoresOwnFlush,
     /// A delete removes only the versions that it has seen, and has no ballot.
     DeleteLeavesNoMarker,
+    /// A SET in a transaction takes the place of the value that it replaces, below SETs that it has not seen.
+    OverwriteInheritsBase,
     /// A replica acknowledges a delete without storing it.
     ReplicaDropsTombstone,
     /// A replica with old data counts towards quorums.

@@ -37,6 +37,7 @@ fn mix_for(bug: Bug, seed: u64) -> Mix {
         WatchIgnoresTombstone => (3, &[UndoneWrites]),
         FlushLocksNothing => (3, &[FlushRaces, UnevenLinks]),
         BatchIgnoresOwnFlush => (3, &[Multi, Scripts, Pipelines, Flushes]),
+        OverwriteInheritsBase => (3, &[StrandedSets]),
         ReplicaDropsTombstone => (3, &[ReadBack]),
         RestoreSkipsQuarantine => (3, &[Restores, LaggingReplica, ReadBack]),
         ReadOvertakesWrite => (3, &[Pipelines]),

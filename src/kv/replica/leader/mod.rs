@@ -345,6 +345,7 @@ impl WriteContext<'_> {
         let own = Dot { time: Time(dot.time.0.saturating_sub(1)), ..dot };
         let own = std::cmp::max_by_key(inherited, own, |base| base.recency());
         let base = match leader.base {
+            BaseRule::Own if Bug::OverwriteInheritsBase.is_planted() => inherited,
             BaseRule::Own => own,
             BaseRule::OwnIfLive if old.winner(self.now.own_ms()).is_some() => own,
             BaseRule::Inherited | BaseRule::OwnIfLive => inherited,
