@@ -57,7 +57,9 @@ fn commands(key: &str, generation: u64) -> Vec<String> {
         "list" if generation == 0 => vec![format!("RPUSH list {}", all(&new).join(" "))],
         "list" => all(&|index| format!("LSET list {index} {}", new(index))),
         "stream" => {
-            let mut commands = all(&|index| format!("XADD stream {}-{index} f {}", generation + 1, new(index)));
+            // The root of the tree is in the record, so the entries must not fit in one node.
+            let (time, padding) = (generation + 1, "x".repeat(200));
+            let mut commands = all(&|index| format!("XADD stream {time}-{index} f {} g {padding}", new(index)));
             commands.extend((generation == 0).then(|| "XGROUP CREATE stream group 0".to_owned()));
             commands.push(format!("XREADGROUP GROUP group c{generation} COUNT 150 STREAMS stream >"));
             commands
