@@ -337,9 +337,9 @@ fn writes_wait_only_until_a_majority_has_caught_up() {
     trio.world.network.limit_bandwidth(3 << 20);
     [leader, second, third].into_iter().for_each(|node| trio.inject(Fault::Start(node)));
     trio.wait_for_all();
-    let first = trio.send(leader, "RPUSH {t} first");
-    trio.world.advance(100 * MS);
+    // The leader's hints have started both copies.
     trio.inject(Fault::Delay(leader, third, 250));
+    let first = trio.send(leader, "RPUSH {t} first");
     trio.world.advance(SECOND);
     let mut clients = [Client::new(leader, "RPUSH {t} NEW")];
     let bytes = run(&mut trio, &mut clients, SECOND);
