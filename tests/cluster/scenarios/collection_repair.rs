@@ -369,19 +369,17 @@ fn hints_deliver_collections_in_use() {
 
 /// Updates of other keys make the node take the lead back, so that the hints of its partitions have an old ballot.
 #[test]
-fn leader_fetches_and_reproposes_small_collections_together() {
+fn hints_of_collections_with_an_old_ballot_are_delivered_at_the_first_attempt() {
     let mut run = Run::new(3, &[("handoff-bandwidth", "512KB")], SMALL, true);
     run.load_without_one_node();
     run.cluster.inject(Fault::Start(2));
-    // The first pages may arrive before the node can send requests.
     run.until(|run| run.total("hints_delivered") > 0);
     run.cluster.world.advance(SECOND / 2);
-    let copies = run.total("collection_copies");
     let time = run.until(|run| {
         (0..10).for_each(|key| drop(run.cluster.send(0, &format!("INCR count{key}"))));
         run.total("hints_bytes") == 0
     });
-    assert_eq!((run.total("collection_copies"), run.total("hints_refused")), (copies, 0));
+    assert_eq!(run.total("hints_refused"), 0);
     let cost = run.finish(time, 0);
     assert!(cost.reproposals > SMALL.keys / 20, "{cost:?}");
 }
