@@ -53,7 +53,7 @@ fn replaced_value_stays_hidden_after_concurrent_delete() {
 /// Like the previous test, but the key is renamed before s arrives.
 #[test]
 fn replaced_value_stays_hidden_after_rename() {
-    let mut trio = Trio::found(std::env::var("S").map_or(87, |s| s.parse().unwrap())); // TEMP
+    let mut trio = Trio::found(87);
     trio.suppress_health_reports();
     trio.inject(Fault::Delay(0, 1, 450));
     trio.inject(Fault::Delay(0, 2, 1500));
