@@ -86,7 +86,7 @@ fn missing_chunks_are_found_and_restored_at_level_2() {
     let expected = trio.elements(0);
     trio.repair_like_previous_release(1, &KEYS, 0);
     let findings = trio.check_offline(1);
-    for key in KEYS.into_iter().filter(|key| *key != "stream") {
+    for key in KEYS {
         assert!(findings.iter().any(|what| what.contains(&format!("\"{key}\" (database 0)"))), "{key}: {findings:?}");
     }
     trio.start_and_scrub(1);
