@@ -33,7 +33,7 @@ const TIME_SLICE: Duration = Duration::from_millis(1);
 pub(super) fn is_read_only(txn: ClusterTxn<'_>) -> bool {
     txn.commands.iter().all(|command| match command.resolved.command.flags.has(CommandFlags::READONLY) {
         true => !uses_databases(command),
-        false => command.resolved.command.role == CommandRole::Select,
+        false => matches!(command.resolved.command.role, CommandRole::Select | CommandRole::Time),
     })
 }
 

@@ -5,6 +5,7 @@ use annulus_model::causality::Time;
 use crate::scenarios::key_locks_cluster::{LockCluster, MS, SECOND};
 use crate::sim::cluster::Cluster;
 use crate::sim::faults::{Fault, node_name};
+use crate::sim::machine::CrashKind;
 use crate::sim::trio::Trio;
 
 fn delay_all_links(trio: &mut Trio, ms: u64) {
@@ -189,4 +190,14 @@ fn time_stands_still_within_a_block_of_a_pipeline() {
         let times = Vec::from_iter(reply.lines().filter_map(|line| line.parse::<u64>().ok()));
         assert!(times.len() == 3 && times[0] == times[1] && times[1] < times[2], "{reply}");
     }
+}
+
+#[test]
+fn time_does_not_make_a_reading_transaction_lock_its_keys() {
+    let mut trio = Trio::found(6708);
+    trio.expect_ok(0, "SET k v");
+    trio.inject(Fault::Die(2, CrashKind::Kill));
+    trio.world.advance(3 * SECOND);
+    let reply = trio.ask(0, "CONSISTENCY WRITE ALL\nMULTI\nGET k\nTIME\nEXEC");
+    assert!(reply.contains("*2\r\n$1\r\nv\r\n*2\r\n"), "{reply}");
 }

@@ -15,7 +15,7 @@ use futures_util::future::{BoxFuture, join};
 use serde::{Deserialize, Serialize};
 
 use crate::coordinator::scrub::Scrub;
-use crate::coordinator::scrub::verdict::{Verdict, judge};
+use crate::coordinator::scrub::verdict::{Verdict, judge, judge_alone};
 use crate::coordinator::{Coordinator, Rpc};
 use crate::replica::{
     AUDIT_STEP_BYTES, AuditGoal, AuditResult, AuditedDot, CollectionAudit, DamagedCopy, Failure, Replica, is_valid_key,
@@ -49,9 +49,22 @@ enum AuditResponse {
 /// The results of one audit, by collection.
 struct Audited {
     chunk_sets: Vec<Option<u64>>,
+    /// The versions that this node has opened.
+    opened: Vec<Option<AuditedDot>>,
     own: Vec<AuditResult>,
     /// Those of the replicas that have answered to the end.
     others: Vec<Vec<AuditResult>>,
+}
+
+impl Audited {
+    /// The results of the others for one collection. A version older than the local one cannot replace it.
+    fn others_of(&self, index: usize) -> Vec<AuditResult> {
+        let usable = |result: AuditResult| match result {
+            AuditResult::Digest { version, .. } if Some(version) < self.opened[index] => AuditResult::Unknown,
+            result => result,
+        };
+        self.others.iter().map(|results| usable(results[index])).collect()
+    }
 }
 
 impl Scrub<'_> {
@@ -67,8 +80,11 @@ impl Scrub<'_> {
             let mut undecided = Vec::new();
             for (index, cell) in cells.into_iter().enumerate() {
                 let Some(chunk_set) = audited.chunk_sets[index] else { continue };
-                let theirs = Vec::from_iter(audited.others.iter().map(|results| results[index]));
-                match judge(audited.own[index], &theirs, replicas, asked.len() == others.len()) {
+                let verdict = match self.have_digests() {
+                    true => judge(audited.own[index], &audited.others_of(index), replicas, asked.len() == others.len()),
+                    false => judge_alone(audited.own[index], replicas),
+                };
+                match verdict {
                     Verdict::Sound => damaged.remove(&[cell]),
                     Verdict::Undecided => undecided.push(cell),
                     verdict @ (Verdict::Repairable | Verdict::Damaged) => {
@@ -87,6 +103,11 @@ impl Scrub<'_> {
         Ok(())
     }
 
+    /// Whether the other members can be asked for their digests.
+    fn have_digests(&self) -> bool {
+        self.coordinator.cluster().is_some_and(|cluster| cluster.level() >= ProtocolLevel::ELEMENT_DIGESTS)
+    }
+
     /// Returns the number of replicas of `partition`, and the others that can be asked, beginning with the one after
     /// this node. Returns `None` if this node is no replica.
     fn other_replicas(&self, partition: PartitionId) -> Option<(usize, Vec<NodeNumber>)> {
@@ -95,7 +116,7 @@ impl Scrub<'_> {
         let replicas = nodes.len();
         let own = nodes.iter().position(|node| *node == cluster.me())?;
         nodes.rotate_left(own);
-        let can_answer = cluster.level() >= ProtocolLevel::ELEMENT_DIGESTS;
+        let can_answer = self.have_digests();
         nodes.retain(|node| can_answer && *node != cluster.me() && cluster.is_responsive(*node));
         Some((replicas, nodes))
     }
@@ -103,13 +124,14 @@ impl Scrub<'_> {
     async fn run_audit(&mut self, cells: &[Vec<u8>], asked: &[NodeNumber]) -> Result<Audited, Failure> {
         let coordinator = self.coordinator;
         let id = coordinator.replica.next_random();
-        let opened = ask(coordinator, asked, &AuditRequest::Open { id, cells: cells.to_vec() }).await;
+        let answers = ask(coordinator, asked, &AuditRequest::Open { id, cells: cells.to_vec() }).await;
         let own_cells = cells.to_vec();
         let mut audit = coordinator.at_low_priority(move |replica| replica.open_audit(&own_cells)).await?;
         let chunk_sets = audit.chunk_sets();
-        let mut versions = audit.versions();
+        let opened = audit.versions();
+        let mut versions = opened.clone();
         let mut reading = Vec::new();
-        for (node, response) in opened {
+        for (node, response) in answers {
             if let AuditResponse::Opened(theirs) = response {
                 versions.iter_mut().zip(theirs).for_each(|(newest, theirs)| *newest = theirs.max(*newest));
                 reading.push(node);
@@ -121,7 +143,7 @@ impl Scrub<'_> {
         let mut others = Vec::new();
         loop {
             if let Some(own) = audit.results().filter(|_| reading.is_empty()) {
-                return Ok(Audited { chunk_sets, own: own.to_vec(), others });
+                return Ok(Audited { chunk_sets, opened, own: own.to_vec(), others });
             }
             let goal = goal.clone();
             let step = coordinator.at_low_priority(move |replica| (audit.step(replica, &goal), audit));

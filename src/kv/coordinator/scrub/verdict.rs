@@ -16,16 +16,24 @@ pub(super) enum Verdict {
     Undecided,
 }
 
+/// Judges the result `own` in a cluster whose replicas cannot be asked, and are taken to be sound.
+pub(super) fn judge_alone(own: AuditResult, replicas: usize) -> Verdict {
+    match own {
+        AuditResult::Inconsistent if replicas >= MIN_REPLICAS_TO_REPAIR => Verdict::Repairable,
+        _ => judge(own, &[], replicas, true),
+    }
+}
+
 /// Judges the result `own`, given those of the `others` that were asked. `is_final` means that no more can be asked.
 pub(super) fn judge(own: AuditResult, others: &[AuditResult], replicas: usize, is_final: bool) -> Verdict {
     let (version, digest) = match own {
         AuditResult::Unknown => return Verdict::Undecided,
         AuditResult::Digest { version, digest } => (version, digest),
         AuditResult::Inconsistent => {
-            let are_all_inconsistent = !others.is_empty() && others.iter().all(|it| *it == AuditResult::Inconsistent);
-            return match (replicas >= MIN_REPLICAS_TO_REPAIR, are_all_inconsistent) {
-                (true, false) => Verdict::Repairable,
-                (true, true) if !is_final => Verdict::Undecided,
+            let has_source = others.iter().any(|other| matches!(other, AuditResult::Digest { .. }));
+            return match (replicas >= MIN_REPLICAS_TO_REPAIR, has_source) {
+                (true, true) => Verdict::Repairable,
+                (true, false) if !is_final || others.is_empty() => Verdict::Undecided,
                 _ => Verdict::Damaged,
             };
         }
@@ -49,7 +57,7 @@ pub(super) fn judge(own: AuditResult, others: &[AuditResult], replicas: usize, i
 
 #[cfg(test)]
 mod tests {
-    use super::{Verdict, judge};
+    use super::{Verdict, judge, judge_alone};
     use crate::replica::AuditResult::{self, Inconsistent, Unknown};
     use crate::replica::AuditedDot;
 
@@ -80,8 +88,11 @@ mod tests {
     }
 
     #[test]
-    fn inconsistent_copy_is_replaced_unless_all_are() {
-        assert_eq!(judge(Inconsistent, &[], 3, true), Verdict::Repairable);
+    fn inconsistent_copy_is_replaced_only_if_another_is_sound() {
+        assert_eq!(judge_alone(Inconsistent, 3), Verdict::Repairable);
+        assert_eq!(judge_alone(Inconsistent, 1), Verdict::Damaged);
+        assert_eq!(judge(Inconsistent, &[], 3, true), Verdict::Undecided);
+        assert_eq!(judge(Inconsistent, &[Inconsistent, Unknown], 3, true), Verdict::Damaged);
         assert_eq!(judge(Inconsistent, &[Inconsistent], 3, false), Verdict::Undecided);
         assert_eq!(judge(Inconsistent, &[Inconsistent, digest(1, 7)], 3, true), Verdict::Repairable);
         assert_eq!(judge(Inconsistent, &[Inconsistent, Inconsistent], 3, true), Verdict::Damaged);

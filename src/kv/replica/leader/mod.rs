@@ -303,6 +303,10 @@ impl Replica {
 
     fn is_bootstrap_source(&self, partition: PartitionId, node: NodeNumber) -> bool {
         let Some(state) = self.partition_state(partition).filter(|_| self.has_gaps(partition)) else { return false };
+        // A salvage that is cancelled ends the quarantine without the comparisons that check what the source has sent.
+        if self.data_loss().is_some_and(|loss| self.is_salvage_pending(loss)) {
+            return false;
+        }
         let node = u64::from(node.0) + 1;
         let before = state.bootstrap_source.compare_exchange(0, node, Ordering::AcqRel, Ordering::Acquire);
         before.is_ok() || before == Err(node)
