@@ -20,6 +20,8 @@ use crate::sim::resp_value::RespValue;
 const SECOND: Duration = Duration::from_secs(1);
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(600);
 const ELEMENTS: u64 = 200;
+/// How many entries of the stream each generation delivers to a consumer.
+const DELIVERED: u64 = 150;
 /// The size of the chunked string, in elements.
 const STRING_ELEMENTS: u64 = 2400;
 const ELEMENT_BYTES: u64 = 32;
@@ -61,7 +63,7 @@ fn commands(key: &str, generation: u64) -> Vec<String> {
             let (time, padding) = (generation + 1, "x".repeat(200));
             let mut commands = all(&|index| format!("XADD stream {time}-{index} f {} g {padding}", new(index)));
             commands.extend((generation == 0).then(|| "XGROUP CREATE stream group 0".to_owned()));
-            commands.push(format!("XREADGROUP GROUP group c{generation} COUNT 150 STREAMS stream >"));
+            commands.push(format!("XREADGROUP GROUP group c{generation} COUNT {DELIVERED} STREAMS stream >"));
             commands
                 .push(format!("XACK stream group {}", all(&|index| format!("{generation}-{}", 2 * index)).join(" ")));
             commands
@@ -123,8 +125,8 @@ pub(super) fn damage_element(disk: &SimDisk, kind: &str, key: &str, generation: 
             let element = element(key, generation, index);
             bytes.windows(element.len()).position(|window| window == element.as_bytes())
         };
-        // The newest entries of a stream are in its record.
-        let first = if key == "stream" { ELEMENTS / 10 } else { ELEMENTS / 2 };
+        // The first entries of a stream are also in the reply to XREADGROUP, which the transaction log stores.
+        let first = if key == "stream" { DELIVERED + 5 } else { ELEMENTS / 2 };
         let offset = (first..ELEMENTS).find_map(offset_of)?;
         Some((path, offset))
     });
@@ -142,8 +144,11 @@ impl Cluster {
     /// Writes a generation of all collections to all replicas.
     pub(super) fn write_generation(&mut self, generation: u64) {
         for key in KEYS {
-            let reply = self.ask_at(0, "ALL", &commands(key, generation).join("\n"));
-            assert!(!reply.starts_with('-') && !reply.contains("\n-"), "{key}: {reply}");
+            // In one pipeline with XREADGROUP, all entries would be in the transaction log too, and be damaged there.
+            for pipeline in commands(key, generation).chunk_by(|_, next| !next.starts_with("XREADGROUP")) {
+                let reply = self.ask_at(0, "ALL", &pipeline.join("\n"));
+                assert!(!reply.starts_with('-') && !reply.contains("\n-"), "{key}: {reply}");
+            }
         }
     }
 
