@@ -79,10 +79,16 @@ fn differences(release: &str, name: &str, client: &mut Connection) -> Vec<String
         let token = bulks(&String::from_utf8_lossy(&client.call(&[b"VGET", &key]))).remove(0);
         let all = [format!("*{}\r\n", values.len() + 1).into_bytes(), bulk(token.as_bytes())];
         let all = [all.concat(), values.iter().flat_map(|value| bulk(value)).collect()].concat();
-        let is_same = client.call(&[b"GET", &key]) == value
-            && client.call(&[b"PEXPIRETIME", &key]) == format!(":{expiry}\r\n").as_bytes()
-            && client.call(&[b"VGET", &key]) == all;
-        found.extend((!is_same).then(|| line.chars().take(100).collect()));
+        for (command, expected) in
+            [("GET", value), ("PEXPIRETIME", format!(":{expiry}\r\n").into_bytes()), ("VGET", all)]
+        {
+            let reply = client.call(&[command.as_bytes(), &key]);
+            let shown = |bytes: &[u8]| bytes.escape_ascii().to_string();
+            found.extend(
+                (reply != expected)
+                    .then(|| format!("{line:.100}: {command}: {:.300} not {:.300}", shown(&reply), shown(&expected))),
+            );
+        }
     }
     for line in text.lines().filter_map(|line| line.strip_prefix(&format!("reply {name} "))) {
         let words: Vec<&str> = line.splitn(3, ' ').collect();

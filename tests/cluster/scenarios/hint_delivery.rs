@@ -6,9 +6,10 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::sleep;
 
-use crate::sim::faults::NAMES;
+use crate::sim::faults::{Fault, NAMES};
+use crate::sim::machine::{CrashKind, PauseKind};
 use crate::sim::net::ip;
-use crate::sim::trio::{PORT, serve};
+use crate::sim::trio::{PORT, Trio, serve};
 use crate::sim::world::{Host, World};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -71,4 +72,32 @@ fn hints_are_sent_as_soon_as_node_is_reachable() {
         // One round trip and a few turns of the pool; polling for it takes as long again.
         assert!(late < Duration::from_millis(30), "{late:?} in round {round}: {}", world.events.text());
     }
+}
+
+/// A reproposal keeps only the greatest of the versions that were computed, so a hint must not cause one without need.
+#[test]
+fn refused_hint_costs_no_sibling_of_the_hints_behind_it() {
+    const KEYS: usize = 50;
+    let mut trio = Trio::found(6709);
+    let each = |command: &str| Vec::from_iter((0..KEYS).map(|key| command.replace('@', &key.to_string()))).join("\n");
+    trio.ask_at(0, "ALL", &each("MSET e@ first other 1"));
+    trio.world.advance(SECOND);
+    trio.inject(Fault::Die(2, CrashKind::Kill));
+    trio.world.advance(3 * SECOND);
+    for key in 0..KEYS {
+        assert!(trio.ask(0, &format!("VSET e{key} \"\" second")).ends_with(":2\r\n"));
+        assert_eq!(trio.ask(0, &format!("INCR count{key}")), ":1\r\n");
+    }
+    trio.world.advance(3 * SECOND);
+    // Its hints arrive only after the other two have taken new ballots, and before those have compared the keys.
+    trio.inject(Fault::Pause(0, PauseKind::Process));
+    trio.world.advance(3 * SECOND);
+    trio.inject(Fault::Start(2));
+    for _ in 0..17 {
+        (0..10).for_each(|key| drop(trio.send(1, &format!("INCR busy{key}"))));
+        trio.world.advance(SECOND / 10);
+    }
+    trio.inject(Fault::GoOn(0));
+    trio.world.advance(10 * SECOND);
+    assert_eq!(trio.ask(0, &each("VGET e@")).matches("first").count(), KEYS);
 }

@@ -95,20 +95,24 @@ impl Coordinator {
             let (key, cell) = ((item.database, item.key.to_vec()), Replica::cell(item.database, item.key));
             let record = RecordView::decode(item.record).unwrap_or_default();
             let has_old_ballot = self.replica.has_old_ballot(&cell, &record);
+            if !has_old_ballot && !has_delta(&record) {
+                continue;
+            }
+            let theirs = record.after_flush(self.replica.flush_time(item.database));
+            let upcoming = || items[index + 1..].iter().map(|it| Replica::cell(it.database, it.key)).collect();
             let mut missing = None;
-            if has_delta(&record) {
-                let theirs = record.after_flush(self.replica.flush_time(item.database));
-                let upcoming = || items[index + 1..].iter().map(|it| Replica::cell(it.database, it.key)).collect();
-                let visit = &mut |mine: &RecordView<'_>| {
-                    missing = missing_versions(mine, &theirs).next().map(|version| version.dot);
-                };
-                // The merge reports an unreadable record.
-                if loader.read(&cell, &upcoming, visit).await.is_err() || missing.is_none() {
-                    continue;
-                }
+            let mut has_unknown_result = false;
+            let visit = &mut |mine: &RecordView<'_>| {
+                missing = missing_versions(mine, &theirs).next().map(|version| version.dot);
+                has_unknown_result = theirs.versions().any(|it| it.derivation.is_some() && !mine.covers(it.dot));
+            };
+            // The merge reports an unreadable record.
+            if loader.read(&cell, &upcoming, visit).await.is_err() || missing.is_none() && has_delta(&record) {
+                continue;
             }
             let Some(dot) = missing else {
-                remedies.reproposals.extend(has_old_ballot.then_some(key));
+                // A reproposal drops computed siblings, so a record that this replica would accept must not cause one.
+                remedies.reproposals.extend(has_unknown_result.then_some(key));
                 continue;
             };
             let suits_batch =
