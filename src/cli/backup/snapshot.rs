@@ -124,7 +124,7 @@ impl Snapshot {
             let done =
                 async { call(&mut connect(node, &self.access).await?, &[b"BACKUP", b"DONE", time.as_bytes()]).await };
             last_error = match timeout(2 * CONNECT_TIMEOUT, done).await {
-                // The previous release keeps no such record.
+                // Release 0.2.0 keeps no such record.
                 Ok(Ok(OwnedFrame::Error(why))) if !why.starts_with("ERR unknown subcommand") => {
                     plain(&why).into_owned()
                 }

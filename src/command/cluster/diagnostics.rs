@@ -1,6 +1,6 @@
 //! Collects hot keys, slow commands, connections or status summaries from all members.
 //!
-//! Invariant: a member that does not answer is reported as missing. Below the latest protocol level, all others are.
+//! Invariant: a member that does not answer is reported as missing. Below protocol level 2, all others are.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

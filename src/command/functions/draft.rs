@@ -19,7 +19,7 @@ use crate::command::lookup::{ResolvedCommand, resolve};
 use crate::command::table::{Command, CommandFlags};
 
 /// Its arguments are the stored forms of the libraries for the calls after it. It is not in the command table, so no client can
-/// send it, and an executor of the previous release refuses the whole transaction.
+/// send it, and an executor of release 0.2.0 refuses the whole transaction.
 pub(crate) static USE_LIBRARIES: Command =
     Command::new("use-libraries", -1, CommandFlags::NONE, (plan_nothing, finish_ok));
 

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! Transactions ask `pubsub receivers`, with a kind and a name for each channel, or `pubsub subscriptions`. The answer has a kind, a
-//! name and a count for each entry. A node of the previous release refuses both, so its subscribers are not counted.
+//! name and a count for each entry. A node of release 0.2.0 refuses both, so its subscribers are not counted.
 
 use std::collections::BTreeSet;
 

@@ -1,7 +1,7 @@
 //! Decides whether a flush has erased a write of a watched absent key. WATCH tells the key's replicas, which look the key up before
 //! each flush. If there was a flush, EXEC asks them. Every acknowledged write is on one of a majority.
 //!
-//! Invariant: a request that is lost, forgotten or refused, as by the previous release, can only make a transaction abort.
+//! Invariant: a request that is lost, forgotten or refused, as by release 0.2.0, can only make a transaction abort.
 
 use std::collections::VecDeque;
 

@@ -57,7 +57,7 @@ pub enum TopologyChange {
         /// The factor.
         replicas: u8,
     },
-    /// The cluster has a global transaction log. Needs the latest protocol level.
+    /// The cluster has a global transaction log. Needs protocol level 2.
     LogCreated,
     /// The move of the global log that began in this epoch is complete: the voters are its acceptors.
     LogMoved(Epoch),

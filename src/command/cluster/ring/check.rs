@@ -69,7 +69,7 @@ fn own_report(services: &Services) -> MemberReport {
 async fn add_peer_reports(cluster: &Cluster, reports: &mut Reports) {
     let peers = cluster.responsive_peers();
     if cluster.level() < ProtocolLevel::DIAGNOSTICS {
-        // The previous release cannot be asked.
+        // Release 0.2.0 cannot be asked.
         let quarantine = cluster.quarantine();
         for node in peers {
             let fault = quarantine.suspects.contains_key(&node).then(|| "the node is quarantined".to_owned());

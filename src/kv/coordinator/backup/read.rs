@@ -163,7 +163,7 @@ impl Backups<'_> {
             cursor.kept_ms = now.wall_ms;
             self.keep_snapshot(token);
         }
-        // While an upgrade can be rolled back, the previous release must be able to read the backup.
+        // While an upgrade can be rolled back, release 0.2.0 must be able to read the backup.
         options.with_siblings &=
             self.coordinator.cluster().is_none_or(|cluster| cluster.level() >= ProtocolLevel::BACKUP_SIBLINGS);
         let (me, deadline) = (self.own_number(), Instant::now() + PAGE_TIME);

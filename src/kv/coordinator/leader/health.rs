@@ -3,7 +3,7 @@
 //! Each node checks itself (`disk_check.rs`, `link_check.rs`) and publishes a report by gossip. All nodes derive the same
 //! order of leaders from the reports (`ranking.rs`). While all is well there are none, and commands read only one flag.
 //!
-//! Invariant: nothing is reported below the latest protocol level. *Breaks otherwise:* a node of the previous release
+//! Invariant: nothing is reported below protocol level 2. *Breaks otherwise:* a node of release 0.2.0
 //! keeps sending updates to the first replica, which competes with its substitute.
 //!
 //! Lock order: the reports come before the leaf locks.

@@ -87,10 +87,10 @@ pub(super) enum LeaderRequest {
     Missed(OwnedKey, CatchUpRequest),
     /// Like `Repropose`, for large collections that a transaction cannot lock until a majority has caught up.
     ReproposeUrgently(Vec<OwnedKey>),
-    /// Have a majority store whether these keys have expired. Sent only at the latest protocol level.
+    /// Have a majority store whether these keys have expired. Sent only from protocol level 2 on.
     ConfirmExpiries(Vec<OwnedKey>),
     /// Finish your updates under lesser ballots. The answer lists the greater ballots that the member knows. This and the
-    /// following are sent only at the latest protocol level too.
+    /// following need protocol level 2 too.
     StepDown(Vec<(PartitionId, Ballot)>),
     /// Finish your updates of these partitions, whose lists change in this epoch.
     Pause(Epoch, Vec<PartitionId>),

@@ -60,7 +60,7 @@ pub(super) enum TxnRequest {
     /// From an executor to a replica. The answer is a [`LockResponse`].
     Lock(LockRequest),
     /// From a replica whose locks of `batch` have lasted long: send a [`LockRequest`] to `node`. The answer says what that
-    /// batch runs, if known. The previous release neither sends nor reads that.
+    /// batch runs, if known. Release 0.2.0 neither sends nor reads that.
     Resolve { log: PartitionId, node: NodeNumber, batch: Sequence },
     /// Recover the log under a ballot greater than this one, and report which batches are committed.
     History(PartitionId, Ballot),
@@ -72,7 +72,7 @@ pub(super) enum TxnRequest {
     Snapshot,
     /// From the executor to each member: open a view for that snapshot.
     OpenView(OpenRequest),
-    /// From an executor to a node that stores its log. This and the following ones need the latest protocol level.
+    /// From an executor to a node that stores its log. This and the following ones need protocol level 2.
     Store(PartitionId, StoreRequest),
     /// From an origin: find the reply to this attempt, or fence it.
     LookUp(PartitionId, AttemptId),
@@ -152,7 +152,7 @@ pub(super) struct LockResponse {
     pub(super) databases: Option<u64>,
     /// Its error for writes that need space.
     pub(super) disk_full: Option<String>,
-    /// The time up to which tombstone collection may reject records of the keys in spite of their locks. The previous release
+    /// The time up to which tombstone collection may reject records of the keys in spite of their locks. Release 0.2.0
     /// neither sends nor reads this last field.
     #[serde(deserialize_with = "zero_if_absent")]
     pub(super) closed_until: u64,
