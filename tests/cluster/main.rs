@@ -59,7 +59,7 @@
 //! | a token is valid for one key and cannot be forged | `token_is_valid_only_for_its_key` |
 //! | an update reads from a majority first | `update_through_stale_node_keeps_latest_write`, `update_uses_majority_value` |
 //! | an update is computed under the lock, so it supersedes nothing unseen | `update_sees_write_that_arrived_during_its_read` |
-//! | an update keeps the siblings that it did not read | `unread_sibling_survives_update` |
+//! | an update keeps the siblings that it did not read | `unread_sibling_survives_update`, `sibling_of_a_transaction_survives_updates_and_reproposals` |
 //! | the first live member of the preference list coordinates updates | `concurrent_updates_through_all_nodes_lose_nothing` |
 //! | a member that hangs is asked last, and requests to it are hedged | `hanging_node_delays_no_reads_or_writes`, `member_that_hangs_mid_read_is_hedged` |
 //! | the next member takes over as leader when the first shows no sign of life | `updates_fail_over_when_the_leader_hangs` |

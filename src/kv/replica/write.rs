@@ -7,8 +7,8 @@ use std::sync::atomic::Ordering;
 
 use annulus_base::types::{Database, PartitionId, ValueKind};
 use annulus_model::causality::{
-    Context, Dot, PresenceChange, PurgeBounds, RecordDraft, RecordView, SingleVersion, Time, Version, delete,
-    overwrite, replace_greatest, replace_winner, set_expiry,
+    Context, Derivation, Dot, PresenceChange, PurgeBounds, RecordDraft, RecordView, SingleVersion, Time, Version,
+    delete, keep_hidden_results, overwrite, replace_greatest, replace_winner, set_expiry,
 };
 use annulus_model::quorum::{CellDigest, LiveDot};
 use annulus_storage as storage;
@@ -256,9 +256,23 @@ impl WriteContext<'_> {
         let dot = self.next_dot(old);
         let version = Version { dot, kind, payload, expiry, derivation: self.source(old, dot) };
         if !self.store_single_version(&version, old, draft) {
-            self.store_written(replace_winner(old, at_ms, self.purge_floor(), version)?, draft);
+            let plan = replace_winner(old, at_ms, self.purge_floor(), version)?;
+            self.store_written(self.with_hidden_results(plan, old, version.derivation)?, draft);
         }
         Ok(Verdict::Put)
+    }
+
+    /// Completes the `plan` of an update, whose result has `source`, with the siblings that earlier updates have left in `old`.
+    pub(super) fn with_hidden_results<'v>(
+        &self,
+        mut plan: RecordDraft<'v>,
+        old: &RecordView<'v>,
+        source: Option<Derivation>,
+    ) -> Result<RecordDraft<'v>, Failure> {
+        if let Some(source) = source.filter(|_| old.may_have_siblings()) {
+            keep_hidden_results(old, self.now.own_ms(), source, &mut plan, |covered| self.next_dot_after(covered))?;
+        }
+        Ok(plan)
     }
 
     /// Checks that an update's result `value` fits in the key's cell, and returns the effect to store.
@@ -326,7 +340,8 @@ impl WriteContext<'_> {
         if let Some(greatest) = old.greatest().filter(|_| self.leader.is_some()) {
             let dot = self.next_dot(old);
             let version = Version { dot, expiry, derivation: self.source(old, dot), ..greatest };
-            self.store_written(replace_greatest(old, self.purge_floor(), version)?, draft);
+            let plan = replace_greatest(old, self.purge_floor(), version)?;
+            self.store_written(self.with_hidden_results(plan, old, version.derivation)?, draft);
             return Ok(Verdict::Put);
         }
         let plan = set_expiry(old, at_ms, self.purge_floor(), expiry, |covered| self.next_dot_after(covered))?;

@@ -60,6 +60,6 @@ pub use record_hash::{HashBounds, record_hash};
 pub use single_version::SingleVersion;
 pub use time::Time;
 pub use write::{
-    MAX_SIBLINGS, PurgeOutcome, delete, delete_covered, overwrite, purge, reap, remove_covered, replace_covered,
-    replace_greatest, replace_winner, set_expiry,
+    MAX_SIBLINGS, PurgeOutcome, delete, delete_covered, keep_hidden_results, overwrite, purge, reap, remove_covered,
+    replace_covered, replace_greatest, replace_winner, set_expiry,
 };

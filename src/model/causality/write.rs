@@ -12,7 +12,8 @@
 //! | EXPIRE, PERSIST, GETEX | nothing: every value gets the expiry, or an older one would reappear when the latest expires |
 //!
 //! A version computed by the partition's leader ([`Derivation`]) sorts directly after the plain write that it derives
-//! from. It replaces the greatest version and all earlier computed ones. Plain siblings, which sort below it, stay.
+//! from. It replaces the greatest version and all earlier computed ones, of which [`keep_hidden_results`] puts back
+//! those that are siblings. Plain siblings, which sort below it, stay.
 //!
 //! With several replicas, a DEL is a SET of a delete marker ([`Version::delete_marker`]), and the greatest version
 //! becomes one when it expires. *Breaks otherwise:* `SET k s` is delayed; `SET k w` is the later write; `DEL k` covers
@@ -29,10 +30,7 @@
 use annulus_base::types::ValueKind;
 use smallvec::smallvec;
 
-use crate::causality::{Context, Dot, DraftError, MAX_VERSIONS, RecordDraft, RecordView, Time, Version};
-
-#[cfg(doc)]
-use crate::causality::Derivation;
+use crate::causality::{Context, Derivation, Dot, DraftError, MAX_VERSIONS, RecordDraft, RecordView, Time, Version};
 
 /// The most versions that a write may leave in its coordinator's record.
 pub const MAX_SIBLINGS: usize = 16;
@@ -213,6 +211,42 @@ pub fn replace_greatest<'a>(
     add_sibling(old, draft, version, MAX_UNRESOLVED)
 }
 
+/// Adds the computed strings of `old` that a write with a later base has hidden to `draft`, the leader's next record, whose
+/// result has `source`. Those of another ballot are written again, because replicas that lack them would reject the record.
+/// `next_dot` returns a dot later than its argument.
+///
+/// # Errors
+/// As [`overwrite`].
+///
+/// # Panics
+/// As [`overwrite`].
+pub fn keep_hidden_results<'a>(
+    old: &RecordView<'a>,
+    at_ms: u64,
+    source: Derivation,
+    draft: &mut RecordDraft<'a>,
+    mut next_dot: impl FnMut(Time) -> Dot,
+) -> Result<(), DraftError> {
+    let Some(greatest) = old.greatest() else { return Ok(()) };
+    for mut hidden in old.unexpired(at_ms).filter(|version| version.kind == ValueKind::String) {
+        let Some(Derivation { base, ballot }) = hidden.derivation else { continue };
+        let is_sibling = base.recency() < greatest.base().recency().min(source.base.recency());
+        let is_kept = draft.versions.iter().any(|kept| kept.has_same_value(&hidden) && !kept.is_expired(at_ms));
+        if !is_sibling || is_kept || hidden.has_same_value(&greatest) {
+            continue;
+        }
+        if ballot != source.ballot {
+            hidden.dot = next_dot(draft.context.newest_time());
+            hidden.derivation = Some(Derivation { base, ballot: source.ballot });
+            cover(&mut draft.context, hidden.dot)?;
+        }
+        let index = draft.versions.partition_point(|kept| kept.dot < hidden.dot);
+        draft.versions.insert(index, hidden);
+    }
+    draft.retain_prunable();
+    Ok(())
+}
+
 /// Adds `version` to the versions kept from `old`, unless that exceeds the sibling limit.
 fn add_sibling<'a>(
     old: &RecordView<'a>,
@@ -346,8 +380,8 @@ fn cover(context: &mut Context, dot: Dot) -> Result<(), DraftError> {
 #[cfg(test)]
 mod tests {
     use super::{
-        MAX_SIBLINGS, MAX_UNRESOLVED, PurgeOutcome, delete, delete_covered, overwrite, purge, reap, remove_covered,
-        replace_covered, replace_greatest, replace_winner, set_expiry,
+        MAX_SIBLINGS, MAX_UNRESOLVED, PurgeOutcome, delete, delete_covered, keep_hidden_results, overwrite, purge,
+        reap, remove_covered, replace_covered, replace_greatest, replace_winner, set_expiry,
     };
     use crate::causality::tests::{check_record, context_of, dot, record};
     use crate::causality::{
@@ -520,6 +554,28 @@ mod tests {
         let reaped = replace_greatest(&old.view(), Time::ZERO, reaped).expect("room").to_record();
         let reaped = reap(&reaped.view(), 10).expect("it has expired").to_record();
         assert!(reaped.view().is_tombstone(), "its end stands where it stood");
+    }
+
+    #[test]
+    fn hidden_result_survives_updates_under_any_ballot() {
+        let [first, second] = [1, 2].map(|turn| Ballot::from_words([1, turn]).expect("a ballot"));
+        let source = Derivation { base: dot(9, 1), ballot: first };
+        let result = Version { derivation: Some(source), payload: b"result", ..value(9, 2) };
+        let old = overwrite(&RecordView::default(), &context_of(&[]), Time::ZERO, result).expect("room").to_record();
+        let old = replace_covered(&old.view(), &context_of(&[]), Time::ZERO, value(3, 5)).expect("room").to_record();
+        for ballot in [first, second] {
+            let source = Derivation { base: dot(3, 5), ballot };
+            let update = Version { derivation: Some(source), payload: b"update", ..value(9, 6) };
+            let mut draft = replace_winner(&old.view(), 0, Time::ZERO, update).expect("room");
+            keep_hidden_results(&old.view(), 0, source, &mut draft, |after| dot(9, after.0 + 1)).expect("room");
+            let new = draft.to_record();
+            let merged = merge(&old.view(), &new.view(), PurgeBounds::default()).expect("room").plan;
+            let mut left = values(&merged);
+            left.sort_unstable();
+            assert_eq!(left, [("result", None), ("update", None)]);
+            assert_eq!(merged.to_record().view().winner(0), Some(update));
+            assert!(merged.versions().iter().all(|version| version.derivation.is_some_and(|it| it.ballot == ballot)));
+        }
     }
 
     #[test]

@@ -74,7 +74,6 @@ fn hints_are_sent_as_soon_as_node_is_reachable() {
     }
 }
 
-/// A reproposal keeps only the greatest of the versions that were computed, so a hint must not cause one without need.
 #[test]
 fn refused_hint_costs_no_sibling_of_the_hints_behind_it() {
     const KEYS: usize = 50;
@@ -100,4 +99,32 @@ fn refused_hint_costs_no_sibling_of_the_hints_behind_it() {
     trio.inject(Fault::GoOn(0));
     trio.world.advance(10 * SECOND);
     assert_eq!(trio.ask(0, &each("VGET e@")).matches("first").count(), KEYS);
+}
+
+#[test]
+fn sibling_of_a_transaction_survives_updates_and_reproposals() {
+    const KEYS: usize = 20;
+    let mut trio = Trio::found(6710);
+    let each = |command: &str| Vec::from_iter((0..KEYS).map(|key| command.replace('@', &key.to_string()))).join("\n");
+    let kept = |trio: &mut Trio, node, level| trio.ask_at(node, level, &each("VGET e@")).matches("first").count();
+    trio.inject(Fault::Die(2, CrashKind::Kill));
+    trio.world.advance(3 * SECOND);
+    for key in 0..KEYS {
+        assert_eq!(trio.ask(0, &format!("MSET e{key} first other 1")), "+OK\r\n");
+        assert!(trio.ask(0, &format!("VSET e{key} \"\" 10")).ends_with(":2\r\n"));
+        assert_eq!(trio.ask(0, &format!("INCR e{key}")), ":11\r\n");
+        assert_eq!(trio.ask(0, &format!("EXPIRE e{key} 1000")), ":1\r\n");
+    }
+    assert_eq!(kept(&mut trio, 0, "QUORUM"), KEYS);
+    // The node that has missed all of that returns under new ballots.
+    trio.inject(Fault::Die(0, CrashKind::Kill));
+    trio.inject(Fault::Start(2));
+    trio.world.advance(5 * SECOND);
+    (0..KEYS).step_by(2).for_each(|key| assert_eq!(trio.ask(1, &format!("INCR e{key}")), ":12\r\n"));
+    trio.inject(Fault::Start(0));
+    trio.world.advance(10 * SECOND);
+    for node in 0..3 {
+        assert_eq!(kept(&mut trio, node, "ONE"), KEYS, "on node {node}");
+        assert_eq!(trio.ask_at(node, "ALL", "GET e0\nGET e1"), "$2\r\n12\r\n$2\r\n11\r\n");
+    }
 }

@@ -111,7 +111,7 @@ impl Coordinator {
                 continue;
             }
             let Some(dot) = missing else {
-                // A reproposal drops computed siblings, so a record that this replica would accept must not cause one.
+                // A reproposal invalidates the key's tokens, so a record that this replica would accept must not cause one.
                 remedies.reproposals.extend(has_unknown_result.then_some(key));
                 continue;
             };

@@ -468,6 +468,6 @@ impl WriteContext<'_> {
             Some(greatest) => Version { dot, derivation: source, ..greatest },
             None => Version { derivation: source, ..Version::delete_marker(dot) },
         };
-        Ok(Some(replace_greatest(old, self.purge_floor(), version)?))
+        self.with_hidden_results(replace_greatest(old, self.purge_floor(), version)?, old, source).map(Some)
     }
 }
