@@ -2,6 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -248,18 +249,18 @@ impl Round {
         }
     }
 
-    /// Writes about `bytes` to other keys, in values of the given size.
+    /// Writes values of the given size to other keys, which have these `numbers`.
     pub(crate) async fn fill_memtables(
         self: Rc<Self>,
         node: &'static str,
-        bytes: usize,
+        numbers: Range<usize>,
         value_bytes: usize,
     ) -> Option<()> {
         let mut connection = self.connect(node).await?;
         // The MSET then runs key by key, and holds up no transaction.
         connection.ask("CONSISTENCY WRITE LOCAL_QUORUM").await?;
         let value = "x".repeat(value_bytes);
-        let keys = Vec::from_iter((0..bytes / value_bytes).map(|number| format!("{{filler}}{number}")));
+        let keys = Vec::from_iter(numbers.map(|number| format!("{{filler}}{number}")));
         let pairs = keys.iter().flat_map(|key| [key.as_str(), value.as_str()]);
         connection.stream.write_all(&encode_words(["MSET"].into_iter().chain(pairs))).await.ok()?;
         connection.read().await.map(drop)

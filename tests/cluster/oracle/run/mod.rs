@@ -28,6 +28,8 @@ use crate::sim::world::Host;
 const CLIENTS: &str = "clients";
 /// A little more than a memtable holds.
 const FILLER_BYTES: usize = 1_200_000;
+/// The keys of one MSET. With the smallest frames, each takes three round trips of its own.
+const FILLER_KEYS: usize = 50;
 /// All commands must succeed through all nodes this soon after the faults end. Reconnecting can take 20 seconds.
 const RECOVERY_LIMIT: Duration = Duration::from_secs(30);
 /// No command that is sent this long after the last fault may fail, not even once.
@@ -241,8 +243,10 @@ impl Run {
 
     fn fill_memtables(&mut self, round: &Rc<Round>, count: usize) {
         let value_bytes = if self.mix.has(Feature::SizeLimits) { 1000 } else { 200_000 };
-        let client = Rc::clone(round).fill_memtables(self.random_node(), count * FILLER_BYTES, value_bytes);
-        self.spawn(client);
+        let (node, keys) = (self.random_node(), count * FILLER_BYTES / value_bytes);
+        for first in (0..keys).step_by(FILLER_KEYS) {
+            self.spawn(Rc::clone(round).fill_memtables(node, first..keys.min(first + FILLER_KEYS), value_bytes));
+        }
     }
 
     /// The recent flushes with an unknown outcome, which may still remove the keys of a new round.
