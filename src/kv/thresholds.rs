@@ -123,6 +123,8 @@ thresholds! {
     ShortChangedChunks: 1, 4096;
     /// A delta that removes more elements is long. One that adds elements is bounded by a client's arguments.
     ShortRemovedElements: 1, 4096;
+    /// A delta that has started again more often than this for chunks on disk is long. One edit needs no more.
+    MergeFetches: 0, 6;
     /// Larger records of deltas are not merged, to avoid copying their edits again.
     MergedDeltaBytes: 64, 64 << 10;
     /// The size of answers at which updates of one collection are no longer coalesced.

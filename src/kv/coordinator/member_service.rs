@@ -549,8 +549,9 @@ impl<'a> CellLoader<'a> {
         (record, origin): (&RecordView<'_>, RecordOrigin),
     ) -> Result<MergeResult, Failure> {
         let (mut stall_timer, mut polls, mut prepared) = (StallTimer::default(), 0, None);
+        let mut fetches = 0;
         loop {
-            if prepared.is_none() && self.coordinator.replica().is_long_merge(cell, record, &self.fetched) {
+            if prepared.is_none() && self.coordinator.replica().is_long_merge(cell, record, &self.fetched, fetches) {
                 let (replica, cell) = (Arc::clone(self.coordinator.replica()), cell.to_vec());
                 let record = RecordDraft::from_record(record).to_record();
                 let prepare = move || replica.prepare_merge(&cell, &record.view());
@@ -558,7 +559,10 @@ impl<'a> CellLoader<'a> {
                     Some(Box::pin(self.coordinator.run_on_own_thread("long-merge", prepare)).await.unwrap_or_default());
             }
             match self.coordinator.replica().merge_record(cell, (record, origin), &self.fetched)? {
-                MergeResult::Cold => self.fetch(cell, upcoming).await?,
+                MergeResult::Cold => {
+                    fetches += 1;
+                    self.fetch(cell, upcoming).await?;
+                }
                 MergeResult::Busy => self.coordinator.await_admission(&mut stall_timer).await?,
                 MergeResult::MissingBase if self.buffer_delta(cell, record, origin) => return Ok(MergeResult::Deposed),
                 MergeResult::MissingBase if self.await_earlier_delta(cell, origin, polls).await => polls += 1,

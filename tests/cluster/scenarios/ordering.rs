@@ -24,8 +24,8 @@ fn found(nodes: usize, overrides: Overrides) -> Cluster {
     cluster
 }
 
-fn statistic(cluster: &mut Cluster, node: usize, name: &str) -> usize {
-    let info = cluster.ask(node, "INFO stats");
+pub(crate) fn statistic(cluster: &mut Cluster, node: usize, name: &str) -> usize {
+    let info = cluster.ask(node, "INFO stats cluster");
     info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')?.parse().ok()).unwrap()
 }
 

@@ -1,4 +1,5 @@
-//! Applies the delta of a long command before its key is locked, so that merging its record takes little time.
+//! Applies a delta before its key is locked, so that merging its record takes little time. That suits the delta of a long command,
+//! and one that needs many chunks from disk: here it can wait for each, while under the lock it would start again.
 //!
 //! Invariant: the result is used only while the version that it was computed from is unchanged. Otherwise the delta is
 //! applied under the lock, as any other.
@@ -54,17 +55,21 @@ impl PreparedMerges {
     }
 }
 
-/// Returns the delta of `version` if applying it to the local record `mine` takes long.
-fn long_delta<'a>(version: &Version<'a>, mine: &RecordView<'_>) -> Option<Delta<'a>> {
-    let delta = Delta::parse(version.kind, version.payload)?.ok()?;
-    let is_long = match delta.base {
+/// Returns the delta of `version`, unless the local record `mine` has that version.
+fn new_delta<'a>(version: &Version<'a>, mine: &RecordView<'_>) -> Option<Delta<'a>> {
+    Delta::parse(version.kind, version.payload)?.ok().filter(|_| !mine.covers(version.dot))
+}
+
+/// Whether applying `delta` to the local record `mine` takes long even if all chunks are in memory.
+fn is_long_delta(delta: &Delta<'_>, mine: &RecordView<'_>) -> bool {
+    match delta.base {
         DeltaBase::Full(value) => value.len() > Threshold::ShortValueBytes.get(),
         DeltaBase::Version(dot) => {
-            let base = mine.versions().find(|own| own.dot == dot)?;
-            large_count(base.kind, base.payload)? > delta.count.saturating_add(Threshold::ShortRemovedElements.get())
+            let count =
+                mine.versions().find(|own| own.dot == dot).and_then(|base| large_count(base.kind, base.payload));
+            count > Some(delta.count.saturating_add(Threshold::ShortRemovedElements.get()))
         }
-    };
-    (is_long && !mine.covers(version.dot)).then_some(delta)
+    }
 }
 
 impl LargeStore {
@@ -97,13 +102,20 @@ impl LargeStore {
 }
 
 impl Replica {
-    /// Whether `theirs` should be prepared before it is merged at `cell`. Never waits for the disk.
+    /// Whether `theirs` should be prepared before it is merged at `cell`, after this many `fetches` for it. Never waits for the disk.
     #[inline]
-    pub(crate) fn is_long_merge(&self, cell: &[u8], theirs: &RecordView<'_>, fetched: &[Fetched]) -> bool {
+    pub(crate) fn is_long_merge(
+        &self,
+        cell: &[u8],
+        theirs: &RecordView<'_>,
+        fetched: &[Fetched],
+        fetches: usize,
+    ) -> bool {
         let mut is_long = false;
         if theirs.versions().any(|version| is_delta(&version)) {
             let visit = &mut |mine: &RecordView<'_>| {
-                is_long = theirs.versions().any(|version| long_delta(&version, mine).is_some());
+                let mut deltas = theirs.versions().filter_map(|version| new_delta(&version, mine));
+                is_long = deltas.any(|delta| fetches > Threshold::MergeFetches.get() || is_long_delta(&delta, mine));
             };
             // The merge reports an unreadable record.
             drop(self.read_record(cell, fetched, visit));
@@ -111,7 +123,7 @@ impl Replica {
         is_long
     }
 
-    /// Prepares the long deltas of `theirs`. Errors are ignored, since they recur in the merge. Blocks on disk.
+    /// Prepares the deltas of `theirs`. Errors are ignored, since they recur in the merge. Blocks on disk.
     pub(crate) fn prepare_merge(&self, cell: &[u8], theirs: &RecordView<'_>) -> Vec<Arc<PreparedMerge>> {
         let Ok((bytes, _)) = BlockingCells(&self.engine).get(cell) else { return Vec::new() };
         let Ok(mine) = self.visible_record(cell, bytes.as_deref()) else { return Vec::new() };
@@ -120,9 +132,11 @@ impl Replica {
     }
 
     fn prepare_delta(&self, key: &[u8], version: &Version<'_>, mine: &RecordView<'_>) -> Option<PreparedMerge> {
-        let (delta, kind, large) = (long_delta(version, mine)?, version.kind, &self.large_store);
+        let (delta, kind, large) = (new_delta(version, mine)?, version.kind, &self.large_store);
         let (access, missing) = (&mut BlockingCells(&self.engine), &mut Vec::new());
         let (base, mut set, (mut header, mut cells)) = match delta.base {
+            // A short value needs no stored chunks, and may stay inline.
+            DeltaBase::Full(_) if !is_long_delta(&delta, mine) => return None,
             DeltaBase::Full(value) => {
                 let mut store = ChunkStore::new((access, &[], missing), (key, 0), usize::MAX);
                 let times = (self.clock.now(), mine.newest_time().max(version.dot.time));

@@ -1,0 +1,57 @@
+//! Tests that heavy transactions finish without starting again at each obstacle, and hold up only those that need their keys.
+
+use annulus_env::sim::Cached;
+
+use crate::scenarios::key_locks_cluster::{KEY_IN_FIRST_SLOT, MS, SECOND, find_key, incr_both, preference_list};
+use crate::scenarios::ordering::statistic;
+use crate::sim::cluster::{Cluster, Overrides};
+use crate::sim::cluster_shape::SETTLE_TIME;
+use crate::sim::faults::{Fault, node_name};
+use crate::sim::machine::CrashKind;
+
+/// Returns a cluster and the executor of its global log.
+fn found(nodes: usize, overrides: Overrides) -> (Cluster, usize) {
+    let mut cluster = Cluster::with_nodes(nodes, 6801, overrides);
+    cluster.world.advance(SETTLE_TIME);
+    let [executor, ..] = preference_list(&mut cluster, KEY_IN_FIRST_SLOT);
+    (cluster, executor)
+}
+
+fn ask_long(cluster: &mut Cluster, node: usize, command: &str) -> String {
+    let pending = cluster.send_long(node, command);
+    cluster.await_reply(&pending).unwrap()
+}
+
+/// A script that runs `statement` for each `i` from 1 to `count`.
+fn repeat(count: usize, statement: &str, keys: &[&str]) -> String {
+    format!("EVAL \"for i = 1, {count} do {statement} end return 1\" {} {}", keys.len(), keys.join(" "))
+}
+
+#[test]
+fn replicas_apply_many_changes_of_a_cold_hash_in_one_pass() {
+    const FIELDS: usize = 1500;
+    let (mut cluster, executor) = found(3, &[("memtable-bytes", "4MB"), ("max-pair-bytes", "1MB")]);
+    let fill = repeat(FIELDS, "redis.call('hset', KEYS[1], i, string.rep('x', 500))", &["users"]);
+    assert_eq!(ask_long(&mut cluster, executor, &fill), ":1\r\n");
+    // Only keys that two flushes have followed are read from disk.
+    for filler in 0..24 {
+        let command = format!("SET filler{filler} {}", "x".repeat(600_000));
+        assert_eq!(ask_long(&mut cluster, executor, &command), "+OK\r\n");
+        cluster.world.advance(100 * MS);
+    }
+    for node in cluster.nodes() {
+        cluster.inject(Fault::Die(node, CrashKind::Kill));
+        cluster.inject(Fault::Start(node));
+    }
+    cluster.world.advance(SETTLE_TIME + 5 * SECOND);
+    for node in cluster.nodes() {
+        cluster.world.machine(node_name(node)).disk().set_cached(Cached::Never);
+        cluster.world.slow_down(node_name(node), 5 * MS);
+    }
+    let change = repeat(FIELDS, "redis.call('hset', KEYS[1], i, 'new')", &["users", "version"]);
+    let begun = cluster.world.events.now();
+    assert_eq!(ask_long(&mut cluster, executor, &change), ":1\r\n");
+    assert_eq!(cluster.ask(executor, &format!("HGET users {FIELDS}")), "$3\r\nnew\r\n");
+    let elapsed = cluster.world.events.now() - begun;
+    assert!(elapsed < 400 * MS, "{elapsed:?}: a replica has waited for the pool once for each chunk");
+}
