@@ -105,8 +105,8 @@ pub use operation::{
     Operation, Outcome, PageLimit, PageRequest, Params, Reach, StringView,
 };
 pub(crate) use overlay::{
-    Attempt, BatchWrites, ChunkRequest, FirstMicro, KeyListing, LockedKey, MissingListing, Overlay, ReadCoverage,
-    large_versions_hash,
+    Attempt, BatchWrites, ChunkFetch, ChunkRequest, FirstMicro, KeyListing, LockedKey, MissingListing, Overlay,
+    ReadCoverage, large_versions_hash,
 };
 pub use quarantine::RepairProgress;
 pub(crate) use read::chunked_string_len;

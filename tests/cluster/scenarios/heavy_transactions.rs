@@ -55,3 +55,22 @@ fn replicas_apply_many_changes_of_a_cold_hash_in_one_pass() {
     let elapsed = cluster.world.events.now() - begun;
     assert!(elapsed < 400 * MS, "{elapsed:?}: a replica has waited for the pool once for each chunk");
 }
+
+#[test]
+fn script_that_pops_a_remote_queue_runs_a_logarithmic_number_of_times() {
+    let (mut cluster, executor) = found(5, &[]);
+    let queue = find_key(&mut cluster, |list| !list.contains(&executor));
+    let mut reruns = Vec::new();
+    for (jobs, pop) in [(100, "lpop"), (1000, "lpop"), (1000, "rpop")] {
+        let fill = repeat(jobs, "redis.call('rpush', KEYS[1], string.rep('x', 1000) .. i)", &[&queue]);
+        assert_eq!(ask_long(&mut cluster, executor, &fill), ":1\r\n");
+        let before = statistic(&mut cluster, executor, "coordinated_txn_reruns");
+        let drain =
+            repeat(jobs, &format!("redis.call('rpush', KEYS[2], redis.call('{pop}', KEYS[1]))"), &[&queue, "ready"]);
+        assert_eq!(ask_long(&mut cluster, executor, &drain), ":1\r\n");
+        assert_eq!(cluster.ask(executor, "LLEN ready"), format!(":{jobs}\r\n"));
+        reruns.push(statistic(&mut cluster, executor, "coordinated_txn_reruns") - before);
+        assert_eq!(cluster.ask(executor, &format!("DEL {queue} ready")), ":1\r\n");
+    }
+    assert!(reruns.iter().all(|count| (1..20).contains(count)), "{reruns:?}");
+}

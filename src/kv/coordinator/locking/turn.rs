@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use annulus_base::types::{Database, Lsn, NodeNumber};
+use annulus_base::types::{Database, Lsn};
 use annulus_model::causality::{RecordView, Time};
 use annulus_model::quorum::ConsistencyLevel;
 use futures_util::future::try_join_all;
@@ -17,8 +17,8 @@ use crate::coordinator::receipt::{ReplicaAnswer, newest_dot};
 use crate::coordinator::request::BatchRequest;
 use crate::coordinator::{Batch, Cluster, Coordinator, GlobalRequest, TxnView};
 use crate::replica::{
-    Attempt, ChunkRequest, Failure, MissingListing, Moment, Outcome, Overlay, PageLimit, PageRequest, ReadCoverage,
-    Replica, WatchState, WatchedKey,
+    Attempt, ChunkFetch, ChunkRequest, Failure, MissingListing, Moment, Outcome, Overlay, PageLimit, PageRequest,
+    ReadCoverage, Replica, WatchState, WatchedKey,
 };
 
 /// Exclusive access to the overlay of a batch.
@@ -117,9 +117,9 @@ impl Coordinator {
         &self,
         cluster: &Cluster,
         open: &OpenBatch,
-        (chunks, listing): (Vec<(Option<NodeNumber>, ChunkRequest)>, Option<MissingListing>),
+        (chunks, listing): (Vec<ChunkFetch>, Option<MissingListing>),
     ) -> Result<bool, Failure> {
-        let fetches = chunks.into_iter().map(|(source, request)| self.fetch_chunks(cluster, open, source, request));
+        let fetches = chunks.into_iter().map(|fetch| self.fetch_chunks(cluster, open, fetch));
         let are_current = try_join_all(fetches).await?.into_iter().all(|is_current| is_current);
         if let Some(listing) = listing.filter(|_| are_current) {
             Box::pin(self.fetch_listing(cluster, open, listing)).await?;
@@ -131,10 +131,12 @@ impl Coordinator {
         &self,
         cluster: &Cluster,
         open: &OpenBatch,
-        source: Option<NodeNumber>,
-        mut request: ChunkRequest,
+        ChunkFetch { source, mut request, is_read_ahead }: ChunkFetch,
     ) -> Result<bool, Failure> {
         while !request.chunks.is_empty() {
+            if is_read_ahead && !open.overlay.lock().await.has_room_to_read_ahead() {
+                break;
+            }
             let chunks = match source {
                 None => self.local_chunks(request.clone()).await?,
                 Some(node) => {
@@ -147,7 +149,9 @@ impl Coordinator {
             };
             let mut overlay = open.overlay.lock().await;
             for (cell, Blob(chunk)) in request.chunks.drain(..chunks.len()).zip(chunks) {
-                overlay.add_chunk(cell, chunk.to_vec());
+                if !is_read_ahead || overlay.has_room_to_read_ahead() {
+                    overlay.add_chunk(cell, chunk.to_vec());
+                }
             }
             overlay.check_size(self.replica.max_pair_bytes())?;
         }

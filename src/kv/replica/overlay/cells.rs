@@ -4,12 +4,10 @@
 //! lock does not stop a plain write from replacing the collection.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet};
 
-use annulus_base::types::{Lsn, NodeNumber, ValueKind};
+use annulus_base::types::Lsn;
 use annulus_model::causality::{RecordDraft, RecordView, Time};
 use annulus_model::collection::chunk_set_id;
-use annulus_model::collection::string::ChunkedString;
 use annulus_storage as storage;
 use annulus_storage::{Draft, EditStaged, Fetched, Read, Update, Verdict};
 use serde::{Deserialize, Serialize};
@@ -43,14 +41,6 @@ pub(crate) struct ChunkRequest {
 pub(crate) fn large_versions_hash(record: &RecordView<'_>) -> Option<u64> {
     let hashes = record.versions().filter(is_large).map(|large| xxh3_64_with_seed(large.payload, large.dot.time.0));
     hashes.reduce(u64::wrapping_add)
-}
-
-/// The number of chunks in `chunk_set`, if it belongs to a string of `record`.
-fn string_chunk_count(record: &[u8], chunk_set: u64) -> Option<u64> {
-    let record = RecordView::decode(record).ok()?;
-    let mut strings = record.versions().filter(|version| version.kind == ValueKind::ChunkedString);
-    let version = strings.find(|version| chunk_set_id(version.kind, version.payload) == Ok(chunk_set))?;
-    ChunkedString::read(version.payload).ok().map(|string| string.chunk_count())
 }
 
 impl Overlay {
@@ -96,35 +86,6 @@ impl Overlay {
             chunks.retain(|chunk| is_chunk_key(chunk) && !self.batch.cells.contains_key(chunk));
             self.attempt.missing_chunks.extend(chunks);
         }
-    }
-
-    /// Makes the attempt need all chunks of each string of which it has missed one.
-    pub(crate) fn request_whole_strings(&mut self) {
-        let sets: BTreeSet<_> = self.attempt.missing_chunks.iter().filter_map(|chunk| parse_chunk_key(chunk)).collect();
-        for (cell, chunk_set) in sets {
-            let count = self.keys.get(&cell[..]).and_then(|key| string_chunk_count(&key.record, chunk_set));
-            let chunks = (0..count.unwrap_or(0)).map(|number| chunk_key(&cell, chunk_set, number as i64));
-            self.request_chunks(&cell, chunks.collect());
-        }
-    }
-
-    /// Groups `chunks` by collection, each with the replica to ask.
-    pub(crate) fn chunk_requests(
-        &self,
-        chunks: impl IntoIterator<Item = Vec<u8>>,
-    ) -> Vec<(Option<NodeNumber>, ChunkRequest)> {
-        let mut by_key = BTreeMap::<Vec<u8>, Vec<Vec<u8>>>::new();
-        for chunk in chunks {
-            if let Some((cell, _)) = parse_chunk_key(&chunk) {
-                by_key.entry(cell).or_default().push(chunk);
-            }
-        }
-        let request = |(cell, chunks): (Vec<u8>, _)| {
-            let key = self.keys.get(&cell[..])?;
-            let header = large_versions_hash(&RecordView::decode(&key.record).ok()?)?;
-            Some((key.source, ChunkRequest { cell, header, chunks }))
-        };
-        by_key.into_iter().filter_map(request).collect()
     }
 
     /// Adds a chunk that was read from its replica, unless a transaction has changed it.

@@ -16,11 +16,13 @@
 //! Invariant: results are computed versions under the ballot of each key's leader, as if that leader had computed them.
 
 mod cells;
+mod fetch;
 mod listing;
 mod micros;
 mod unit;
 
 pub(crate) use cells::{ChunkRequest, large_versions_hash};
+pub(crate) use fetch::ChunkFetch;
 pub(crate) use listing::{KeyListing, MissingListing};
 pub(crate) use micros::FirstMicro;
 
@@ -180,6 +182,8 @@ pub(crate) struct Overlay {
     pub(crate) attempt: Attempt,
     /// Bytes read of each large collection.
     chunk_reads: BTreeMap<Vec<u8>, usize>,
+    /// How often chunks of each were fetched.
+    chunk_fetches: BTreeMap<Vec<u8>, u32>,
     listings: Vec<KeyListing>,
     counts: BTreeMap<Database, u64>,
     /// The keys that finished transactions have only read.
@@ -216,6 +220,7 @@ impl Overlay {
             speculative,
             attempt,
             chunk_reads,
+            chunk_fetches: BTreeMap::new(),
             listings,
             counts,
             used,

@@ -1,0 +1,78 @@
+//! Decides which chunks to fetch for an attempt that has missed some.
+//!
+//! A script that pops a queue learns of each chunk only from the one before it, and runs again for every fetch. So a collection that
+//! is missed repeatedly is read ahead, by a distance that grows exponentially.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use annulus_base::types::NodeNumber;
+use annulus_model::causality::RecordView;
+
+use crate::replica::MAX_TXN_BYTES;
+use crate::replica::key::{chunk_key, chunk_number, parse_chunk_key};
+use crate::replica::overlay::{ChunkRequest, Overlay, large_versions_hash};
+
+/// One operation may need this many fetches, such as for a bucket and a node of a tree.
+const FETCHES_WITHOUT_READ_AHEAD: u32 = 2;
+const READ_AHEAD_GROWTH: usize = 4;
+/// Limits the engine keys that one request reads ahead.
+const MAX_READ_AHEAD_KEY_BYTES: usize = 1 << 20;
+/// Beyond this size of the overlay, guesses could use up the room that its transactions need.
+const MAX_BYTES_FOR_READ_AHEAD: usize = MAX_TXN_BYTES / 2;
+
+/// Chunks of one collection to add to an overlay.
+pub(crate) struct ChunkFetch {
+    /// The replica to ask, or `None` for the local one.
+    pub source: Option<NodeNumber>,
+    pub request: ChunkRequest,
+    /// Whether no attempt has needed them yet.
+    pub is_read_ahead: bool,
+}
+
+impl Overlay {
+    /// Groups the `missing` chunks by collection, and adds those to read ahead.
+    pub(crate) fn plan_fetches(&mut self, missing: BTreeSet<Vec<u8>>) -> Vec<ChunkFetch> {
+        let mut by_key = BTreeMap::<Vec<u8>, Vec<Vec<u8>>>::new();
+        for chunk in missing {
+            if let Some((cell, _)) = parse_chunk_key(&chunk) {
+                by_key.entry(cell).or_default().push(chunk);
+            }
+        }
+        let mut fetches = Vec::new();
+        for (cell, chunks) in by_key {
+            let Some(key) = self.keys.get(&cell[..]) else { continue };
+            let source = key.source;
+            let Some(header) = large_versions_hash(&RecordView::decode(&key.record).unwrap_or_default()) else {
+                continue;
+            };
+            let count = self.chunk_fetches.entry(cell.clone()).or_default();
+            *count += 1;
+            let distance = READ_AHEAD_GROWTH.saturating_pow(count.saturating_sub(FETCHES_WITHOUT_READ_AHEAD));
+            let ahead = if distance > 1 { self.neighbours(&cell, &chunks, distance) } else { Vec::new() };
+            if !ahead.is_empty() {
+                let request = ChunkRequest { cell: cell.clone(), header, chunks: ahead };
+                fetches.push(ChunkFetch { source, request, is_read_ahead: true });
+            }
+            fetches.push(ChunkFetch { source, request: ChunkRequest { cell, header, chunks }, is_read_ahead: false });
+        }
+        fetches
+    }
+
+    /// The chunks on both sides of the `missing` ones that the overlay lacks. The missing ones share `distance`.
+    fn neighbours(&self, cell: &[u8], missing: &[Vec<u8>], distance: usize) -> Vec<Vec<u8>> {
+        let mut found = BTreeSet::new();
+        for chunk in missing {
+            let Some(((_, chunk_set), number)) = parse_chunk_key(chunk).zip(chunk_number(chunk)) else { continue };
+            let share = (distance.min(MAX_READ_AHEAD_KEY_BYTES / chunk.len() / 2) / missing.len()) as i64;
+            let numbers = number.saturating_sub(share)..=number.saturating_add(share);
+            found.extend(numbers.map(|number| chunk_key(cell, chunk_set, number)));
+        }
+        found.retain(|chunk| missing.binary_search(chunk).is_err() && !self.batch.cells.contains_key(chunk));
+        Vec::from_iter(found)
+    }
+
+    /// Whether chunks that no attempt has needed yet may be added.
+    pub(crate) fn has_room_to_read_ahead(&self) -> bool {
+        self.bytes() < MAX_BYTES_FOR_READ_AHEAD
+    }
+}
