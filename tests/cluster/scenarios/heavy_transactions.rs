@@ -74,3 +74,16 @@ fn script_that_pops_a_remote_queue_runs_a_logarithmic_number_of_times() {
     }
     assert!(reruns.iter().all(|count| (1..20).contains(count)), "{reruns:?}");
 }
+
+#[test]
+fn scan_in_a_script_examines_about_as_many_keys_as_it_asks_for() {
+    let (mut cluster, executor) = found(3, &[]);
+    assert_eq!(ask_long(&mut cluster, executor, &repeat(3000, "redis.call('set', 'key' .. i, i)", &[])), ":1\r\n");
+    let cursor = cluster.ask(executor, "EVAL \"return redis.call('scan', 0, 'match', 'none*', 'count', 10)[1]\" 0");
+    assert_ne!(cursor, "$1\r\n0\r\n", "one page has examined the whole database");
+    let before = statistic(&mut cluster, executor, "coordinated_txn_reruns");
+    let count_all = "EVAL \"local cursor, count = '0', 0 repeat local page = redis.call('scan', cursor) \
+                     cursor, count = page[1], count + #page[2] until cursor == '0' return count\" 0";
+    assert_eq!(cluster.ask(executor, count_all), ":3000\r\n");
+    assert!(statistic(&mut cluster, executor, "coordinated_txn_reruns") - before < 8);
+}

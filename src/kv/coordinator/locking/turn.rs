@@ -172,8 +172,10 @@ impl Coordinator {
                 open.overlay.lock().await.add_count(database, count);
             }
             MissingListing::Keys { database, pattern, cursor, limit } => {
-                let count = open.overlay.lock().await.next_listing_keys();
-                let limit = if let PageLimit::Examine(_) = limit { PageLimit::Examine(count) } else { limit };
+                let limit = match limit {
+                    PageLimit::Examine(count) => PageLimit::Examine(open.overlay.lock().await.next_listing_keys(count)),
+                    limit => limit,
+                };
                 let reads_all = open.overlay.lock().await.coverage == ReadCoverage::All;
                 let level = if reads_all { ConsistencyLevel::All } else { ConsistencyLevel::Quorum };
                 let listing = self.list_locked_keys(cluster, (database, pattern), (cursor, limit), level).await?;

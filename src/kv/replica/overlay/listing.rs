@@ -13,8 +13,10 @@ use crate::replica::{DatabaseSet, Failure, Page, PageLimit};
 
 /// The cursor after the last slot.
 const END_CURSOR: u64 = (SLOTS as u64) << 32;
-const FIRST_LISTING_KEYS: usize = 1 << 16;
-const MAX_LISTING_DOUBLINGS: usize = 4;
+/// The least and the most keys that a listing for a SCAN examines.
+const MIN_LISTING_KEYS: usize = 256;
+const MAX_LISTING_KEYS: usize = 1 << 20;
+const LISTING_GROWTH: usize = 4;
 /// DBSIZE lists a database with up to this many keys. The replicas' counters cannot tell which concurrent writes they include.
 const MAX_LISTED_COUNT: u64 = 10_000;
 /// The memory that a listed key takes besides its bytes.
@@ -76,9 +78,10 @@ impl Overlay {
         self.listings.push(listing);
     }
 
-    /// How many keys the next listing for a SCAN examines. It grows, because each listing reruns the script.
-    pub(crate) fn next_listing_keys(&self) -> usize {
-        FIRST_LISTING_KEYS << self.listings.len().min(MAX_LISTING_DOUBLINGS)
+    /// How many keys the next listing examines for a SCAN with this `count`. It grows, because each listing reruns the script.
+    pub(crate) fn next_listing_keys(&self, count: usize) -> usize {
+        let factor = LISTING_GROWTH.saturating_pow(self.listings.len() as u32);
+        count.max(MIN_LISTING_KEYS).saturating_mul(factor).min(MAX_LISTING_KEYS)
     }
 
     /// Adds the number of keys that the replicas store in `database`.
