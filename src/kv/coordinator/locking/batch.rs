@@ -6,14 +6,16 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use annulus_base::types::{Database, PartitionId};
 use annulus_model::causality::Time;
 use annulus_model::membership::ProtocolLevel;
+use futures_util::future::{BoxFuture, FutureExt as _};
 use parking_lot::Mutex;
-use tokio::sync::{OnceCell, SetOnce, oneshot};
+use tokio::sync::{OnceCell, OwnedMutexGuard, SetOnce, oneshot};
+use tokio::task::coop::unconstrained;
 use tokio::time::Instant;
 
 use crate::coordinator::TxnMessages;
@@ -66,7 +68,9 @@ pub(super) struct TurnRequest {
     pub(super) has_replaced_keys: bool,
     /// Whether it is refused while a copy of one of its keys cannot keep up with the writers.
     pub(super) waits_for_copies: bool,
-    pub(super) reply: oneshot::Sender<Result<Ticket, Refusal>>,
+    /// The number of its last turn in this batch, if that has guessed keys.
+    pub(super) last_turn: Option<u64>,
+    pub(super) reply: oneshot::Sender<Result<Admission, Refusal>>,
 }
 
 impl TurnRequest {
@@ -104,7 +108,9 @@ pub(super) struct OpenBatch {
     pub(super) executor: Arc<Executor>,
     pub(super) sequence: Sequence,
     pub(super) overlay: Arc<tokio::sync::Mutex<Overlay>>,
-    /// The transactions that need more locks, in the order in which they have run.
+    /// The number of turns that have to be repeated.
+    pub(super) turns: AtomicU64,
+    /// The transactions that need more locks.
     pub(super) retries: Mutex<Vec<TurnRequest>>,
     /// The pub/sub messages of the finished transactions, in the order of their turns.
     pub(super) messages: Mutex<Vec<TxnMessages>>,
@@ -135,6 +141,36 @@ impl Drop for Ticket {
     }
 }
 
+/// A ticket, perhaps with a place in the queue for the overlay.
+pub(super) struct Admission {
+    pub(super) ticket: Ticket,
+    place: Option<BoxFuture<'static, OwnedMutexGuard<Overlay>>>,
+}
+
+impl Admission {
+    /// Its turn comes whenever its task asks for it.
+    pub(super) fn unordered(ticket: Ticket) -> Admission {
+        Admission { ticket, place: None }
+    }
+
+    /// Its turn comes after those of the earlier admissions of this kind, on whichever reactors they wait.
+    fn ordered(ticket: Ticket) -> Admission {
+        // The mutex is fair, and a future joins its queue when it is first polled.
+        let mut place = unconstrained(Arc::clone(&ticket.0.overlay).lock_owned()).boxed();
+        if let Some(overlay) = (&mut place).now_or_never() {
+            place = std::future::ready(overlay).boxed();
+        }
+        Admission { ticket, place: Some(place) }
+    }
+
+    pub(super) async fn lock_overlay(&mut self) -> OwnedMutexGuard<Overlay> {
+        match self.place.take() {
+            Some(place) => place.await,
+            None => Arc::clone(&self.ticket.0.overlay).lock_owned().await,
+        }
+    }
+}
+
 /// Frees the overlay of a batch, and returns the records and flushes for its log.
 fn seal(replica: &Replica, mut overlay: Overlay) -> Result<(Vec<LoggedRecord>, BTreeMap<Database, Time>), Failure> {
     let BatchWrites { records, flushes } = replica.seal_overlay(&mut overlay)?;
@@ -154,6 +190,7 @@ impl ExecutorTask {
             executor: Arc::clone(&self.executor),
             sequence,
             overlay: Arc::new(Overlay::new(ballot).into()),
+            turns: 0.into(),
             retries: Mutex::default(),
             messages: Mutex::default(),
             completions: Mutex::default(),
@@ -288,7 +325,9 @@ impl ExecutorTask {
         for (index, request) in requests.into_iter().enumerate() {
             let answer = match keys.refusal(&request) {
                 _ if request.id.is_some_and(|id| self.is_fenced(id)) => Err(Refusal::Failed(Failure::NotFirst)),
-                None => Ok(Ticket::new(batch)),
+                // In another order, scripts that take ids from a counter would need other keys than they have guessed.
+                None if request.last_turn.is_some() => Ok(Admission::ordered(Ticket::new(batch))),
+                None => Ok(Admission::unordered(Ticket::new(batch))),
                 // The keys of the transactions before it have used up the room.
                 Some(Refusal::TooLarge) if is_shared && index > 0 => Err(Refusal::Later),
                 Some(refusal) => Err(refusal),
@@ -301,7 +340,9 @@ impl ExecutorTask {
             self.resolve_stale(batch.sequence);
         }
         self.executor.is_running_turns.store(false, Ordering::Relaxed);
-        std::mem::take(&mut *batch.retries.lock())
+        let mut retries = std::mem::take(&mut *batch.retries.lock());
+        retries.sort_by_key(|request| request.last_turn);
+        retries
     }
 
     async fn commit(&mut self, batch: &OpenBatch) -> BatchOutcome {
