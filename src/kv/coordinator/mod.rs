@@ -76,7 +76,7 @@ pub use scrub::ScrubStats;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use annulus_base::types::{Database, Lsn, ScriptKind};
+use annulus_base::types::{Database, Lsn};
 use annulus_env::Pool;
 use annulus_storage::Fetched;
 use parking_lot::Mutex;
@@ -127,8 +127,8 @@ pub struct Coordinator {
     followed_watches: watches::FollowedWatches,
     /// The open snapshots of cluster backups.
     snapshots: Snapshots,
-    /// The script that has held the exclusive lock for longer than other writers are willing to wait.
-    overdue_script: Mutex<Option<ScriptKind>>,
+    /// How many scripts of each kind have run for longer than others are willing to wait.
+    overdue_scripts: Mutex<[usize; 2]>,
     /// Queues long commands. One holds the write lock while its keys are locked; blocked writers wait for a read lock.
     long_commands: RwLock<()>,
 }
@@ -156,7 +156,7 @@ impl Coordinator {
     }
 
     fn from_parts(replica: Arc<Replica>, pool: Arc<dyn Pool>, cluster: Option<Arc<Cluster>>) -> Self {
-        let (copying, snapshots, overdue_script) = Default::default();
+        let (copying, snapshots, overdue_scripts) = Default::default();
         Coordinator {
             replica,
             pool,
@@ -164,7 +164,7 @@ impl Coordinator {
             cluster,
             followed_watches: watches::FollowedWatches::default(),
             snapshots,
-            overdue_script,
+            overdue_scripts,
             long_commands: RwLock::new(()),
         }
     }

@@ -10,22 +10,21 @@
 
 mod host;
 mod program;
+mod thread;
 
-use std::cell::{Cell, OnceCell, RefCell};
+pub(super) use thread::{ScriptCall, ScriptThread};
+
+use std::cell::{Cell, OnceCell, RefCell, RefMut};
 use std::iter::repeat_n;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use annulus_base::types::{Args, Lsn, ScriptKind, Span};
 use annulus_env::Clock;
-use annulus_kv::coordinator::{Batch, LookupCounts, TxnTurn, TxnView};
+use annulus_kv::coordinator::{LookupCounts, TxnView};
 use annulus_kv::wire::{ErrorClass, ErrorKind, ErrorReply};
-use annulus_model::causality::Dot;
 use annulus_resp::{AuthState, Reply};
-use annulus_script::{Interpreter, Options, RunningScript, ScriptLimits, StopReason};
+use annulus_script::{Interpreter, Options, ScriptLimits, StopReason};
 use smallvec::SmallVec;
-use tokio::time::timeout;
 
 use crate::command::{
     Catalog, CommandError, CommandFlags, CommandRole, REPLY_FULL, ResolvedCommand, Services, USE_LIBRARIES,
@@ -33,12 +32,9 @@ use crate::command::{
 use crate::server::pipeline::command::{ExecContext, ParsedCommand, protocol_of};
 use crate::server::pipeline::is_monitored;
 use crate::server::scripts::host::{ScriptHost, ScriptLocks};
-use crate::server::scripts::program::{FoundFunction, Program, called_function};
+use crate::server::scripts::program::{FoundFunction, Program};
 use crate::server::txn::{Abort, MAX_TXN_REPLY_BYTES};
-use crate::session::{CommandSource, Denial, Flushes, ScriptTrace, Session, monitor_line};
-
-/// Longer than any script runs.
-const FOREVER: Duration = Duration::from_secs(365 * 86_400);
+use crate::session::{CommandSource, Session, monitor_line};
 
 /// How long the top-level code of libraries may block the reactor, in addition to the time of the scripts. A call that
 /// needs longer moves to its own thread, where it can be killed.
@@ -60,6 +56,15 @@ impl ScriptRuntime {
     pub(super) fn new(services: &Arc<Services>, clock: &Arc<dyn Clock>) -> ScriptRuntime {
         let (services, clock) = (Arc::clone(services), Arc::clone(clock));
         ScriptRuntime { services, clock, vms: Default::default(), seeds: Cell::default() }
+    }
+
+    /// The interpreter for `part`.
+    fn vm(&self, part: &ParsedCommand<'_>) -> RefMut<'_, ScriptVm> {
+        let generation = ScriptVm::generation(&self.services, part);
+        RefMut::map(self.vms[usize::from(part.is_function())].borrow_mut(), |vm| {
+            vm.take_if(|vm| vm.generation != generation || vm.interpreter.needs_replacing());
+            vm.get_or_insert_with(|| ScriptVm::new(&self.services, &self.clock, generation))
+        })
     }
 }
 
@@ -201,12 +206,7 @@ impl ExecContext<'_> {
         context: &ScriptContext<'_>,
     ) -> Result<(), Abort> {
         let (scripting, seed) = (context.scripting, context.next_seed());
-        let mut vm = scripting.vms[usize::from(part.is_function())].borrow_mut();
-        let generation = ScriptVm::generation(self.services, part);
-        if vm.as_ref().is_none_or(|vm| vm.generation != generation || vm.interpreter.needs_replacing()) {
-            *vm = Some(ScriptVm::new(self.services, &scripting.clock, generation));
-        }
-        let Some(vm) = &mut *vm else { return Ok(()) };
+        let vm = &mut *scripting.vm(part);
         let function = context.find_function(part);
         if let Some((library, _)) = &function
             && vm.interpreter.preload(&library.source, &context.load_time_left).is_err()
@@ -316,179 +316,5 @@ impl ExecContext<'_> {
                 self.services.stats.count_txn_commands(repeat_n(resolved.index, *count), share_ns);
             }
         }
-    }
-
-    /// Runs a script on its own thread: on `turn` if there is one, else under the exclusive lock that the batch owns.
-    pub(super) async fn run_script_on_thread(
-        &mut self,
-        part: &ParsedCommand<'_>,
-        context: &ScriptContext<'_>,
-        turn: &mut Option<TxnTurn>,
-    ) -> Result<(), Abort> {
-        if self.output.len() > MAX_TXN_REPLY_BYTES {
-            self.session.record_error(&REPLY_FULL.0, true);
-            return Ok(());
-        }
-        // The script's batch takes over the value, so that later commands of its execution unit see the same.
-        self.batch.now_us(self.services.coordinator.replica());
-        let mut job = ScriptJob { turn: turn.take(), ..ScriptJob::new(self, part, context) };
-        job.session.script_trace = self.session.script_trace.take();
-        let _kill = KillOnDrop(Arc::clone(&job.running.script));
-        let coordinator = &self.services.coordinator;
-        // The script's own batch ends before its events are published.
-        self.batch.await_events_of(coordinator.replica());
-        let threshold = match self.services.admin.tunables().busy_reply_ms.load(Ordering::Relaxed) {
-            0 => FOREVER,
-            threshold => Duration::from_millis(threshold),
-        };
-        let mut running = Box::pin(coordinator.run_on_own_thread("script", move || job.run()));
-        let ran = match timeout(threshold, &mut running).await {
-            Ok(ran) => ran,
-            Err(_) => {
-                let kind = if part.is_function() { ScriptKind::Function } else { ScriptKind::Eval };
-                let _overdue = coordinator.mark_script_overdue(kind);
-                running.await
-            }
-        };
-        let mut ran = ran.map_err(Abort::Failure)?;
-        *turn = ran.turn.take();
-        self.accept_script_result(part, ran)
-    }
-
-    fn accept_script_result(&mut self, part: &ParsedCommand<'_>, ran: ScriptJobResult) -> Result<(), Abort> {
-        self.session.script_trace = ran.trace;
-        ran.result?;
-        self.session.txn_error = self.session.txn_error.take().or(ran.error);
-        self.session.script_denials = ran.denials;
-        self.session.flushes.merge(ran.flushes);
-        self.batch.record_written(ran.has_written);
-        self.batch.traces().add_own_dots(&ran.dots);
-        if ran.has_written {
-            self.session.record_write(self.session.levels.write().0);
-            self.session.writes.add_any_key(self.batch.now());
-        }
-        self.batch.extend_deferred(&ran.messages);
-        let before = self.output.len();
-        self.output.extend_from_slice(&ran.output);
-        self.session.last_error = ran.last_error.or(self.session.last_error);
-        self.batch.raise_position(ran.position);
-        // An error reply was already counted on the script's thread.
-        let is_counted = std::mem::replace(&mut self.is_counted, false);
-        self.end(before, Some(part.resolved));
-        self.is_counted = is_counted;
-        Ok(())
-    }
-}
-
-/// A script call with owned copies of all it needs to run on its own thread.
-struct ScriptJob {
-    services: Arc<Services>,
-    clock: Arc<dyn Clock>,
-    batch: Batch,
-    resolved: ResolvedCommand,
-    function: FoundFunction,
-    input: Vec<u8>,
-    spans: Vec<Span>,
-    session: Session,
-    seed: u64,
-    turn: Option<TxnTurn>,
-    running: RunningScriptGuard,
-}
-
-/// The result of a script that ran on its own thread.
-struct ScriptJobResult {
-    result: Result<(), Abort>,
-    /// See [`Session::txn_error`].
-    error: Option<Box<ErrorReply>>,
-    /// See [`Session::last_error`].
-    last_error: Option<ErrorClass>,
-    output: Vec<u8>,
-    position: Lsn,
-    has_written: bool,
-    /// The versions that it has written, if they were traced.
-    dots: Vec<Dot>,
-    /// Pub/sub messages to publish after the script.
-    messages: Vec<u8>,
-    /// The session's denials, with those of this script.
-    denials: Vec<Denial>,
-    flushes: Flushes,
-    trace: Option<Box<ScriptTrace>>,
-    turn: Option<TxnTurn>,
-}
-
-impl ScriptJob {
-    fn new(exec: &ExecContext<'_>, part: &ParsedCommand<'_>, context: &ScriptContext<'_>) -> ScriptJob {
-        let (scripting, seed) = (context.scripting, context.next_seed());
-        let services = Arc::clone(&scripting.services);
-        let mut session = Session::new(services.registry.peer_client(), AuthState::Authenticated, services.levels);
-        session.database = exec.session.database;
-        session.protocol = exec.session.protocol;
-        session.remote_subscribers.clone_from(&exec.session.remote_subscribers);
-        session.script_denials.clone_from(&exec.session.script_denials);
-        if let Some(user) = exec.session.client.restricted_user() {
-            session.client.set_user(user);
-        }
-        let (mut input, mut spans) = (Vec::new(), Vec::new());
-        for argument in part.args.iter() {
-            spans.push(Span::new(input.len(), argument.len()));
-            input.extend_from_slice(argument);
-        }
-        let (clock, batch) = (Arc::clone(&scripting.clock), exec.batch.sharing_lock());
-        let (resolved, function) = (part.resolved, context.find_function(part));
-        let script = services.scripts.begin_exclusive(clock.monotonic(), called_function(&function, part));
-        let running = RunningScriptGuard { services: Arc::clone(&services), script };
-        ScriptJob { services, clock, batch, resolved, function, input, spans, session, seed, turn: None, running }
-    }
-
-    fn run(mut self) -> ScriptJobResult {
-        let begun = self.clock.monotonic();
-        let part = ParsedCommand { resolved: self.resolved, args: Args::new(&self.input, &self.spans) };
-        let mut output = Vec::new();
-        let (session, batch, services) = (&mut self.session, &mut self.batch, &*self.services);
-        let mut exec =
-            ExecContext { session, services, batch, output: &mut output, is_isolated: true, is_counted: true };
-        let mut vm = ScriptVm::new(services, &self.clock, 0);
-        let limits = ScriptLimits { deadline: None, running: Some(Arc::clone(&self.running.script)) };
-        let locks = self.turn.as_mut().map_or(ScriptLocks::Exclusive, |turn| ScriptLocks::locked(turn, true));
-        let result = exec.evaluate(&mut vm, locks, (&part, self.function), (limits, self.seed, begun)).map(drop);
-        let (position, has_written) = (self.batch.position(), self.batch.writes());
-        let (announced, denials) = (self.batch.take_deferred(), self.session.script_denials);
-        let (trace, turn) = (self.session.script_trace, self.turn);
-        let error = self.session.txn_error;
-        ScriptJobResult {
-            result,
-            error,
-            last_error: self.session.last_error,
-            output,
-            position,
-            has_written,
-            dots: self.batch.traces().own_dots().to_vec(),
-            messages: announced,
-            denials,
-            flushes: self.session.flushes,
-            trace,
-            turn,
-        }
-    }
-}
-
-/// Records on drop that the script has ended.
-struct RunningScriptGuard {
-    services: Arc<Services>,
-    script: Arc<RunningScript>,
-}
-
-impl Drop for RunningScriptGuard {
-    fn drop(&mut self) {
-        self.services.scripts.end_exclusive(&self.script);
-    }
-}
-
-/// Stops a script whose caller is cancelled. It could never commit, but would keep its keys locked and its executor waiting.
-struct KillOnDrop(Arc<RunningScript>);
-
-impl Drop for KillOnDrop {
-    fn drop(&mut self) {
-        self.0.kill();
     }
 }

@@ -1,7 +1,7 @@
 //! The `Exclusive` scope: on a standalone node all other writers wait, reads go on, and the writes take effect together at the end.
 //!
 //! It takes what key locks cannot cover: commands on whole databases (DBSIZE, SCAN, FLUSHALL), and transactions that the `Local` scope
-//! gave up on. Commands may wait for the disk here, and each script runs on its own thread without a time limit.
+//! gave up on. Commands may wait for the disk here, and scripts run on a thread of their own without a time limit.
 //!
 //! A long transaction that names all its keys makes only their writers wait.
 
@@ -55,10 +55,9 @@ async fn run_commands(stage: &mut ExecContext<'_>, txn: &Txn<'_>) -> Result<TxnO
         let together = &rest[..count];
         rest = &rest[count.max(1)..];
         stage.check_short_input(command)?;
-        match command.is_script() {
-            true => stage.run_script_on_thread(command, &txn.scripts, &mut None).await?,
-            false if count > 0 => stage.run_on_thread(together, txn, &mut None).await?,
-            false => stage.run(command, MAX_TXN_REPLY_BYTES).await,
+        match count {
+            0 => stage.run(command, MAX_TXN_REPLY_BYTES).await,
+            _ => stage.run_on_thread(together, txn, &mut None).await?,
         }
         stage.check_short_operations()?;
         stage.check_not_refused()?;

@@ -133,7 +133,7 @@ async fn run_in_slices(exec: &mut ExecContext<'_>, txn: &Txn<'_>, turn: &mut Txn
     result
 }
 
-/// Like [`local::run_commands`], with each script or long command on a thread of its own. `turn` is gone if that thread is.
+/// Like [`local::run_commands`], with scripts and long commands on a thread of their own. `turn` is gone if that thread is.
 async fn run_slowly(
     stage: &mut ExecContext<'_>,
     txn: &Txn<'_>,
@@ -152,12 +152,7 @@ async fn run_slowly(
         match turn {
             None => break,
             Some(_) if count > 0 => stage.run_on_thread(together, txn, turn).await?,
-            Some(turn) if !command.is_script() => stage.run_locked(turn, command, MAX_TXN_REPLY_BYTES),
-            Some(_) => match stage.run_script_on_thread(command, &txn.scripts, turn).await {
-                // The later commands go on to find their keys too.
-                Ok(()) | Err(Abort::MissingKeys(_)) => {}
-                Err(abort) => return Err(abort),
-            },
+            Some(turn) => stage.run_locked(turn, command, MAX_TXN_REPLY_BYTES),
         }
         stage.check_short_operations()?;
         if turn.as_ref().is_some_and(|turn| !turn.is_speculative()) {

@@ -39,6 +39,7 @@ mod route;
 mod runner;
 mod script;
 mod split;
+mod thread;
 mod watch;
 mod written;
 

@@ -9,6 +9,8 @@ use crate::sim::cluster_shape::SETTLE_TIME;
 use crate::sim::faults::{Fault, node_name};
 use crate::sim::machine::CrashKind;
 
+const SLOW_SCRIPT: &str = "\"for i = 1, 400000 do end return redis.call('incr', KEYS[1])\"";
+
 /// Returns a cluster and the executor of its global log.
 fn found(nodes: usize, overrides: Overrides) -> (Cluster, usize) {
     let mut cluster = Cluster::with_nodes(nodes, 6801, overrides);
@@ -86,4 +88,22 @@ fn scan_in_a_script_examines_about_as_many_keys_as_it_asks_for() {
                      cursor, count = page[1], count + #page[2] until cursor == '0' return count\" 0";
     assert_eq!(cluster.ask(executor, count_all), ":3000\r\n");
     assert!(statistic(&mut cluster, executor, "coordinated_txn_reruns") - before < 8);
+}
+
+#[test]
+fn one_slow_script_does_not_cost_each_script_of_its_transaction_a_thread() {
+    const SCRIPTS: usize = 200;
+    for nodes in [1, 3] {
+        let mut cluster = Cluster::with_nodes(nodes, 6802, &[]);
+        cluster.world.advance(SETTLE_TIME);
+        for node in cluster.nodes() {
+            cluster.world.machine(node_name(node)).cpu().set_script_time(30 * MS);
+        }
+        let quick = format!("{}\nINCR plain\n", incr_both("a", "b")).repeat(SCRIPTS);
+        let begun = cluster.world.events.now();
+        let replies = cluster.ask(0, &format!("MULTI\nEVAL {SLOW_SCRIPT} 1 a\n{quick}EXEC"));
+        assert!(replies.ends_with(&format!(":{SCRIPTS}\r\n:{SCRIPTS}\r\n")), "{replies}");
+        let elapsed = cluster.world.events.now() - begun;
+        assert!(elapsed < SECOND, "{elapsed:?}: each thread takes 30 ms");
+    }
 }

@@ -29,8 +29,7 @@ use crate::coordinator::request::{BatchRequest, cell_operations};
 use crate::coordinator::{CommitQueue, TxnView};
 use crate::planted::Bug;
 use crate::replica::{
-    Action, CollectionSnapshot, ExclusiveTxn, FeedTopics, KeySet, Moment, Replica, Repropose, Scratch, Workspace,
-    WriteTraces,
+    Action, CollectionSnapshot, ExclusiveTxn, KeySet, Moment, Replica, Repropose, Scratch, Workspace, WriteTraces,
 };
 
 /// Maximum memory for keys that a batch retains between commands.
@@ -230,13 +229,6 @@ impl Batch {
         (self.deferred_bytes() > 0) | !self.scratch.traces.is_empty()
     }
 
-    /// Keeps later keyspace events waiting until this batch has published those that another batch is about to record.
-    pub fn await_events_of(&mut self, replica: &Replica) {
-        if replica.changes().active().has(FeedTopics::EVENTS) {
-            self.scratch.traces.hold(replica.changes().announce_events(replica.clock().hlc().last()));
-        }
-    }
-
     /// The database and key of operation `index`, if it is on one cell.
     #[must_use]
     pub fn key_of<'a>(&'a self, index: usize, input: &'a [u8]) -> Option<(Database, &'a [u8])> {
@@ -342,9 +334,6 @@ impl Batch {
     #[must_use]
     pub fn sharing_lock(&self) -> Batch {
         let mut other = Batch::default();
-        other.clear(self.now());
-        other.results.plan.draws = self.next_draw().map(Into::into);
-        other.results.plan.unit_us = self.results.plan.unit_us;
         other.exclusive.clone_from(&self.exclusive);
         other
     }

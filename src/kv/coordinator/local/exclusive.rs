@@ -14,11 +14,11 @@ use crate::coordinator::{Batch, Coordinator, FETCH_KEYS, GlobalRequest, StallTim
 use crate::replica::{ExclusiveTxn, Failure, KeySet, Outcome};
 
 /// While this guard exists, writers fail at once instead of waiting for a long-running script's exclusive lock.
-pub struct ScriptOverdueGuard<'a>(&'a Coordinator);
+pub struct ScriptOverdueGuard<'a>(&'a Coordinator, ScriptKind);
 
 impl Drop for ScriptOverdueGuard<'_> {
     fn drop(&mut self) {
-        *self.0.overdue_script.lock() = None;
+        self.0.overdue_scripts.lock()[self.1 as usize] -= 1;
     }
 }
 
@@ -77,12 +77,13 @@ impl Coordinator {
 
     /// Stops writers from waiting for the script that has the exclusive lock, until the guard is dropped.
     pub fn mark_script_overdue(&self, kind: ScriptKind) -> ScriptOverdueGuard<'_> {
-        *self.overdue_script.lock() = Some(kind);
-        ScriptOverdueGuard(self)
+        self.overdue_scripts.lock()[kind as usize] += 1;
+        ScriptOverdueGuard(self, kind)
     }
 
     pub(in crate::coordinator) fn overdue_script(&self) -> Option<ScriptKind> {
-        *self.overdue_script.lock()
+        let counts = *self.overdue_scripts.lock();
+        [ScriptKind::Eval, ScriptKind::Function].into_iter().find(|kind| counts[*kind as usize] > 0)
     }
 
     /// Runs `job` on a dedicated thread.
