@@ -42,6 +42,7 @@ pub(crate) struct Stats {
     misses: ResettableCounter,
     runs: ResettableCounter,
     splits: ResettableCounter,
+    commands_in_parts: ResettableCounter,
     denials: [ResettableCounter; DenialReason::ALL.len()],
     /// Client waits, indexed by family and then by level.
     waits: [[DurationHistogram; ConsistencyLevel::LABELS.len()]; CommandFamily::ALL.len()],
@@ -207,6 +208,7 @@ impl Stats {
             misses: ResettableCounter::default(),
             runs: ResettableCounter::default(),
             splits: ResettableCounter::default(),
+            commands_in_parts: ResettableCounter::default(),
             denials: Default::default(),
             waits: Default::default(),
             commits: DurationHistogram::default(),
@@ -286,6 +288,15 @@ impl Stats {
 
     pub(crate) fn splits(&self, period: StatsPeriod) -> u64 {
         self.splits.in_period(period)
+    }
+
+    /// Counts a command on several keys that was too large to be atomic.
+    pub(crate) fn count_command_in_parts(&self) {
+        self.commands_in_parts.add(1);
+    }
+
+    pub(crate) fn commands_in_parts(&self, period: StatsPeriod) -> u64 {
+        self.commands_in_parts.in_period(period)
     }
 
     /// Counts a batch that waited `waited` for durability.
@@ -393,7 +404,7 @@ impl Stats {
     pub(crate) fn reset(&self, totals: Totals) {
         *self.totals_at_reset.lock() = totals;
         *self.commits_at_reset.lock() = CommitWaits::from(self.commits.read());
-        [&self.hits, &self.misses, &self.runs, &self.splits]
+        [&self.hits, &self.misses, &self.runs, &self.splits, &self.commands_in_parts]
             .into_iter()
             .chain(&self.denials)
             .for_each(ResettableCounter::reset);

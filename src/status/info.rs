@@ -205,6 +205,7 @@ fn stats(report: &StatusReport<'_>, lines: &mut Lines) {
         ("streamed_replies", report.streamed_replies as u64),
         ("pipeline_runs", commands.runs(StatsPeriod::SinceReset)),
         ("pipeline_splits", commands.splits(StatsPeriod::SinceReset)),
+        ("commands_in_parts", commands.commands_in_parts(StatsPeriod::SinceReset)),
     ]);
     for (reason, name) in DenialReason::ALL.into_iter().zip(["auth", "cmd", "key", "channel"]) {
         lines.line(&format!("acl_access_denied_{name}"), commands.denials(reason, StatsPeriod::SinceReset));

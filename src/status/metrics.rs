@@ -131,6 +131,7 @@ fn long_commands(board: &mut MetricsSnapshot, report: &StatusReport<'_>) {
 fn pipelines(board: &mut MetricsSnapshot, stats: &Stats) {
     board.count(&metrics::PIPELINE_RUNS, &[], stats.runs(StatsPeriod::SinceStart));
     board.count(&metrics::PIPELINE_SPLITS, &[], stats.splits(StatsPeriod::SinceStart));
+    board.count(&metrics::COMMANDS_IN_PARTS, &[], stats.commands_in_parts(StatsPeriod::SinceStart));
 }
 
 fn notifications(board: &mut MetricsSnapshot, report: &StatusReport<'_>) {

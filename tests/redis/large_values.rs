@@ -170,9 +170,6 @@ fn keys_that_are_too_large_to_lock() {
     client.check(&[("MULTI", OK), ("INCR n", "+QUEUED\r\n"), (&format!("DEL {}", keys.join(" ")), "+QUEUED\r\n")]);
     client.check(&[("EXEC", &format!("*2\r\n{refused}{refused}")), ("EXISTS n", ":0\r\n"), ("EXISTS {t}0", ":1\r\n")]);
     let delete = format!("DEL other {}", keys.join(" "));
-    let many = Vec::from_iter(std::iter::once(&b"MSET"[..]).chain(std::iter::repeat_n(&b"k"[..], 500_002)));
-    for reply in [client.line(&delete), String::from_utf8_lossy(&client.call(&many)).into_owned()] {
-        assert!(reply.contains("too large to process atomically") && reply.contains("ORDERING slot"), "{reply}");
-    }
-    client.check(&[("CONSISTENCY ORDERING slot", OK), (&delete, ":6\r\n")]);
+    client.check(&[(&delete, ":6\r\n"), ("EXISTS {t}0", ":0\r\n")]);
+    assert!(String::from_utf8_lossy(&client.call(&[b"INFO", b"stats"])).contains("commands_in_parts:1\r\n"));
 }

@@ -104,6 +104,11 @@ topics! {
             &[],
             "Transactions of pipelined commands that failed without effect and were split."
         );
+        COMMANDS_IN_PARTS = counter(
+            "annulus_commands_in_parts_total",
+            &[],
+            "Calls of MGET, MSET, DEL and the like that exceeded the limits of a transaction, and so ran in parts."
+        );
         SENT_BYTES = counter("annulus_sent_bytes_total", &[], "Bytes sent to clients.");
     }
     "Commands" {

@@ -37,11 +37,18 @@ pub(in crate::server) struct RunLimits {
     pub(super) max_units: usize,
     /// How many more units execute without sharing a transaction.
     pub(super) separate_units: usize,
+    /// Whether the next command is too large for a transaction, and runs key by key.
+    pub(super) is_next_in_parts: bool,
 }
 
 impl Default for RunLimits {
     fn default() -> Self {
-        RunLimits { are_supported: false, max_units: Threshold::BatchCommands.get(), separate_units: 0 }
+        RunLimits {
+            are_supported: false,
+            max_units: Threshold::BatchCommands.get(),
+            separate_units: 0,
+            is_next_in_parts: false,
+        }
     }
 }
 
@@ -56,6 +63,9 @@ impl Connection {
     /// Groups at most `max_commands` of the next requests.
     #[inline(never)]
     pub(super) fn next_group(&mut self, work: &mut BufferSet, max_commands: usize) -> RequestGroup {
+        if std::mem::take(&mut self.run_limits.is_next_in_parts) {
+            return RequestGroup::Batch(1);
+        }
         if !self.session.is_authenticated() || self.busy_script.is_some() || self.session.client.is_on_sentinel_port() {
             return RequestGroup::Batch(1);
         }

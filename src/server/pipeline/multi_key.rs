@@ -30,9 +30,11 @@ impl Connection {
         let first = entry.operations.start;
         let command = ParsedCommand { resolved, args: Args::new(&work.input, &work.spans[entry.spans.clone()]) };
         let ordering = self.reactor.services.ordering(&self.session);
-        if has_independent_keys(&command)
-            && (key_count(&command) > MAX_COMMAND_KEYS || !self.is_atomic_under(ordering, &command))
-        {
+        if has_independent_keys(&command) && !self.is_atomic_under(ordering, &command) {
+            return false;
+        }
+        if has_independent_keys(&command) && key_count(&command) > MAX_COMMAND_KEYS {
+            self.reactor.services.stats.count_command_in_parts();
             return false;
         }
         let levels = work.batch.levels(first);

@@ -7,6 +7,7 @@
 //! | a size limit, or a quick one such as `UNAVAILABLE` | the requests stay in the input, and the next run is half as long |
 //! | slow, because some keys do not answer | their commands get the error, and the others run again |
 //! | slow for any other reason | the requests stay in the input, and execute without sharing a transaction |
+//! | a size limit of a lone `MGET`, `MSET`, `DEL` or the like | it stays in the input, and runs in parts |
 //! | `SCRIPT KILL` | the scripts get the error, and the other commands run again |
 
 use std::time::Duration;
@@ -58,11 +59,8 @@ impl Attempt {
 
     /// Adds to the error of a command such as MSET how to do without atomicity, if its size is the cause.
     fn add_advice(&mut self, command: &ParsedCommand<'_>) {
-        let is_too_large = match self.outcome {
-            TxnOutcome::Failed(FailureCause::TooLarge) => true,
-            TxnOutcome::Failed(FailureCause::Unavailable) => key_count(command) > MANY_KEYS,
-            _ => false,
-        };
+        let is_too_large =
+            self.outcome == TxnOutcome::Failed(FailureCause::Unavailable) && key_count(command) > MANY_KEYS;
         if is_too_large && has_independent_keys(command) {
             self.replies = [&b"-"[..], self.error().as_bytes(), SLOT_ADVICE, &b"\r\n"[..]].concat();
         }
@@ -81,8 +79,17 @@ impl Connection {
         let begun = Instant::now();
         let mut attempt = self.attempt_run(work, run).await?;
         if matches!(attempt.outcome, TxnOutcome::Failed(_) | TxnOutcome::Killed) {
-            if run.units.len() == 1 {
-                attempt.add_advice(&run.requests[0].parsed(&work.input, &work.spans));
+            let first = run.requests[0].parsed(&work.input, &work.spans);
+            if run.units.len() == 1
+                && attempt.outcome == TxnOutcome::Failed(FailureCause::TooLarge)
+                && has_independent_keys(&first)
+            {
+                self.reactor.services.stats.count_command_in_parts();
+                self.run_limits.is_next_in_parts = true;
+                self.session.script_trace = None;
+                return Ok(());
+            } else if run.units.len() == 1 {
+                attempt.add_advice(&first);
             } else if let Some(repeated) = self.split_run(work, run, attempt, begun.elapsed()).await? {
                 attempt = repeated;
             } else {
@@ -127,10 +134,11 @@ impl Connection {
             is_isolated: false,
             is_counted: true,
         };
+        let may_run_in_parts = matches!(&run.requests[..], [_]) && commands.iter().any(has_independent_keys);
         let outcome = match reactor.prepare_run(exec.session.database, &commands, read).await {
-            Ok(()) => Box::pin(reactor.run_pipelined(&mut exec, &commands, &run.unit_starts())).await,
+            Ok(()) => Box::pin(reactor.run_pipelined(&mut exec, &commands, &run.unit_starts(), may_run_in_parts)).await,
             Err((error, cause)) => {
-                exec.is_counted = commands.len() == 1;
+                exec.is_counted = commands.len() == 1 && !(may_run_in_parts && cause == FailureCause::TooLarge);
                 commands.iter().for_each(|command| exec.refuse(command, &error));
                 TxnOutcome::Failed(cause)
             }

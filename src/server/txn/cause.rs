@@ -18,6 +18,24 @@ pub(in crate::server) enum FailureCause {
     Unavailable,
 }
 
+/// What a transaction's caller does if it fails without effect.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum OnFailure {
+    /// Passes the errors to the client.
+    Reply,
+    /// Tries its commands again in smaller groups.
+    Split,
+    /// Runs its only command key by key if it is too large, and otherwise replies.
+    RunInParts,
+}
+
+impl OnFailure {
+    /// Whether the client sees the errors. Only then are they counted.
+    pub(super) fn replies(self, cause: FailureCause) -> bool {
+        self == OnFailure::Reply || self == OnFailure::RunInParts && cause != FailureCause::TooLarge
+    }
+}
+
 impl FailureCause {
     pub(super) fn of_abort(abort: &Abort) -> FailureCause {
         match abort {

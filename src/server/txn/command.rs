@@ -17,7 +17,7 @@ use crate::server::connection::Reactor;
 use crate::server::pipeline::command::{ExecContext, NO_LIMIT, ParsedCommand, RunningCommand};
 use crate::server::pipeline::group::has_independent_keys;
 use crate::server::pipeline::receipts::record_forward;
-use crate::server::txn::cause::FailureCause;
+use crate::server::txn::cause::{FailureCause, OnFailure};
 use crate::server::txn::runner::{Txn, TxnOutcome, TxnScope};
 
 impl Reactor {
@@ -51,10 +51,11 @@ impl Reactor {
     ) -> bool {
         let before = stage.output.len();
         let mut txn = Txn::new(slice::from_ref(part), &[], &self.scripting);
-        txn.may_be_split = true;
+        txn.on_failure = OnFailure::Split;
         txn.avoids_store_lock = true;
         let TxnOutcome::Failed(cause) = txn.run(stage, TxnScope::Local).await else { return true };
         if cause == FailureCause::TooLarge && has_independent_keys(part) {
+            self.services.stats.count_command_in_parts();
             stage.output.truncate(before);
             return false;
         }

@@ -123,7 +123,7 @@ impl ExecContext<'_> {
             CommandVerdict::Unknown => TxnOutcome::Unknown,
         };
         let was_counted = self.is_counted;
-        self.is_counted &= !matches!(outcome, TxnOutcome::Failed(_)) || !txn.may_be_split();
+        self.is_counted &= !matches!(outcome, TxnOutcome::Failed(cause) if !txn.on_failure().replies(cause));
         for (command, bytes) in txn.commands.iter().zip(split_replies(&reply.bytes)) {
             let before = self.output.len();
             self.write_forwarded(&reply, bytes);

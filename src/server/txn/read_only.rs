@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use crate::command::{CommandFlags, CommandRole};
 use crate::server::pipeline::command::ExecContext;
 use crate::server::scripts::ScriptRuntime;
-use crate::server::txn::cause::FailureCause;
+use crate::server::txn::cause::{FailureCause, OnFailure};
 use crate::server::txn::keys::{txn_keys, uses_databases};
 use crate::server::txn::policy::COMMAND_TOO_LARGE;
 use crate::server::txn::route::ClusterTxn;
@@ -59,7 +59,7 @@ impl ExecContext<'_> {
             }
             Err(ReadSnapshotError::Failed(failure)) => txn.fail(self, &failure),
             // Its parts need no locks either, and can stream their replies.
-            Err(ReadSnapshotError::TooLarge) if txn.may_be_split() => {
+            Err(ReadSnapshotError::TooLarge) if txn.on_failure() == OnFailure::Split => {
                 txn.refuse(self, &COMMAND_TOO_LARGE, FailureCause::TooLarge)
             }
             Err(ReadSnapshotError::TooLarge | ReadSnapshotError::NeedsLocks) => {

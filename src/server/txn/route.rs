@@ -24,7 +24,7 @@ use crate::server::connection::Reactor;
 use crate::server::forward::{Step, follow_leader};
 use crate::server::pipeline::command::{ExecContext, NO_LIMIT, ParsedCommand};
 use crate::server::scripts::ScriptRuntime;
-use crate::server::txn::cause::FailureCause;
+use crate::server::txn::cause::{FailureCause, OnFailure};
 use crate::server::txn::keys::{keys_by_command, needs_whole_store, txn_keys, uses_databases};
 use crate::server::txn::read_only::is_read_only;
 use crate::server::txn::runner::{Txn, TxnOutcome, TxnScope};
@@ -63,11 +63,13 @@ pub(super) struct ClusterTxn<'a> {
     /// For each command of a pipeline, whether it begins an execution unit: a `MULTI` block, or a command outside one. Empty
     /// if all commands are one unit.
     pub(super) unit_starts: &'a [bool],
+    /// Whether it is a lone MGET, MSET, DEL or the like.
+    pub(super) may_run_in_parts: bool,
 }
 
 impl<'a> ClusterTxn<'a> {
     pub(super) fn new(commands: &'a [ParsedCommand<'a>], kind: TxnKind, levels: ConsistencyLevels) -> ClusterTxn<'a> {
-        ClusterTxn { commands, watched: &[], levels, kind, unit_starts: &[] }
+        ClusterTxn { commands, watched: &[], levels, kind, unit_starts: &[], may_run_in_parts: false }
     }
 
     /// The state for attempts on this node.
@@ -97,18 +99,21 @@ impl<'a> ClusterTxn<'a> {
             (_, [only]) => only.resolved.command.name,
             _ => "a pipeline",
         };
-        txn.may_be_split = self.may_be_split();
+        txn.on_failure = self.on_failure();
         txn.run(exec, if is_keyless { TxnScope::Keyless } else { TxnScope::Locking(log) }).await
     }
 
-    /// Whether its commands are tried again in smaller groups if it fails.
-    pub(super) fn may_be_split(self) -> bool {
-        self.kind == TxnKind::Pipeline && self.commands.len() > 1
+    pub(super) fn on_failure(self) -> OnFailure {
+        match self.kind {
+            TxnKind::Pipeline if self.commands.len() > 1 => OnFailure::Split,
+            _ if self.may_run_in_parts => OnFailure::RunInParts,
+            _ => OnFailure::Reply,
+        }
     }
 
     /// Replies to each command with `error`. None has had an effect.
     pub(super) fn refuse(self, exec: &mut ExecContext<'_>, error: &CommandError, cause: FailureCause) -> TxnOutcome {
-        exec.fail_without_effect(self.commands, error, cause, self.may_be_split())
+        exec.fail_without_effect(self.commands, error, cause, self.on_failure())
     }
 
     pub(super) fn fail(self, exec: &mut ExecContext<'_>, failure: &Failure) -> TxnOutcome {
@@ -135,8 +140,13 @@ impl Reactor {
         exec: &mut ExecContext<'_>,
         commands: &[ParsedCommand<'_>],
         unit_starts: &[bool],
+        may_run_in_parts: bool,
     ) -> TxnOutcome {
-        let mut txn = ClusterTxn { unit_starts, ..ClusterTxn::new(commands, TxnKind::Pipeline, exec.session_levels()) };
+        let mut txn = ClusterTxn {
+            unit_starts,
+            may_run_in_parts,
+            ..ClusterTxn::new(commands, TxnKind::Pipeline, exec.session_levels())
+        };
         if commands.iter().all(|command| command.resolved.command.flags.has(CommandFlags::READONLY)) {
             txn.levels.write = ConsistencyLevel::Quorum;
         }

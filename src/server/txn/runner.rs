@@ -16,7 +16,7 @@ use annulus_kv::wire::ErrorReply;
 use crate::command::{CommandError, CommandFlags};
 use crate::server::pipeline::command::{ExecContext, ParsedCommand};
 use crate::server::scripts::{ScriptContext, ScriptRuntime};
-use crate::server::txn::cause::FailureCause;
+use crate::server::txn::cause::{FailureCause, OnFailure};
 use crate::server::txn::keys::{OwnedKey, needs_whole_store};
 use crate::server::txn::policy::{AfterAbort, RetryCounts};
 use crate::server::txn::publish::ChannelLookup;
@@ -114,8 +114,7 @@ pub(super) struct Txn<'a> {
     /// Set if another node has forwarded it and may look it up.
     pub(super) id: Option<AttemptId>,
     pub(super) label: TxnLabel,
-    /// Whether its commands are tried again in smaller groups if it fails.
-    pub(super) may_be_split: bool,
+    pub(super) on_failure: OnFailure,
     /// Whether it becomes long if it needs the `Exclusive` scope, so that only the writers of its keys wait.
     pub(super) avoids_store_lock: bool,
     /// Whether an attempt has ended in [`Abort::Long`].
@@ -142,7 +141,7 @@ impl<'a> Txn<'a> {
             locking: None,
             id: None,
             label: TxnLabel::default(),
-            may_be_split: false,
+            on_failure: OnFailure::Reply,
             avoids_store_lock: false,
             is_long: false,
             has_used_thread: Cell::new(false),
@@ -161,12 +160,7 @@ impl<'a> Txn<'a> {
             Abort::Killed => TxnOutcome::Killed,
             Abort::Unknown(_) => TxnOutcome::Unknown,
             _ => {
-                return exec.fail_without_effect(
-                    self.commands,
-                    error,
-                    FailureCause::of_abort(abort),
-                    self.may_be_split,
-                );
+                return exec.fail_without_effect(self.commands, error, FailureCause::of_abort(abort), self.on_failure);
             }
         };
         exec.fail_all(self.commands, error);
@@ -252,16 +246,16 @@ impl ExecContext<'_> {
         }
     }
 
-    /// Like [`ExecContext::fail_all`]. If the commands `may_be_split`, the client does not see the errors, so they are not counted.
+    /// Like [`ExecContext::fail_all`]. The errors are counted only if the client sees them.
     pub(super) fn fail_without_effect(
         &mut self,
         commands: &[ParsedCommand<'_>],
         error: &CommandError,
         cause: FailureCause,
-        may_be_split: bool,
+        on_failure: OnFailure,
     ) -> TxnOutcome {
         let was_counted = self.is_counted;
-        self.is_counted &= !may_be_split;
+        self.is_counted &= on_failure.replies(cause);
         self.fail_all(commands, error);
         self.is_counted = was_counted;
         TxnOutcome::Failed(cause)

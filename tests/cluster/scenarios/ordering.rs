@@ -105,15 +105,35 @@ fn delete_whose_locks_take_several_messages_is_atomic() {
 }
 
 #[test]
-fn long_command_is_a_transaction_or_is_refused() {
+fn long_command_is_a_transaction_or_runs_in_parts() {
     let mut cluster = found(3, &[]);
     cluster.expect_ok(0, "SET a 1");
     let pending = cluster.send_long(0, &format!("DEL{}", " a".repeat(250_001)));
-    let error = cluster.await_reply(&pending).unwrap();
-    assert!(error.starts_with("-ERR a command on more than 250000 keys") && error.contains("ORDERING slot"), "{error}");
+    assert_eq!(cluster.await_reply(&pending).unwrap(), ":1\r\n");
+    assert_eq!(statistic(&mut cluster, 0, "commands_in_parts"), 1);
+    assert_eq!(statistic(&mut cluster, 0, "total_error_replies"), 0);
+    cluster.expect_ok(0, "SET a 1");
     let keys = " a".repeat(17_000);
     check(&mut cluster, 0, &format!("EXISTS{keys}"), ":17000", 1);
     check(&mut cluster, 0, &format!("MGET{keys}"), &format!("*17000{}", " 1".repeat(17_000)), 1);
+}
+
+#[test]
+fn commands_on_more_values_than_a_transaction_holds_run_in_parts() {
+    const KEYS: usize = 70;
+    let mut cluster = found(3, &[]);
+    let value = "x".repeat(1_000_000);
+    let ask = |cluster: &mut Cluster, command: String| {
+        let pending = cluster.send_long(1, &command);
+        cluster.await_reply(&pending).unwrap()
+    };
+    (0..KEYS).for_each(|key| assert_eq!(ask(&mut cluster, format!("SET page{key} {value}")), "+OK\r\n"));
+    let keys = String::from_iter((0..KEYS).map(|key| format!(" page{key}")));
+    for command in ["EXISTS", "UNLINK"] {
+        assert_eq!(ask(&mut cluster, format!("{command}{keys}")), format!(":{KEYS}\r\n"));
+    }
+    assert_eq!(statistic(&mut cluster, 1, "commands_in_parts"), 2);
+    assert_eq!(cluster.ask(2, "DBSIZE"), ":0\r\n");
 }
 
 #[test]

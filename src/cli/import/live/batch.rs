@@ -21,7 +21,7 @@ use crate::command::resolve;
 const WINDOW_BYTES: usize = 2 << 20;
 /// The longest command. A node queues no more than this for a transaction.
 pub(super) const MAX_COMMAND_BYTES: usize = 32 << 20;
-/// A node refuses a longer DEL on its own. Inside MULTI it would hold up all other transactions.
+/// A longer DEL would hold up other transactions.
 const MAX_DELETE_KEYS: usize = 250_000;
 /// Part of a node's error for keys whose values do not fit into one transaction.
 pub(super) const TOO_LARGE: &str = "too large to process atomically";
