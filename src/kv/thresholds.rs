@@ -97,6 +97,10 @@ thresholds! {
     TxnBatchKeys: 1, 4096;
     /// Nor does it once it has this many bytes of records.
     TxnBatchRecordBytes: 64, 4 << 20;
+    /// A transaction that brings or writes more bytes is long, and leaves the log that others use.
+    ShortTxnBytes: 64, 4 << 20;
+    /// So is one that fetches more chunks.
+    ShortTxnChunks: 1, 2048;
     /// A batch that holds more bytes is processed on the pool.
     LargeOverlayBytes: 16, 1 << 20;
     /// Processing more keys without a pause would block a reactor for so long that other nodes take this one for dead.

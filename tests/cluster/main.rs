@@ -210,6 +210,7 @@
 //! | the listing of a transaction compares tombstones | `listing_of_a_transaction_completes_a_partial_delete` |
 //! | a large batch awaits its release only at the nodes that were sent it | `node_that_returns_during_a_release_delays_no_transaction` |
 //! | the reaper skips locked keys | `reaper_spares_a_locked_list_whose_ttl_a_transaction_has_removed` |
+//! | a long transaction moves to a log of its own, and reserves its keys | `long_script_delays_only_transactions_on_its_keys`, `long_script_on_a_hot_key_delays_no_other_key`, `transactions_on_a_reserved_key_keep_their_order` |
 //! | **13 Backups** | |
 //! | views are opened under a lock on all databases, and read from a majority | `backups_show_one_moment_under_faults`, `backups_show_one_moment_under_churn` |
 //! | a snapshot that nobody reads is closed | `abandoned_snapshots_expire` |

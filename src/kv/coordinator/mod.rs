@@ -60,8 +60,8 @@ pub use field_expiry::{DELETED_EVENT, FIELDS_EXPIRED_EVENT};
 pub use forward::{ForwardReplies, ForwardRetry, ForwardTarget, ForwardedReply, OutboundCommand, TIMEOUT_MARGIN};
 pub use local::ScriptView;
 pub use locking::{
-    AcceptedAttempt, AttemptId, AttemptOutcome, ForwardedAttempt, LockError, LockingTxn, SpreadTxn, TurnResult,
-    TxnLabel, TxnTurn,
+    AcceptedAttempt, AttemptId, AttemptOutcome, ForwardedAttempt, LockError, LockingTxn, LogRole, SpreadTxn,
+    TurnResult, TxnLabel, TxnTurn,
 };
 pub use txn_view::TxnView;
 

@@ -60,6 +60,8 @@ pub struct ClusterStats {
     pub txn_batches: AtomicU64,
     /// Attempts at transactions that were repeated with more keys or data.
     pub txn_reruns: AtomicU64,
+    /// Transactions that were sent to a log for long ones.
+    pub txn_long: AtomicU64,
     /// Forwarded transactions whose outcome had to be looked up.
     pub txn_lookups: AtomicU64,
     /// Replies that were found that way.
@@ -85,7 +87,7 @@ pub struct ClusterStats {
 impl ClusterStats {
     /// All counters, with their user-visible names.
     #[must_use]
-    pub fn named_counters(&self) -> [(&'static str, u64); 30] {
+    pub fn named_counters(&self) -> [(&'static str, u64); 31] {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         [
             ("reads", load(&self.reads)),
@@ -113,6 +115,7 @@ impl ClusterStats {
             ("timeouts", load(&self.timeouts)),
             ("txn_batches", load(&self.txn_batches)),
             ("txn_reruns", load(&self.txn_reruns)),
+            ("txn_long", load(&self.txn_long)),
             ("lock_waits", load(&self.lock_waits)),
             ("read_only_txns", load(&self.read_only_txns)),
             ("read_only_fallbacks", load(&self.read_only_fallbacks)),

@@ -40,9 +40,11 @@ pub enum CommandVerdict {
     TooLarge = 12,
     /// Nothing was done: one of this transaction's commands was refused.
     Refused = 13,
+    /// Nothing was done: this transaction has to run on the log for long ones. Sent only if its origin has allowed that.
+    NeedsLongLog = 14,
 }
 
-const VERDICTS: [CommandVerdict; 14] = [
+const VERDICTS: [CommandVerdict; 15] = [
     CommandVerdict::Done,
     CommandVerdict::Nothing,
     CommandVerdict::Failed,
@@ -57,6 +59,7 @@ const VERDICTS: [CommandVerdict; 14] = [
     CommandVerdict::Unknown,
     CommandVerdict::TooLarge,
     CommandVerdict::Refused,
+    CommandVerdict::NeedsLongLog,
 ];
 
 impl CommandVerdict {

@@ -66,6 +66,8 @@ impl ProtocolLevel {
     pub const DELETES_IN_TXNS: ProtocolLevel = ProtocolLevel(3);
     /// Replicas compare digests of the elements of large collections.
     pub const ELEMENT_DIGESTS: ProtocolLevel = ProtocolLevel(3);
+    /// An executor returns a long transaction to its origin, which sends it to a log of its own.
+    pub const LONG_LOGS: ProtocolLevel = ProtocolLevel(3);
 
     /// The level as gossip and the ledger store it.
     #[must_use]

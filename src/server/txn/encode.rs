@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! arguments   name | body | one of the keys, to identify the partition; absent if it is not in the command's database
-//! name        "txn attempt " | kind u8 | whether sources are omitted u8 | the attempt's header; below protocol level 2, see [`NAMES`]
+//! name        "txn attempt " | kind u8 | flags u8 | the attempt's header; below protocol level 2, see [`NAMES`]
+//! flags       bit 0: sources are omitted; from protocol level 3, the higher bits: the [`LogRole`]
 //! body        items: number of watched keys | for each: database, key, hash, time | for each command: number of arguments, arguments
 //! number      u32; from protocol level 3, the highest bit of a command's says that it begins an execution unit
 //! database    one byte; for an absent key, then `Watched::checked_until`
@@ -10,6 +11,7 @@
 
 use annulus_base::codec::{Items, put_item};
 use annulus_base::types::{Args, Database, PartitionId};
+use annulus_kv::coordinator::LogRole;
 use annulus_kv::replica::{Fingerprint, LEVEL_1_GLOBAL_LOG};
 use annulus_model::causality::Time;
 
@@ -25,6 +27,7 @@ pub(in crate::server) struct TxnHeader<'a> {
     /// Whether the sender repeats it with the sources of its scripts if the leader lacks one.
     pub(super) omits_sources: bool,
     pub(super) destination: Destination<'a>,
+    pub(super) role: LogRole,
 }
 
 /// How the receiver finds the log.
@@ -58,22 +61,26 @@ const NAMES: [(&[u8], TxnKind, Destination<'_>); 4] = [
 
 impl TxnHeader<'_> {
     pub(in crate::server) fn from_name(name: &[u8]) -> Option<TxnHeader<'_>> {
-        if let Some([kind, omits_sources, attempt @ ..]) = name.strip_prefix(ATTEMPT) {
+        if let Some([kind, flags, attempt @ ..]) = name.strip_prefix(ATTEMPT) {
             let kind =
                 [TxnKind::Command, TxnKind::Exec, TxnKind::Pipeline].into_iter().find(|it| *it as u8 == *kind)?;
             return Some(TxnHeader {
                 kind,
-                omits_sources: *omits_sources != 0,
+                omits_sources: flags & 1 != 0,
                 destination: Destination::Attempt(attempt),
+                role: [LogRole::Only, LogRole::Ordinary, LogRole::Long]
+                    .into_iter()
+                    .find(|it| *it as u8 == flags >> 1)?,
             });
         }
         let (_, kind, destination) = NAMES.into_iter().find(|(known, ..)| *known == name)?;
-        Some(TxnHeader { kind, omits_sources: kind == TxnKind::Command, destination })
+        Some(TxnHeader { kind, omits_sources: kind == TxnKind::Command, destination, role: LogRole::Only })
     }
 
     pub(in crate::server) fn name(self) -> Vec<u8> {
         if let Destination::Attempt(attempt) = self.destination {
-            return [ATTEMPT, &[self.kind as u8, self.omits_sources.into()], attempt].concat();
+            return [ATTEMPT, &[self.kind as u8, u8::from(self.omits_sources) | (self.role as u8) << 1], attempt]
+                .concat();
         }
         let named =
             NAMES.into_iter().find(|(_, kind, destination)| *kind == self.kind && *destination == self.destination);
@@ -151,7 +158,7 @@ mod tests {
     use annulus_kv::replica::Fingerprint;
     use annulus_model::causality::Time;
 
-    use super::{DecodedTxn, Destination, Envelope, NAMES, TxnHeader, TxnKind, decode_exec, encode_exec};
+    use super::{DecodedTxn, Destination, Envelope, LogRole, NAMES, TxnHeader, TxnKind, decode_exec, encode_exec};
     use crate::command::OwnedArgs;
     use crate::session::Watched;
 
@@ -161,8 +168,12 @@ mod tests {
         let watched =
             [Watched { database: Database(3), key: b"w".to_vec(), fingerprint: seen, checked_until: Some(Time(5)) }];
         let commands = ["SET a 1", "INCR b"].map(|line| line.split(' ').map(str::as_bytes).collect::<OwnedArgs>());
-        let numbered =
-            TxnHeader { kind: TxnKind::Pipeline, omits_sources: true, destination: Destination::Attempt(b"id") };
+        let numbered = TxnHeader {
+            kind: TxnKind::Pipeline,
+            omits_sources: true,
+            destination: Destination::Attempt(b"id"),
+            role: LogRole::Long,
+        };
         let headers = NAMES.into_iter().filter_map(|(name, ..)| TxnHeader::from_name(name)).chain([numbered]);
         for (header, key) in headers.zip([Some(&b"a"[..]), None].into_iter().cycle()) {
             let sent = encode_exec(commands.iter().map(OwnedArgs::args), &[false, true], &watched, header, key);

@@ -51,7 +51,8 @@ impl Reactor {
             let numbered = attempt.as_ref().map(ForwardedAttempt::header);
             omits_sources &= attempt.is_some() || txn.kind == TxnKind::Command;
             let destination = Destination::new(numbered.as_deref(), log);
-            let encoded = self.encode_txn(txn, TxnHeader { kind: txn.kind, omits_sources, destination }, key);
+            let encoded =
+                self.encode_txn(txn, TxnHeader { kind: txn.kind, omits_sources, destination, role: txn.role }, key);
             match self.forward_one(route, exec.session, encoded.args(), receipt.as_deref()).await {
                 Ok(reply) if omits_sources && reply.verdict == CommandVerdict::UnknownScript => omits_sources = false,
                 replied => break (attempt, replied),
@@ -67,7 +68,7 @@ impl Reactor {
             }
         }
         Some(match replied {
-            Ok(reply) => exec.accept_replies(txn, reply),
+            Ok(reply) => exec.accept_replies(txn, log, reply),
             Err(Failure::NotFirst) => TxnOutcome::NotLeader,
             Err(failure) if may_have_run(&failure) => {
                 exec.record_unanswered(txn);
@@ -106,11 +107,12 @@ fn committed(bytes: Vec<u8>, node: NodeNumber) -> ForwardedReply {
 
 impl ExecContext<'_> {
     /// Takes over the leader's answer to [`ExecContext::run_forwarded_txn`].
-    fn accept_replies(&mut self, txn: ClusterTxn<'_>, mut reply: ForwardedReply) -> TxnOutcome {
+    fn accept_replies(&mut self, txn: ClusterTxn<'_>, log: PartitionId, mut reply: ForwardedReply) -> TxnOutcome {
         self.detach_written_keys(&mut reply);
         let outcome = match reply.verdict {
             CommandVerdict::Changed => return TxnOutcome::WatchChanged,
             CommandVerdict::NeedsGlobalLog => return TxnOutcome::Elsewhere(self.services.coordinator.global_log()),
+            CommandVerdict::NeedsLongLog => return TxnOutcome::TooLongFor(log),
             CommandVerdict::NotLeader => return TxnOutcome::NotLeader,
             CommandVerdict::UnknownScript => return txn.refuse(self, &NO_SCRIPT, FailureCause::Refused),
             CommandVerdict::Sequential => return txn.refuse(self, &COMMAND_TOO_LARGE, FailureCause::TooLarge),
@@ -179,6 +181,7 @@ impl ExecContext<'_> {
         let txn = ClusterTxn {
             watched: &watched,
             unit_starts: &unit_starts,
+            role: header.role,
             ..ClusterTxn::new(&commands, header.kind, self.session_levels())
         };
         let outcome = txn.run_here(self, scripting, log, TxnSource::Peer(attempt)).await;
@@ -198,6 +201,7 @@ impl ExecContext<'_> {
             TxnOutcome::Failed(_) | TxnOutcome::Killed | TxnOutcome::Unknown => CommandVerdict::Failed,
             TxnOutcome::WatchChanged | TxnOutcome::WatchUnknown(_) => CommandVerdict::Changed,
             TxnOutcome::Elsewhere(_) => CommandVerdict::NeedsGlobalLog,
+            TxnOutcome::TooLongFor(_) => CommandVerdict::NeedsLongLog,
             TxnOutcome::NotLeader => CommandVerdict::NotLeader,
         })
     }

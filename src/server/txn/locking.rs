@@ -2,7 +2,7 @@
 //! commits the writes through that log. The keys may be in any partitions, and scripts may run for any time.
 
 use annulus_base::types::PartitionId;
-use annulus_kv::coordinator::{LockError, LockingTxn, TurnResult, TxnTurn, TxnView as _};
+use annulus_kv::coordinator::{LockError, LockingTxn, LogRole, TurnResult, TxnTurn, TxnView as _};
 use annulus_kv::replica::Failure;
 use annulus_kv::thresholds::Threshold;
 
@@ -36,6 +36,7 @@ pub(super) async fn attempt(
             txn.is_long |= txn.commands.len() == 1 && keys.len() > Threshold::ShortTxnKeys.get();
             let mut state = Box::new(LockingTxn::new(coordinator, chosen, txn.levels.write, keys));
             state.id = txn.id;
+            state.role = txn.role;
             state.label = txn.label.clone();
             state.has_scripts = txn.commands.iter().any(ParsedCommand::is_script);
             state
@@ -56,13 +57,17 @@ pub(super) async fn attempt(
         // The origin of a numbered attempt looks for it only in the log that it has named. It also counts the
         // conflicts of a spread transaction.
         Err(LockError::NeedsGlobalLog)
-            if txn.id.is_none() && !state.is_spread() && coordinator.is_log_leader(coordinator.global_log()) =>
+            if txn.id.is_none()
+                && !state.is_spread()
+                && txn.role != LogRole::Long
+                && coordinator.is_log_leader(coordinator.global_log()) =>
         {
             coordinator.prefer_global_log(&txn_keys(database, txn.commands, txn.watched));
             state.move_to(coordinator.global_log());
             Err(Abort::Restart)
         }
         Err(LockError::NeedsGlobalLog) => Ok(TxnOutcome::Elsewhere(coordinator.global_log())),
+        Err(LockError::NeedsLongLog) => Ok(TxnOutcome::TooLongFor(state.log())),
         Err(LockError::TooLarge) => Err(Abort::TooLarge),
         Err(LockError::Failed(Failure::NotFirst | Failure::Deposed | Failure::Moved)) => Ok(TxnOutcome::NotLeader),
         Err(LockError::Failed(failure)) => Err(Abort::Failure(failure)),

@@ -4,7 +4,7 @@
 //! | node | locks | data |
 //! | --- | --- | --- |
 //! | standalone | the `Exclusive` scope, narrowed to its keys | staged writes |
-//! | in a cluster | the `Locking` scope, in a batch of its own | the executor's overlay |
+//! | in a cluster | the `Locking` scope, in a batch of its own on the long log | the executor's overlay |
 
 use std::slice;
 

@@ -31,6 +31,7 @@ mod keyless;
 mod keys;
 mod local;
 mod locking;
+mod log_route;
 mod long;
 mod policy;
 mod publish;

@@ -7,14 +7,15 @@
 //! | of several partitions, on a busy node of a larger cluster | the leader of an auxiliary log | `Locking` |
 //! | any others, or whole databases | the leader of the global log | `Locking` |
 //!
-//! A transaction that turns out to need more moves down the table. A forwarded one goes back to its client's node for that.
+//! A transaction that turns out to need more moves down the table, and a long one moves to the long log of its row. A forwarded one goes
+//! back to its client's node for that.
 
 use std::slice;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use annulus_base::types::PartitionId;
-use annulus_kv::coordinator::{AcceptedAttempt, Cluster, ConsistencyLevels, ForwardRetry, SpreadTxn};
+use annulus_kv::coordinator::{AcceptedAttempt, Cluster, ConsistencyLevels, ForwardRetry, LogRole};
 use annulus_kv::replica::{Failure, GLOBAL_LOG};
 use annulus_model::quorum::ConsistencyLevel;
 
@@ -25,7 +26,8 @@ use crate::server::forward::{Step, follow_leader};
 use crate::server::pipeline::command::{ExecContext, NO_LIMIT, ParsedCommand};
 use crate::server::scripts::ScriptRuntime;
 use crate::server::txn::cause::{FailureCause, OnFailure};
-use crate::server::txn::keys::{keys_by_command, needs_whole_store, txn_keys, uses_databases};
+use crate::server::txn::keys::{keys_by_command, needs_whole_store, txn_keys};
+use crate::server::txn::log_route::LogRoute;
 use crate::server::txn::read_only::is_read_only;
 use crate::server::txn::runner::{Txn, TxnOutcome, TxnScope};
 use crate::session::Watched;
@@ -65,11 +67,21 @@ pub(super) struct ClusterTxn<'a> {
     pub(super) unit_starts: &'a [bool],
     /// Whether it is a lone MGET, MSET, DEL or the like.
     pub(super) may_run_in_parts: bool,
+    /// That of its current attempt.
+    pub(super) role: LogRole,
 }
 
 impl<'a> ClusterTxn<'a> {
     pub(super) fn new(commands: &'a [ParsedCommand<'a>], kind: TxnKind, levels: ConsistencyLevels) -> ClusterTxn<'a> {
-        ClusterTxn { commands, watched: &[], levels, kind, unit_starts: &[], may_run_in_parts: false }
+        ClusterTxn {
+            commands,
+            watched: &[],
+            levels,
+            kind,
+            unit_starts: &[],
+            may_run_in_parts: false,
+            role: LogRole::Only,
+        }
     }
 
     /// The state for attempts on this node.
@@ -88,6 +100,7 @@ impl<'a> ClusterTxn<'a> {
         let is_keyless = log.is_none() && !self.commands.iter().any(needs_whole_store);
         let mut txn = self.begin(scripting);
         txn.levels = self.levels;
+        txn.role = self.role;
         (txn.id, txn.label.client) = match source {
             TxnSource::OwnClient => {
                 (None, exec.services.coordinator.cluster().map(|it| (it.me(), exec.session.client.id.0)))
@@ -191,15 +204,12 @@ impl Reactor {
         let coordinator = &self.services.coordinator;
         let database = exec.session.database;
         let keys = txn_keys(database, txn.commands, txn.watched);
-        let uses_databases = txn.commands.iter().any(uses_databases);
-        // The log that an attempt has turned out to need.
-        let mut needed = uses_databases.then(|| coordinator.global_log());
-        let mut spread = if uses_databases { None } else { coordinator.begin_spread(&keys) };
+        let mut logs = LogRoute::new(coordinator, txn.commands, &keys);
         let mut lost_attempts = 0;
         let attempt = async || {
             let epoch = coordinator.epoch();
-            let spread_log = spread.as_ref().filter(|_| needed.is_none()).and_then(SpreadTxn::next_log);
-            let log = needed.or(spread_log).or_else(|| coordinator.log_for(&keys));
+            let log = logs.next_log();
+            let txn = ClusterTxn { role: logs.role(), ..txn };
             let remote = log.map(|log| (log, coordinator.log_leaders(log)));
             let outcome = match remote.filter(|(_, members)| members.first() != Some(&cluster.me())) {
                 None => Some(txn.run_here(exec, &self.scripting, log, TxnSource::OwnClient).await),
@@ -208,27 +218,25 @@ impl Reactor {
                     let hang_timeout = (global == GLOBAL_LOG).then(|| HANG_TIMEOUT * 2_u32.pow(lost_attempts));
                     let repeat = ForwardRetry::IfUnsentWhileAlive { hang_timeout };
                     let route = ForwardRoute { members, epoch, levels: txn.levels, repeat, database };
-                    let is_log_of_keys = needed.is_none() && spread_log.is_none() && log != global;
+                    let is_log_of_keys = logs.is_chosen_by_keys() && log != global;
                     let key = keys.first().filter(|(of, _)| *of == database && is_log_of_keys);
                     self.forward_txn(exec, txn, log, &route, key.map(|(_, key)| *key)).await
                 }
             };
             if matches!(outcome, None | Some(TxnOutcome::NotLeader)) {
-                // The global log's executor is probably unaffected.
-                spread = None;
+                logs.stop_spreading();
             }
             match outcome {
-                Some(TxnOutcome::Elsewhere(_)) if spread_log.is_some() => {
-                    spread.iter_mut().for_each(SpreadTxn::record_conflict);
-                    Step::Restart
-                }
                 None if lost_attempts < MAX_LOST_ATTEMPTS => {
                     lost_attempts += 1;
                     Step::Restart
                 }
                 Some(TxnOutcome::Elsewhere(next)) if log != Some(next) => {
-                    coordinator.prefer_global_log(&keys);
-                    needed = Some(next);
+                    logs.move_to(next);
+                    Step::Restart
+                }
+                Some(TxnOutcome::TooLongFor(log)) => {
+                    logs.move_to_long_log(log);
                     Step::Restart
                 }
                 None | Some(TxnOutcome::Elsewhere(_) | TxnOutcome::NotLeader) => Step::Retry,

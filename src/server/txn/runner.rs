@@ -9,7 +9,7 @@ use std::cell::Cell;
 use std::collections::BTreeSet;
 
 use annulus_base::types::PartitionId;
-use annulus_kv::coordinator::{AttemptId, ConsistencyLevels, LockingTxn, TxnLabel};
+use annulus_kv::coordinator::{AttemptId, ConsistencyLevels, LockingTxn, LogRole, TxnLabel};
 use annulus_kv::replica::Failure;
 use annulus_kv::wire::ErrorReply;
 
@@ -67,6 +67,8 @@ pub(in crate::server) enum TxnOutcome {
     NotLeader,
     /// It has turned out to need this transaction log, which another node leads.
     Elsewhere(PartitionId),
+    /// It would hold up the other transactions of this log, and has to run on the long one.
+    TooLongFor(PartitionId),
 }
 
 impl TxnOutcome {
@@ -113,6 +115,7 @@ pub(super) struct Txn<'a> {
     pub(super) locking: Option<Box<LockingTxn>>,
     /// Set if another node has forwarded it and may look it up.
     pub(super) id: Option<AttemptId>,
+    pub(super) role: LogRole,
     pub(super) label: TxnLabel,
     pub(super) on_failure: OnFailure,
     /// Whether it becomes long if it needs the `Exclusive` scope, so that only the writers of its keys wait.
@@ -140,6 +143,7 @@ impl<'a> Txn<'a> {
             levels,
             locking: None,
             id: None,
+            role: LogRole::Only,
             label: TxnLabel::default(),
             on_failure: OnFailure::Reply,
             avoids_store_lock: false,

@@ -1,5 +1,7 @@
 //! Tests that heavy transactions finish without starting again at each obstacle, and hold up only those that need their keys.
 
+use std::time::Duration;
+
 use annulus_env::sim::Cached;
 
 use crate::scenarios::key_locks_cluster::{KEY_IN_FIRST_SLOT, MS, SECOND, find_key, incr_both, preference_list};
@@ -19,11 +21,6 @@ fn found(nodes: usize, overrides: Overrides) -> (Cluster, usize) {
     (cluster, executor)
 }
 
-fn ask_long(cluster: &mut Cluster, node: usize, command: &str) -> String {
-    let pending = cluster.send_long(node, command);
-    cluster.await_reply(&pending).unwrap()
-}
-
 /// A script that runs `statement` for each `i` from 1 to `count`.
 fn repeat(count: usize, statement: &str, keys: &[&str]) -> String {
     format!("EVAL \"for i = 1, {count} do {statement} end return 1\" {} {}", keys.len(), keys.join(" "))
@@ -34,11 +31,12 @@ fn replicas_apply_many_changes_of_a_cold_hash_in_one_pass() {
     const FIELDS: usize = 1500;
     let (mut cluster, executor) = found(3, &[("memtable-bytes", "4MB"), ("max-pair-bytes", "1MB")]);
     let fill = repeat(FIELDS, "redis.call('hset', KEYS[1], i, string.rep('x', 500))", &["users"]);
-    assert_eq!(ask_long(&mut cluster, executor, &fill), ":1\r\n");
+    assert_eq!(cluster.ask(executor, &fill), ":1\r\n");
     // Only keys that two flushes have followed are read from disk.
     for filler in 0..24 {
         let command = format!("SET filler{filler} {}", "x".repeat(600_000));
-        assert_eq!(ask_long(&mut cluster, executor, &command), "+OK\r\n");
+        let pending = cluster.send_long(executor, &command);
+        assert_eq!(cluster.await_reply(&pending).unwrap(), "+OK\r\n");
         cluster.world.advance(100 * MS);
     }
     for node in cluster.nodes() {
@@ -52,7 +50,7 @@ fn replicas_apply_many_changes_of_a_cold_hash_in_one_pass() {
     }
     let change = repeat(FIELDS, "redis.call('hset', KEYS[1], i, 'new')", &["users", "version"]);
     let begun = cluster.world.events.now();
-    assert_eq!(ask_long(&mut cluster, executor, &change), ":1\r\n");
+    assert_eq!(cluster.ask(executor, &change), ":1\r\n");
     assert_eq!(cluster.ask(executor, &format!("HGET users {FIELDS}")), "$3\r\nnew\r\n");
     let elapsed = cluster.world.events.now() - begun;
     assert!(elapsed < 400 * MS, "{elapsed:?}: a replica has waited for the pool once for each chunk");
@@ -65,11 +63,11 @@ fn script_that_pops_a_remote_queue_runs_a_logarithmic_number_of_times() {
     let mut reruns = Vec::new();
     for (jobs, pop) in [(100, "lpop"), (1000, "lpop"), (1000, "rpop")] {
         let fill = repeat(jobs, "redis.call('rpush', KEYS[1], string.rep('x', 1000) .. i)", &[&queue]);
-        assert_eq!(ask_long(&mut cluster, executor, &fill), ":1\r\n");
+        assert_eq!(cluster.ask(executor, &fill), ":1\r\n");
         let before = statistic(&mut cluster, executor, "coordinated_txn_reruns");
         let drain =
             repeat(jobs, &format!("redis.call('rpush', KEYS[2], redis.call('{pop}', KEYS[1]))"), &[&queue, "ready"]);
-        assert_eq!(ask_long(&mut cluster, executor, &drain), ":1\r\n");
+        assert_eq!(cluster.ask(executor, &drain), ":1\r\n");
         assert_eq!(cluster.ask(executor, "LLEN ready"), format!(":{jobs}\r\n"));
         reruns.push(statistic(&mut cluster, executor, "coordinated_txn_reruns") - before);
         assert_eq!(cluster.ask(executor, &format!("DEL {queue} ready")), ":1\r\n");
@@ -80,7 +78,7 @@ fn script_that_pops_a_remote_queue_runs_a_logarithmic_number_of_times() {
 #[test]
 fn scan_in_a_script_examines_about_as_many_keys_as_it_asks_for() {
     let (mut cluster, executor) = found(3, &[]);
-    assert_eq!(ask_long(&mut cluster, executor, &repeat(3000, "redis.call('set', 'key' .. i, i)", &[])), ":1\r\n");
+    assert_eq!(cluster.ask(executor, &repeat(3000, "redis.call('set', 'key' .. i, i)", &[])), ":1\r\n");
     let cursor = cluster.ask(executor, "EVAL \"return redis.call('scan', 0, 'match', 'none*', 'count', 10)[1]\" 0");
     assert_ne!(cursor, "$1\r\n0\r\n", "one page has examined the whole database");
     let before = statistic(&mut cluster, executor, "coordinated_txn_reruns");
@@ -106,4 +104,64 @@ fn one_slow_script_does_not_cost_each_script_of_its_transaction_a_thread() {
         let elapsed = cluster.world.events.now() - begun;
         assert!(elapsed < SECOND, "{elapsed:?}: each thread takes 30 ms");
     }
+}
+
+/// Runs `command` through every node, again and again for `time`. Returns the longest wait.
+fn longest_wait(cluster: &mut Cluster, command: &str, time: Duration) -> Duration {
+    let end = cluster.world.events.now() + time;
+    let mut longest = Duration::ZERO;
+    while cluster.world.events.now() < end {
+        for node in cluster.nodes() {
+            let begun = cluster.world.events.now();
+            let reply = cluster.ask(node, command);
+            assert!(!reply.contains('-'), "{command}: {reply}");
+            longest = longest.max(cluster.world.events.now() - begun);
+        }
+        cluster.world.advance(50 * MS);
+    }
+    longest
+}
+
+#[test]
+fn long_script_delays_only_transactions_on_its_keys() {
+    for nodes in [3, 5] {
+        let (mut cluster, executor) = found(nodes, &[]);
+        let tag = find_key(&mut cluster, |list| list[0] == executor);
+        cluster.world.machine(node_name(executor)).cpu().set_script_time(3 * SECOND);
+        // On the global log, and on that of a partition.
+        for [a, b, c, d] in
+            [["a", "b", "c", "d"].map(String::from), ["a", "b", "c", "d"].map(|key| format!("{tag}{key}"))]
+        {
+            let script = cluster.send((executor + 1) % nodes, &format!("EVAL {SLOW_SCRIPT} 2 {a} {b}"));
+            cluster.world.advance(200 * MS);
+            let waiting = cluster.send(executor, &format!("MULTI\nINCR {a}\nINCR {c}other\nEXEC"));
+            let longest = longest_wait(&mut cluster, &format!("MSET {c} 1 {d} 1\nDEL {c}"), 2 * SECOND);
+            assert!(
+                longest < 100 * MS && !script.is_finished() && !waiting.is_finished(),
+                "{longest:?} on {nodes} nodes"
+            );
+            assert_eq!(cluster.await_reply(&script).unwrap(), ":1\r\n");
+            assert!(cluster.await_reply(&waiting).unwrap().ends_with("*2\r\n:2\r\n:1\r\n"));
+        }
+        assert_eq!(statistic(&mut cluster, executor, "coordinated_txn_long"), 2);
+    }
+}
+
+#[test]
+fn long_script_on_a_hot_key_delays_no_other_key() {
+    let (mut cluster, executor) = found(3, &[]);
+    cluster.world.machine(node_name(executor)).cpu().set_script_time(2 * SECOND);
+    let mut updates = Vec::new();
+    let mut script = None;
+    for round in 0..200 {
+        updates.push(cluster.send(round % 3, "MULTI\nINCR hot\nINCR other\nEXEC"));
+        if round == 20 {
+            script = Some(cluster.send(0, &format!("EVAL {SLOW_SCRIPT} 2 hot cold")));
+        }
+        cluster.world.advance(MS);
+    }
+    assert!(longest_wait(&mut cluster, "MSET c 1 d 1", SECOND) < 100 * MS);
+    assert!(cluster.await_reply(&script.unwrap()).unwrap().starts_with(':'));
+    assert!(updates.iter().all(|update| !cluster.await_reply(update).unwrap().contains('-')));
+    assert_eq!(cluster.ask(0, "GET hot"), "$3\r\n201\r\n");
 }

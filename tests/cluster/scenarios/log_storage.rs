@@ -130,7 +130,8 @@ fn check_dead_lock_holder(is_global: bool) {
     let [executor, holder, third] = preference_list(&mut cluster, KEY_IN_FIRST_SLOT);
     let x = format!("{{{KEY_IN_FIRST_SLOT}}}");
     let y = if is_global { find_key(&mut cluster, |list| list[0] == executor) } else { format!("{x}y") };
-    let small = incr_both(&format!("{x}n"), &format!("{y}n"));
+    // It is slow too, so that it uses the log of the large one.
+    let small = incr_both(&format!("{x}n"), &format!("{y}n")).replacen('"', "\"for i = 1, 400000 do end ", 1);
     assert_eq!(cluster.ask(executor, &small), ":1\r\n");
     cluster.inject(Fault::Hold(executor, third));
     cluster.world.machine(node_name(executor)).cpu().set_script_time(300 * MS);

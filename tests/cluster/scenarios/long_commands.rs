@@ -48,7 +48,7 @@ fn long_rename_is_atomic_when_a_node_loses_power() {
 }
 
 #[test]
-fn other_transactions_wait_for_a_large_commit_without_a_timeout() {
+fn transactions_on_its_keys_wait_for_a_large_commit_without_a_timeout() {
     let mut trio = Trio::found(3902);
     trio.suppress_health_reports();
     trio.world.advance(10 * SECOND);
@@ -56,7 +56,7 @@ fn other_transactions_wait_for_a_large_commit_without_a_timeout() {
         let elements: Vec<String> = (first..first + 50).map(element).collect();
         trio.ask(0, &format!("RPUSH list {}", elements.join(" ")));
     }
-    let increment = |trio: &mut Trio| trio.ask(1, "MULTI\nINCR a\nINCR b\nEXEC");
+    let increment = |trio: &mut Trio| trio.ask(1, "MULTI\nINCR a\nLLEN copy\nEXEC");
     increment(&mut trio);
     trio.world.advance(5 * SECOND);
     let copy = trio.send(1, "COPY list copy");
@@ -65,7 +65,7 @@ fn other_transactions_wait_for_a_large_commit_without_a_timeout() {
     trio.world.advance(SECOND / 5);
     trio.world.slow_down(node_name(0), SECOND / 1000);
     let (begun, reply) = (trio.world.elapsed(), increment(&mut trio));
-    assert!(reply.ends_with("*2\r\n:2\r\n:2\r\n"), "{reply}");
+    assert!(reply.ends_with(&format!("*2\r\n:2\r\n:{COUNT}\r\n")), "{reply}");
     assert!(trio.world.elapsed() - begun > 5 * SECOND / 2, "it has waited for longer than the request timeout");
     assert_eq!(trio.await_reply(&copy).as_deref(), Some(":1\r\n"));
 }

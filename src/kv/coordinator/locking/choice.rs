@@ -9,9 +9,10 @@ use annulus_model::ring::{PartitionPlacement, PreferenceList, Topology};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::coordinator::Coordinator;
 use crate::coordinator::locking::delivery::Nodes;
-use crate::replica::{GLOBAL_LOG, LEVEL_1_GLOBAL_LOG};
+use crate::coordinator::locking::store::voter_log_candidates;
+use crate::coordinator::{Cluster, Coordinator};
+use crate::replica::{GLOBAL_LOG, LEVEL_1_GLOBAL_LOG, is_voter_log, voter_logs};
 
 /// How long a partition's transactions go straight to the global log after one of them has needed it.
 const GLOBAL_PERIOD: Duration = Duration::from_secs(1);
@@ -26,6 +27,16 @@ struct Choices {
     /// The log of each partition.
     logs: Vec<PartitionId>,
     global_until: BTreeMap<PartitionId, Instant>,
+}
+
+impl Choices {
+    fn logs_in(&mut self, topology: &Topology) -> &[PartitionId] {
+        if self.epoch < Some(topology.epoch()) {
+            self.epoch = Some(topology.epoch());
+            self.logs = shared_logs(topology);
+        }
+        &self.logs
+    }
 }
 
 /// For each partition, the first one with the same leader and replicas. Their transactions can share batches, and are no less
@@ -71,11 +82,33 @@ impl Coordinator {
         if choices.global_until.get(&partition).is_some_and(|until| Instant::now() < *until) {
             return Some(GLOBAL_LOG);
         }
-        if choices.epoch < Some(view.topology.epoch()) {
-            choices.epoch = Some(view.topology.epoch());
-            choices.logs = shared_logs(&view.topology);
+        choices.logs_in(&view.topology).get(usize::from(partition.0)).copied()
+    }
+
+    /// The log for the long transactions of `log`. It has the same leader and is stored on the same nodes, but no other transaction
+    /// chooses it. Returns `None` if there is no such log.
+    #[must_use]
+    pub fn long_log_for(&self, log: PartitionId) -> Option<PartitionId> {
+        let cluster = self.cluster().filter(|cluster| cluster.level() >= ProtocolLevel::LONG_LOGS)?;
+        let view = cluster.view();
+        if is_voter_log(log) {
+            // The candidates of the auxiliary logs rotate, and spreading uses only the first turn.
+            let candidates = voter_log_candidates(&view.topology, GLOBAL_LOG).len();
+            return voter_logs().nth(candidates);
         }
-        choices.logs.get(usize::from(partition.0)).copied()
+        let mut choices = cluster.executors().choice.0.lock();
+        let last = choices.logs_in(&view.topology).iter().rposition(|shared| *shared == log)?;
+        Some(PartitionId(last as u16)).filter(|last| *last != log)
+    }
+
+    /// The inverse of [`Coordinator::long_log_for`].
+    pub(super) fn ordinary_log_for(&self, cluster: &Cluster, long_log: PartitionId) -> PartitionId {
+        if is_voter_log(long_log) {
+            return GLOBAL_LOG;
+        }
+        let view = cluster.view();
+        let mut choices = cluster.executors().choice.0.lock();
+        choices.logs_in(&view.topology).get(usize::from(long_log.0)).copied().unwrap_or(long_log)
     }
 
     /// Records that a transaction on `keys` has had to move to the global log. The next ones probably would too.

@@ -137,7 +137,7 @@ impl Coordinator {
             }
             Err(LockError::Failed(Failure::ScriptBusy(kind))) if log == GLOBAL_LOG => FlushResponse::ScriptBusy(kind),
             Err(LockError::Failed(failure)) => FlushResponse::Unavailable(failure.to_string()),
-            Err(LockError::TooLarge | LockError::NeedsGlobalLog) => FlushResponse::NotLeader,
+            Err(LockError::TooLarge | LockError::NeedsGlobalLog | LockError::NeedsLongLog) => FlushResponse::NotLeader,
         }
     }
 }

@@ -14,6 +14,7 @@
 //!
 //! `executor.rs` has the task that drives these steps, `serve.rs` the replica's side, and `wait.rs` what other commands do
 //! at a locked key. `time.rs` chooses the time at which transactions run, and `choice.rs` and `spread.rs` their log.
+//! `long.rs` keeps long ones from holding up others.
 //! `origin.rs` and `completions.rs` let a forwarded transaction run exactly once. `holder.rs` explains timeouts.
 //!
 //! Invariant: a replica never has to learn whether a batch has committed. Any later message of the log carries the
@@ -28,6 +29,7 @@ mod flush;
 mod holder;
 mod locker;
 mod log;
+mod long;
 mod message;
 mod origin;
 mod quorum;
@@ -47,6 +49,7 @@ mod writer;
 pub use completions::AttemptId;
 pub(super) use holder::HolderQuery;
 pub use holder::TxnLabel;
+pub use long::LogRole;
 pub(super) use message::{Blob, is_partition_lock_request};
 pub use origin::{AcceptedAttempt, AttemptOutcome, ForwardedAttempt};
 pub(super) use quorum::merge_records;
@@ -64,6 +67,7 @@ use crate::coordinator::Coordinator;
 use crate::coordinator::locking::choice::LogChoice;
 use crate::coordinator::locking::completions::Acknowledgement;
 use crate::coordinator::locking::executor::Executor;
+use crate::coordinator::locking::long::Reservations;
 use crate::coordinator::locking::origin::OwnAttempts;
 use crate::coordinator::locking::spread::Spreading;
 use crate::coordinator::locking::store::LogStores;
@@ -77,6 +81,7 @@ pub(super) struct Executors {
     stores: LogStores,
     choice: LogChoice,
     spreading: Spreading,
+    reservations: Arc<Reservations>,
     attempts: OwnAttempts,
 }
 
@@ -88,6 +93,7 @@ impl Executors {
             stores: LogStores::default(),
             choice: LogChoice::default(),
             spreading: Spreading::default(),
+            reservations: Arc::default(),
             attempts: OwnAttempts::default(),
         }
     }

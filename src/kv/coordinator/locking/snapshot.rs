@@ -59,6 +59,7 @@ impl From<LockError> for SnapshotError {
             LockError::Failed(Failure::TimedOut(_))
             | LockError::Unknown(_)
             | LockError::NeedsGlobalLog
+            | LockError::NeedsLongLog
             | LockError::TooLarge => later("the databases could not be locked in time"),
             LockError::Failed(failure) => failure.into(),
         }

@@ -30,8 +30,13 @@ pub(crate) struct ChunkFetch {
 }
 
 impl Overlay {
-    /// Groups the `missing` chunks by collection, and adds those to read ahead.
-    pub(crate) fn plan_fetches(&mut self, missing: BTreeSet<Vec<u8>>) -> Vec<ChunkFetch> {
+    /// Groups the `missing` chunks by collection, and adds those to read ahead. `counts` has their transaction's fetches so far,
+    /// by engine key.
+    pub(crate) fn plan_fetches(
+        &self,
+        missing: BTreeSet<Vec<u8>>,
+        counts: &mut BTreeMap<Vec<u8>, u32>,
+    ) -> Vec<ChunkFetch> {
         let mut by_key = BTreeMap::<Vec<u8>, Vec<Vec<u8>>>::new();
         for chunk in missing {
             if let Some((cell, _)) = parse_chunk_key(&chunk) {
@@ -45,10 +50,11 @@ impl Overlay {
             let Some(header) = large_versions_hash(&RecordView::decode(&key.record).unwrap_or_default()) else {
                 continue;
             };
-            let count = self.chunk_fetches.entry(cell.clone()).or_default();
+            let count = counts.entry(cell.clone()).or_default();
             *count += 1;
             let distance = READ_AHEAD_GROWTH.saturating_pow(count.saturating_sub(FETCHES_WITHOUT_READ_AHEAD));
-            let ahead = if distance > 1 { self.neighbours(&cell, &chunks, distance) } else { Vec::new() };
+            let reads_ahead = distance > 1 && self.has_room_to_read_ahead();
+            let ahead = if reads_ahead { self.neighbours(&cell, &chunks, distance) } else { Vec::new() };
             if !ahead.is_empty() {
                 let request = ChunkRequest { cell: cell.clone(), header, chunks: ahead };
                 fetches.push(ChunkFetch { source, request, is_read_ahead: true });

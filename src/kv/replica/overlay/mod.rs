@@ -138,6 +138,11 @@ impl Attempt {
                 || self.cells.keys().any(|cell| key_head(cell).is_some_and(|head| head.1 == database)))
     }
 
+    /// Bytes of the records and chunks that it has written.
+    pub(crate) fn written_bytes(&self) -> usize {
+        self.layer.bytes
+    }
+
     /// Whether it has changed a key or flushed a database.
     pub(crate) fn has_written(&self) -> bool {
         self.has_flushed || !self.written.is_empty()
@@ -182,8 +187,6 @@ pub(crate) struct Overlay {
     pub(crate) attempt: Attempt,
     /// Bytes read of each large collection.
     chunk_reads: BTreeMap<Vec<u8>, usize>,
-    /// How often chunks of each were fetched.
-    chunk_fetches: BTreeMap<Vec<u8>, u32>,
     listings: Vec<KeyListing>,
     counts: BTreeMap<Database, u64>,
     /// The keys that finished transactions have only read.
@@ -220,7 +223,6 @@ impl Overlay {
             speculative,
             attempt,
             chunk_reads,
-            chunk_fetches: BTreeMap::new(),
             listings,
             counts,
             used,
