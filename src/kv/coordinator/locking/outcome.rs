@@ -1,0 +1,78 @@
+//! What follows the write of a batch to its log: finding out whether a failed one has committed, and waiting for levels above a majority.
+
+use std::time::Duration;
+
+use annulus_base::types::PartitionId;
+use annulus_model::quorum::ConsistencyLevel;
+use futures_util::future::BoxFuture;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::coordinator::cluster::ClusterStats;
+use crate::coordinator::leader::owned_key;
+use crate::coordinator::locking::batch::{OpenBatch, TxnOutcome};
+use crate::coordinator::locking::message::{Blob, TxnRequest};
+use crate::coordinator::{Batch, Cluster, ConsistencyLevels, Coordinator};
+use crate::replica::{Action, Failure, Sequence, TxnHistory};
+
+const UNCONFIRMED: &str =
+    "the transaction is committed, but fewer replicas than its level requires confirmed it in time";
+/// Pause before the next executor is asked again.
+const HISTORY_PAUSE: Duration = Duration::from_millis(20);
+
+pub(super) fn timed_out(cluster: &Cluster, text: &str) -> Failure {
+    ClusterStats::add(&cluster.stats().timeouts, 1);
+    Failure::TimedOut(text.into())
+}
+
+impl Coordinator {
+    /// Waits until the committed records of these engine keys have reached `level`.
+    pub(super) async fn confirm_level(
+        &self,
+        cluster: &Cluster,
+        cells: &[Blob],
+        level: ConsistencyLevel,
+    ) -> Result<(), Failure> {
+        if cells.is_empty() {
+            return Ok(());
+        }
+        // A read waits for the locks, and returns only once as many replicas as its level requires store the value.
+        let keys: Vec<_> = cells.iter().filter_map(|cell| owned_key(&cell.0)).collect();
+        let levels = ConsistencyLevels { read: level, write: level };
+        let keys = keys.iter().map(|(database, key)| (*database, &key[..]));
+        let read = Batch::for_keys((self.replica.clock().now(), levels), keys, Action::Stat);
+        // The read's own error may say that the command was not executed, upon which a client would repeat it.
+        Box::pin(self.run_to_end(cluster, read)).await.map(drop).map_err(|_| timed_out(cluster, UNCONFIRMED))
+    }
+
+    /// Finds out once what has become of an undecided batch, and publishes its messages if it is committed.
+    pub(super) fn decide_batch<'a>(&'a self, cluster: &'a Cluster, open: &'a OpenBatch) -> BoxFuture<'a, TxnOutcome> {
+        let decision = async move {
+            let outcome = self.ask_successor(cluster, open.executor.log, open.sequence).await;
+            if outcome == TxnOutcome::Committed {
+                let messages = std::mem::take(&mut *open.messages.lock());
+                self.publish(messages).await;
+            }
+            outcome
+        };
+        Box::pin(async move { *open.decision.get_or_init(|| decision).await })
+    }
+
+    /// Asks the next executor of `log` whether `batch` is committed.
+    async fn ask_successor(&self, cluster: &Cluster, log: PartitionId, batch: Sequence) -> TxnOutcome {
+        let deadline = Instant::now() + cluster.options().timeout;
+        let (target, request) = ((log, cluster.options().timeout), TxnRequest::History(log, batch.ballot));
+        let ask = async || match self.ask_leader::<TxnHistory>(cluster, target, &request).await {
+            Some(history) => history.ok(),
+            None => self.log_history(cluster, (log, batch.ballot), None).await.ok(),
+        };
+        while let Ok(history) = timeout_at(deadline, ask()).await {
+            match history.map(|history| history.is_committed(batch.ballot, batch.number)) {
+                Some(Some(true)) => return TxnOutcome::Committed,
+                Some(Some(false)) => return TxnOutcome::Aborted,
+                None if Instant::now() < deadline => sleep(HISTORY_PAUSE).await,
+                _ => break,
+            }
+        }
+        TxnOutcome::Unknown
+    }
+}
