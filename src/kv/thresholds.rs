@@ -55,9 +55,9 @@ thresholds! {
     LargeBodyBytes: 256, 2 << 20;
     /// The size of those fragments.
     FragmentBytes: 64, 256 << 10;
-    /// The requests of one connection that execute concurrently.
+    /// The requests of one connection and class that execute concurrently.
     ServedRequests: 16, 1024;
-    /// The bytes of one connection's requests and responses in progress at which further requests wait.
+    /// The bytes of those requests, or of the connection's unsent responses, at which further requests wait.
     ServedBytes: 16 << 10, 16 << 20;
     /// The bytes that a node writes to a slow replica before it waits for that replica.
     FlowWindowBytes: 256, 256 << 10;

@@ -49,6 +49,7 @@
 //! | a write covers what a majority has seen | `delete_through_stale_node_is_final`, `delete_via_a_stale_coordinator_still_deletes`, `delete_works_on_node_that_missed_the_write` |
 //! | a write queries first and has one dot, so reads never see x, z, x | `overwritten_slow_write_does_not_reappear`, `registers_are_linearizable_under_faults` |
 //! | writes that share a round keep their guarantees, and none waits long for another's lock | `shared_writes_are_durable_and_fail_without_a_quorum`, `shared_write_supersedes_a_value_that_its_coordinator_missed`, `locked_key_holds_up_no_other_write_for_long` |
+//! | no request waits for room that is held by requests which wait for it | `commands_that_two_nodes_forward_to_each_other_do_not_block_their_writes`, `full_class_refuses_requests_and_holds_up_no_other`, `forwarded_commands_leave_room_for_other_requests` |
 //! | the dots of a pipeline are drawn in its order | `pipelined_writes_apply_in_order` |
 //! | under `slot`, commands on different slots execute concurrently, on whichever nodes | `pipeline_on_many_keys_runs_concurrently` |
 //! | commands on one key keep their order, whichever node executes them | `commands_on_one_key_stay_ordered_across_failover` |

@@ -21,7 +21,6 @@ use annulus_storage::Fetched;
 use smallvec::SmallVec;
 use tokio::time::{Instant, sleep};
 
-use crate::coordinator::leader::LeaderRequest;
 use crate::coordinator::replicated::RelayedWrites;
 use crate::coordinator::{Cluster, CommitQueue, Coordinator, FETCH_KEYS, StallTimer};
 use crate::peer::CallContext;
@@ -119,23 +118,6 @@ impl MemberService {
         if keys.len() >= MANY_ITEMS {
             self.coordinator.replica().prefetch_keys(&Vec::from_iter(keys.take(PREFETCH_RECORDS)));
         }
-    }
-
-    /// Whether an executor needs the answer to this request for records before it can release its locks.
-    #[must_use]
-    pub fn is_urgent(request: &Frame) -> bool {
-        match PeerRequest::decode(request) {
-            Ok(PeerRequest::Page(_) | PeerRequest::Count(_)) => true,
-            Ok(PeerRequest::Read(mut items)) => items.next().is_some_and(|item| item.database == Database::TXN_LOGS),
-            Ok(PeerRequest::Write(mut items)) => items.next().is_some_and(|item| item.database == Database::TXN_LOGS),
-            _ => false,
-        }
-    }
-
-    /// Whether a leadership message waits for the writes that were sent before it, and so must not overtake them.
-    #[must_use]
-    pub fn awaits_earlier_writes(bytes: &[u8]) -> bool {
-        bytes.len() == 1 && matches!(postcard::from_bytes(bytes), Ok(LeaderRequest::DrainWrites))
     }
 
     /// The cost of `request` in records, or zero if it has to start in the order of its connection. A delta that has

@@ -34,6 +34,7 @@ mod quarantine;
 mod receipt;
 mod replicated;
 mod request;
+mod request_class;
 mod scan;
 mod scrub;
 mod snapshot_limit;

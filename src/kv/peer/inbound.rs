@@ -1,25 +1,25 @@
 //! An inbound peer connection: reads requests, passes them to the service and sends the responses.
 //!
-//! Invariant: at the limit on requests or bytes in progress, only urgent requests start. The others go to a bounded
-//! backlog, and then reading stops. This is backpressure: the sender's queue fills up instead.
+//! Invariant: reading stops only while too many responses are unsent, and the peer always reads those. Requests in progress never
+//! stop it, because they may be waiting for a later one (`admission.rs`).
 
-use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
 
 use annulus_env::Stream;
+use annulus_model::causality::Time;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::time::{Duration, Instant, Sleep, sleep_until};
 use tokio_util::io::poll_read_buf;
 use tokio_util::sync::CancellationToken;
 
+use crate::peer::admission::{Admission, Arrival, Permit};
 use crate::peer::error::LinkError;
 use crate::peer::large_frames::{LargeFrames, resume_later};
 use crate::peer::outbound::{MAX_IDLE_BUFFER_BYTES, READ_BYTES, flush};
 use crate::peer::stats::Stats;
 use crate::peer::{IncomingRequest, LocalIdentity, Options, PeerService, RemoteNode, ResponseFuture, ServiceResponse};
-use crate::thresholds::Threshold;
 use crate::wire::{
     BODY_LIMIT, Frame, FrameDecoder, FrameHeader, MessageBuilder, MessageKind, PeerMessage, Refusal, RefusalReason,
     RefusedFrame, WireError, put_frame,
@@ -27,8 +27,6 @@ use crate::wire::{
 
 /// Maximum number of requests passed to the service at once for prefetching.
 const PREFETCH_REQUESTS: usize = 32;
-/// How many times the limit on bytes in progress urgent requests may use.
-const URGENT_BYTES_FACTOR: usize = 4;
 
 /// A connection on which a peer sends requests.
 pub(super) struct InboundLink<'a> {
@@ -37,9 +35,9 @@ pub(super) struct InboundLink<'a> {
     local: &'a LocalIdentity,
     from: RemoteNode,
     stream: Box<dyn Stream>,
-    max_requests: usize,
-    max_bytes: usize,
-    /// A large message counts as this fraction of its size, so that a few of them do not make all other requests wait.
+    admission: Admission,
+    max_unsent_bytes: usize,
+    /// A large response counts as this fraction of its size, so that a few of them do not make all other requests wait.
     large_divisor: usize,
     /// The timeout while the peer pings as often as in a small cluster.
     idle_timeout: Duration,
@@ -48,12 +46,7 @@ pub(super) struct InboundLink<'a> {
     frames: FrameDecoder,
     /// Decoded requests that have not started, in reverse order.
     arrived: Vec<Frame>,
-    /// Requests that were read in search of urgent ones, with their arrival times.
-    backlog: VecDeque<(Frame, Instant)>,
-    backlog_bytes: usize,
     serving: FuturesUnordered<Serving<'a>>,
-    /// Bytes of the requests in progress.
-    held_bytes: usize,
     output: Vec<u8>,
     /// The large responses that are sent in fragments.
     fragmented: LargeFrames,
@@ -65,14 +58,14 @@ pub(super) struct InboundLink<'a> {
 struct Serving<'a> {
     kind: MessageKind,
     request: u64,
-    bytes: usize,
+    permit: Permit,
     future: ResponseFuture<'a>,
 }
 
 struct Served {
     kind: MessageKind,
     request: u64,
-    bytes: usize,
+    permit: Permit,
     response: ServiceResponse,
 }
 
@@ -81,7 +74,7 @@ impl Future for Serving<'_> {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Served> {
         let response = ready!(self.future.as_mut().poll(context));
-        Poll::Ready(Served { kind: self.kind, request: self.request, bytes: self.bytes, response })
+        Poll::Ready(Served { kind: self.kind, request: self.request, permit: self.permit, response })
     }
 }
 
@@ -105,17 +98,14 @@ impl<'a> InboundLink<'a> {
             local,
             from,
             stream,
-            max_requests: options.serving,
-            max_bytes: bytes,
+            admission: Admission::new(options, is_joining),
+            max_unsent_bytes: bytes,
             large_divisor: options.large_serving_factor(),
             idle_timeout: idle,
             is_superseded: false,
             frames: FrameDecoder::new(frame_bytes),
             arrived: Vec::new(),
-            backlog: VecDeque::new(),
-            backlog_bytes: 0,
             serving: FuturesUnordered::new(),
-            held_bytes: 0,
             output: Vec::new(),
             fragmented: LargeFrames::default(),
             last_received: now,
@@ -145,12 +135,12 @@ impl<'a> InboundLink<'a> {
             if let Poll::Ready(broken) = self.receive(context) {
                 return Poll::Ready(broken);
             }
-            let (was_full, has_stopped_reading) = (self.is_full(), !self.may_read());
+            let has_stopped_reading = !self.may_read();
             self.queue_finished(context);
             if let Err(error) = self.send(context) {
                 return Poll::Ready(error.into());
             }
-            if was_full && !self.is_full() || has_stopped_reading && self.may_read() {
+            if self.may_read() && (has_stopped_reading || self.admission.has_next()) {
                 // There is room again, and input that arrived meanwhile causes no second wakeup.
                 continue;
             }
@@ -164,40 +154,18 @@ impl<'a> InboundLink<'a> {
         }
     }
 
-    fn is_full(&self) -> bool {
-        self.serving.len() >= self.max_requests || self.held_bytes + self.unsent_bytes() >= self.max_bytes
-    }
-
-    fn unsent_bytes(&self) -> usize {
-        self.output.len() + self.fragmented.bytes() / self.large_divisor
-    }
-
-    /// Whether there is room for another request, in progress or in the backlog.
+    /// Whether there is room for the response to another request.
     fn may_read(&self) -> bool {
-        self.backlog_bytes < self.max_bytes
-            && self.serving.len() < 2 * self.max_requests
-            && self.held_bytes + self.unsent_bytes() < self.max_bytes.saturating_mul(URGENT_BYTES_FACTOR)
-            && self.unsent_bytes() < self.max_bytes
+        self.output.len() + self.fragmented.bytes() / self.large_divisor < self.max_unsent_bytes
     }
 
     /// Starts buffered requests and reads more, while there is room.
     fn receive(&mut self, context: &mut Context<'_>) -> Poll<LinkError> {
         loop {
-            while !self.is_full()
-                && let Some((frame, arrival)) = self.backlog.pop_front()
-            {
-                self.backlog_bytes -= backlog_size(&frame);
-                self.start_request(frame, arrival, context);
-            }
+            self.start_waiting(context);
             while self.may_read() {
                 match self.next_request() {
-                    Ok(Some(frame)) if self.backlog.is_empty() && !self.is_full() || self.service.is_urgent(&frame) => {
-                        self.start_request(frame, self.last_received, context);
-                    }
-                    Ok(Some(frame)) => {
-                        self.backlog_bytes += backlog_size(&frame);
-                        self.backlog.push_back((frame, self.last_received));
-                    }
+                    Ok(Some(frame)) => self.admit(frame, context),
                     Ok(None) => break,
                     Err(error) => return Poll::Ready(error.into()),
                 }
@@ -229,17 +197,45 @@ impl<'a> InboundLink<'a> {
         Ok(self.arrived.pop())
     }
 
-    fn start_request(&mut self, frame: Frame, arrival: Instant, context: &mut Context<'_>) {
-        let FrameHeader { kind, request, epoch, time, time_left_ms } = frame.header;
+    /// Starts a new request, queues it or refuses it.
+    fn admit(&mut self, frame: Frame, context: &mut Context<'_>) {
+        let FrameHeader { kind, request, epoch, time, .. } = frame.header;
         if kind == MessageKind::Ping {
             let header = FrameHeader { kind: MessageKind::Pong, request, epoch, time, time_left_ms: 0 };
-            put_frame(&mut self.output, &header, &[]);
-            return;
+            return put_frame(&mut self.output, &header, &[]);
         }
         Stats::add(&self.stats.requests, 1);
-        let deadline = arrival + Duration::from_millis(u64::from(time_left_ms));
+        let class = self.service.classify(&frame);
+        let arrival = Arrival { frame, class, time: self.last_received };
+        if self.admission.may_start(class) {
+            return self.start_request(arrival, context);
+        }
+        if self.admission.is_overloaded(class) {
+            // The requests that have filled the class may not have had a turn yet.
+            self.queue_finished(context);
+            self.start_waiting(context);
+        }
+        if self.admission.is_overloaded(class) {
+            let refusal = Refusal { reason: RefusalReason::Busy, text: "too many requests are waiting" };
+            let message = PeerMessage::refused(&RefusedFrame { refusal, payload: &[] });
+            self.queue_response(kind, request, ServiceResponse { message, epoch, time: Time::ZERO });
+        } else {
+            self.admission.queue(arrival);
+        }
+    }
+
+    fn start_waiting(&mut self, context: &mut Context<'_>) {
+        while self.may_read()
+            && let Some(arrival) = self.admission.next_waiting()
+        {
+            self.start_request(arrival, context);
+        }
+    }
+
+    fn start_request(&mut self, Arrival { frame, class, time }: Arrival, context: &mut Context<'_>) {
+        let FrameHeader { kind, request, time_left_ms, .. } = frame.header;
+        let deadline = time + Duration::from_millis(u64::from(time_left_ms));
         let bytes = frame.body.len();
-        let bytes = if bytes > Threshold::LargeBodyBytes.get() { bytes / self.large_divisor } else { bytes };
         let mut future = self.service.serve(IncomingRequest { from: self.from, deadline, frame });
         // Most reads complete at once and need no tracking.
         if kind == MessageKind::Read
@@ -247,15 +243,15 @@ impl<'a> InboundLink<'a> {
         {
             return self.queue_response(kind, request, response);
         }
-        self.held_bytes += bytes;
-        self.serving.push(Serving { kind, request, bytes, future });
+        let permit = self.admission.acquire(class, bytes);
+        self.serving.push(Serving { kind, request, permit, future });
     }
 
     /// Queues the responses that are ready.
     fn queue_finished(&mut self, context: &mut Context<'_>) {
         while let Poll::Ready(Some(served)) = self.serving.poll_next_unpin(context) {
-            let Served { kind, request, bytes, response } = served;
-            self.held_bytes -= bytes;
+            let Served { kind, request, permit, response } = served;
+            self.admission.release(permit);
             self.queue_response(kind, request, response);
         }
     }
@@ -302,10 +298,6 @@ impl<'a> InboundLink<'a> {
         }
         Ok(())
     }
-}
-
-fn backlog_size(frame: &Frame) -> usize {
-    frame.body.len() + size_of::<(Frame, Instant)>()
 }
 
 /// Returns `message`, or a substitute response to a request of `kind` if it exceeds `limit`.

@@ -8,7 +8,7 @@
 //! Read in this order: `options.rs` (limits), `identity.rs`, `security.rs`, `handshake.rs` and `connect.rs`
 //! (TLS and authentication), `request_slab.rs` (pending
 //! requests), `send_queue.rs` (the send queue), `responsiveness.rs` (stall detection), `outbound.rs` (the outbound connection), `peer.rs`
-//! (reconnecting; the facade), `peers.rs` (all peers), `service.rs` and `inbound.rs` (the inbound connection),
+//! (reconnecting; the facade), `peers.rs` (all peers), `service.rs`, `admission.rs` and `inbound.rs` (the inbound connection),
 //! `unauthenticated.rs` (unauthenticated connections), `acceptor.rs` (the listener).
 //!
 //! Invariant: sending never waits. A full queue or a disconnected node is an immediate error.
@@ -29,6 +29,7 @@
 //! here.
 
 mod acceptor;
+mod admission;
 mod backoff;
 mod connect;
 mod error;
@@ -66,6 +67,6 @@ pub use responsiveness::Responsiveness;
 pub use security::{ClusterSecrets, PeerSecurity, PeerTls};
 pub use send_queue::CallContext;
 pub(crate) use send_queue::PendingCall;
-pub use service::{IncomingRequest, PeerService, ResponseFuture, ServiceResponse};
+pub use service::{IncomingRequest, PeerService, RequestClass, ResponseFuture, ServiceResponse};
 pub use stats::PeerCounters;
 pub(crate) use stats::Stats;

@@ -22,10 +22,12 @@ pub struct Options {
     pub frame_bytes: usize,
     /// Largest frame that a node without a cluster accepts: enough for the topology that makes it a member.
     pub welcome_bytes: usize,
-    /// Maximum requests from one peer that execute concurrently.
+    /// Maximum requests of one class from one peer that execute concurrently.
     pub serving: usize,
-    /// Bytes of one peer's requests and responses in progress at which further requests wait.
+    /// Bytes of those requests, or of the unsent responses to that peer, at which further requests wait.
     pub serving_bytes: usize,
+    /// Bytes of the waiting requests of one class at which further ones are refused.
+    pub backlog_bytes: usize,
     /// The size of the largest value, with which the limits for large messages grow.
     pub value_bytes: usize,
     /// Maximum inbound connections, counted separately for members and for nodes without a cluster. Two per member
@@ -55,9 +57,14 @@ impl Options {
         (self.value_bytes.min(MAX_SCALED_VALUE_BYTES) / Threshold::LargeBodyBytes.production()).max(1)
     }
 
+    /// Returns how many times `queue_bytes` the large requests that are queued for one peer may take.
+    pub(super) fn large_queue_factor(&self) -> usize {
+        self.large_serving_factor().div_ceil(2)
+    }
+
     /// Returns the maximum bytes of large requests that are queued for one peer.
     pub(super) fn large_queue_bytes(&self) -> usize {
-        self.queue_bytes.saturating_mul(self.large_serving_factor().div_ceil(2))
+        self.queue_bytes.saturating_mul(self.large_queue_factor())
     }
 
     /// Returns how much more the buffers for one peer may take than they do with small values.
@@ -76,6 +83,7 @@ impl Default for Options {
             welcome_bytes: MAX_VALUE_BYTES + (64 << 10),
             serving: Threshold::ServedRequests.get(),
             serving_bytes: Threshold::ServedBytes.get(),
+            backlog_bytes: 32 << 20,
             value_bytes: MAX_SCALED_VALUE_BYTES,
             connections: 1024,
             unauthenticated_connections: 64,

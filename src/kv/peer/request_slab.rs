@@ -21,6 +21,8 @@ pub(super) struct InFlightRequest {
     pub(super) sent_at: Instant,
     /// When the caller gives up.
     pub(super) deadline: Instant,
+    /// What it adds to [`RequestSlab::forwarded_bytes`].
+    pub(super) forwarded_bytes: usize,
 }
 
 enum SlotState {
@@ -41,6 +43,7 @@ pub(super) struct RequestSlab {
     free: Option<u32>,
     occupied: usize,
     in_flight: usize,
+    forwarded_bytes: usize,
 }
 
 impl RequestSlab {
@@ -54,11 +57,17 @@ impl RequestSlab {
         self.in_flight
     }
 
+    /// Returns the size of the forwarded commands in flight.
+    pub(super) fn forwarded_bytes(&self) -> usize {
+        self.forwarded_bytes
+    }
+
     /// Inserts a request and returns its ID.
     pub(super) fn insert(&mut self, waiting: InFlightRequest) -> u64 {
         let state = SlotState::Waiting { waiting, waker: None };
         self.occupied += 1;
         self.in_flight += 1;
+        self.forwarded_bytes += waiting.forwarded_bytes;
         let index = match self.free {
             Some(index) => {
                 let slot = &mut self.slots[index as usize];
@@ -103,7 +112,8 @@ impl RequestSlab {
 
     /// Forgets a request, so that its response is dropped.
     pub(super) fn abandon(&mut self, request: u64) {
-        if let Some(SlotState::Waiting { .. }) = self.release(request) {
+        if let Some(SlotState::Waiting { waiting, .. }) = self.release(request) {
+            self.forwarded_bytes -= waiting.forwarded_bytes;
             self.in_flight -= 1;
         }
     }
@@ -117,9 +127,11 @@ impl RequestSlab {
     /// Completes `request` if it is in flight, and returns its waker.
     pub(super) fn complete(&mut self, request: u64, result: Result<Frame, CallError>) -> Option<Waker> {
         let slot = self.find(request)?;
-        let SlotState::Waiting { waker, .. } = &mut slot.state else { return None };
+        let SlotState::Waiting { waiting, waker } = &mut slot.state else { return None };
+        let forwarded_bytes = waiting.forwarded_bytes;
         let waker = waker.take();
         slot.state = SlotState::Done { result };
+        self.forwarded_bytes -= forwarded_bytes;
         self.in_flight -= 1;
         waker
     }
@@ -134,6 +146,7 @@ impl RequestSlab {
             let SlotState::Waiting { waiting, waker } = &mut slot.state else { continue };
             let Some(error) = error_for(waiting) else { continue };
             wakers.extend(waker.take());
+            self.forwarded_bytes -= waiting.forwarded_bytes;
             slot.state = SlotState::Done { result: Err(error) };
             self.in_flight -= 1;
             count += 1;
@@ -188,6 +201,7 @@ mod tests {
             position,
             sent_at,
             deadline: sent_at + Duration::from_secs(position),
+            forwarded_bytes: 10,
         }
     }
 
@@ -211,12 +225,13 @@ mod tests {
     fn slots_are_reused_and_counted() {
         let mut slots = RequestSlab::default();
         let requests: Vec<u64> = (0..4).map(|position| slots.insert(waiting(position))).collect();
-        assert_eq!((slots.occupied(), slots.in_flight()), (4, 4));
+        assert_eq!((slots.occupied(), slots.in_flight(), slots.forwarded_bytes()), (4, 4, 40));
         let (wakers, count) = slots.fail_matching(|waiting| (waiting.position < 2).then_some(CallError::TimedOut));
         assert_eq!((wakers.len(), count, slots.occupied(), slots.in_flight()), (0, 2, 4, 2));
         assert_eq!(slots.earliest_deadline(), slots.get(requests[2]).map(|waiting| waiting.deadline));
         requests.iter().for_each(|request| slots.abandon(*request));
         assert_eq!((slots.occupied(), slots.in_flight(), slots.earliest_deadline()), (0, 0, None));
+        assert_eq!(slots.forwarded_bytes(), 0);
         (0..4).for_each(|position| assert!((slots.insert(waiting(position)) as u32) < 4));
     }
 }

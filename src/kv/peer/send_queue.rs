@@ -4,6 +4,7 @@
 //!
 //! Invariant: `taken + queue.len()` is the stream position of the next frame, so a request's position shows whether any
 //! of its bytes was sent. For a request in fragments it is a lower bound, so that one may be unsent and not reported so.
+//! Invariant: forwarded commands leave half of the queue to the requests that they wait for.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -51,6 +52,9 @@ pub(super) struct SendQueue {
     max_bytes: usize,
     max_large_bytes: usize,
     max_requests: usize,
+    /// No more is forwarded than the peer's backlog holds, because a refused command would be sent again.
+    max_forwarded_bytes: usize,
+    large_divisor: usize,
     pub(super) local: Arc<LocalIdentity>,
     pub(super) stats: Stats,
     state: Mutex<State>,
@@ -98,11 +102,26 @@ impl SendQueue {
             max_bytes: options.queue_bytes,
             max_large_bytes: options.large_queue_bytes(),
             max_requests: options.requests,
+            max_forwarded_bytes: options.backlog_bytes,
+            large_divisor: options.large_queue_factor(),
             local,
             stats: Stats::default(),
             state: Mutex::default(),
             latency: Mutex::default(),
         }
+    }
+
+    fn has_room(&self, state: &State, message: &PeerMessage) -> bool {
+        let is_forward = message.kind() == MessageKind::Forward;
+        let share = |limit: usize| if is_forward { limit.div_ceil(2) } else { limit };
+        let bytes = message.body().len();
+        let small_bytes = state.buffer.len() - state.large_bytes;
+        let fits = match bytes > Threshold::LargeBodyBytes.get() {
+            true => state.large_bytes + state.fragmented.bytes() < share(self.max_large_bytes),
+            false => small_bytes == 0 || small_bytes + FRAME_OVERHEAD + bytes <= share(self.max_bytes),
+        };
+        fits && state.slots.occupied() < share(self.max_requests)
+            && (!is_forward || state.slots.forwarded_bytes() < self.max_forwarded_bytes)
     }
 
     /// Queues a request.
@@ -117,18 +136,23 @@ impl SendQueue {
         if !state.is_open {
             return Err(CallError::NotConnected);
         }
-        let small_bytes = state.buffer.len() - state.large_bytes;
-        let is_full = match is_large {
-            true => state.large_bytes + state.fragmented.bytes() >= self.max_large_bytes,
-            false => small_bytes > 0 && small_bytes + frame_bytes > self.max_bytes,
-        };
-        if is_full || state.slots.occupied() >= self.max_requests {
+        if !self.has_room(&state, message) {
             Stats::add(&self.stats.overloaded, 1);
             return Err(CallError::Overloaded);
         }
         let position = state.taken + state.buffer.len() as u64;
-        let waiting =
-            InFlightRequest { kind: message.kind(), position, sent_at: context.now, deadline: context.deadline };
+        let forwarded_bytes = match message.kind() {
+            MessageKind::Forward if is_large => frame_bytes / self.large_divisor,
+            MessageKind::Forward => frame_bytes,
+            _ => 0,
+        };
+        let waiting = InFlightRequest {
+            kind: message.kind(),
+            position,
+            sent_at: context.now,
+            deadline: context.deadline,
+            forwarded_bytes,
+        };
         let request = state.slots.insert(waiting);
         // A batch sends several rounds with one clock reading, so its time may be stale.
         let sent_at = state.last_received.map_or(context.now, |heard| heard.max(context.now));

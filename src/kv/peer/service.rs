@@ -35,6 +35,24 @@ pub struct ServiceResponse {
 /// A pending response. It stays on the runtime of its connection.
 pub type ResponseFuture<'a> = Pin<Box<dyn Future<Output = ServiceResponse> + 'a>>;
 
+/// What a request may wait for. Each class has its own share of a connection, and its requests wait only for those of later
+/// classes. The exceptions are background work, of which too little is in flight to fill a class.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RequestClass {
+    /// A forwarded command.
+    Command,
+    /// A request for which a leader or an executor asks other nodes.
+    Leader,
+    /// A request that may wait for the locks of transactions.
+    Replica,
+    /// A request that the release of locks may depend on.
+    Urgent,
+}
+
+impl RequestClass {
+    pub(super) const COUNT: usize = RequestClass::Urgent as usize + 1;
+}
+
 /// Executes requests from peers.
 pub trait PeerService {
     /// Decides whether an authenticated node may send requests.
@@ -46,12 +64,11 @@ pub trait PeerService {
     /// Sees requests that arrived together before the first one starts, to prefetch their data.
     fn prefetch(&self, _from: &RemoteNode, _requests: &[Frame]) {}
 
-    /// Whether requests in progress may be waiting for `request`, so that it has to start even if they fill the
-    /// connection.
-    fn is_urgent(&self, _request: &Frame) -> bool {
-        false
+    /// Returns the class within whose limits `request` runs.
+    fn classify(&self, _request: &Frame) -> RequestClass {
+        RequestClass::Replica
     }
 
-    /// Executes one request. The requests of a connection start in order, except for urgent ones, and run concurrently.
+    /// Executes one request. A connection's requests of one class start in order, and run concurrently.
     fn serve(&self, request: IncomingRequest) -> ResponseFuture<'_>;
 }

@@ -109,6 +109,12 @@ impl<'a, T: DecodeItem<'a>> MessageItems<'a, T> {
     }
 }
 
+/// Decodes the first item of a message, without validating the others.
+#[inline]
+pub(super) fn first_item<'a, T: DecodeItem<'a>>(body: &'a [u8]) -> Option<T> {
+    T::take(&mut Reader::new(body.get(COUNT_BYTES..)?)).ok()
+}
+
 impl<'a, T: DecodeItem<'a>> Iterator for MessageItems<'a, T> {
     type Item = T;
 

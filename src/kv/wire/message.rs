@@ -4,6 +4,7 @@ use annulus_base::codec::Reader;
 use annulus_base::types::{Args, Database};
 use bytes::Bytes;
 
+use crate::wire::batch::first_item;
 use crate::wire::body::{Body, Order};
 use crate::wire::page::read_count;
 use crate::wire::{
@@ -135,6 +136,16 @@ impl<'a> PeerRequest<'a> {
             MessageKind::Cold => read_topic(body).map(|(topic, bytes)| PeerRequest::Cold { topic, bytes }),
             answer => Err(WireError::value("kind of request", answer as u8)),
         }
+    }
+}
+
+/// Returns the database of the first item of a read or write request.
+#[inline]
+pub(crate) fn first_database(kind: MessageKind, body: &[u8]) -> Option<Database> {
+    match kind {
+        MessageKind::Read => first_item::<ReadItem<'_>>(body).map(|item| item.database),
+        MessageKind::Write => first_item::<WriteItem<'_>>(body).map(|item| item.database),
+        _ => None,
     }
 }
 

@@ -41,7 +41,7 @@ pub(crate) use forward::Piggyback;
 pub use forward::{IncomingCommand, OutgoingCommand, Reply, RespVersion, WatchedFingerprint};
 pub(crate) use frame::put_fragment;
 pub use frame::{Frame, FrameDecoder, FrameHeader, put_frame};
-pub(crate) use message::{KeyIndexesFn, for_each_key};
+pub(crate) use message::{KeyIndexesFn, first_database, for_each_key};
 pub use message::{PeerMessage, PeerRequest, PeerResponse};
 pub(crate) use page::count_answer;
 pub use page::{KeyCountRequest, KeyPageRequest, KeyPageResponse, SlotSet};

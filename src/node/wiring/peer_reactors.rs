@@ -14,7 +14,8 @@ use std::sync::Arc;
 use annulus_env::{Listener as _, Unattached};
 use annulus_kv::coordinator::MemberService;
 use annulus_kv::peer::{
-    AcceptorState, IncomingRequest, PeerAcceptor, PeerService, RemoteNode, ResponseFuture, ServiceResponse,
+    AcceptorState, IncomingRequest, PeerAcceptor, PeerService, RemoteNode, RequestClass, ResponseFuture,
+    ServiceResponse,
 };
 use annulus_kv::wire::Frame;
 use tokio::sync::{mpsc, oneshot};
@@ -169,8 +170,8 @@ impl PeerService for BalancedService {
         }
     }
 
-    fn is_urgent(&self, request: &Frame) -> bool {
-        self.local.is_urgent(request)
+    fn classify(&self, request: &Frame) -> RequestClass {
+        self.local.classify(request)
     }
 
     fn serve(&self, request: IncomingRequest) -> ResponseFuture<'_> {

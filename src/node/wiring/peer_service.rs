@@ -17,7 +17,9 @@ use std::sync::Arc;
 use annulus_base::types::{Epoch, NodeId, NodeNumber};
 use annulus_kv::coordinator::MemberService;
 use annulus_kv::gossip::Gossip;
-use annulus_kv::peer::{IncomingRequest, PeerService, Peers, RemoteNode, ResponseFuture, ServiceResponse};
+use annulus_kv::peer::{
+    IncomingRequest, PeerService, Peers, RemoteNode, RequestClass, ResponseFuture, ServiceResponse,
+};
 use annulus_kv::repair::AntiEntropyService;
 use annulus_kv::replica::Replica;
 use annulus_kv::topology::{Agreement, TopologyRequest, TopologyResponse};
@@ -64,13 +66,8 @@ impl PeerService for NodeService {
         }
     }
 
-    fn is_urgent(&self, request: &Frame) -> bool {
-        match Asked::decode(request) {
-            Ok(Asked::Ping) => true,
-            Ok(Asked::Cold { topic: topic::LEADER, bytes }) if MemberService::awaits_earlier_writes(bytes) => false,
-            Ok(Asked::Cold { topic, .. }) => topic::is_urgent(topic),
-            _ => MemberService::is_urgent(request),
-        }
+    fn classify(&self, request: &Frame) -> RequestClass {
+        MemberService::classify(request)
     }
 
     fn serve(&self, request: IncomingRequest) -> ResponseFuture<'_> {

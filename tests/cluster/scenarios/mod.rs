@@ -58,6 +58,7 @@ mod move_order;
 pub(crate) mod multi_step_commands;
 pub(crate) mod notifications;
 pub(crate) mod ordering;
+mod overload;
 mod partial_writes;
 mod pauses;
 pub(crate) mod peer_connections;

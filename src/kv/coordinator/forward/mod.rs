@@ -392,7 +392,8 @@ impl Coordinator {
                     let text = format!("{} {error}; the command may still take effect", cluster.node_name(*node));
                     return ForwardAttempt::Done(fail_all(call.expected.count, &Failure::TimedOut(text.into())));
                 }
-                // Its send queue is full, perhaps only briefly.
+                // Its send queue is full, perhaps only briefly. The next member would refuse an update while this one leads.
+                Err(CallError::Overloaded) if cluster.is_responsive(*node) => return ForwardAttempt::RetryLater,
                 Err(CallError::Overloaded) => reported = ForwardAttempt::RetryLater,
                 Err(_) => {}
             }

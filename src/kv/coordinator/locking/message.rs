@@ -115,6 +115,11 @@ pub(in crate::coordinator) fn is_partition_lock_request(body: &[u8]) -> bool {
     postcard::take_from_bytes::<PartitionId>(request).is_ok_and(|(log, _)| !is_global_log(log))
 }
 
+/// Whether an encoded request waits for a log's executor: `History`, `Flush`, `Snapshot`, `LookUp` or `NumberedFlush`.
+pub(in crate::coordinator) fn awaits_executor(request: &[u8]) -> bool {
+    matches!(request, [2 | 4 | 5 | 8 | 10, ..])
+}
+
 /// The state of a log as it concerns one replica. It may be repeated.
 #[derive(Serialize, Deserialize)]
 pub(super) struct LockRequest {

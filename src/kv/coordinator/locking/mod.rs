@@ -51,7 +51,7 @@ pub use completions::AttemptId;
 pub(super) use holder::HolderQuery;
 pub use holder::TxnLabel;
 pub use long::LogRole;
-pub(super) use message::{Blob, is_partition_lock_request};
+pub(super) use message::{Blob, awaits_executor, is_partition_lock_request};
 pub use origin::{AcceptedAttempt, AttemptOutcome, ForwardedAttempt};
 pub(super) use quorum::merge_records;
 pub use spread::SpreadTxn;

@@ -80,6 +80,13 @@ pub(super) enum ReplicaResponse<'a> {
 }
 
 impl CompletedMessage {
+    /// Whether it has failed for lack of a connection or of room, so that it is worth sending again.
+    pub(super) fn may_be_repeated(&self) -> bool {
+        self.frame.as_ref().is_none_or(|frame| {
+            matches!(PeerResponse::decode(frame), Ok(PeerResponse::Refused(it)) if it.refusal.reason == RefusalReason::Busy)
+        })
+    }
+
     /// Decodes the response for a round that is now in `epoch`.
     pub(super) fn response(&self, epoch: Epoch) -> ReplicaResponse<'_> {
         if self.epoch != epoch {

@@ -3,7 +3,8 @@
 //!
 //! The client is then answered, and outstanding requests are tracked in the background. A replica that has not
 //! acknowledged by the deadline gets a hint, whatever the client's reply was. If broken connections leave too few
-//! replicas, the write is resent for a short time, because most reconnect at once. If the waiting task is cancelled,
+//! replicas, the write is resent for a short time, because most reconnect at once. To overloaded replicas it is resent
+//! until the deadline. If the waiting task is cancelled,
 //! for example when the connection of a forwarded command closes, all replicas that have not acknowledged get a hint
 //! immediately.
 
@@ -47,7 +48,7 @@ pub(super) struct PendingWrite {
     pub(super) quorum: WriteQuorum,
     /// Replicas to resend the record to, for example because they used another topology.
     pub(super) resend_to: SmallVec<[NodeNumber; 4]>,
-    /// Replicas that could not be reached, or whose connection closed before they answered.
+    /// Replicas that could not be reached, had no room, or whose connection closed before they answered.
     pub(super) disconnected: SmallVec<[NodeNumber; 4]>,
     /// Whether any of its operations was preceded by a majority query.
     pub(super) has_queried: bool,
@@ -196,7 +197,7 @@ impl PendingWrites {
             ReplicaResponse::Read(..) | ReplicaResponse::Failed => jobs.for_each(|job| {
                 self.on_relay_response((job, node), false);
                 self.all[job].quorum.failed(node);
-                if completed.frame.is_none() {
+                if completed.may_be_repeated() {
                     self.all[job].disconnected.push(node);
                 }
             }),
@@ -421,8 +422,11 @@ impl<'a> WriteRound<'a> {
         if self.writes.all.iter().all(|write| write.disconnected.is_empty()) {
             return false;
         }
-        let is_over = Instant::now() >= self.terms.deadline.min(self.terms.now + RECONNECT_WINDOW);
+        let is_over = Instant::now() >= self.terms.deadline;
         let PendingWrites { all, bytes, .. } = &mut self.writes;
+        if self.terms.now.elapsed() >= RECONNECT_WINDOW {
+            all.iter_mut().for_each(|write| write.disconnected.retain(|node| self.cluster.is_reachable(*node)));
+        }
         let writes = all.iter_mut().filter(|write| !write.needs_reproposal(bytes));
         !is_over && writes.map(PendingWrite::retry_disconnected).fold(false, |one, other| one | other)
     }

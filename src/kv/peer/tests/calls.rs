@@ -19,7 +19,7 @@ use crate::peer::tests::{
     ECHO, NEVER, SLOWLY, TestClient, TestServer, call_context, identity, node, payload, raw_server, run, wait_until,
 };
 use crate::peer::{CallError, Options};
-use crate::wire::PeerMessage;
+use crate::wire::{MessageBuilder, MessageKind, PeerMessage};
 
 /// Checks the behaviour that every network implementation must have.
 async fn check_round_trips<N: Net + Clone + 'static>(net: N) {
@@ -168,6 +168,45 @@ fn urgent_request_passes_those_that_wait_for_room() {
         let _waiting: Vec<_> = (0..100).map(|_| client.call(NEVER, &[0; 100], 10_000).unwrap()).collect();
         client.call(super::URGENT, b"release", 100).unwrap().await.unwrap();
         assert_eq!(server.received_count(), 3);
+    });
+}
+
+#[test]
+fn full_class_refuses_requests_and_holds_up_no_other() {
+    run(async {
+        let net = SimNet::default();
+        let few = Options { serving: 2, serving_bytes: 10_000, backlog_bytes: 2500, ..Options::default() };
+        let server = TestServer::start(&net, "10.0.0.2:1", identity(2), few).await;
+        let client = TestClient::connected(net, server.address, Options::default()).await;
+        let mut calls: Vec<_> = (0..100).map(|_| client.call(NEVER, &[0; 1000], 10_000).unwrap()).collect();
+        let release = client.call(super::URGENT, b"release", 100).unwrap().await.unwrap();
+        assert_eq!((payload(&release), server.received_count()), (b"release".to_vec(), 3));
+        for call in calls.split_off(5) {
+            assert_eq!(call.await.unwrap().header.kind, MessageKind::Refused);
+        }
+        assert_eq!(client.peer.status().in_flight, 5, "two run and three wait");
+    });
+}
+
+#[test]
+fn forwarded_commands_leave_room_for_other_requests() {
+    run(async {
+        let forward = MessageBuilder::new(MessageKind::Forward).finish();
+        let limits = [
+            Options { queue_bytes: 1000, ..Options::default() },
+            Options { requests: 22, ..Options::default() },
+            Options { backlog_bytes: 450, ..Options::default() },
+        ];
+        for options in limits {
+            let net = SimNet::default();
+            let (address, accepting) = raw_server(&net, "10.0.0.2:1").await;
+            let client = TestClient::start(net, address, options);
+            let _silent = accepting.await;
+            wait_until(|| client.peer.is_connected()).await;
+            let calls: Vec<_> = (0..100).map_while(|_| client.peer.call(&forward, &call_context(1000)).ok()).collect();
+            assert_eq!(calls.len(), 11);
+            assert!(client.call(ECHO, &[0; 400], 1000).is_ok());
+        }
     });
 }
 

@@ -29,7 +29,7 @@ use crate::ledger::Secret;
 use crate::peer::handshake::{self, HandshakeSide};
 use crate::peer::{
     CallContext, CallError, IncomingRequest, LocalIdentity, Options, Peer, PeerAcceptor, PeerEvent, PeerIdentity,
-    PeerParts, PeerService, PeerTarget, PendingCall, RemoteNode, ResponseFuture, ServiceResponse,
+    PeerParts, PeerService, PeerTarget, PendingCall, RemoteNode, RequestClass, ResponseFuture, ServiceResponse,
 };
 use crate::wire::{Frame, PeerMessage, PeerRequest, PeerResponse};
 
@@ -85,8 +85,8 @@ impl PeerService for Echo {
         }
     }
 
-    fn is_urgent(&self, request: &Frame) -> bool {
-        matches!(PeerRequest::decode(request), Ok(PeerRequest::Cold { topic: URGENT, .. }))
+    fn classify(&self, request: &Frame) -> RequestClass {
+        if request.body.first() == Some(&URGENT) { RequestClass::Urgent } else { RequestClass::Replica }
     }
 
     fn serve(&self, request: IncomingRequest) -> ResponseFuture<'_> {

@@ -1,0 +1,118 @@
+//! Decides which requests of an inbound connection start, wait or are refused.
+//!
+//! Invariant: each [`RequestClass`] has its own limits, and a full class refuses further requests instead of leaving them in the
+//! socket. *Breaks otherwise:* two nodes fill each other's connections with forwarded commands, and the writes of those commands
+//! wait behind them.
+
+use std::collections::VecDeque;
+
+use tokio::time::Instant;
+
+use crate::peer::{Options, RequestClass};
+use crate::thresholds::Threshold;
+use crate::wire::Frame;
+
+/// A request that has not started.
+pub(super) struct Arrival {
+    pub(super) frame: Frame,
+    pub(super) class: RequestClass,
+    pub(super) time: Instant,
+}
+
+impl Arrival {
+    fn size(&self) -> usize {
+        self.frame.body.len() + size_of::<Arrival>()
+    }
+}
+
+/// What a request in progress takes from the limits of its class.
+#[derive(Clone, Copy)]
+pub(super) struct Permit {
+    class: RequestClass,
+    bytes: usize,
+}
+
+#[derive(Default)]
+struct ClassState {
+    running: usize,
+    running_bytes: usize,
+    backlog: VecDeque<Arrival>,
+    backlog_bytes: usize,
+}
+
+/// The requests of one connection that are in progress or wait to start.
+pub(super) struct Admission {
+    max_requests: usize,
+    max_bytes: usize,
+    max_backlog_bytes: usize,
+    /// A large request counts as this fraction of its size, so that a few of them do not make all others wait.
+    large_divisor: usize,
+    classes: [ClassState; RequestClass::COUNT],
+}
+
+impl Admission {
+    pub(super) fn new(options: &Options, is_joining: bool) -> Admission {
+        let limit = |bytes| if is_joining { options.joining_frame_bytes } else { bytes };
+        Admission {
+            max_requests: options.serving,
+            max_bytes: limit(options.serving_bytes),
+            max_backlog_bytes: limit(options.backlog_bytes),
+            large_divisor: options.large_serving_factor(),
+            classes: Default::default(),
+        }
+    }
+
+    fn has_room(&self, state: &ClassState) -> bool {
+        state.running < self.max_requests && state.running_bytes < self.max_bytes
+    }
+
+    /// Whether a new request of `class` need not wait.
+    pub(super) fn may_start(&self, class: RequestClass) -> bool {
+        let state = &self.classes[class as usize];
+        state.backlog.is_empty() && self.has_room(state)
+    }
+
+    /// Whether a new request of `class` cannot even wait.
+    pub(super) fn is_overloaded(&self, class: RequestClass) -> bool {
+        self.classes[class as usize].backlog_bytes >= self.max_backlog_bytes
+    }
+
+    pub(super) fn queue(&mut self, arrival: Arrival) {
+        let state = &mut self.classes[arrival.class as usize];
+        state.backlog_bytes += arrival.size();
+        state.backlog.push_back(arrival);
+    }
+
+    fn next_class(&self) -> Option<usize> {
+        self.classes.iter().position(|state| !state.backlog.is_empty() && self.has_room(state))
+    }
+
+    /// Whether [`Admission::next_waiting`] has a request.
+    pub(super) fn has_next(&self) -> bool {
+        self.next_class().is_some()
+    }
+
+    /// Takes the oldest waiting request of a class that has room.
+    pub(super) fn next_waiting(&mut self) -> Option<Arrival> {
+        let index = self.next_class()?;
+        let state = &mut self.classes[index];
+        let arrival = state.backlog.pop_front()?;
+        state.backlog_bytes -= arrival.size();
+        Some(arrival)
+    }
+
+    /// Counts a request with a body of `bytes` as in progress.
+    pub(super) fn acquire(&mut self, class: RequestClass, bytes: usize) -> Permit {
+        let bytes = if bytes > Threshold::LargeBodyBytes.get() { bytes / self.large_divisor } else { bytes };
+        let state = &mut self.classes[class as usize];
+        state.running += 1;
+        state.running_bytes += bytes;
+        Permit { class, bytes }
+    }
+
+    pub(super) fn release(&mut self, permit: Permit) {
+        let state = &mut self.classes[permit.class as usize];
+        state.running -= 1;
+        state.running_bytes -= permit.bytes;
+    }
+}
