@@ -113,8 +113,10 @@ thresholds! {
     LogHeadBytes: 16, 1 << 20;
     /// A release with more bytes of records is acknowledged at once, because the executor's next message would repeat them.
     DelayedReleaseBytes: 16, 16 << 10;
-    /// A lock holder that is away gets no message with more records than this. It asks for one when it is back.
-    ReleaseBytesWhileAway: 16, 64 << 10;
+    /// The records that a lock request carries. More are sent ahead of it, in messages of this size.
+    ReleaseBytes: 256, 4 << 20;
+    /// No more records than this are sent again to a lock holder that has not answered yet, or sent at all to one that is away.
+    RepeatedReleaseBytes: 16, 64 << 10;
 
     // Large values.
     /// A smaller record is copied about as fast as it is edited in place.

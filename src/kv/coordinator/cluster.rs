@@ -49,7 +49,7 @@ pub trait Members: Send + Sync {
     fn is_connecting_back(&self, _node: NodeNumber) -> bool {
         false
     }
-    /// Sends a request. The returned future fails at the deadline at the latest.
+    /// Sends a request. The returned future fails at the deadline at the latest, unless the message is timed by progress.
     ///
     /// # Errors
     /// Fails if the request cannot be sent now.

@@ -13,9 +13,9 @@ impl MemberService {
     #[must_use]
     pub fn classify(request: &Frame) -> RequestClass {
         match (request.header.kind, &request.body[..]) {
+            (MessageKind::Forward, body) if body.len() > RequestClass::MAX_COMMAND_BYTES => RequestClass::LargeCommand,
             (MessageKind::Forward, _) => RequestClass::Command,
-            // An executor needs these answers before it can release its locks.
-            (MessageKind::Page | MessageKind::Count, _) => RequestClass::Urgent,
+            (MessageKind::Page | MessageKind::Count, _) => RequestClass::Listing,
             (MessageKind::Cold, [topic::LEADER, bytes @ ..]) => leader_request_class(bytes),
             (MessageKind::Cold, [topic::TXN, bytes @ ..]) if awaits_executor(bytes) => RequestClass::Leader,
             (MessageKind::Cold, [number, ..]) if topic::is_urgent(*number) => RequestClass::Urgent,

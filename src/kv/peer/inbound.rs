@@ -7,6 +7,7 @@ use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
 
+use annulus_base::types::Epoch;
 use annulus_env::Stream;
 use annulus_model::causality::Time;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
@@ -18,6 +19,7 @@ use crate::peer::admission::{Admission, Arrival, Permit};
 use crate::peer::error::LinkError;
 use crate::peer::large_frames::{LargeFrames, resume_later};
 use crate::peer::outbound::{MAX_IDLE_BUFFER_BYTES, READ_BYTES, flush};
+use crate::peer::progress::{InputProgress, PROGRESS_ID};
 use crate::peer::stats::Stats;
 use crate::peer::{IncomingRequest, LocalIdentity, Options, PeerService, RemoteNode, ResponseFuture, ServiceResponse};
 use crate::wire::{
@@ -44,6 +46,7 @@ pub(super) struct InboundLink<'a> {
     /// Whether the peer has opened a newer connection. It has probably given this one up, so no long silence is allowed.
     is_superseded: bool,
     frames: FrameDecoder,
+    progress: InputProgress,
     /// Decoded requests that have not started, in reverse order.
     arrived: Vec<Frame>,
     serving: FuturesUnordered<Serving<'a>>,
@@ -104,6 +107,7 @@ impl<'a> InboundLink<'a> {
             idle_timeout: idle,
             is_superseded: false,
             frames: FrameDecoder::new(frame_bytes),
+            progress: InputProgress::default(),
             arrived: Vec::new(),
             serving: FuturesUnordered::new(),
             output: Vec::new(),
@@ -173,6 +177,9 @@ impl<'a> InboundLink<'a> {
             if !self.may_read() {
                 return Poll::Pending;
             }
+            if self.progress.observe(self.last_received, self.frames.is_incomplete()) {
+                self.put_pong(PROGRESS_ID, Epoch(0), Time::ZERO);
+            }
             let input = self.frames.input();
             input.reserve(READ_BYTES);
             match ready!(poll_read_buf(Pin::new(&mut *self.stream), context, input)) {
@@ -201,8 +208,7 @@ impl<'a> InboundLink<'a> {
     fn admit(&mut self, frame: Frame, context: &mut Context<'_>) {
         let FrameHeader { kind, request, epoch, time, .. } = frame.header;
         if kind == MessageKind::Ping {
-            let header = FrameHeader { kind: MessageKind::Pong, request, epoch, time, time_left_ms: 0 };
-            return put_frame(&mut self.output, &header, &[]);
+            return self.put_pong(request, epoch, time);
         }
         Stats::add(&self.stats.requests, 1);
         let class = self.service.classify(&frame);
@@ -222,6 +228,11 @@ impl<'a> InboundLink<'a> {
         } else {
             self.admission.queue(arrival);
         }
+    }
+
+    fn put_pong(&mut self, request: u64, epoch: Epoch, time: Time) {
+        let header = FrameHeader { kind: MessageKind::Pong, request, epoch, time, time_left_ms: 0 };
+        put_frame(&mut self.output, &header, &[]);
     }
 
     fn start_waiting(&mut self, context: &mut Context<'_>) {

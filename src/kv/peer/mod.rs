@@ -7,7 +7,7 @@
 //!
 //! Read in this order: `options.rs` (limits), `identity.rs`, `security.rs`, `handshake.rs` and `connect.rs`
 //! (TLS and authentication), `request_slab.rs` (pending
-//! requests), `send_queue.rs` (the send queue), `responsiveness.rs` (stall detection), `outbound.rs` (the outbound connection), `peer.rs`
+//! requests), `send_queue.rs` (the send queue), `responsiveness.rs` and `progress.rs` (stall detection), `outbound.rs` (the outbound connection), `peer.rs`
 //! (reconnecting; the facade), `peers.rs` (all peers), `service.rs`, `admission.rs` and `inbound.rs` (the inbound connection),
 //! `unauthenticated.rs` (unauthenticated connections), `acceptor.rs` (the listener).
 //!
@@ -44,6 +44,7 @@ mod outbound;
 #[expect(clippy::module_inception, reason = "`peer` is one peer, `peers` is all of them")]
 mod peer;
 mod peers;
+mod progress;
 mod request_slab;
 mod responsiveness;
 mod security;

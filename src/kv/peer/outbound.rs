@@ -18,6 +18,7 @@ use tokio_util::io::poll_read_buf;
 use crate::peer::Options;
 use crate::peer::error::LinkError;
 use crate::peer::large_frames::resume_later;
+use crate::peer::progress::InputProgress;
 use crate::peer::send_queue::SendQueue;
 use crate::peer::stats::Stats;
 use crate::wire::{Frame, FrameDecoder};
@@ -42,6 +43,7 @@ pub(super) struct OutboundLink<'a> {
     /// Bytes of the stream that may have been sent.
     maybe_sent: u64,
     frames: FrameDecoder,
+    progress: InputProgress,
     responses: Vec<Frame>,
     last_received: Instant,
     /// Since when responses have been due.
@@ -63,6 +65,7 @@ impl<'a> OutboundLink<'a> {
             sent: 0,
             maybe_sent: 0,
             frames: FrameDecoder::new(options.frame_bytes),
+            progress: InputProgress::default(),
             responses: Vec::new(),
             last_received: now,
             due_since: None,
@@ -152,6 +155,9 @@ impl<'a> OutboundLink<'a> {
             (self.last_received, self.pinged_at) = (now, None);
             Stats::add(&self.queue.stats.received_bytes, count as u64);
             let decoded = self.decode_responses();
+            if self.progress.observe(now, self.frames.is_incomplete()) {
+                self.queue.record_progress(now);
+            }
             if !self.queue.deliver(&mut self.responses, now) {
                 return Poll::Ready(LinkError::UnexpectedResponse);
             }

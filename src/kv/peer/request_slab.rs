@@ -4,6 +4,7 @@
 //! generation.
 
 use std::task::Waker;
+use std::time::Duration;
 
 use tokio::time::Instant;
 
@@ -21,6 +22,8 @@ pub(super) struct InFlightRequest {
     pub(super) sent_at: Instant,
     /// When the caller gives up.
     pub(super) deadline: Instant,
+    /// If it is timed by progress, how long it may go without any.
+    pub(super) progress_timeout: Option<Duration>,
     /// What it adds to [`RequestSlab::forwarded_bytes`].
     pub(super) forwarded_bytes: usize,
 }
@@ -154,6 +157,17 @@ impl RequestSlab {
         (wakers, count)
     }
 
+    /// Restarts at `progress` the timeouts of the requests that are timed by it.
+    pub(super) fn extend_deadlines(&mut self, progress: Instant) {
+        for slot in &mut self.slots {
+            if let SlotState::Waiting { waiting, .. } = &mut slot.state
+                && let Some(timeout) = waiting.progress_timeout
+            {
+                waiting.deadline = waiting.deadline.max(progress + timeout);
+            }
+        }
+    }
+
     /// Returns the earliest deadline of a request in flight.
     pub(super) fn earliest_deadline(&self) -> Option<Instant> {
         let deadlines = self.slots.iter().filter_map(|slot| match &slot.state {
@@ -201,6 +215,7 @@ mod tests {
             position,
             sent_at,
             deadline: sent_at + Duration::from_secs(position),
+            progress_timeout: None,
             forwarded_bytes: 10,
         }
     }

@@ -25,6 +25,8 @@ pub struct Responsiveness {
     pub overdue: Duration,
     /// How long a ping has been unanswered.
     pub ping_overdue: Duration,
+    /// Time since a long transfer to or from the peer last made progress, if there has been one.
+    pub since_progress: Option<Duration>,
 }
 
 impl Responsiveness {
@@ -52,6 +54,12 @@ impl Responsiveness {
         MIN_LIVENESS_TIMEOUT.max(self.stall_timeout())
     }
 
+    /// Whether a long request or response is on its way and making progress. Asking again would only queue behind it.
+    #[must_use]
+    pub fn is_transferring(&self) -> bool {
+        self.since_progress.is_some_and(|time| time < self.liveness_timeout())
+    }
+
     /// Whether its process is not running or cannot be reached.
     #[must_use]
     pub(crate) fn is_unresponsive(&self) -> bool {
@@ -69,8 +77,14 @@ mod tests {
     fn timeouts_scale_with_the_median_round_trip() {
         let check = |median_ms: Option<u64>, silent: Duration, expected: (bool, bool)| {
             let median = median_ms.map(Duration::from_millis);
-            let responsiveness =
-                Responsiveness { median, p99: median, silence: silent, overdue: silent, ping_overdue: silent };
+            let responsiveness = Responsiveness {
+                median,
+                p99: median,
+                silence: silent,
+                overdue: silent,
+                ping_overdue: silent,
+                since_progress: None,
+            };
             assert_eq!(
                 (responsiveness.is_stalled(), responsiveness.is_unresponsive()),
                 expected,

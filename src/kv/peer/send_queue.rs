@@ -18,8 +18,9 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::peer::large_frames::LargeFrames;
+use crate::peer::progress::PROGRESS_ID;
 use crate::peer::request_slab::{InFlightRequest, RequestSlab};
-use crate::peer::{CallError, LatencyHistogram, LocalIdentity, Options, Responsiveness, Stats};
+use crate::peer::{CallError, LatencyHistogram, LocalIdentity, Options, RequestClass, Responsiveness, Stats};
 use crate::thresholds::Threshold;
 use crate::wire::{FRAME_OVERHEAD, Frame, FrameHeader, MessageKind, PeerMessage, put_frame};
 
@@ -74,6 +75,8 @@ struct State {
     slots: RequestSlab,
     /// When anything last arrived from the peer.
     last_received: Option<Instant>,
+    /// When a transfer in either direction last made progress.
+    last_progress: Option<Instant>,
     /// Since when the peer has sent no response although requests are pending.
     due_since: Option<Instant>,
     /// Since when a ping has been unanswered.
@@ -120,8 +123,10 @@ impl SendQueue {
             true => state.large_bytes + state.fragmented.bytes() < share(self.max_large_bytes),
             false => small_bytes == 0 || small_bytes + FRAME_OVERHEAD + bytes <= share(self.max_bytes),
         };
+        // The last quarter is kept for small commands.
+        let kept = if bytes > RequestClass::MAX_COMMAND_BYTES { self.max_forwarded_bytes / 4 } else { 0 };
         fits && state.slots.occupied() < share(self.max_requests)
-            && (!is_forward || state.slots.forwarded_bytes() < self.max_forwarded_bytes)
+            && (!is_forward || state.slots.forwarded_bytes() + kept < self.max_forwarded_bytes)
     }
 
     /// Queues a request.
@@ -151,7 +156,8 @@ impl SendQueue {
             position,
             sent_at: context.now,
             deadline: context.deadline,
-            forwarded_bytes,
+            progress_timeout: message.is_timed_by_progress().then(|| context.deadline - context.now),
+            forwarded_bytes: forwarded_bytes.min(self.max_forwarded_bytes / 4),
         };
         let request = state.slots.insert(waiting);
         // A batch sends several rounds with one clock reading, so its time may be stale.
@@ -252,6 +258,9 @@ impl SendQueue {
         for frame in frames.drain(..) {
             let request = frame.header.request;
             is_valid &= frame.header.kind.is_answer();
+            if request == PROGRESS_ID {
+                state.last_progress = Some(now);
+            }
             if let Some(waiting) = state.slots.get(request) {
                 is_valid &= waiting.kind.is_answered_by(frame.header.kind);
                 if waiting.kind != MessageKind::Ping {
@@ -270,9 +279,17 @@ impl SendQueue {
         is_valid
     }
 
+    /// Records that more of a long response has arrived.
+    pub(super) fn record_progress(&self, now: Instant) {
+        self.state.lock().last_progress = Some(now);
+    }
+
     /// Fails the requests whose deadline has passed.
     pub(super) fn expire(&self, now: Instant) {
         let mut state = self.state.lock();
+        if let Some(progress) = state.last_progress {
+            state.slots.extend_deadlines(progress);
+        }
         let (wakers, count) =
             state.slots.fail_matching(|waiting| (waiting.deadline <= now).then_some(CallError::TimedOut));
         state.earliest = state.slots.earliest_deadline();
@@ -296,12 +313,14 @@ impl SendQueue {
     pub(super) fn responsiveness(&self) -> Responsiveness {
         let state = self.state.lock();
         let (heard, due, pinged) = (state.last_received, state.due_since, state.pinged_at);
+        let last_progress = state.last_progress;
         drop(state);
         let now = Instant::now();
         let since = |begun: Option<Instant>| begun.map_or(Duration::ZERO, |begun| now.saturating_duration_since(begun));
         let (silence, overdue, ping_overdue) = (since(heard), since(due).max(since(pinged)), since(pinged));
+        let since_progress = last_progress.map(|progress| now.saturating_duration_since(progress));
         let latency = self.latency.lock();
-        Responsiveness { median: latency.median(), p99: latency.p99(), silence, overdue, ping_overdue }
+        Responsiveness { median: latency.median(), p99: latency.p99(), silence, overdue, ping_overdue, since_progress }
     }
 
     /// Returns the queued bytes and the number of requests in flight.

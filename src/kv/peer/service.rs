@@ -39,17 +39,23 @@ pub type ResponseFuture<'a> = Pin<Box<dyn Future<Output = ServiceResponse> + 'a>
 /// classes. The exceptions are background work, of which too little is in flight to fill a class.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequestClass {
-    /// A forwarded command.
+    /// Forwarded commands that take more room than a batch of small ones.
+    LargeCommand,
+    /// Any other forwarded commands.
     Command,
     /// A request for which a leader or an executor asks other nodes.
     Leader,
     /// A request that may wait for the locks of transactions.
     Replica,
+    /// A listing or count of keys. It waits for locks too, but an executor that has locked databases waits for it.
+    Listing,
     /// A request that the release of locks may depend on.
     Urgent,
 }
 
 impl RequestClass {
+    /// A longer message of forwarded commands is a [`RequestClass::LargeCommand`].
+    pub(crate) const MAX_COMMAND_BYTES: usize = 256 << 10;
     pub(super) const COUNT: usize = RequestClass::Urgent as usize + 1;
 }
 

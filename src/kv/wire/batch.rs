@@ -77,7 +77,7 @@ impl MessageBuilder {
         if let Some(count) = self.body.first_chunk_mut::<COUNT_BYTES>() {
             *count = self.count.to_le_bytes();
         }
-        PeerMessage { kind: self.kind, body: self.body.into() }
+        PeerMessage::new(self.kind, self.body.into())
     }
 }
 

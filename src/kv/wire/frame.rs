@@ -91,6 +91,11 @@ impl FrameDecoder {
         &mut self.input
     }
 
+    /// Whether it has a part of a message. Call it once there is no next frame.
+    pub(crate) fn is_incomplete(&self) -> bool {
+        !self.input.is_empty() || self.partial.is_some()
+    }
+
     /// Returns the next frame, or `None` until more bytes arrive.
     ///
     /// # Errors

@@ -15,32 +15,49 @@ use crate::wire::{
 /// An encoded message, which may be sent to several nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerMessage {
-    pub(super) kind: MessageKind,
-    pub(super) body: Body,
+    kind: MessageKind,
+    body: Body,
+    is_timed_by_progress: bool,
 }
 
 impl PeerMessage {
+    #[inline]
+    pub(super) fn new(kind: MessageKind, body: Body) -> Self {
+        PeerMessage { kind, body, is_timed_by_progress: false }
+    }
+
+    /// Makes the timeout of this request start again whenever a transfer on its connection makes progress. That may be the
+    /// request, its response, or anything that they wait behind.
+    pub(crate) fn timed_by_progress(self) -> Self {
+        PeerMessage { is_timed_by_progress: true, ..self }
+    }
+
+    /// See [`PeerMessage::timed_by_progress`].
+    pub(crate) fn is_timed_by_progress(&self) -> bool {
+        self.is_timed_by_progress
+    }
+
     /// Creates a liveness check.
     #[must_use]
     pub(crate) fn ping() -> Self {
-        PeerMessage { kind: MessageKind::Ping, body: Vec::new().into() }
+        PeerMessage::new(MessageKind::Ping, Vec::new().into())
     }
 
     /// Creates the response to a ping.
     #[must_use]
     pub fn pong() -> Self {
-        PeerMessage { kind: MessageKind::Pong, body: Vec::new().into() }
+        PeerMessage::new(MessageKind::Pong, Vec::new().into())
     }
 
     /// Creates a cold request with a payload in the encoding of `topic`. No later request overtakes it.
     #[must_use]
     pub fn cold(topic: u8, bytes: &[u8]) -> Self {
-        PeerMessage { kind: MessageKind::Cold, body: Body::from(with_topic(topic, bytes)).with_order(Order::Kept) }
+        PeerMessage::new(MessageKind::Cold, Body::from(with_topic(topic, bytes)).with_order(Order::Kept))
     }
 
     /// Like [`PeerMessage::cold`], for a payload that `put` appends in place.
     pub(crate) fn cold_with(topic: u8, put: impl FnOnce(Vec<u8>) -> Vec<u8>) -> Self {
-        PeerMessage { kind: MessageKind::Cold, body: Body::from(put(vec![topic])).with_order(Order::Kept) }
+        PeerMessage::new(MessageKind::Cold, Body::from(put(vec![topic])).with_order(Order::Kept))
     }
 
     /// Lets later requests overtake this one if it is large.
@@ -51,13 +68,13 @@ impl PeerMessage {
     /// Creates a cold response with a payload in the encoding of `topic`.
     #[must_use]
     pub fn cold_answer(topic: u8, bytes: &[u8]) -> Self {
-        PeerMessage { kind: MessageKind::ColdAnswer, body: with_topic(topic, bytes).into() }
+        PeerMessage::new(MessageKind::ColdAnswer, with_topic(topic, bytes).into())
     }
 
     /// Like [`PeerMessage::cold_answer`], but reuses the memory of a long payload.
     pub(crate) fn cold_answer_from(topic: u8, mut bytes: Vec<u8>) -> Self {
         bytes.insert(0, topic);
-        PeerMessage { kind: MessageKind::ColdAnswer, body: bytes.into() }
+        PeerMessage::new(MessageKind::ColdAnswer, bytes.into())
     }
 
     /// Creates the refusal of a whole frame.
@@ -66,7 +83,7 @@ impl PeerMessage {
         let mut body = Vec::new();
         refused.refusal.put(&mut body);
         body.extend_from_slice(refused.payload);
-        PeerMessage { kind: MessageKind::Refused, body: body.into() }
+        PeerMessage::new(MessageKind::Refused, body.into())
     }
 
     /// Returns its kind.

@@ -53,7 +53,7 @@ impl<'a> KeyPageRequest<'a> {
         if let Some(pattern) = self.pattern {
             put_bytes(&mut body, pattern);
         }
-        PeerMessage { kind: MessageKind::Page, body: body.into() }
+        PeerMessage::new(MessageKind::Page, body.into())
     }
 
     pub(super) fn decode(body: &'a [u8]) -> Result<Self, WireError> {
@@ -113,7 +113,7 @@ impl<'a> KeyPageResponse<'a> {
             put_u64(&mut body, fingerprint);
             put_bytes(&mut body, key);
         }
-        PeerMessage { kind: MessageKind::PageAnswer, body: body.into() }
+        PeerMessage::new(MessageKind::PageAnswer, body.into())
     }
 
     pub(super) fn decode(body: &'a [u8]) -> Result<Self, WireError> {
@@ -194,7 +194,7 @@ impl KeyCountRequest {
     pub fn message(&self) -> PeerMessage {
         let mut body = vec![self.database.0];
         body.extend_from_slice(&self.slots.0[..]);
-        PeerMessage { kind: MessageKind::Count, body: body.into() }
+        PeerMessage::new(MessageKind::Count, body.into())
     }
 
     pub(super) fn decode(body: &[u8]) -> Result<Self, WireError> {
@@ -211,7 +211,7 @@ impl KeyCountRequest {
 pub(crate) fn count_answer(count: u64) -> PeerMessage {
     let mut body = Vec::new();
     put_u64(&mut body, count);
-    PeerMessage { kind: MessageKind::CountAnswer, body: body.into() }
+    PeerMessage::new(MessageKind::CountAnswer, body.into())
 }
 
 pub(super) fn read_count(body: &[u8]) -> Result<u64, WireError> {

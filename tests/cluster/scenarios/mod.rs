@@ -89,6 +89,7 @@ mod scrub;
 mod several_executors;
 pub(crate) mod shared_scripts;
 mod shared_writes;
+mod slow_links;
 mod stop_check_links;
 pub(crate) mod sync_status;
 pub(crate) mod tombstone_gc;

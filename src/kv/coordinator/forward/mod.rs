@@ -408,7 +408,14 @@ impl Coordinator {
         let (mut reported, mut epoch_mismatch) = (ForwardAttempt::Unreachable, false);
         for (index, node) in members.iter().enumerate() {
             let terms = call.terms_to_send(cluster);
-            let Ok(answering) = cluster.members().request(*node, call.message, &terms) else { continue };
+            let answering = match cluster.members().request(*node, call.message, &terms) {
+                Ok(answering) => answering,
+                Err(CallError::Overloaded) => {
+                    reported = ForwardAttempt::RetryLater;
+                    continue;
+                }
+                Err(_) => continue,
+            };
             asked.push(async move { (*node, terms.epoch, answering.await) });
             let is_last = index + 1 == members.len();
             loop {

@@ -1,23 +1,30 @@
 //! Tracks the committed records of a log until their replicas have them.
 //!
-//! Invariant: every message to a replica whose lock counted for a record carries that record, and the log keeps it, until
+//! Invariant: every lock request to a replica whose lock counted for a record carries that record, and the log keeps it, until
 //! that replica has acknowledged it or left the preference list. *Breaks if any majority is enough:* a and b were locked;
 //! a GET gets the old value from c; a and c store the record; b is unlocked without it and confirms the old value.
 //!
 //! The other replicas get a record once if all goes well, and a hint otherwise.
+//!
+//! Records that do not fit into one request are sent ahead of it, in *pages*. A node gets one page at a time, in commit order,
+//! because a delta needs the one before it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_base::types::NodeNumber;
 use smallvec::SmallVec;
 
 use crate::coordinator::locking::log::Section;
 use crate::coordinator::locking::message::Blob;
+use crate::replica::MAX_TXN_BYTES;
+use crate::thresholds::Threshold;
 
 pub(super) type Nodes = SmallVec<[NodeNumber; 4]>;
 
 /// Messages after which a replica without a lock gets a hint instead.
 const MAX_SENDS: u8 = 16;
+/// Merging a record costs about as much as this many of its bytes.
+const RECORD_OVERHEAD: usize = 96;
 
 /// A committed record with its engine key, and the replicas whose locks counted for it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,6 +39,11 @@ impl LoggedRecord {
         self.cell.0.len() + self.record.0.len()
     }
 
+    /// The room that it takes in a message.
+    fn cost(&self) -> usize {
+        self.bytes() + RECORD_OVERHEAD
+    }
+
     /// This record with only those lock holders that are among `nodes`, if there are any.
     pub(super) fn held_by(&self, nodes: &[NodeNumber]) -> Option<LoggedRecord> {
         let holders: Nodes = self.holders.iter().copied().filter(|node| nodes.contains(node)).collect();
@@ -43,11 +55,62 @@ impl LoggedRecord {
 struct Recipient {
     node: NodeNumber,
     is_holder: bool,
-    /// Indexes into [`Delivery::records`].
+    /// Ascending indexes into [`Delivery::records`].
     records: Vec<usize>,
-    /// For a lock holder, the first message that carried the records. For another replica, the one in flight.
-    message: Option<u64>,
+    /// The sum of their [`LoggedRecord::cost`].
+    cost: usize,
+    /// The first lock request that carried the records.
+    first_message: Option<u64>,
+    /// The last one, unless it has failed.
+    in_flight: Option<u64>,
+    /// The records with a lower index are in the page that is in flight.
+    page_end: usize,
     sends: u8,
+}
+
+impl Recipient {
+    fn new(node: NodeNumber, is_holder: bool) -> Recipient {
+        let records = Vec::new();
+        Recipient { node, is_holder, records, cost: 0, first_message: None, in_flight: None, page_end: 0, sends: 0 }
+    }
+
+    /// Whether the next lock request to `node` has to carry the records.
+    fn is_due(&self, node: NodeNumber) -> bool {
+        self.node == node && (self.is_holder || self.in_flight.is_none())
+    }
+
+    fn retain(&mut self, all: &[LoggedRecord], is_kept: impl Fn(usize) -> bool) {
+        self.records.retain(|index| is_kept(*index));
+        self.cost = self.records.iter().map(|index| all[*index].cost()).sum();
+    }
+}
+
+/// What to do with a lock request.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum NextStep {
+    /// Send it with the records of [`Deliveries::take_for`].
+    Send,
+    /// Send [`Deliveries::take_page`] first.
+    SendPage,
+    /// Wait for the answer to the records that are in flight.
+    Wait,
+}
+
+/// How a node has answered.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum DeliveryResult {
+    Stored,
+    /// It has the records, but is quarantined, so the log keeps them.
+    NotCounted,
+    /// The message may not have reached it.
+    Failed,
+}
+
+#[derive(Default)]
+struct NodeState {
+    /// The message with the page that is in flight.
+    page: Option<u64>,
+    last_result: Option<DeliveryResult>,
 }
 
 /// The records of one batch.
@@ -62,19 +125,33 @@ impl Delivery {
     /// Addresses each record to its lock holders and to the other `replicas` of its engine key.
     pub(super) fn new(section: Section, records: Vec<LoggedRecord>, replicas: impl Fn(&[u8]) -> Nodes) -> Delivery {
         let mut recipients: Vec<Recipient> = Vec::new();
-        for (index, LoggedRecord { cell, holders, .. }) in records.iter().enumerate() {
+        for (index, record @ LoggedRecord { cell, holders, .. }) in records.iter().enumerate() {
             let others = replicas(&cell.0).into_iter().filter(|node| !holders.contains(node));
             for node in holders.iter().copied().chain(others) {
                 let is_holder = holders.contains(&node);
-                match recipients.iter_mut().find(|it| it.node == node && it.is_holder == is_holder) {
-                    Some(recipient) => recipient.records.push(index),
-                    None => {
-                        recipients.push(Recipient { node, is_holder, records: vec![index], message: None, sends: 0 })
-                    }
-                }
+                let position = recipients.iter().position(|it| it.node == node && it.is_holder == is_holder);
+                let position = position.unwrap_or_else(|| {
+                    recipients.push(Recipient::new(node, is_holder));
+                    recipients.len() - 1
+                });
+                recipients[position].records.push(index);
+                recipients[position].cost += record.cost();
             }
         }
         Delivery { section, records, recipients }
+    }
+
+    /// The indexes of the records that are due to `node`, in order.
+    fn due_to(&self, node: NodeNumber) -> Vec<usize> {
+        let mut indexes = Vec::new();
+        self.recipients.iter().filter(|it| it.is_due(node)).for_each(|it| indexes.extend_from_slice(&it.records));
+        // A log of version 2 is recovered as one batch, in which the deltas of a key can have different holders.
+        indexes.sort_unstable();
+        indexes
+    }
+
+    fn cell_and_record(&self, index: usize) -> (Blob, Blob) {
+        (self.records[index].cell.clone(), self.records[index].record.clone())
     }
 
     /// The lock holders that have not acknowledged their records.
@@ -93,6 +170,7 @@ impl Delivery {
 #[derive(Default)]
 pub(super) struct Deliveries {
     batches: Vec<Delivery>,
+    nodes: BTreeMap<NodeNumber, NodeState>,
     /// Whether lock holders were removed since the log was written.
     pub(super) has_shrunk: bool,
 }
@@ -115,62 +193,128 @@ impl Deliveries {
         self.iter().flat_map(|batch| &batch.recipients).map(|recipient| recipient.node).collect()
     }
 
-    /// The size of the batches that every message to `node` has to carry records of.
+    /// The size of the records that every lock request to `node` has to carry.
     pub(super) fn held_bytes(&self, node: NodeNumber) -> usize {
-        let held = self.iter().filter(|batch| batch.holders().any(|holder| holder == node));
-        held.map(|batch| batch.section.bytes().len()).sum()
+        self.cost_of(|recipient| recipient.node == node && recipient.is_holder)
     }
 
-    /// The engine keys and records for `message` to `node`.
+    fn cost_of(&self, is_counted: impl Fn(&Recipient) -> bool) -> usize {
+        self.iter().flat_map(|batch| &batch.recipients).filter(|it| is_counted(it)).map(|it| it.cost).sum()
+    }
+
+    /// Whether the last message to `node` that has ended got no answer.
+    pub(super) fn has_failed(&self, node: NodeNumber) -> bool {
+        self.nodes.get(&node).is_some_and(|state| state.last_result == Some(DeliveryResult::Failed))
+    }
+
+    /// Whether `message` is the page in flight to `node`.
+    pub(super) fn is_page(&self, node: NodeNumber, message: u64) -> bool {
+        self.nodes.get(&node).is_some_and(|state| state.page == Some(message))
+    }
+
+    pub(super) fn next_step(&self, node: NodeNumber) -> NextStep {
+        let state = self.nodes.get(&node);
+        let repeated = self.cost_of(|recipient| recipient.is_due(node) && recipient.in_flight.is_some());
+        if state.is_some_and(|state| state.page.is_some()) || repeated > Threshold::RepeatedReleaseBytes.get() {
+            return NextStep::Wait;
+        }
+        // The pages of a quarantined node would never end, and its quarantine ends only after the release.
+        let counts = state.is_none_or(|state| state.last_result != Some(DeliveryResult::NotCounted));
+        let fits = self.cost_of(|recipient| recipient.is_due(node)) <= Threshold::ReleaseBytes.get();
+        if fits || !counts { NextStep::Send } else { NextStep::SendPage }
+    }
+
+    /// The engine keys and records for the lock request `message` to `node`.
     pub(super) fn take_for(&mut self, node: NodeNumber, message: u64) -> Vec<(Blob, Blob)> {
         let mut due = Vec::new();
-        for Delivery { records, recipients, .. } in &mut self.batches {
-            let mut indexes = Vec::new();
-            for recipient in
-                recipients.iter_mut().filter(|it| it.node == node && (it.is_holder || it.message.is_none()))
-            {
-                recipient.message.get_or_insert(message);
+        for batch in &mut self.batches {
+            due.extend(batch.due_to(node).into_iter().map(|index| batch.cell_and_record(index)));
+            for recipient in batch.recipients.iter_mut().filter(|it| it.is_due(node)) {
+                recipient.first_message.get_or_insert(message);
+                recipient.in_flight = Some(message);
                 recipient.sends = recipient.sends.saturating_add(1);
-                indexes.extend_from_slice(&recipient.records);
             }
-            // A log of version 2 is recovered as one batch, in which the deltas of a key can have different holders.
-            indexes.sort_unstable();
-            due.extend(indexes.into_iter().map(|index| (records[index].cell.clone(), records[index].record.clone())));
         }
         due
     }
 
-    /// Records that `node` has stored the records of `message`.
-    pub(super) fn on_stored(&mut self, node: NodeNumber, message: u64) {
-        self.remove(|_, recipient| {
-            let was_sent = |first| if recipient.is_holder { first <= message } else { first == message };
-            recipient.node == node && recipient.message.is_some_and(was_sent)
-        });
+    /// The first engine keys and records that are due to `node`, for the page `message`.
+    pub(super) fn take_page(&mut self, node: NodeNumber, message: u64) -> Vec<(Blob, Blob)> {
+        self.nodes.entry(node).or_default().page = Some(message);
+        let mut page = Vec::new();
+        let mut cost = 0;
+        for batch in &mut self.batches {
+            let mut end = 0;
+            for index in batch.due_to(node) {
+                cost += batch.records[index].cost();
+                if cost > Threshold::ReleaseBytes.get() && !page.is_empty() {
+                    break;
+                }
+                page.push(batch.cell_and_record(index));
+                end = index + 1;
+            }
+            batch.recipients.iter_mut().filter(|it| it.is_due(node)).for_each(|it| it.page_end = end);
+        }
+        page
     }
 
-    /// Records that `message` may not have reached `node`.
-    pub(super) fn on_failed(&mut self, node: NodeNumber, message: u64) {
-        for recipient in self.iter_mut().flat_map(|batch| &mut batch.recipients) {
-            if recipient.node == node && !recipient.is_holder && recipient.message == Some(message) {
-                recipient.message = None;
+    /// Records how `node` has answered `message`, which is a lock request or a page.
+    pub(super) fn on_result(&mut self, node: NodeNumber, message: u64, result: DeliveryResult) {
+        let state = self.nodes.entry(node).or_default();
+        state.last_result = Some(result);
+        if state.page.take_if(|page| *page == message).is_some() {
+            return self.end_page(node, result);
+        }
+        if result == DeliveryResult::Stored {
+            return self.remove(|_, recipient| {
+                let was_carried = match recipient.is_holder {
+                    true => recipient.first_message.is_some_and(|first| first <= message),
+                    false => recipient.in_flight == Some(message),
+                };
+                recipient.node == node && was_carried
+            });
+        }
+        for recipient in self.iter_mut().flat_map(|batch| &mut batch.recipients).filter(|it| it.node == node) {
+            recipient.in_flight.take_if(|last| *last == message);
+        }
+    }
+
+    fn end_page(&mut self, node: NodeNumber, result: DeliveryResult) {
+        for Delivery { records, recipients, .. } in &mut self.batches {
+            for recipient in recipients.iter_mut().filter(|it| it.node == node && it.page_end > 0) {
+                let end = std::mem::take(&mut recipient.page_end);
+                if result == DeliveryResult::Stored {
+                    recipient.retain(records, |index| index >= end);
+                } else {
+                    recipient.sends = recipient.sends.saturating_add(1);
+                }
             }
         }
+        self.remove(|_, recipient| recipient.records.is_empty());
     }
 
     /// Forgets the recipients that are no longer replicas of an engine key.
     pub(super) fn retain_replicas(&mut self, is_replica: impl Fn(&[u8], NodeNumber) -> bool) {
         for Delivery { records, recipients, .. } in &mut self.batches {
             for recipient in recipients {
-                recipient.records.retain(|index| is_replica(&records[*index].cell.0, recipient.node));
+                let node = recipient.node;
+                recipient.retain(records, |index| is_replica(&records[index].cell.0, node));
             }
         }
         self.remove(|_, recipient| recipient.records.is_empty());
     }
 
-    /// Passes to `hint` the records for replicas without a lock that `is_away` or have failed too often.
+    /// Passes to `hint` the records for replicas without a lock that `is_away`, have failed too often or are too far behind.
     pub(super) fn give_up(&mut self, is_away: impl Fn(NodeNumber) -> bool, hint: impl Fn(NodeNumber, &LoggedRecord)) {
+        let mut later_bytes = 0;
+        for batch in self.batches.iter_mut().rev() {
+            if later_bytes > MAX_TXN_BYTES {
+                batch.recipients.iter_mut().for_each(|recipient| recipient.sends = MAX_SENDS);
+            }
+            later_bytes += batch.section.bytes().len();
+        }
         self.remove(|records, recipient| {
-            let has_failed = recipient.message.is_none() && recipient.sends >= MAX_SENDS;
+            let has_failed = recipient.in_flight.is_none() && recipient.sends >= MAX_SENDS;
             let gives_up = !recipient.is_holder && (has_failed || is_away(recipient.node));
             if gives_up {
                 recipient.records.iter().for_each(|index| hint(recipient.node, &records[*index]));
@@ -195,7 +339,10 @@ mod tests {
 
     use annulus_base::types::NodeNumber;
 
-    use super::{Deliveries, Delivery, LoggedRecord, Section};
+    use super::DeliveryResult::{Failed, NotCounted, Stored};
+    use super::{Deliveries, Delivery, LoggedRecord, NextStep, Section};
+    use crate::coordinator::locking::message::Blob;
+    use crate::thresholds::Threshold;
 
     const NODES: [NodeNumber; 3] = [NodeNumber(1), NodeNumber(2), NodeNumber(3)];
 
@@ -210,13 +357,13 @@ mod tests {
     fn a_record_stays_until_every_lock_holder_has_it() {
         let ([a, b, c], mut deliveries) = (NODES, one_record());
         assert!(NODES.iter().all(|node| deliveries.take_for(*node, 5).len() == 1));
-        deliveries.on_stored(a, 5);
-        deliveries.on_stored(c, 5);
-        deliveries.on_stored(b, 4);
+        deliveries.on_result(a, 5, Stored);
+        deliveries.on_result(c, 5, Stored);
+        deliveries.on_result(b, 4, Stored);
         deliveries.give_up(|_| true, |_, _| panic!("a lock holder gets no hint"));
         assert!(deliveries.iter().flat_map(Delivery::unacknowledged).flat_map(|record| record.holders).eq([b]));
         assert_eq!(deliveries.take_for(b, 6).len(), 1, "a later message may overtake the first");
-        deliveries.on_stored(b, 6);
+        deliveries.on_result(b, 6, Stored);
         assert!(deliveries.recipients().is_empty());
     }
 
@@ -224,12 +371,62 @@ mod tests {
     fn another_replica_gets_a_record_once_and_a_hint_if_it_is_away() {
         let (c, mut deliveries, hints) = (NODES[2], one_record(), Cell::new(0));
         assert_eq!([1, 2].map(|message| deliveries.take_for(c, message).len()), [1, 0]);
-        deliveries.on_stored(c, 2);
-        deliveries.on_failed(c, 1);
+        deliveries.on_result(c, 2, Stored);
+        deliveries.on_result(c, 1, Failed);
         assert_eq!(deliveries.take_for(c, 3).len(), 1);
         deliveries.give_up(|node| node == c, |_, _| hints.set(hints.get() + 1));
         assert_eq!((hints.get(), deliveries.recipients().len()), (1, 2));
         deliveries.retain_replicas(|_, node| node == c);
         assert_eq!(deliveries.iter().count(), 0);
+    }
+
+    /// Two batches of three records. Two records fit into a message.
+    fn large_batches() -> Deliveries {
+        let mut deliveries = Deliveries::default();
+        let record = Blob::from(&vec![0; Threshold::ReleaseBytes.get() * 2 / 5][..]);
+        for cells in [b"abc", b"def"] {
+            let logged =
+                |cell: &[u8]| LoggedRecord { cell: cell.into(), record: record.clone(), holders: NODES[..1].into() };
+            deliveries
+                .push(Delivery::new(Section::new(b""), cells.chunks(1).map(logged).collect(), |_| NODES[..].into()));
+        }
+        deliveries
+    }
+
+    fn cells(records: Vec<(Blob, Blob)>) -> Vec<u8> {
+        records.into_iter().map(|(cell, _)| cell.0[0]).collect()
+    }
+
+    #[test]
+    fn pages_follow_each_other_and_only_a_failed_one_is_repeated() {
+        for node in [NODES[0], NODES[1]] {
+            let mut deliveries = large_batches();
+            for (message, expected, result) in [(1, b"ab", Stored), (2, b"cd", Failed), (3, b"cd", Stored)] {
+                assert_eq!(deliveries.next_step(node), NextStep::SendPage);
+                assert_eq!(cells(deliveries.take_page(node, message)), expected);
+                assert_eq!(deliveries.next_step(node), NextStep::Wait);
+                deliveries.on_result(node, message, result);
+            }
+            assert_eq!(deliveries.next_step(node), NextStep::Send);
+            assert_eq!(cells(deliveries.take_for(node, 4)), b"ef");
+            assert_eq!(
+                deliveries.next_step(node) == NextStep::Wait,
+                node == NODES[0],
+                "a lock holder would get them again"
+            );
+            deliveries.on_result(node, 4, Stored);
+            assert!(!deliveries.recipients().contains(&node));
+        }
+    }
+
+    #[test]
+    fn quarantined_lock_holder_is_released_and_the_log_keeps_its_records() {
+        let mut deliveries = large_batches();
+        deliveries.take_page(NODES[0], 1);
+        deliveries.on_result(NODES[0], 1, NotCounted);
+        assert_eq!(deliveries.next_step(NODES[0]), NextStep::Send);
+        assert_eq!(cells(deliveries.take_for(NODES[0], 2)), b"abcdef");
+        deliveries.on_result(NODES[0], 2, NotCounted);
+        assert_eq!(deliveries.iter().flat_map(Delivery::unacknowledged).count(), 6);
     }
 }

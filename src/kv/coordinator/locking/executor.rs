@@ -18,13 +18,14 @@ use tokio::time::{Instant, sleep_until, timeout};
 use crate::coordinator::cluster::ClusterStats;
 use crate::coordinator::locking::batch::TurnRequest;
 use crate::coordinator::locking::completions::{Acknowledgement, AttemptId, Lookup};
-use crate::coordinator::locking::delivery::LoggedRecord;
+use crate::coordinator::locking::delivery::{DeliveryResult, LoggedRecord, NextStep};
 use crate::coordinator::locking::holder::LastTurn;
-use crate::coordinator::locking::message::{KeyRequest, LockRequest, LockResponse, TxnRequest};
+use crate::coordinator::locking::message::{Blob, KeyRequest, LockRequest, LockResponse, TxnRequest};
 use crate::coordinator::locking::term::Term;
 use crate::coordinator::{Cluster, ClusterView, CommitQueue, Coordinator};
 use crate::replica::{DatabaseSet, Failure, Sequence, TxnHistory, decode_key, without_elements};
 use crate::thresholds::Threshold;
+use crate::wire::PeerMessage;
 
 /// How long the task stays after its last batch. It then removes the delivered records from the log.
 const LINGER: Duration = Duration::from_millis(200);
@@ -37,7 +38,7 @@ pub(super) struct Executor {
     pub(super) queue: Mutex<Queue>,
     /// Wakes the task.
     pub(super) wake: Notify,
-    /// Whether transactions are running or a large batch is being locked or committed. Queued transactions do not time out then.
+    /// Whether transactions are running or a large batch is being locked, committed or delivered. Queued transactions do not time out then.
     pub(super) is_running_turns: AtomicBool,
     pub(super) last_turn: Mutex<Option<LastTurn>>,
 }
@@ -345,25 +346,70 @@ impl ExecutorTask {
         let mut nodes = std::mem::take(&mut self.state.dirty);
         nodes.extend(keys.keys());
         let is_too_costly = |node| {
-            term.log.deliveries.held_bytes(node) > Threshold::ReleaseBytesWhileAway.get() && is_away(&cluster, node)
+            term.log.deliveries.held_bytes(node) > Threshold::RepeatedReleaseBytes.get() && is_away(&cluster, node)
         };
         nodes.retain(|node| cluster.is_reachable(*node) && !is_too_costly(*node));
-        let may_use_older_epoch = cluster.topology_is_recent(Instant::now())
-            && self.state.failed_epoch != Some(view.topology.epoch())
-            && cluster.level() >= ProtocolLevel::VOTER_LOGS;
         let (log, sequence) = (self.executor.log, Sequence { ballot: term.ballot, number: message });
         // This node comes last, so that the others work while it does.
         for node in nodes.iter().filter(|node| **node != cluster.me()).chain(nodes.get(&cluster.me())).copied() {
-            let (records, keys) = (term.log.deliveries.take_for(node, message), keys.remove(&node).unwrap_or_default());
-            let request = LockRequest { log, sequence, records, batch, keys, databases };
-            let response =
-                call(&self.coordinator, &cluster, self.queue.as_ref(), view, node, request, may_use_older_epoch);
-            self.in_flight.push(Box::pin(async move { Answer { node, message, response: response.await } }));
+            let keys = keys.remove(&node).unwrap_or_default();
+            let request = LockRequest { log, sequence, records: Vec::new(), batch, keys, databases };
+            self.dispatch(node, request, view.topology.epoch());
         }
         (message, nodes)
     }
 
-    /// Waits for the next answer, for new work or until `until`. Returns the answer, with its records accounted for.
+    /// Whether `node` is being sent records that its next answer depends on, and that makes progress.
+    pub(super) fn is_catching_up(&self, node: NodeNumber) -> bool {
+        let Some(term) = &self.state.term else { return false };
+        let is_deferred = term.deferred.contains_key(&node) && !term.log.deliveries.has_failed(node);
+        let is_transferring = || {
+            term.log.deliveries.held_bytes(node) > Threshold::RepeatedReleaseBytes.get()
+                && self.cluster.members().pace(node).is_transferring()
+        };
+        (is_deferred || is_transferring()) && !is_away(&self.cluster, node)
+    }
+
+    /// Keeps transactions from timing out while a round of locking waits only for nodes that are catching up.
+    pub(super) fn note_catch_ups(&self, awaited: impl Iterator<Item = NodeNumber>) {
+        let mut awaited = awaited.peekable();
+        if awaited.peek().is_some() && awaited.all(|node| self.is_catching_up(node)) {
+            self.executor.is_running_turns.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Sends `request` with the records that `node` is due, or defers it until the rest of them fit. It replaces a deferred one,
+    /// which is then as good as lost.
+    fn dispatch(&mut self, node: NodeNumber, mut request: LockRequest, epoch: Epoch) {
+        let Some(term) = self.state.term.as_mut() else { return };
+        let message = request.sequence.number;
+        match term.log.deliveries.next_step(node) {
+            NextStep::Send => {
+                term.deferred.remove(&node);
+                request.records = term.log.deliveries.take_for(node, message);
+                self.start_call(node, message, request, epoch);
+            }
+            NextStep::SendPage => {
+                self.state.counter += 1;
+                let page = page_request(request.log, term.log.deliveries.take_page(node, self.state.counter));
+                term.deferred.insert(node, (request, epoch));
+                self.start_call(node, self.state.counter, page, epoch);
+            }
+            NextStep::Wait => drop(term.deferred.insert(node, (request, epoch))),
+        }
+    }
+
+    fn start_call(&mut self, node: NodeNumber, message: u64, request: LockRequest, epoch: Epoch) {
+        let may_use_older_epoch = self.cluster.topology_is_recent(Instant::now())
+            && self.state.failed_epoch != Some(epoch)
+            && self.cluster.level() >= ProtocolLevel::VOTER_LOGS;
+        let response =
+            call(&self.coordinator, &self.cluster, self.queue.as_ref(), epoch, node, request, may_use_older_epoch);
+        self.in_flight.push(Box::pin(async move { Answer { node, message, response: response.await } }));
+    }
+
+    /// Waits for the next answer, for new work or until `until`. Returns the answer to a lock request, with its records
+    /// accounted for.
     pub(super) async fn next_event(&mut self, until: Instant) -> Option<Answer> {
         let answer = tokio::select! {
             biased;
@@ -372,21 +418,31 @@ impl ExecutorTask {
             () = sleep_until(until) => return None,
         };
         let term = self.state.term.as_mut()?;
-        match &answer.response {
+        let node = answer.node;
+        let result = match &answer.response {
             Some(response) => {
                 self.coordinator.observe_log_ballot(&self.cluster, self.executor.log, response.ballot);
-                match response.counts {
-                    true => term.log.deliveries.on_stored(answer.node, answer.message),
-                    false => term.log.deliveries.on_failed(answer.node, answer.message),
-                }
+                if response.counts { DeliveryResult::Stored } else { DeliveryResult::NotCounted }
             }
             None => {
-                term.log.deliveries.on_failed(answer.node, answer.message);
-                self.state.dirty.insert(answer.node);
+                self.state.dirty.insert(node);
                 self.state.failed_epoch = Some(self.coordinator.epoch());
+                DeliveryResult::Failed
+            }
+        };
+        let is_page = term.log.deliveries.is_page(node, answer.message);
+        term.log.deliveries.on_result(node, answer.message, result);
+        if let Some((request, epoch)) = term.deferred.remove(&node) {
+            if is_page && (result == DeliveryResult::Failed || self.cluster.background().is_closed()) {
+                return Some(Answer { node, message: request.sequence.number, response: None });
+            }
+            if term.log.flushes.is_empty() {
+                self.dispatch(node, request, epoch);
+            } else {
+                self.state.dirty.insert(node);
             }
         }
-        Some(answer)
+        (!is_page).then_some(answer)
     }
 
     /// Stores hints for the replicas without a lock that are away.
@@ -406,24 +462,36 @@ pub(super) fn is_away(cluster: &Cluster, node: NodeNumber) -> bool {
     node != cluster.me() && cluster.members().pace_if_reachable(node).is_none_or(|pace| pace.is_unresponsive())
 }
 
+/// A request that only delivers `records`. It is older than any other, so a replica of any release leaves its locks as they are.
+fn page_request(log: PartitionId, records: Vec<(Blob, Blob)>) -> LockRequest {
+    let sequence = Sequence { ballot: Ballot::initial(Epoch(1)).expect("the epoch is not zero"), number: 0 };
+    LockRequest { log, sequence, records, batch: None, keys: Vec::new(), databases: DatabaseSet::default() }
+}
+
+/// Records whose request timed out would be sent again. Grants still count only within one timeout, which `locker.rs` measures.
+fn to_message(request: LockRequest) -> PeerMessage {
+    let has_records = !request.records.is_empty();
+    let message = TxnRequest::Lock(request).to_message();
+    if has_records { message.timed_by_progress() } else { message }
+}
+
 /// Starts a lock request, on this node or on another.
 fn call(
     coordinator: &Arc<Coordinator>,
     cluster: &Arc<Cluster>,
     queue: Option<&Arc<CommitQueue>>,
-    view: &ClusterView,
+    epoch: Epoch,
     node: NodeNumber,
     request: LockRequest,
     may_use_older_epoch: bool,
 ) -> BoxFuture<'static, Option<LockResponse>> {
-    // A release cannot be divided, and one that timed out would start over. Grants still count only within one timeout.
+    // A quarantined replica gets all its records at once.
     let limit = cluster.options().timeout * (1 + request.records.len() / Threshold::LockedKeysPerMessage.get()) as u32;
     let is_local = node == cluster.me();
-    let epoch = view.topology.epoch();
     if !is_local
         && request.records.iter().map(|(_, record)| record.0.len()).sum::<usize>() <= Threshold::LargeBodyBytes.get()
     {
-        let message = TxnRequest::Lock(request).to_message();
+        let message = to_message(request);
         let epoch = if may_use_older_epoch { cluster.epoch_to_send(&message, epoch) } else { epoch };
         let answer = coordinator.call_txn(cluster, (node, epoch, limit), &message);
         return Box::pin(async move { answer.await.ok() });
@@ -435,7 +503,7 @@ fn call(
             return coordinator.apply_lock_request(&owned, &request, queue.as_ref(), epoch, deadline).await.ok();
         }
         // Later messages may overtake it meanwhile, as they may on the connection.
-        let message = coordinator.on_pool(move || Ok(TxnRequest::Lock(request).to_message())).await.ok()?;
+        let message = coordinator.on_pool(move || Ok(to_message(request))).await.ok()?;
         let answer = coordinator.call_txn(&owned, (node, epoch, limit), &message);
         drop(message);
         answer.await.ok()

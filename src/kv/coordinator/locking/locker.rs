@@ -403,6 +403,7 @@ impl ExecutorTask {
                 if !waits {
                     break;
                 }
+                self.note_catch_ups(silent.iter().copied().filter(|node| keys.awaits(&self.cluster, *node)));
                 let answer = self.next_event(round_end.min(Instant::now() + CHECK_INTERVAL)).await;
                 if Instant::now() >= round_end {
                     break;

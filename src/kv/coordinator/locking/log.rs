@@ -219,7 +219,7 @@ mod tests {
 
     use super::{LogContents, Section};
     use crate::coordinator::locking::completions::{AttemptId, Completion, Lookup, Serial};
-    use crate::coordinator::locking::delivery::{Delivery, LoggedRecord, Nodes};
+    use crate::coordinator::locking::delivery::{Delivery, DeliveryResult, LoggedRecord, Nodes};
     use crate::replica::{Replica, put_record};
     use crate::thresholds::Threshold;
 
@@ -293,7 +293,7 @@ mod tests {
         assert!(images[0].pieces.is_empty() && images[2].head.len() < 32);
         assert_eq!(images[2].pieces, images[3].pieces);
         log.deliveries.take_for(HOLDERS[0], 1);
-        log.deliveries.on_stored(HOLDERS[0], 1);
+        log.deliveries.on_result(HOLDERS[0], 1, DeliveryResult::Stored);
         let (_, batches) = LogContents::decode(&log.encode(None, ProtocolLevel::LATEST)).expect("a log");
         assert_eq!((batches[0].records.len(), &batches[0].records[0].holders[..]), (1000, &HOLDERS[1..]));
     }

@@ -6,7 +6,9 @@
 //! Invariant: the log is recovered without the partition's older log. *Breaks otherwise:* the recovery of that one waits
 //! for locked keys, which only this one can release.
 
-use annulus_base::types::Epoch;
+use std::collections::BTreeMap;
+
+use annulus_base::types::{Epoch, NodeNumber};
 use annulus_model::causality::Ballot;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -15,8 +17,9 @@ use crate::coordinator::cluster::ClusterStats;
 use crate::coordinator::large_copy::yield_after_copy;
 use crate::coordinator::locking::completions::{AttemptId, Lookup};
 use crate::coordinator::locking::delivery::{Delivery, LoggedRecord};
-use crate::coordinator::locking::executor::ExecutorTask;
+use crate::coordinator::locking::executor::{ExecutorTask, RESEND_PAUSE};
 use crate::coordinator::locking::log::{LogContents, RecoveredBatch, Section};
+use crate::coordinator::locking::message::LockRequest;
 use crate::coordinator::locking::store::{LogAccess, WriteError};
 use crate::planted::Bug;
 use crate::replica::{Failure, is_voter_log};
@@ -26,6 +29,8 @@ pub(super) struct Term {
     pub(super) log: LogContents,
     /// The topology in which all recipients of records are known to be replicas.
     pub(super) checked_epoch: Option<Epoch>,
+    /// For each node, the latest lock request if it waits for records that are in flight, with its epoch.
+    pub(super) deferred: BTreeMap<NodeNumber, (LockRequest, Epoch)>,
 }
 
 impl ExecutorTask {
@@ -63,7 +68,7 @@ impl ExecutorTask {
             let (ballot, image) = Box::pin(self.log().recover()).await?;
             let (log, batches) = LogContents::decode(&image)
                 .ok_or_else(|| Failure::Storage("the transaction log cannot be decoded".into()))?;
-            self.state.term = Some(Term { ballot, log, checked_epoch: None });
+            self.state.term = Some(Term { ballot, log, checked_epoch: None, deferred: BTreeMap::new() });
             for RecoveredBatch { records, section } in batches {
                 ClusterStats::add(&self.cluster.stats().txn_recovered, records.len() as u64);
                 if !Bug::RecoveryDropsRecords.is_planted() {
@@ -96,9 +101,17 @@ impl ExecutorTask {
         }
         self.state.dirty.extend(self.cluster.view().placement(log).nodes());
         self.release();
+        // Further pages, and the release behind them, are sent only while answers are awaited.
+        while self.has_deferred_request() {
+            self.next_event(Instant::now() + RESEND_PAUSE).await;
+        }
         if let Err(failure) = self.coordinator.recover(&self.cluster, partitions, self.queue.as_ref()).await {
             tracing::debug!(%failure, "cannot recover the previous leader's transaction log now");
         }
+    }
+
+    fn has_deferred_request(&self) -> bool {
+        self.state.term.as_ref().is_some_and(|term| term.deferred.keys().any(|node| self.is_catching_up(*node)))
     }
 
     /// Addresses `records` to their replicas.

@@ -4,7 +4,7 @@
 use std::future::poll_fn;
 use std::task::Poll;
 
-use annulus_base::types::{Epoch, NodeNumber};
+use annulus_base::types::{Database, Epoch, NodeNumber};
 use annulus_model::causality::Time;
 use annulus_model::quorum::ResponseForm;
 use smallvec::SmallVec;
@@ -15,7 +15,7 @@ use crate::peer::CallContext;
 use crate::thresholds::Threshold;
 use crate::wire::{
     Frame, ITEMS_LIMIT, MessageBuilder, MessageItems, MessageKind, PeerMessage, PeerResponse, ReadAnswer,
-    RefusalReason, WriteAnswer,
+    RefusalReason, WriteAnswer, first_database,
 };
 
 /// A request to one replica for one job of the batch. It becomes one item of a message.
@@ -166,7 +166,7 @@ impl<'a> InFlight<'a> {
     }
 
     /// Returns the next answered or failed message. Returns `None` at `until` or, without it, if nothing is in flight.
-    /// Requests fail at their own deadline, so that needs no timer here.
+    /// Requests time out by themselves, so that needs no timer here.
     pub(super) async fn next_completed(&mut self, until: Option<Instant>) -> Option<CompletedMessage> {
         if let Some(lost) = self.unsent.pop() {
             return Some(lost);
@@ -222,11 +222,21 @@ fn encode_messages(
         let message = batch.get_or_insert_with(|| MessageBuilder::new(request.op.kind()));
         put(*request, message);
         if message.count() >= ITEMS_LIMIT || message.body_bytes() >= Threshold::FrameBytes.get() {
-            messages.extend(batch.take().map(|full| (full.count(), full.finish())));
+            messages.extend(batch.take().map(finish_message));
         }
     }
-    messages.extend(batch.map(|last| (last.count(), last.finish())));
+    messages.extend(batch.map(finish_message));
     messages
+}
+
+/// Returns the message with its number of requests.
+fn finish_message(builder: MessageBuilder) -> (usize, PeerMessage) {
+    let count = builder.count();
+    let message = builder.finish();
+    // A write of a log that timed out would be repeated by the next executor, and take as long.
+    let writes_log = message.kind() == MessageKind::Write
+        && first_database(message.kind(), message.body()) == Some(Database::TXN_LOGS);
+    (count, if writes_log { message.timed_by_progress() } else { message })
 }
 
 impl ReplicaRequest {

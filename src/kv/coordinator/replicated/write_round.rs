@@ -4,9 +4,8 @@
 //! The client is then answered, and outstanding requests are tracked in the background. A replica that has not
 //! acknowledged by the deadline gets a hint, whatever the client's reply was. If broken connections leave too few
 //! replicas, the write is resent for a short time, because most reconnect at once. To overloaded replicas it is resent
-//! until the deadline. If the waiting task is cancelled,
-//! for example when the connection of a forwarded command closes, all replicas that have not acknowledged get a hint
-//! immediately.
+//! until the deadline. If the waiting task is cancelled, for example when the connection of a forwarded command closes, all
+//! replicas that have not acknowledged get a hint immediately.
 
 use std::ops::Range;
 use std::sync::Arc;

@@ -124,18 +124,15 @@ impl<'a> LogAccess<'a> {
     async fn read_piece(self, ballot: Ballot, stored: &[StoredPart]) -> Result<Blob, Failure> {
         let layout = self.coordinator.replica.layout();
         let mut parts = Vec::new();
-        for some in stored.chunks(PARALLEL_PARTS) {
-            let reads = try_join_all(
-                some.iter().map(|part| self.read_in_term(ballot, part_key(layout, self.log, part.cell).to_vec())),
-            );
-            for (found, part) in reads.await?.iter().zip(some) {
-                if xxh3_64(value_of(found)) != part.checksum {
-                    // Failing would leave the log's locks in place for ever.
-                    tracing::error!(arc = self.log.0, "a piece of a transaction log was lost with its replicas");
-                    return Ok(Blob::from(&b""[..]));
-                }
-                parts.push(Blob::from(value_of(found)));
+        // One at a time, because a read has one request timeout however slow the link is.
+        for part in stored {
+            let found = self.read_in_term(ballot, part_key(layout, self.log, part.cell).to_vec()).await?;
+            if xxh3_64(value_of(&found)) != part.checksum {
+                // Failing would leave the log's locks in place for ever.
+                tracing::error!(arc = self.log.0, "a piece of a transaction log was lost with its replicas");
+                return Ok(Blob::from(&b""[..]));
             }
+            parts.push(Blob::from(value_of(&found)));
         }
         self.join_parts(parts).await
     }

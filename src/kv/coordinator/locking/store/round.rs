@@ -35,7 +35,7 @@ pub(super) struct Call {
 
 impl Call {
     pub(super) fn new(log: PartitionId, request: StoreRequest) -> Call {
-        Call { message: TxnRequest::Store(log, request.clone()).to_message(), request }
+        Call { message: TxnRequest::Store(log, request.clone()).to_message().timed_by_progress(), request }
     }
 }
 
@@ -194,9 +194,9 @@ impl<'a> LogAccess<'a> {
         matches!(self.ask(node, &call).await?, StoreResponse::Done).then_some(())
     }
 
-    /// Sends `call` to `node`, which may be this one, until it responds or one request timeout has passed.
+    /// Sends `call` to `node`, which may be this one, until it responds or one request timeout has passed without progress.
     pub(super) async fn ask(self, node: NodeNumber, call: &Call) -> Option<StoreResponse> {
-        let begun = Instant::now();
+        let mut begun = Instant::now();
         let mut pause = RESEND_PAUSE;
         loop {
             let limit = self.cluster.options().timeout.checked_sub(begun.elapsed())?;
@@ -216,6 +216,9 @@ impl<'a> LogAccess<'a> {
             }
             if response.is_some() {
                 return response;
+            }
+            if self.cluster.members().pace(node).is_transferring() {
+                begun = Instant::now();
             }
             sleep(pause).await;
             pause = POLL_INTERVAL.min(2 * pause);

@@ -1,0 +1,136 @@
+//! Transactions whose records take longer than the request timeout to cross a link.
+
+use std::time::Duration;
+
+use crate::scenarios::key_locks_cluster::{KEY_IN_FIRST_SLOT, MS, SECOND, find_key, incr_both, preference_list};
+use crate::sim::client::PendingReply;
+use crate::sim::cluster::Cluster;
+use crate::sim::cluster_shape::SETTLE_TIME;
+use crate::sim::faults::{Fault, node_name};
+use crate::sim::machine::CrashKind;
+use crate::sim::net::ip;
+
+const MB: usize = 1_000_000;
+const KEYS: usize = 12;
+
+/// Three nodes, of which one is down, so that the executor needs `holder` for its log and for its locks.
+struct SlowLink {
+    cluster: Cluster,
+    executor: usize,
+    holder: usize,
+    /// Two hash tags of partitions that the executor leads. They are equal to use the log of that partition.
+    tags: [String; 2],
+    sent_before: usize,
+}
+
+impl SlowLink {
+    fn found(is_global: bool, bytes_per_second: usize) -> SlowLink {
+        let mut cluster = Cluster::with_nodes(3, 6802, &[("memtable-bytes", "64MB")]);
+        cluster.world.advance(SETTLE_TIME);
+        let [executor, holder, third] = preference_list(&mut cluster, KEY_IN_FIRST_SLOT);
+        let first = format!("{{{KEY_IN_FIRST_SLOT}}}");
+        let second = if is_global { find_key(&mut cluster, |list| list[0] == executor) } else { first.clone() };
+        cluster.inject(Fault::Die(third, CrashKind::Kill));
+        cluster.world.advance(2 * SECOND);
+        let mut test = SlowLink { cluster, executor, holder, tags: [first, second], sent_before: 0 };
+        assert_eq!(test.ask_small(), ":1\r\n");
+        test.cluster.world.network.limit_bandwidth(bytes_per_second as u32);
+        test.sent_before = test.cluster.world.network.sent_bytes();
+        test
+    }
+
+    fn key(&self, index: usize) -> String {
+        format!("{}large{index}", self.tags[index % 2])
+    }
+
+    fn send_large(&mut self, count: usize, bytes: usize) -> PendingReply {
+        let keys = Vec::from_iter((0..count).map(|index| self.key(index))).join(" ");
+        let source = "for _, key in ipairs(KEYS) do redis.call('set', key, string.rep('x', ARGV[1])) end return 1";
+        self.cluster.send(self.executor, &format!("EVAL \"{source}\" {count} {keys} {bytes}"))
+    }
+
+    /// Runs a small transaction in the same log.
+    fn ask_small(&mut self) -> String {
+        let [first, second] = &self.tags;
+        let pending = self.cluster.send(self.executor, &incr_both(&format!("{first}a"), &format!("{second}b")));
+        self.reply(&pending)
+    }
+
+    fn sent_bytes(&self) -> usize {
+        self.cluster.world.network.sent_bytes() - self.sent_before
+    }
+
+    #[track_caller]
+    fn wait_until(&mut self, is_done: impl Fn(&SlowLink) -> bool) {
+        let end = self.cluster.world.elapsed() + Duration::from_secs(60);
+        while !is_done(self) {
+            assert!(self.cluster.world.elapsed() < end, "it never happens; {} bytes were sent", self.sent_bytes());
+            self.cluster.world.advance(10 * MS);
+        }
+    }
+
+    #[track_caller]
+    fn reply(&mut self, pending: &PendingReply) -> String {
+        self.wait_until(|_| pending.is_finished());
+        self.cluster.await_reply(pending).unwrap()
+    }
+
+    /// Asserts that the log works, that the holder has all records, and that at most `max_bytes` were sent for that.
+    #[track_caller]
+    fn assert_delivered(&mut self, count: usize, bytes: usize, max_bytes: usize) {
+        assert_eq!(self.ask_small(), ":2\r\n");
+        for index in 0..count {
+            let command = format!("STRLEN {}", self.key(index));
+            assert_eq!(self.cluster.ask_at(self.holder, "ONE", &command), format!(":{bytes}\r\n"));
+        }
+        assert!(self.sent_bytes() < max_bytes, "{} bytes were sent", self.sent_bytes());
+    }
+}
+
+/// The records cross it once for the log and once for the release.
+#[test]
+fn large_transaction_crosses_a_slow_link_once() {
+    for is_global in [true, false] {
+        let mut test = SlowLink::found(is_global, 4 * MB);
+        let large = test.send_large(KEYS, MB);
+        assert_eq!(test.reply(&large), ":1\r\n");
+        test.assert_delivered(KEYS, MB, (2 * KEYS + 1) * MB);
+    }
+}
+
+/// So does a part of the log. The client waits for eight seconds.
+#[test]
+fn record_that_outlasts_the_timeout_is_sent_once() {
+    for is_global in [true, false] {
+        let mut test = SlowLink::found(is_global, MB * 2 / 5);
+        let large = test.send_large(2, MB * 3 / 5);
+        assert_eq!(test.reply(&large), ":1\r\n");
+        test.assert_delivered(2, MB * 3 / 5, 3 * MB);
+    }
+}
+
+#[test]
+fn delivery_continues_where_its_connection_broke() {
+    let mut test = SlowLink::found(true, 3 * MB);
+    let large = test.send_large(KEYS, MB);
+    test.wait_until(|test| test.sent_bytes() > (KEYS + 10) * MB);
+    let network = &test.cluster.world.network;
+    network.break_connections(ip(node_name(test.executor)), ip(node_name(test.holder)));
+    network.reset_broken();
+    assert_eq!(test.reply(&large), ":1\r\n");
+    test.cluster.world.advance(SECOND);
+    test.assert_delivered(KEYS, MB, (2 * KEYS + 4) * MB);
+}
+
+#[test]
+fn next_executor_delivers_a_large_transaction_over_a_slow_link() {
+    let mut test = SlowLink::found(true, 3 * MB);
+    test.send_large(KEYS, MB);
+    test.wait_until(|test| test.sent_bytes() > (KEYS + 6) * MB);
+    let info = test.cluster.ask(test.holder, "INFO cluster");
+    assert!(info.contains("cluster_lock_holders:1\r\n"), "the first page has unlocked the keys");
+    test.cluster.inject(Fault::Die(test.executor, CrashKind::Kill));
+    test.cluster.inject(Fault::Start(test.executor));
+    test.cluster.world.advance(3 * SECOND);
+    test.assert_delivered(KEYS, MB, (3 * KEYS + 1) * MB);
+}
