@@ -48,7 +48,9 @@
 //! | **3 Writes** | |
 //! | a write covers what a majority has seen | `delete_through_stale_node_is_final`, `delete_via_a_stale_coordinator_still_deletes`, `delete_works_on_node_that_missed_the_write` |
 //! | a write queries first and has one dot, so reads never see x, z, x | `overwritten_slow_write_does_not_reappear`, `registers_are_linearizable_under_faults` |
-//! | writes that share a round keep their guarantees, and none waits long for another's lock | `shared_writes_are_durable_and_fail_without_a_quorum`, `shared_write_supersedes_a_value_that_its_coordinator_missed`, `locked_key_holds_up_no_other_write_for_long` |
+//! | writes that share a round keep their guarantees, and none waits for another's lock | `shared_writes_are_durable_and_fail_without_a_quorum`, `shared_write_supersedes_a_value_that_its_coordinator_missed`, `locked_key_holds_up_no_other_write` |
+//! | "locked" counts towards no quorum, and the write is sent again with the same dot | `write_that_meets_a_lock_waits_alone_and_stays_one_version` |
+//! | a slow round or slow replicas keep no later command from being batched | `writes_share_rounds_right_after_a_stall`, `batching_continues_during_and_after_a_slow_command`, `hung_replicas_of_one_key_fail_no_other_write` |
 //! | no request waits for room that is held by requests which wait for it | `commands_that_two_nodes_forward_to_each_other_do_not_block_their_writes`, `full_class_refuses_requests_and_holds_up_no_other`, `forwarded_commands_leave_room_for_other_requests` |
 //! | the dots of a pipeline are drawn in its order | `pipelined_writes_apply_in_order` |
 //! | under `slot`, commands on different slots execute concurrently, on whichever nodes | `pipeline_on_many_keys_runs_concurrently` |

@@ -13,7 +13,6 @@ const FLAGS: &[&str] = &["--reactors", "1"];
 const LEVELS: [&str; 3] = ["ONE", "QUORUM", "ALL"];
 const DATABASES: [u8; 3] = [0, 1, 20];
 const WRITERS: usize = 45;
-/// Each slow round suspends sharing for ten seconds.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A connection with one write. Each key is written in every database, with different values.

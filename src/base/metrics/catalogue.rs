@@ -371,8 +371,7 @@ topics! {
             "annulus_convoyed_commands_total",
             &[],
             "Forwarded commands (see annulus_forwarded_commands_total) that were batched with those of other \
-             connections, which is cheaper. Batching pauses for 10 seconds after a forwarded command takes more than \
-             250 ms."
+             connections, which is cheaper."
         );
         WAKEUP_REGISTRATIONS = gauge(
             "annulus_wakeup_registrations",

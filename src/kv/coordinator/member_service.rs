@@ -4,7 +4,7 @@
 //! Invariant: an answer is sent only when everything that it shows, version or tombstone, and every record that it
 //! reports as merged is durable. One wait covers all items of a message.
 //! Invariant: a key that a transaction has locked is read only after the release. A write of it is stored at once, but
-//! acknowledged only after the release.
+//! acknowledged only after the release. In a shared message, both are refused as locked instead.
 //! Invariant: an answer exceeds [`Threshold::FrameBytes`] by at most one record; further records are refused as busy and
 //! requested again.
 //!
@@ -55,6 +55,8 @@ pub(super) const HOT_KEY_MS: u64 = 1000;
 
 /// How often the refused collections of one message are fetched or reproposed.
 const COLLECTION_ATTEMPTS: usize = 4;
+
+const LOCKED_READ: ReadAnswer<'static> = ReadAnswer::Refused(Refusal { reason: RefusalReason::Locked, text: "" });
 
 /// Serves other members' requests to the local replica.
 pub struct MemberService {
@@ -253,13 +255,15 @@ impl MemberService {
             let mut waiter = None;
             let counts = self.counts_for(&cell);
             if counts && self.coordinator.blockers(&cell).is_some() {
-                match Box::pin(self.coordinator.await_readable(&cell, deadline_of(frame))).await {
-                    Ok(waited) => waiter = waited,
-                    Err(_) => {
-                        batch.push(&ReadAnswer::Refused(Refusal::bare(RefusalReason::Busy)));
-                        continue;
-                    }
+                if items.is_shared() {
+                    batch.push(&LOCKED_READ);
+                    continue;
                 }
+                let Ok(waited) = Box::pin(self.coordinator.await_readable(&cell, deadline_of(frame))).await else {
+                    batch.push(&ReadAnswer::Refused(Refusal::bare(RefusalReason::Busy)));
+                    continue;
+                };
+                waiter = waited;
             }
             let upcoming = || items.clone().map(|item| Replica::cell(item.database, item.key)).collect();
             let partition = replica.partition_of_cell(&cell);
@@ -274,15 +278,18 @@ impl MemberService {
                 batch.push(&ReadAnswer::Refused(Refusal::bare(RefusalReason::NotMember)));
                 continue;
             }
+            let start = batch.body_bytes();
             match loader.answer(&cell, &upcoming, (item.extent, partition), &mut batch).await {
                 Ok(position) => shown = shown.max(position),
                 Err(failure) => batch.push(&ReadAnswer::Refused(refusal_for(&failure, &failure.to_string()))),
             }
             drop(waiter);
             // Before the next item, which may validate a read-only transaction and has to follow this read.
-            if let Some(blockers) = self.coordinator.blockers(&cell)
-                && let Err(failure) = Box::pin(self.coordinator.await_release(blockers, deadline_of(frame))).await
-            {
+            let Some(blockers) = self.coordinator.blockers(&cell) else { continue };
+            if items.is_shared() {
+                batch.pop(start);
+                batch.push(&LOCKED_READ);
+            } else if let Err(failure) = Box::pin(self.coordinator.await_release(blockers, deadline_of(frame))).await {
                 return refusal_message(RefusalReason::Busy, &failure.to_string());
             }
         }
@@ -350,9 +357,9 @@ impl MemberService {
                     self.expedite_if_log(item.database, position);
                     // A quarantined replica may have forgotten a lock that would hold back its acknowledgement.
                     let counts = !counts_for_quorum || self.counts_for(&cell);
-                    batch.push(&if counts { WriteAnswer::Merged } else { refused(RefusalReason::NotMember) });
-                    blockers
-                        .extend(self.coordinator.blockers(&cell).filter(|_| counts_for_quorum).into_iter().flatten());
+                    let locks = self.coordinator.blockers(&cell).filter(|_| counts_for_quorum);
+                    batch.push(&acknowledgement(counts, locks.is_some() && items.is_shared()));
+                    blockers.extend(locks.filter(|_| !items.is_shared()).into_iter().flatten());
                     if matches!(item.origin, Relay | HintRelay) {
                         relayed.add(&self.cluster, &item);
                     }
@@ -437,6 +444,15 @@ impl ResolveBudget {
         }
         self.attempts += 1;
         Some(until)
+    }
+}
+
+/// The answer to a record that is stored.
+fn acknowledgement(counts: bool, is_locked: bool) -> WriteAnswer<'static> {
+    match (counts, is_locked) {
+        (true, false) => WriteAnswer::Merged,
+        (true, true) => WriteAnswer::Refused(Refusal::bare(RefusalReason::Locked)),
+        (false, _) => WriteAnswer::Refused(Refusal::bare(RefusalReason::NotMember)),
     }
 }
 

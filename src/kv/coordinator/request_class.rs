@@ -6,7 +6,7 @@ use crate::coordinator::MemberService;
 use crate::coordinator::leader::LeaderRequest;
 use crate::coordinator::locking::awaits_executor;
 use crate::peer::RequestClass;
-use crate::wire::{Frame, MessageKind, first_database, topic};
+use crate::wire::{Frame, MessageKind, first_database, is_shared_body, topic};
 
 impl MemberService {
     /// Returns the class of `request`.
@@ -19,6 +19,7 @@ impl MemberService {
             (MessageKind::Cold, [topic::LEADER, bytes @ ..]) => leader_request_class(bytes),
             (MessageKind::Cold, [topic::TXN, bytes @ ..]) if awaits_executor(bytes) => RequestClass::Leader,
             (MessageKind::Cold, [number, ..]) if topic::is_urgent(*number) => RequestClass::Urgent,
+            (MessageKind::Read | MessageKind::Write, body) if is_shared_body(body) => RequestClass::Shared,
             (kind, body) if first_database(kind, body) == Some(Database::TXN_LOGS) => RequestClass::Urgent,
             _ => RequestClass::Replica,
         }

@@ -47,6 +47,8 @@ pub enum RequestClass {
     Leader,
     /// A request that may wait for the locks of transactions.
     Replica,
+    /// A read or write for several clients. It waits for no lock, and so must not queue behind those that do.
+    Shared,
     /// A listing or count of keys. It waits for locks too, but an executor that has locked databases waits for it.
     Listing,
     /// A request that the release of locks may depend on.

@@ -22,6 +22,8 @@ pub enum Retry {
     Transfer,
     /// The operation would keep other clients waiting. Its command has to run on another thread.
     Long,
+    /// The operation would make those of other clients wait for a lock or a replica. It has to run without them.
+    Alone,
 }
 
 /// The details of [`Failure::TimedOut`]. One that is converted from a text promises nothing about the operation's effect.
@@ -161,6 +163,12 @@ impl Failure {
     #[must_use]
     pub fn is_long(&self) -> bool {
         matches!(self, Failure::Retry(Retry::Long))
+    }
+
+    /// Whether the operation has had no effect, and has to run without those of other clients.
+    #[must_use]
+    pub fn has_to_run_alone(&self) -> bool {
+        matches!(self, Failure::Retry(Retry::Alone))
     }
 
     /// Whether a transaction has had no room on its executor.

@@ -12,6 +12,8 @@ use crate::wire::{ITEMS_LIMIT, PeerMessage, WireError};
 const BODY_BYTES: usize = 128;
 /// Bytes of the item count.
 const COUNT_BYTES: usize = 2;
+/// Flag in the item count: see [`MessageBuilder::set_shared`].
+const SHARED: u16 = 0x8000;
 
 /// A value that can be encoded as a message item.
 pub trait EncodeItem {
@@ -36,6 +38,7 @@ pub struct MessageBuilder {
     kind: MessageKind,
     body: Vec<u8>,
     count: u16,
+    is_shared: bool,
 }
 
 impl MessageBuilder {
@@ -44,7 +47,19 @@ impl MessageBuilder {
     pub fn new(kind: MessageKind) -> Self {
         let mut body = Vec::with_capacity(BODY_BYTES);
         body.extend_from_slice(&[0; COUNT_BYTES]);
-        MessageBuilder { kind, body, count: 0 }
+        MessageBuilder { kind, body, count: 0, is_shared: false }
+    }
+
+    /// Sets whether the items belong to several clients. One whose key is locked is then refused instead of holding up the
+    /// others. Needs [`annulus_model::membership::ProtocolLevel::SHARED_MESSAGES`].
+    pub(crate) fn set_shared(&mut self, is_shared: bool) {
+        self.is_shared = is_shared;
+    }
+
+    /// Removes the last item, before which the body had `body_bytes`.
+    pub(crate) fn pop(&mut self, body_bytes: usize) {
+        self.count -= 1;
+        self.body.truncate(body_bytes);
     }
 
     /// Appends an item.
@@ -75,7 +90,7 @@ impl MessageBuilder {
     #[must_use]
     pub fn finish(mut self) -> PeerMessage {
         if let Some(count) = self.body.first_chunk_mut::<COUNT_BYTES>() {
-            *count = self.count.to_le_bytes();
+            *count = (self.count | if self.is_shared { SHARED } else { 0 }).to_le_bytes();
         }
         PeerMessage::new(self.kind, self.body.into())
     }
@@ -86,6 +101,7 @@ impl MessageBuilder {
 pub struct MessageItems<'a, T> {
     reader: Reader<'a>,
     remaining: usize,
+    is_shared: bool,
     item: PhantomData<T>,
 }
 
@@ -96,17 +112,30 @@ impl<'a, T: DecodeItem<'a>> MessageItems<'a, T> {
     /// It does not contain exactly the items that it announces.
     pub(super) fn decode(body: &'a [u8]) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
-        let count = usize::from(reader.u16()?);
+        let header = reader.u16()?;
+        let count = usize::from(header & !SHARED);
         if count > ITEMS_LIMIT {
             return Err(WireError::TooMany { what: "items", announced: count as u64, most: ITEMS_LIMIT });
         }
-        let items = MessageItems { reader, remaining: count, item: PhantomData };
+        let items = MessageItems { reader, remaining: count, is_shared: header & SHARED != 0, item: PhantomData };
         for _ in 0..count {
             T::take(&mut reader)?;
         }
         reader.end()?;
         Ok(items)
     }
+
+    /// Whether the items belong to several clients, so that none may wait for a lock.
+    #[must_use]
+    pub fn is_shared(&self) -> bool {
+        self.is_shared
+    }
+}
+
+/// Whether the body of a message with items is marked as shared, without validating it.
+#[inline]
+pub(crate) fn is_shared_body(body: &[u8]) -> bool {
+    body.first_chunk::<COUNT_BYTES>().is_some_and(|count| u16::from_le_bytes(*count) & SHARED != 0)
 }
 
 /// Decodes the first item of a message, without validating the others.

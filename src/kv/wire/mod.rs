@@ -32,7 +32,7 @@ mod verdict;
 mod write;
 
 pub use batch::MessageBuilder;
-pub(crate) use batch::{DecodeItem, EncodeItem, MessageItems};
+pub(crate) use batch::{DecodeItem, EncodeItem, MessageItems, is_shared_body};
 pub(crate) use error::WireError;
 pub use error_reply::{ErrorClass, ErrorEffect, ErrorKind, ErrorReply};
 pub use format::MessageKind;

@@ -29,9 +29,11 @@ pub enum RefusalReason {
     Failed = 8,
     /// The record was computed under a superseded ballot. The key must be reproposed first.
     Deposed = 9,
+    /// A transaction has locked the key of an item in a shared message. A record is stored, but this is no acknowledgement.
+    Locked = 10,
 }
 
-const REASONS: [RefusalReason; 9] = [
+const REASONS: [RefusalReason; 10] = [
     RefusalReason::NotMember,
     RefusalReason::OtherEpoch,
     RefusalReason::Skew,
@@ -41,6 +43,7 @@ const REASONS: [RefusalReason; 9] = [
     RefusalReason::Malformed,
     RefusalReason::Failed,
     RefusalReason::Deposed,
+    RefusalReason::Locked,
 ];
 
 /// A refusal of a request.

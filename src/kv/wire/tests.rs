@@ -464,6 +464,19 @@ fn invalid_values_are_rejected() {
 }
 
 #[test]
+fn shared_message_has_a_flag_in_its_count() {
+    for (is_shared, count) in [(false, [1, 0]), (true, [1, 0x80])] {
+        let message = batch(MessageKind::Read, |out| {
+            out.set_shared(is_shared);
+            out.push(&ReadItem { extent: ReadExtent::Context, database: Database(0), key: b"k", ballot: None });
+        });
+        let frame = received(&message);
+        let Ok(PeerRequest::Read(items)) = PeerRequest::decode(&frame) else { panic!("no read") };
+        assert_eq!((&message.body()[..2], items.len(), items.is_shared()), (&count[..], 1, is_shared));
+    }
+}
+
+#[test]
 fn long_text_is_truncated_at_a_char_boundary() {
     let text = "ä".repeat(TEXT_LIMIT);
     let message = batch(MessageKind::WriteAnswer, |out| {

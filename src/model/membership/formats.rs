@@ -62,6 +62,8 @@ impl ProtocolLevel {
     pub const BATCHED_CATCH_UPS: ProtocolLevel = ProtocolLevel(3);
     /// A forwarded pipeline marks where each of its commands and `MULTI` blocks begins.
     pub const EXECUTION_UNITS: ProtocolLevel = ProtocolLevel(3);
+    /// A message can carry the commands of several clients, and then none of them waits for a lock.
+    pub const SHARED_MESSAGES: ProtocolLevel = ProtocolLevel(3);
     /// No member forwards a lone `DEL` as an update.
     pub const DELETES_IN_TXNS: ProtocolLevel = ProtocolLevel(3);
     /// Replicas compare digests of the elements of large collections.

@@ -2,36 +2,30 @@
 //! them like a pipeline, with one message to each replica for all of them, which makes each command much cheaper.
 //!
 //! A batch is sent once every ready connection has had its turn; no command waits for more to arrive. The commands of a batch succeed
-//! or stall together, so keys with different replicas share one only if no single failure can stall them. After a slow forwarded command,
-//! such as one for a partition without a working leader, batching is suspended for a while.
+//! or stall together, so keys with different replicas share one only if no single failure can stall them. The leader returns a command
+//! whose key is locked.
 //!
 //! Invariant: piggybacked reads are taken when the batch is sent. The leader uses one read for all commands on a key, so that read
 //! must not be older than any of them.
 //!
 //! Invariant: a command that did not run is returned to its connection, which forwards it unbatched.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::ops::Range;
 use std::rc::Rc;
-use std::time::Duration;
 
 use annulus_base::types::{Args, Database, NodeNumber, Span};
 use annulus_kv::coordinator::{ConsistencyLevels, ForwardRetry, ForwardTarget, ForwardedReply, OutboundCommand};
 use annulus_kv::replica::Failure;
 use annulus_kv::thresholds::Threshold;
 use annulus_kv::wire::RespVersion;
+use annulus_model::membership::ProtocolLevel;
 use annulus_model::quorum::ConsistencyLevel;
 use smallvec::SmallVec;
 use tokio::sync::oneshot;
-use tokio::time::Instant;
 
 use crate::server::buffer_pool::ForwardRoute;
 use crate::server::connection::Reactor;
-
-/// A forwarded command that takes longer than this may have delayed others.
-const SLOW_THRESHOLD: Duration = Duration::from_millis(250);
-/// How long batching stays suspended after a slow command.
-const SUSPENSION: Duration = Duration::from_secs(10);
 
 /// The reply to a batched command; `None` if it did not run.
 type BatchedReply = Option<Result<ForwardedReply, Failure>>;
@@ -40,9 +34,6 @@ type BatchedReply = Option<Result<ForwardedReply, Failure>>;
 #[derive(Default)]
 pub(in crate::server) struct ForwardBatcher {
     open: RefCell<Vec<ForwardBatch>>,
-    /// The send times of the batches in flight, oldest first.
-    in_flight: RefCell<Vec<Instant>>,
-    suspended_until: Cell<Option<Instant>>,
 }
 
 /// Commands share a batch only if they agree on all of this.
@@ -67,21 +58,6 @@ struct BatchedCommand {
     reply: oneshot::Sender<BatchedReply>,
 }
 
-impl ForwardBatcher {
-    /// Records that a forwarded command has completed, and suspends batching if it was slow.
-    pub(super) fn record_latency(&self, started: Instant) {
-        let now = Instant::now();
-        if now - started > SLOW_THRESHOLD {
-            self.suspended_until.set(Some(now + SUSPENSION));
-        }
-    }
-
-    fn is_suspended(&self, now: Instant) -> bool {
-        self.suspended_until.get().is_some_and(|until| now < until)
-            || self.in_flight.borrow().first().is_some_and(|sent| now - *sent > SLOW_THRESHOLD)
-    }
-}
-
 impl Reactor {
     /// Forwards a command together with those of other connections. Returns `None` if it did not run.
     pub(super) async fn forward_batched(
@@ -89,10 +65,9 @@ impl Reactor {
         target: &ForwardRoute,
         protocol: RespVersion,
         args: Args<'_>,
-        now: Instant,
     ) -> BatchedReply {
         let ForwardRoute { members, levels, repeat, database, .. } = target;
-        if self.forward_batcher.is_suspended(now)
+        if self.services.is_below_level(ProtocolLevel::SHARED_MESSAGES)
             || *repeat != ForwardRetry::IfUnsent
             || args.iter().map(<[u8]>::len).sum::<usize>() > Threshold::ForwardedCommandBytes.get()
         {
@@ -148,11 +123,7 @@ impl Reactor {
             args.map(|args| OutboundCommand::new(args, key.database, key.levels, key.protocol)).collect();
         let leader =
             ForwardTarget { members: &key.members[..1], retry: ForwardRetry::Never, receipt: None, as_of: None };
-        let sent = Instant::now();
-        self.forward_batcher.in_flight.borrow_mut().push(sent);
         let mut replies = self.forward(leader, &mut outbound).await.into_iter();
-        let mut in_flight = self.forward_batcher.in_flight.borrow_mut();
-        in_flight.iter().position(|other| *other == sent).map(|index| in_flight.remove(index));
         commands.into_iter().for_each(|command| drop(command.reply.send(replies.next())));
     }
 }

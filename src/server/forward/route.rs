@@ -185,8 +185,7 @@ impl Connection {
         let (receipt, started) = (work.batch.receipt().cloned(), Instant::now());
         if commands.len() == 1 && receipt.is_none() {
             let (protocol, args) = (wire_protocol(&self.session), entry_args(work, commands.start));
-            if let Some(reply) = self.reactor.forward_batched(target, protocol, args, started).await {
-                self.reactor.forward_batcher.record_latency(started);
+            if let Some(reply) = self.reactor.forward_batched(target, protocol, args).await {
                 return self.write_forwarded_reply(work, commands.start, reply).await.map(|()| 1);
             }
             if self.reactor.pause_detector.recently_paused(self.reactor.clock.monotonic()) && self.is_closed(work).await
@@ -208,9 +207,6 @@ impl Connection {
         let replies = self.reactor.forward(target.destination(traced.map(|(receipt, _)| receipt)), &mut outbound).await;
         drop(outbound);
         let replied = replies.len();
-        if commands.len() == 1 {
-            self.reactor.forward_batcher.record_latency(started);
-        }
         for (earlier, (index, reply)) in commands.zip(replies).enumerate() {
             // No command behind a streamed reply has run.
             if let Some((node, id)) = long::stale_stream(&reply, started).filter(|_| earlier > 0) {

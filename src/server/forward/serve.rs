@@ -58,8 +58,17 @@ enum Disposition {
     CloseReply(u64),
     /// Answered with this error.
     Refused(CommandError),
-    /// Not run: this node may not coordinate it.
+    /// Not run: this node may not coordinate it, or not together with the others.
     WrongNode,
+}
+
+impl Disposition {
+    /// Returns to its sender a command that did not run because those of other clients would have waited for it.
+    fn or_returned(self, batch: &Batch) -> Disposition {
+        let Disposition::Planned(run) = &self else { return self };
+        let Range { start, end } = run.operations();
+        if batch.failure(start, end).is_some_and(Failure::has_to_run_alone) { Disposition::WrongNode } else { self }
+    }
 }
 
 /// The node that forwarded a message.
@@ -70,6 +79,8 @@ pub(super) struct ForwardSender {
     time: Time,
     /// Whether it is in another data centre.
     is_remote_dc: bool,
+    /// Whether each command comes from another of its clients.
+    is_shared: bool,
 }
 
 /// The response to a message, while it is built.
@@ -88,6 +99,11 @@ struct Response {
 }
 
 impl Response {
+    /// Answers a command that has not run. Its sender routes it again, and sends it alone.
+    fn return_command(&mut self) {
+        self.items.push(&wire::Reply::Refused(Refusal::bare(RefusalReason::NotMember)));
+    }
+
     /// The reason to start no further command, if there is one.
     fn stop_reason(&self) -> Option<RefusalReason> {
         match self.items.body_bytes() >= Threshold::FrameBytes.get() {
@@ -130,11 +146,13 @@ impl ForwardedService {
         if frame.header.kind != MessageKind::Forward {
             return None;
         }
-        let commands: Vec<wire::IncomingCommand<'_>> = match PeerRequest::decode(frame) {
-            Ok(PeerRequest::Forward(commands)) => commands.collect(),
+        let items = match PeerRequest::decode(frame) {
+            Ok(PeerRequest::Forward(items)) => items,
             Ok(_) => return None,
             Err(error) => return Some(refusal_message(RefusalReason::Malformed, &error.to_string())),
         };
+        let is_shared = items.is_shared();
+        let commands: Vec<wire::IncomingCommand<'_>> = items.collect();
         let spans: Vec<Span> = commands.iter().flat_map(|command| command.arguments.spans()).collect();
         let mut rest = &spans[..];
         let forwarded = commands.iter().map(|command| {
@@ -157,15 +175,20 @@ impl ForwardedService {
             }
         });
         let forwarded: Vec<OutgoingCommand<'_>> = forwarded.collect();
-        Some(self.execute(&forwarded, self.deadline(request), self.sender(request)).await)
+        Some(self.execute(&forwarded, self.deadline(request), self.sender(request, is_shared)).await)
     }
 
-    fn sender(&self, request: &IncomingRequest) -> Option<ForwardSender> {
+    fn sender(&self, request: &IncomingRequest, is_shared: bool) -> Option<ForwardSender> {
         let (coordinator, id, time) = (&self.services.coordinator, request.from.node, request.frame.header.time);
         let cluster = coordinator.cluster()?;
         let is_plausible = coordinator.replica().clock().observe(time, cluster.options().max_skew);
         let time = if is_plausible { time } else { Time::ZERO };
-        Some(ForwardSender { node: cluster.member(id)?, time, is_remote_dc: cluster.remote_member(id).is_some() })
+        Some(ForwardSender {
+            node: cluster.member(id)?,
+            time,
+            is_remote_dc: cluster.remote_member(id).is_some(),
+            is_shared,
+        })
     }
 
     /// Runs commands in order until `deadline`, and returns the response. Their arguments must share one buffer.
@@ -260,9 +283,9 @@ impl ForwardedService {
                 services.coordinator.execute(ExecMode::Prefix, stage.batch, body, until).await;
             }
             let mut verdict = None;
-            match disposition {
+            match disposition.or_returned(stage.batch) {
                 Disposition::Planned(run) if stage.lost_leadership(&run) => {
-                    response.items.push(&wire::Reply::Refused(Refusal::bare(RefusalReason::NotMember)));
+                    response.return_command();
                     // Later commands are resent, unless they ran before a flush had this one planned again.
                     stopped = Some(RefusalReason::Busy);
                     continue;
@@ -285,13 +308,13 @@ impl ForwardedService {
                         verdict = Box::pin(stage.run_forwarded_txn(header, body, &self.scripting)).await;
                     }
                     if verdict.is_none() {
-                        response.items.push(&wire::Reply::Refused(Refusal::bare(RefusalReason::NotMember)));
+                        response.return_command();
                         continue;
                     }
                 }
                 Disposition::Refused(error) => stage.write_error(&error),
                 Disposition::WrongNode => {
-                    response.items.push(&wire::Reply::Refused(Refusal::bare(RefusalReason::NotMember)));
+                    response.return_command();
                     continue;
                 }
             }
@@ -410,8 +433,21 @@ fn plan_group(
     if !is_only {
         stage.batch.mark_shared();
     }
-    let plan = |command: &OutgoingCommand<'_>| (stage.batch.len(), plan(stage, command.arguments, is_only));
+    let is_shared = sender.is_some_and(|sender| sender.is_shared);
+    let plan = |command: &OutgoingCommand<'_>| {
+        let first = stage.batch.len();
+        let disposition = plan(stage, command.arguments, is_only);
+        // It could not be returned once its first operation has run.
+        if is_shared && stage.batch.len() > first + 1 {
+            stage.batch.discard_from(first);
+            return (first, Disposition::WrongNode);
+        }
+        (first, disposition)
+    };
     let planned: Vec<_> = commands.iter().map(plan).collect();
+    if is_shared {
+        stage.batch.mark_operations_independent();
+    }
     if let Some((command, (first, _))) = commands.iter().zip(&planned).find(|(command, _)| command.wants_receipt) {
         let me = stage.services.admin.identity().node_number;
         stage.batch.set_receipt(*first, Receipt::new(command.arguments.get(0), me));

@@ -55,32 +55,22 @@ fn each_client_gets_its_own_reply_and_database() {
 }
 
 #[test]
-fn no_batching_while_a_batch_is_slow() {
+fn batching_continues_during_and_after_a_slow_command() {
     let (mut trio, tag) = found(633);
-    [0, 2].into_iter().for_each(|node| trio.world.delay(NAMES[1], NAMES[node], Some(SECOND / 7)));
-    let slow = trio.send(0, &format!("INCR {tag}"));
-    trio.world.advance(SECOND * 27 / 100);
-    assert!(!slow.is_finished());
-    assert_eq!(
-        ask_concurrently(&mut trio, |client| format!("INCR {tag}{client}")),
-        (vec![":1\r\n".to_owned(); CLIENTS], 0)
-    );
-}
-
-#[test]
-fn batching_pauses_after_a_slow_command() {
-    let (mut trio, tag) = found(632);
     let count = |client| format!("INCR {tag}{client}");
-    trio.world.delay(NAMES[0], NAMES[1], Some(SECOND / 6));
-    assert_eq!(trio.ask(0, &format!("INCR {tag}")), ":2\r\n");
-    trio.world.delay(NAMES[0], NAMES[1], Some(SECOND / 1000));
-    trio.world.advance(SECOND);
-    assert_eq!(ask_concurrently(&mut trio, count), (vec![":1\r\n".to_owned(); CLIENTS], 0));
-    trio.world.advance(10 * SECOND);
-    // A batch is only sent to a leader that has just been heard from.
-    trio.ask(0, &format!("INCR {tag}"));
-    let (answers, batched) = ask_concurrently(&mut trio, count);
-    assert!(answers == vec![":2\r\n"; CLIENTS] && batched > 0, "{batched} {answers:?}");
+    trio.world.machine(NAMES[1]).cpu().set_script_time(SECOND);
+    trio.send(1, &format!("EVAL \"for i = 1, 400000 do end return redis.call('incr', KEYS[1])\" 1 {tag}"));
+    trio.world.advance(SECOND / 10);
+    let slow = trio.send(0, &format!("INCR {tag}"));
+    for (expected, is_over) in [(":1\r\n", false), (":2\r\n", true)] {
+        trio.world.advance(if is_over { SECOND } else { SECOND * 3 / 10 });
+        // A batch is only sent to a leader that has just been heard from.
+        trio.ask(0, &format!("INCR {tag}other"));
+        let (answers, batched) = ask_concurrently(&mut trio, count);
+        assert!(answers == vec![expected; CLIENTS] && batched > CLIENTS as u64 / 4, "{batched} {answers:?}");
+        assert_eq!(slow.is_finished(), is_over);
+    }
+    assert_eq!(trio.await_reply(&slow).unwrap(), ":3\r\n");
 }
 
 /// The client of a batched command may have given up during the pause, which only its own connection can detect.

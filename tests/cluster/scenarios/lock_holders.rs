@@ -85,7 +85,7 @@ fn locked_key_fails_no_other_command_of_its_forward_batch() {
 
         let keys = Vec::from_iter((0..100).map(|client| if client % 10 == 0 { "k" } else { other.as_str() }));
         let sent = Vec::from_iter(keys.iter().map(|key| cluster.send(origin, &format!("INCR {key}"))));
-        cluster.world.advance(SECOND);
+        cluster.world.advance(100 * MS);
         assert!(keys.iter().zip(&sent).all(|(key, pending)| pending.is_finished() == (*key != "k")), "{nodes} nodes");
         for (key, pending) in keys.iter().zip(&sent) {
             let reply = cluster.await_reply(pending).unwrap();

@@ -1,11 +1,13 @@
 //! Tests of the rounds that concurrent commands of several connections share.
 
 use crate::scenarios::anti_entropy::coordinator_counter;
-use crate::scenarios::key_locks_cluster::{LockCluster, SECOND, STEP};
+use crate::scenarios::key_locks_cluster::{
+    KEY_IN_FIRST_SLOT, LockCluster, MS, SECOND, STEP, find_key, preference_list,
+};
 use crate::sim::client::PendingReply;
 use crate::sim::cluster::Cluster;
-use crate::sim::faults::Fault;
-use crate::sim::machine::CrashKind;
+use crate::sim::faults::{Fault, node_name};
+use crate::sim::machine::{CrashKind, PauseKind};
 use crate::sim::trio::Trio;
 
 const CLIENTS: usize = 100;
@@ -73,8 +75,8 @@ fn write_beside_a_lock(test: &mut LockCluster) -> Vec<PendingReply> {
     let is_locked = |client: usize| client.is_multiple_of(10);
     let command = |client| if is_locked(client) { format!("SET {x} 7") } else { format!("SET {x}{client} 1") };
     let mut locked = Vec::new();
-    // Replica c has no lock, so its first rounds wait for the others until it abandons them. It then shares no more.
-    for (node, time) in [(a, 3 * STEP), (c, 13 * STEP), (c, 3 * STEP)] {
+    // Replica c has no lock, and learns of it only from the others.
+    for (node, time) in [(a, 3 * STEP), (c, 3 * STEP), (c, 3 * STEP)] {
         let pending = send_all(&mut test.cluster, node, command);
         test.advance(time);
         let waiting: Vec<usize> = (0..CLIENTS).filter(|client| !pending[*client].is_finished()).collect();
@@ -91,7 +93,7 @@ fn write_beside_a_lock(test: &mut LockCluster) -> Vec<PendingReply> {
 }
 
 #[test]
-fn locked_key_holds_up_no_other_write_for_long() {
+fn locked_key_holds_up_no_other_write() {
     let mut test = LockCluster::found(&[]);
     let locked = write_beside_a_lock(&mut test);
     test.heal();
@@ -105,6 +107,66 @@ fn lock_that_outlasts_the_request_timeout_fails_only_the_writes_of_its_key() {
     for pending in write_beside_a_lock(&mut test) {
         let reply = test.reply(&pending);
         assert!(reply.starts_with("-TIMEOUT"), "{reply}");
+    }
+}
+
+/// A write at `TWO` has no query, so it meets the lock only once it is stored.
+#[test]
+fn write_that_meets_a_lock_waits_alone_and_stays_one_version() {
+    let mut trio = Trio::found_with(1903, &[("write-consistency", "TWO")]);
+    trio.world.advance(10 * SECOND);
+    trio.suppress_health_reports();
+    let key = KEY_IN_FIRST_SLOT;
+    let [executor, holder, unlocked] = preference_list(&mut trio, key);
+    trio.inject(Fault::Hold(executor, unlocked));
+    trio.world.machine(node_name(executor)).cpu().set_script_time(SECOND * 3 / 2);
+    let source = "for i = 1, 400000 do end return redis.call('get', KEYS[1])";
+    let script = trio.send(executor, &format!("EVAL \"{source}\" 1 {key}"));
+    trio.world.advance(SECOND);
+    assert!(!trio.ask(holder, "INFO cluster").contains("cluster_lock_holders:0\r\n"), "the key is not locked yet");
+    let before = coordinator_counter(&mut trio, unlocked, "shared_writes");
+    let command = |client| if client == 50 { format!("SET {key} new") } else { format!("SET k{client} 1") };
+    let pending = send_all(&mut trio, unlocked, command);
+    trio.world.advance(3 * STEP);
+    assert_eq!(Vec::from_iter((0..CLIENTS).filter(|client| !pending[*client].is_finished())), [50]);
+    assert!(coordinator_counter(&mut trio, unlocked, "shared_writes") - before > CLIENTS as u64 / 4);
+    assert_eq!(trio.local_get(holder, key).as_deref(), Some("new"), "it is stored");
+    pending.iter().for_each(|pending| assert_eq!(trio.await_reply(pending).unwrap(), "+OK\r\n"));
+    assert_eq!(trio.await_reply(&script).unwrap(), "$-1\r\n");
+    assert_eq!(trio.ask(holder, &format!("VGET {key}")).matches("\r\nnew\r\n").count(), 1);
+}
+
+#[test]
+fn writes_share_rounds_right_after_a_stall() {
+    let mut trio = Trio::found(1904);
+    trio.world.advance(10 * SECOND);
+    let set = |client| format!("SET k{client} 1");
+    let usual = ask_all(&mut trio, set).1;
+    [1, 2].into_iter().for_each(|node| trio.inject(Fault::Pause(node, PauseKind::Process)));
+    let stalled = send_all(&mut trio, 0, set);
+    trio.world.advance(350 * MS);
+    [1, 2].into_iter().for_each(|node| trio.inject(Fault::GoOn(node)));
+    stalled.iter().for_each(|pending| assert_eq!(trio.await_reply(pending).unwrap(), "+OK\r\n"));
+    let (replies, shared) = ask_all(&mut trio, set);
+    assert!(replies == ["+OK\r\n"; CLIENTS] && shared > usual / 2, "{shared} instead of {usual}");
+}
+
+#[test]
+fn hung_replicas_of_one_key_fail_no_other_write() {
+    let mut cluster = Cluster::with_nodes(5, 1905, &[]);
+    cluster.world.advance(10 * SECOND);
+    let stuck = find_key(&mut cluster, |list| list.iter().all(|node| [0, 1, 2].contains(node)));
+    let healthy = find_key(&mut cluster, |list| list.iter().all(|node| [0, 3, 4].contains(node)));
+    [1, 2].into_iter().for_each(|node| cluster.inject(Fault::Pause(node, PauseKind::Process)));
+    let is_stuck = |client: usize| client.is_multiple_of(10);
+    let command = |client| format!("SET {}{client} 1", if is_stuck(client) { &stuck } else { &healthy });
+    for time in [SECOND / 2, 3 * STEP] {
+        let pending = send_all(&mut cluster, 0, command);
+        cluster.world.advance(time);
+        for (client, pending) in pending.iter().enumerate().filter(|(client, _)| !is_stuck(*client)) {
+            assert!(pending.is_finished(), "client {client} after {time:?}");
+            assert_eq!(cluster.await_reply(pending).unwrap(), "+OK\r\n");
+        }
     }
 }
 

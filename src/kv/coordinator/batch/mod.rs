@@ -56,6 +56,8 @@ pub struct Batch {
     /// leadership.
     pub(super) is_recovery: bool,
     pub(super) on_transfer: OnTransfer,
+    /// If several clients share the batch, the index of the first operation of each.
+    callers: Vec<usize>,
     /// See [`Batch::prefer_leaders`].
     pub(super) prefers_leaders: bool,
     /// See [`Batch::mark_forwarded`].
@@ -117,6 +119,7 @@ impl Batch {
         self.repropose = Repropose::IfNeeded;
         self.receipt = None;
         self.piggybacks.clear();
+        self.callers.clear();
         self.scratch.traces.clear();
         self.prefers_leaders = false;
         self.is_forwarded = false;

@@ -3,9 +3,25 @@
 use annulus_base::types::Span;
 
 use crate::coordinator::Batch;
-use crate::replica::{Action, Answer, AnswerError, Failure, Operation, Outcome};
+use crate::replica::{Action, Answer, AnswerError, Failure, Operation, Outcome, Retry};
 
 impl Batch {
+    /// Marks each planned operation as that of another client. One that would make the others wait fails with [`Retry::Alone`].
+    pub fn mark_operations_independent(&mut self) {
+        self.callers = (0..self.len()).collect();
+    }
+
+    #[inline]
+    pub(in crate::coordinator) fn has_several_callers(&self) -> bool {
+        !self.callers.is_empty()
+    }
+
+    /// Fails the next operation, and the later ones of its caller, with [`Retry::Alone`].
+    pub(in crate::coordinator) fn skip_caller(&mut self) {
+        let end = self.callers.iter().copied().find(|first| *first > self.done()).unwrap_or(self.len());
+        self.fail_until(end, Failure::Retry(Retry::Alone));
+    }
+
     /// An empty batch with the same levels, for the operations of several callers.
     pub(in crate::coordinator) fn for_sharing(&self) -> Batch {
         let mut shared = Batch::default();
@@ -22,6 +38,9 @@ impl Batch {
     pub(in crate::coordinator) fn append(&mut self, other: &mut Batch, input: &[u8]) {
         other.advance_time(self.now(), 0);
         self.advance_time(other.now(), 0);
+        let first = self.len();
+        self.callers.push(first);
+        self.callers.extend(other.callers.iter().skip(1).map(|index| first + index));
         for index in 0..other.len() {
             let Operation { database, key, mut action } = other.cell(index).expect("only keys share rounds");
             let key = self.store(other.operand(key, input));
@@ -44,6 +63,8 @@ impl Batch {
     pub(in crate::coordinator) fn take_outcomes(&mut self, shared: &mut Batch, first: usize) {
         for (own, index) in (first..shared.done()).take(self.len()).enumerate() {
             let outcome = match shared.failure(index, index + 1) {
+                Some(Failure::Retry(Retry::Alone)) if self.has_several_callers() => Err(Failure::Retry(Retry::Alone)),
+                Some(Failure::Retry(Retry::Alone)) => return,
                 // It has ended the round without effect. What it may wait for depends on its caller.
                 Some(Failure::NotFirst | Failure::Retry(_)) if index + 1 == shared.done() => return,
                 Some(failure) => Err(failure.clone()),

@@ -282,7 +282,7 @@ impl Coordinator {
         if is_batch && !members.iter().all(|node| cluster.members().pace(*node).is_active()) {
             return Some(Vec::new());
         }
-        let (message, count) = encode_commands(commands.iter().map(OutboundCommand::to_wire));
+        let (message, count) = encode_commands(commands.iter().map(OutboundCommand::to_wire), is_batch);
         if !is_batch {
             ClusterStats::add(&cluster.stats().forwarded, count as u64);
         }
@@ -303,10 +303,11 @@ impl Coordinator {
                 _ => self.send_at_most_once(cluster, members, call).await,
             };
             if is_batch {
-                // A command without a reply is counted when its connection forwards it again.
+                // A command that did not run is counted when its connection forwards it again.
                 let replies = if let ForwardAttempt::Done(replies) = reported { replies } else { Vec::new() };
-                ClusterStats::add(&cluster.stats().forwarded, replies.len() as u64);
-                ClusterStats::add(&cluster.stats().batch_forwarded, if count > 1 { replies.len() as u64 } else { 0 });
+                let answered = replies.iter().filter(|reply| !matches!(reply, Err(Failure::NotFirst))).count() as u64;
+                ClusterStats::add(&cluster.stats().forwarded, answered);
+                ClusterStats::add(&cluster.stats().batch_forwarded, if count > 1 { answered } else { 0 });
                 return Some(replies);
             }
             // Nothing was executed. Reachable members may briefly be on another topology; if none is reachable, waiting
@@ -508,7 +509,7 @@ fn reads_directly(cluster: &Cluster, placement: &PartitionPlacement, levels: Con
 }
 
 /// Encodes as many commands as fit into one message, and returns it with their number.
-fn encode_commands<'a>(commands: impl Iterator<Item = OutgoingCommand<'a>>) -> (PeerMessage, usize) {
+fn encode_commands<'a>(commands: impl Iterator<Item = OutgoingCommand<'a>>, is_batch: bool) -> (PeerMessage, usize) {
     let mut items = Items::new(MessageKind::Forward);
     for command in commands {
         items.push(&command);
@@ -517,6 +518,7 @@ fn encode_commands<'a>(commands: impl Iterator<Item = OutgoingCommand<'a>>) -> (
         }
     }
     let count = items.count();
+    items.set_shared(is_batch && count > 1);
     (items.finish(), count)
 }
 

@@ -43,7 +43,7 @@ impl SegmentRun<'_> {
         keys
     }
 
-    fn is_unconfirmed(&self, read: &CellRead) -> bool {
+    pub(super) fn is_unconfirmed(&self, read: &CellRead) -> bool {
         let Some(Ok(QuorumResult::Record(record, time))) = read.has_ended().then(|| read.result()) else {
             return false;
         };

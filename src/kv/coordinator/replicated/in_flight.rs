@@ -113,6 +113,8 @@ impl CompletedMessage {
 pub(super) struct InFlight<'a> {
     cluster: &'a Cluster,
     pub(super) terms: CallContext,
+    /// Whether the requests belong to several callers, so that replicas refuse those for locked keys.
+    pub(super) is_shared: bool,
     /// Whether members may not know the topology yet, and none has refused an older epoch so far.
     has_recent_topology: bool,
     sent: Vec<SentMessage>,
@@ -125,6 +127,7 @@ impl<'a> InFlight<'a> {
         InFlight {
             cluster,
             terms,
+            is_shared: false,
             has_recent_topology: cluster.topology_is_recent(terms.now),
             sent: Vec::new(),
             unsent: Vec::new(),
@@ -140,7 +143,7 @@ impl<'a> InFlight<'a> {
         for group in requests.chunk_by(|one, next| one.node == next.node && one.op.kind() == next.op.kind()) {
             let is_same = group.iter().map(ReplicaRequest::content).eq(before.iter().map(ReplicaRequest::content));
             if !is_same {
-                (before, encoded) = (group, encode_messages(group, &put));
+                (before, encoded) = (group, encode_messages(group, self.is_shared, &put));
             }
             let mut rest = group;
             for (count, message) in &encoded {
@@ -214,12 +217,14 @@ pub(super) async fn next_completed_of(sent: &mut Vec<SentMessage>) -> CompletedM
 /// Encodes requests of one kind into messages, each with its number of requests.
 fn encode_messages(
     requests: &[ReplicaRequest],
+    is_shared: bool,
     put: &impl Fn(ReplicaRequest, &mut MessageBuilder),
 ) -> Vec<(usize, PeerMessage)> {
     let mut messages = Vec::with_capacity(1);
     let mut batch: Option<MessageBuilder> = None;
     for request in requests {
         let message = batch.get_or_insert_with(|| MessageBuilder::new(request.op.kind()));
+        message.set_shared(is_shared);
         put(*request, message);
         if message.count() >= ITEMS_LIMIT || message.body_bytes() >= Threshold::FrameBytes.get() {
             messages.extend(batch.take().map(finish_message));

@@ -63,6 +63,7 @@ use crate::coordinator::leader::{MIN_TERM, OwnedKey};
 use crate::coordinator::replicated::quorum_read::{CellRead, QuorumResult};
 use crate::coordinator::replicated::read_round::RoundEnd;
 use crate::coordinator::replicated::segment::{BatchSegment, LocalOp, OpPlan, segment_end};
+use crate::coordinator::replicated::shared::{ALONE, LockedWrites};
 use crate::coordinator::replicated::write_round::{DeposedWrite, LocalWrite, WriteRound};
 use crate::coordinator::request::BatchRequest;
 use crate::coordinator::{Batch, Coordinator, FETCH_KEYS, StallTimer};
@@ -144,8 +145,10 @@ struct SegmentRun<'a> {
     has_repaired: bool,
     /// Whether an operation on a locked key ends the segment instead of waiting, because earlier writes are not sent yet.
     stops_at_lock: bool,
-    /// Whether the operations belong to several connections, so that none of them may wait for a lock.
+    /// Whether this is a shared round, whose callers finish what it leaves.
     is_shared: bool,
+    /// The writes that have met a lock in a shared message.
+    locked_writes: Option<Box<LockedWrites>>,
     /// Keeps the next transaction from locking a key that this run has waited for.
     lock_waiter: Option<LockWaiter>,
     /// Makes a leader that steps down wait for the results that this run has computed.
@@ -176,12 +179,13 @@ impl<'a> SegmentRun<'a> {
             has_repaired: false,
             stops_at_lock: false,
             is_shared: false,
+            locked_writes: None,
             lock_waiter: None,
             update_guard: None,
         }
     }
 
-    /// Executes the operations before `end`: at least one, if there is any and the run is not shared.
+    /// Executes the operations before `end`: at least one, if there is any.
     async fn run(&mut self, end: usize) {
         let first = self.batch.done();
         while let Some(epoch) = self.run_in_epoch(end).await.filter(|_| self.batch.done() == first) {
@@ -193,6 +197,14 @@ impl<'a> SegmentRun<'a> {
             if self.tentative_read.is_none() {
                 self.await_view_after(epoch).await;
             }
+        }
+        self.finish(first).await;
+    }
+
+    /// Completes the operations from `first` on that have outcomes.
+    async fn finish(&mut self, first: usize) {
+        if let Some(locked) = self.locked_writes.take_if(|_| !self.is_shared) {
+            Box::pin(self.finish_locked_writes(*locked)).await;
         }
         if self.batch.failure(first, self.batch.done()).is_some() && !self.batch.is_recovery {
             Box::pin(self.coordinator.explain_timeouts(self.cluster, self.batch, self.input, first)).await;
@@ -209,16 +221,16 @@ impl<'a> SegmentRun<'a> {
     /// Executes the operations before `end`. If a partition's placement changes meanwhile, returns the epoch that they
     /// were planned in; the rest must then be planned again.
     async fn run_in_epoch(&mut self, end: usize) -> Option<Epoch> {
-        let (operations, mut moved) = (self.batch.done()..end, None);
-        let mut segment = match self.is_shared {
-            true => self.prepare_shared(operations).await?,
-            false if self.may_return_to_sender() => Box::pin(self.prepare_or_return(operations)).await?,
-            false => self.prepare(operations).await,
-        };
+        let mut segment = self.prepare(self.batch.done()..end).await;
+        let mut moved = None;
         let mut writes = WriteRound::new(self.cluster, segment.terms);
+        writes.is_shared = self.isolates(&segment);
         let mut elsewhere = Vec::new();
         let (first, held) = (self.batch.done(), self.batch.arena_bytes());
         for (index, plan) in (first..).zip(std::mem::take(&mut segment.plans)) {
+            if index < self.batch.done() {
+                continue;
+            }
             // One answer may serve many reads of a key.
             let has_read_enough = self.batch.arena_bytes() - held >= Threshold::SegmentReadBytes.get();
             if index > first && (has_read_enough || writes.records().len() >= Threshold::SegmentWrittenBytes.get()) {
@@ -229,7 +241,7 @@ impl<'a> SegmentRun<'a> {
                 operation.action.is_write() || writes.is_empty() || Bug::ReadOvertakesWrite.is_planted(),
                 "a read has overtaken a write"
             );
-            self.stops_at_lock = index > first || self.is_shared;
+            self.stops_at_lock = index > first || writes.is_shared;
             let outcome = match plan {
                 Ok(OpPlan::Remote(_)) if segment.is_late => Err(self.deadline_error()),
                 Ok(OpPlan::Remote(members)) => {
@@ -250,6 +262,10 @@ impl<'a> SegmentRun<'a> {
             };
             let outcome = match outcome {
                 Err(Failure::Deposed) if self.is_past_deadline() => Err(self.deadline_error()),
+                Err(Failure::Locked | Failure::Retry(Retry::Alone)) if writes.is_shared => {
+                    self.batch.skip_caller();
+                    continue;
+                }
                 Err(Failure::Locked) if self.stops_at_lock => break,
                 outcome => outcome,
             };
@@ -265,15 +281,21 @@ impl<'a> SegmentRun<'a> {
                 break;
             }
         }
+        self.end_segment(first, writes, elsewhere).await;
+        moved
+    }
+
+    /// Replicates or forwards the writes of the operations from `first` on.
+    async fn end_segment(&mut self, first: usize, writes: WriteRound<'_>, elsewhere: Vec<(usize, NodeOrder)>) {
+        let epoch = writes.epoch();
         let passed: Vec<usize> = elsewhere.iter().map(|(index, _)| *index).collect();
         let unfinished = self.replicate_writes(writes, elsewhere).await;
         if !unfinished.is_empty() {
-            Box::pin(self.replan_writes(segment.terms.epoch, unfinished)).await;
+            Box::pin(self.replan_writes(epoch, unfinished)).await;
         }
         // Forwarded operations are counted by the node that executes them.
         let own = (first..self.batch.done()).filter(|index| !passed.contains(index));
         self.cluster.stats().quorums.record(self.batch, own);
-        moved
     }
 
     /// Returns the members to forward a plain write to after the local store has failed it. The local record may be
@@ -339,6 +361,7 @@ impl<'a> SegmentRun<'a> {
                 let Some(left) = Box::pin(self.await_transfers(segment)).await else { continue };
                 segment = left;
             }
+            self.isolate_slow_reads(&mut segment);
             let stale_keys = self.keys_to_repropose(&segment);
             if !stale_keys.is_empty() && !self.is_past_deadline() {
                 drop(segment);
@@ -491,6 +514,10 @@ impl<'a> SegmentRun<'a> {
             true => (writes.finish().await, Vec::new()),
             false => Box::pin(join(writes.finish(), self.forward_writes(elsewhere, as_of))).await,
         };
+        if let Some(mut locked) = unfinished.locked {
+            locked.update_guard.clone_from(&update_guard);
+            self.locked_writes = Some(locked);
+        }
         drop(update_guard);
         for (index, failure) in unfinished.failed {
             self.batch.set_outcome(index, Err(failure));
@@ -540,7 +567,7 @@ impl<'a> SegmentRun<'a> {
             work.now = replica.clock().expiry_time_at(work.now, time);
             match replica.read_outcome(&operation, &record.view(), work) {
                 // Like a lock, it would make the other callers wait.
-                Some(Err(Failure::Retry(Retry::Large))) if self.is_shared => return Err(Failure::Locked),
+                Some(Err(Failure::Retry(Retry::Large))) if self.is_shared => return Err(ALONE),
                 // The elements are stored in separate cells.
                 Some(Err(Failure::Retry(Retry::Large))) => {
                     return Box::pin(self.read_large(turn, &record.view())).await;

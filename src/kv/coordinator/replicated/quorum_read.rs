@@ -7,7 +7,7 @@ use annulus_model::quorum::{
 };
 
 use crate::coordinator::forward::piggyback::PiggybackedRead;
-use crate::replica::{Failure, LeaderContext, MajorityRead, Operand, Operation, Repropose, has_delta};
+use crate::replica::{Failure, LeaderContext, MajorityRead, Operand, Operation, Repropose, Retry, has_delta};
 
 /// The state of a quorum read of one cell.
 pub(super) struct CellRead {
@@ -91,6 +91,11 @@ impl CellRead {
     /// Whether a replica had promised a greater ballot than the read's.
     pub(super) fn is_deposed(&self) -> bool {
         matches!(self.end, Some(Err(Failure::Deposed)))
+    }
+
+    /// Whether it has left its shared round.
+    pub(super) fn is_isolated(&self) -> bool {
+        matches!(self.end, Some(Err(Failure::Retry(Retry::Alone))))
     }
 
     /// Also requests the dots of live versions, for commands that report whether the key existed.

@@ -23,10 +23,11 @@ use crate::coordinator::replicated::in_flight::{
 use crate::coordinator::replicated::quorum_read::CellRead;
 use crate::coordinator::replicated::receipt_recorder::ReceiptRecorder;
 use crate::coordinator::replicated::segment::{BatchSegment, LocalOp, OpPlan};
-use crate::coordinator::replicated::{EPOCH_PAUSE, SegmentRun};
+use crate::coordinator::replicated::shared::ALONE;
+use crate::coordinator::replicated::{EPOCH_PAUSE, RETRY_PAUSE, SegmentRun};
 use crate::coordinator::{Batch, Coordinator};
 use crate::peer::CallContext;
-use crate::replica::{Failure, LOOK_AHEAD, MergeResult, RecordOrigin, Replica, has_delta, put_record};
+use crate::replica::{Failure, LOOK_AHEAD, MergeResult, RecordOrigin, Replica, Retry, has_delta, put_record};
 use crate::thresholds::Threshold;
 use crate::wire::{self, ReadAnswer, ReadExtent, ReadItem, RefusalReason, WriteAnswer, WriteItem};
 
@@ -59,6 +60,8 @@ struct ReadRound<'a, 'b> {
     retries: ReplicaRequests,
     retry_at: Option<Instant>,
     terms: CallContext,
+    /// Whether the reads belong to several callers, so that none waits for a lock or for replicas that hang.
+    is_shared: bool,
     /// Prefetches of the local records that are written next.
     prefetches: SmallVec<[PrefetchHandle; 2]>,
     /// Remaining pauses for deltas of large collections. Limited because no requests are sent meanwhile.
@@ -81,6 +84,7 @@ impl SegmentRun<'_> {
                 segment.reads[*read].accept_piggyback(piggyback);
             }
         }
+        let is_shared = self.isolates(segment);
         let mut round = ReadRound {
             coordinator: self.coordinator,
             cluster: self.cluster,
@@ -96,6 +100,7 @@ impl SegmentRun<'_> {
             retries: ReplicaRequests::new(),
             retry_at: None,
             terms: segment.terms,
+            is_shared,
             prefetches: SmallVec::new(),
             polls_left: POLLS_PER_KEY,
             recorder,
@@ -140,6 +145,7 @@ impl SegmentRun<'_> {
 impl ReadRound<'_, '_> {
     async fn run(&mut self) -> RoundEnd {
         let mut flight = InFlight::new(self.cluster, self.terms);
+        flight.is_shared = self.is_shared;
         loop {
             self.send(&mut flight);
             self.prefetches.drain(..).for_each(|ahead| self.coordinator.replica.engine().prefetch_entry(ahead));
@@ -147,7 +153,8 @@ impl ReadRound<'_, '_> {
                 // Requests still in flight need no answer.
                 return RoundEnd::Answered;
             }
-            let until = self.next_hedge_check(&flight).into_iter().chain(self.retry_at).min();
+            let hang_check = || (self.is_shared && !flight.sent().is_empty()).then(|| Instant::now() + RETRY_PAUSE);
+            let until = self.next_hedge_check(&flight).or_else(hang_check).into_iter().chain(self.retry_at).min();
             let completed = flight.next_completed(until).await;
             let deadline = self.terms.deadline;
             let has_time = || Instant::now() < deadline;
@@ -194,7 +201,7 @@ impl ReadRound<'_, '_> {
         looks.min().filter(|look| *look < self.terms.deadline)
     }
 
-    /// Hedges slow requests, within the hedging budget.
+    /// Hedges slow requests, within the hedging budget. A shared round does not wait for replicas that hang.
     async fn hedge(&mut self, flight: &mut InFlight<'_>) {
         for sent in flight.sent_mut() {
             while let Some(ReplicaRequest { job, .. }) = sent.requests.get(sent.hedged).copied() {
@@ -206,6 +213,10 @@ impl ReadRound<'_, '_> {
                 }
                 sent.hedged += 1;
             }
+        }
+        let is_stuck = || self.due.is_empty() && flight.sent().iter().all(|sent| self.cluster.is_hung(sent.node));
+        if self.is_shared && self.retry_at.is_none() && is_stuck() {
+            self.reads[..self.active].iter_mut().for_each(|read| read.end(Err(ALONE)));
         }
     }
 
@@ -229,7 +240,7 @@ impl ReadRound<'_, '_> {
 
     /// Performs the actions of a read's state machine. Requests are only queued.
     async fn perform(&mut self, job: usize, first: QuorumAction) {
-        if job >= self.active {
+        if job >= self.active || self.reads[job].is_isolated() {
             return;
         }
         let mut actions: SmallVec<[QuorumAction; 2]> = smallvec![first];
@@ -257,6 +268,7 @@ impl ReadRound<'_, '_> {
                         let released = if node == self.cluster.me() { self.await_release(job).await } else { Ok(()) };
                         match released {
                             Ok(()) => actions.push(action),
+                            Err(Failure::Retry(Retry::Alone)) => return self.reads[job].end(Err(ALONE)),
                             Err(failure) => self.give_up(job, failure),
                         }
                     }
@@ -300,8 +312,9 @@ impl ReadRound<'_, '_> {
     /// Reads the local record of a read's key, once no transaction has locked it.
     async fn read_locally(&mut self, job: usize) -> Result<Record, Failure> {
         self.put_cell(job);
-        let ReadRound { coordinator, reads, batch, input, loader, cell, terms, .. } = self;
+        let ReadRound { coordinator, reads, batch, input, loader, cell, terms, is_shared, .. } = self;
         let waiter = match reads[job].waits_for_locks && coordinator.blockers(cell).is_some() {
+            true if *is_shared => return Err(ALONE),
             true => Box::pin(coordinator.await_readable(cell, terms.deadline)).await?,
             false => None,
         };
@@ -320,6 +333,7 @@ impl ReadRound<'_, '_> {
     /// they have not seen, and which therefore comes after them.
     async fn await_release(&self, job: usize) -> Result<(), Failure> {
         match self.coordinator.blockers(&self.cell).filter(|_| self.reads[job].waits_for_locks) {
+            Some(_) if self.is_shared => Err(ALONE),
             Some(blockers) => Box::pin(self.coordinator.await_release(blockers, self.terms.deadline)).await,
             None => Ok(()),
         }
@@ -348,6 +362,7 @@ impl ReadRound<'_, '_> {
                     reading,
                 )
             }
+            Err(Failure::Retry(Retry::Alone)) => self.isolate(job),
             // Other replicas may still be able to read the record.
             Err(failure) => {
                 let read = &mut self.reads[job];
@@ -509,6 +524,7 @@ impl ReadRound<'_, '_> {
                 for (job, item) in jobs.zip(items) {
                     let action = match item {
                         WriteAnswer::Merged => self.reads[job].on_stored(node, self.terms.epoch),
+                        WriteAnswer::Refused(refusal) if refusal.reason == RefusalReason::Locked => self.isolate(job),
                         WriteAnswer::Ignored | WriteAnswer::Refused(_) => {
                             self.reads[job].needs_reproposal |= is_ballot_refusal(&item);
                             self.reads[job].on_failure(node)
@@ -551,6 +567,7 @@ impl ReadRound<'_, '_> {
                 self.defer_from(job);
                 return QuorumAction::Wait;
             }
+            ReadAnswer::Refused(refusal) if refusal.reason == RefusalReason::Locked => return self.isolate(job),
             ReadAnswer::Refused(_) => return read.on_failure(node),
             ReadAnswer::Deposed(ballot) => {
                 let partition =
@@ -565,6 +582,12 @@ impl ReadRound<'_, '_> {
             Ok((record, (floor, fence))) => read.on_record((node, fence), epoch, RecordResponse { record, floor, hlc }),
             Err(_) => read.on_failure(node),
         }
+    }
+
+    /// Leaves a read to its caller. Asking another replica instead would take a round trip, and the key is probably locked there too.
+    fn isolate(&mut self, job: usize) -> QuorumAction {
+        self.reads[job].end(Err(ALONE));
+        QuorumAction::Wait
     }
 
     fn time_out(&mut self) {

@@ -214,6 +214,7 @@ impl RelayedWrites {
             has_queried: true,
             is_flushed: false,
             is_deposed: false,
+            is_locked: false,
         });
     }
 

@@ -27,14 +27,16 @@ use crate::coordinator::replicated::in_flight::{
 use crate::coordinator::replicated::read_round::is_ballot_refusal;
 use crate::coordinator::replicated::receipt_recorder::ReceiptRecorder;
 use crate::coordinator::replicated::relay::{Relays, keep_one_per_data_centre};
+use crate::coordinator::replicated::shared::LockedWrites;
 use crate::coordinator::replicated::{EPOCH_PAUSE, RETRY_PAUSE};
 use crate::peer::CallContext;
 use crate::planted::Bug;
 use crate::replica::{Coalesced, Failure, coalesce, without_elements};
 use crate::thresholds::Threshold;
-use crate::wire::{self, WriteAnswer, WriteItem};
+use crate::wire::{self, RefusalReason, WriteAnswer, WriteItem};
 
 /// A record that is being replicated.
+#[derive(Clone)]
 pub(super) struct PendingWrite {
     /// The operations that produced it. The last one's record subsumes those of the others.
     pub(super) indexes: SmallVec<[usize; 1]>,
@@ -55,6 +57,8 @@ pub(super) struct PendingWrite {
     pub(super) is_flushed: bool,
     /// Whether a replica refused it because its ballot is superseded there.
     pub(super) is_deposed: bool,
+    /// Whether a replica has stored it without an acknowledgement, because its key is locked and the round is shared.
+    pub(super) is_locked: bool,
 }
 
 impl PendingWrite {
@@ -111,6 +115,7 @@ pub(super) struct UnfinishedWrites {
     pub(super) flushed: Vec<usize>,
     /// Computed under a superseded ballot.
     pub(super) deposed: Vec<DeposedWrite>,
+    pub(super) locked: Option<Box<LockedWrites>>,
 }
 
 /// A write whose ballot was superseded before a majority stored it.
@@ -169,7 +174,13 @@ impl PendingWrites {
                 for (job, item) in jobs.zip(items) {
                     self.on_relay_response((job, node), item == WriteAnswer::Merged);
                     self.all[job].is_deposed |= is_ballot_refusal(&item);
+                    let is_locked = matches!(item, WriteAnswer::Refused(it) if it.reason == RefusalReason::Locked);
+                    self.all[job].is_locked |= is_locked;
                     let quorum = &mut self.all[job].quorum;
+                    if is_locked {
+                        // It has the record, and needs no hint.
+                        quorum.delegate(node);
+                    }
                     match item {
                         WriteAnswer::Merged => quorum.acknowledged(node, epoch),
                         _ if Bug::RefusalCountsAsAck.is_planted() => quorum.acknowledged(node, epoch),
@@ -248,6 +259,8 @@ fn source_of(record: &[u8]) -> Option<Derivation> {
 pub(super) struct WriteRound<'a> {
     cluster: &'a Cluster,
     terms: CallContext,
+    /// Whether the writes belong to several callers, so that none waits for a lock.
+    pub(super) is_shared: bool,
     writes: PendingWrites,
     /// Bytes of the buffer that no write needs any more.
     stale_bytes: usize,
@@ -262,11 +275,26 @@ impl<'a> WriteRound<'a> {
         WriteRound {
             cluster,
             terms,
+            is_shared: false,
             writes: PendingWrites::default(),
             stale_bytes: 0,
             newest: None,
             cells: FxHashMap::default(),
         }
+    }
+
+    /// Continues `writes` of another round, which are sent to all their replicas again.
+    pub(super) fn resume(cluster: &'a Cluster, terms: CallContext, writes: PendingWrites) -> Self {
+        let mut round = WriteRound::new(cluster, terms);
+        round.writes = writes;
+        for write in &mut round.writes.all {
+            let members = NodeOrder::from_slice(write.quorum.members());
+            write.quorum.retry(&members);
+            write.resend_to.clear();
+            write.disconnected.clear();
+            write.is_locked = false;
+        }
+        round
     }
 
     /// Whether nothing was written.
@@ -334,6 +362,7 @@ impl<'a> WriteRound<'a> {
             has_queried,
             is_flushed: false,
             is_deposed: false,
+            is_locked: false,
         });
     }
 
@@ -369,6 +398,7 @@ impl<'a> WriteRound<'a> {
     /// Sends all writes and waits until each is decided. Returns those that did not succeed.
     pub(super) async fn finish(mut self) -> UnfinishedWrites {
         let mut flight = InFlight::new(self.cluster, self.terms);
+        flight.is_shared = self.is_shared;
         // When to resend to replicas that used another topology, even if others are still silent, and to those behind a
         // silent relay.
         let mut retry_at = None;
@@ -377,7 +407,7 @@ impl<'a> WriteRound<'a> {
         } else {
             self.send(&mut flight, |_, _| true);
         }
-        while self.writes.all.iter().any(PendingWrite::is_pending) {
+        while self.writes.all.iter().any(|write| write.is_pending() && !write.is_locked) {
             match flight.next_completed(retry_at).await {
                 Some(completed) => {
                     self.writes.receive(&completed, self.cluster, self.terms.epoch);
@@ -409,6 +439,7 @@ impl<'a> WriteRound<'a> {
         let flushed = self.writes.all.iter().filter(|write| write.is_flushed).flat_map(|write| &write.indexes);
         let unfinished = UnfinishedWrites {
             flushed: flushed.copied().collect(),
+            locked: self.take_locked(),
             deposed: self.take_deposed(),
             failed: self.failures(),
         };
@@ -506,6 +537,20 @@ impl<'a> WriteRound<'a> {
                 write.resend_to.clear();
             }
         }
+    }
+
+    /// Returns the writes that locks kept from reaching their quorum. No operation waits for them in this round any more.
+    fn take_locked(&mut self) -> Option<Box<LockedWrites>> {
+        let PendingWrites { all, bytes, .. } = &mut self.writes;
+        let mut locked = None;
+        for write in
+            all.iter_mut().filter(|it| it.is_locked && !it.is_flushed && it.quorum.status() != QuorumStatus::Met)
+        {
+            locked.get_or_insert_with(|| Box::new(LockedWrites::new(self.terms))).push(write.clone(), bytes);
+            write.indexes.clear();
+            write.is_deposed = false;
+        }
+        locked
     }
 
     /// Removes and returns the writes that a greater ballot kept from reaching their quorum.

@@ -2,8 +2,8 @@
 //! segment, like a pipeline. Each replica then gets one query and one write message for all of them.
 //!
 //! The operations of a round complete together, so one that may take longer runs alone (`admission.rs`). Only the local
-//! replica is checked for that, so a round whose query is slow is abandoned, and any slow round suspends sharing for a
-//! while. Under load, a round of writes waits for the previous one (`pacing.rs`).
+//! replica is checked for that, so one that meets a lock elsewhere leaves the round (`isolation.rs`). Under load, a round of
+//! writes waits for the previous one (`pacing.rs`).
 //!
 //! Invariant: a round is closed before its query is sent, so that query is not older than any of its operations. For the
 //! same reason it uses no piggybacked read.
@@ -11,31 +11,26 @@
 //! Invariant: a round has its own task, so that it outlives the connection of the client or peer that opened it.
 
 mod admission;
-mod forwarded;
+mod isolation;
 mod pacing;
 
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_env::yield_to_ready;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout};
 
 use crate::coordinator::cluster::ClusterStats;
 use crate::coordinator::replicated::SegmentRun;
-use crate::coordinator::replicated::segment::BatchSegment;
 use crate::coordinator::replicated::shared::admission::RoundKey;
 use crate::coordinator::replicated::shared::pacing::Pacing;
 use crate::coordinator::{Batch, CommitQueue, Coordinator};
 use crate::replica::Failure;
 use crate::thresholds::Threshold;
 
-/// A round that takes this long may have delayed unrelated operations.
-const SLOW_THRESHOLD: Duration = Duration::from_millis(250);
-/// How long sharing stays suspended after a slow round.
-const SUSPENSION: Duration = Duration::from_secs(10);
+pub(super) use isolation::{ALONE, LockedWrites};
 
 /// Error text for an operation whose round was cancelled while it ran.
 const CANCELLED_MESSAGE: &str = "this node is stopping; the command may still take effect";
@@ -52,9 +47,6 @@ pub(in crate::coordinator) struct SharedRounds {
 struct State {
     /// At most one for each key.
     open: Vec<Arc<Round>>,
-    /// The start times of the running rounds that have several callers, oldest first.
-    running: Vec<Instant>,
-    suspended_until: Option<Instant>,
     pacing: Pacing,
 }
 
@@ -62,6 +54,8 @@ struct Round {
     key: RoundKey,
     /// The operations and, afterwards, their outcomes. `None` until a caller joins, while they run, and if that was cancelled.
     batch: Mutex<Option<Box<Batch>>>,
+    /// The writes that their callers have to finish.
+    locked: Mutex<Option<Box<LockedWrites>>>,
     ended: Notify,
 }
 
@@ -70,15 +64,9 @@ struct RoundGuard {
     queue: Arc<CommitQueue>,
     round: Arc<Round>,
     running_since: Option<Instant>,
-    is_shared: bool,
 }
 
 impl State {
-    fn is_suspended(&self, now: Instant) -> bool {
-        self.suspended_until.is_some_and(|until| now < until)
-            || self.running.first().is_some_and(|since| now - *since >= SLOW_THRESHOLD)
-    }
-
     fn close(&mut self, round: &Arc<Round>) {
         self.open.retain(|other| !Arc::ptr_eq(other, round));
     }
@@ -86,9 +74,9 @@ impl State {
 
 impl RoundGuard {
     fn open(queue: &Arc<CommitQueue>, key: RoundKey) -> Self {
-        let round = Arc::new(Round { key, batch: Mutex::new(None), ended: Notify::new() });
+        let round = Arc::new(Round { key, batch: Mutex::new(None), locked: Mutex::new(None), ended: Notify::new() });
         queue.rounds.state.lock().open.push(Arc::clone(&round));
-        RoundGuard { queue: Arc::clone(queue), round, running_since: None, is_shared: false }
+        RoundGuard { queue: Arc::clone(queue), round, running_since: None }
     }
 
     /// How long the round may wait for the running ones.
@@ -101,10 +89,9 @@ impl RoundGuard {
     /// Closes the round, and returns its operations if any caller has joined.
     fn start(&mut self) -> Option<Box<Batch>> {
         let batch = self.round.batch.lock().take();
-        let (mut state, now) = (self.queue.rounds.state.lock(), Instant::now());
+        let mut state = self.queue.rounds.state.lock();
         state.close(&self.round);
-        (self.running_since, self.is_shared) = (Some(now), batch.is_some());
-        state.running.extend(self.is_shared.then_some(now));
+        self.running_since = Some(Instant::now());
         if self.round.key.is_paced {
             state.pacing.start();
         }
@@ -126,6 +113,7 @@ impl RoundGuard {
         let mut run = SegmentRun::new(&coordinator, cluster, &mut batch, &[]);
         (run.begun, run.begun_ms, run.is_shared) = (begun, begun_ms, true);
         Box::pin(run.run(count)).await;
+        *self.round.locked.lock() = run.locked_writes.take();
         drop(run);
         *self.round.batch.lock() = Some(batch);
     }
@@ -137,14 +125,6 @@ impl Drop for RoundGuard {
         state.close(&self.round);
         if let Some(since) = self.running_since.filter(|_| self.round.key.is_paced) {
             is_idle = state.pacing.finish(since.elapsed());
-        }
-        if let Some(since) = self.running_since.filter(|_| self.is_shared) {
-            if let Some(index) = state.running.iter().position(|other| *other == since) {
-                state.running.remove(index);
-            }
-            if since.elapsed() >= SLOW_THRESHOLD {
-                state.suspended_until = Some(Instant::now() + SUSPENSION);
-            }
         }
         drop(state);
         self.round.ended.notify_waiters();
@@ -169,9 +149,6 @@ impl Coordinator {
 
 impl<'a> SegmentRun<'a> {
     async fn run_shared(mut self, coordinator: &Arc<Coordinator>, queue: &Arc<CommitQueue>, key: RoundKey) {
-        if queue.rounds.state.lock().is_suspended(self.begun) {
-            return;
-        }
         let mut round = queue.rounds.state.lock().open.iter().find(|round| round.key == key).cloned();
         let mut alone = None;
         if round.is_none() {
@@ -197,6 +174,10 @@ impl<'a> SegmentRun<'a> {
                     self.batch.fail_until(count, Failure::TimedOut(CANCELLED_MESSAGE.into()));
                 }
             }
+            self.locked_writes = round.locked.lock().as_ref().and_then(|all| all.select(first, self.batch.done()));
+            if self.locked_writes.is_some() {
+                Box::pin(self.finish(0)).await;
+            }
         }
         // Keeps the deadline, which has been running meanwhile.
         if self.batch.done() == 0 {
@@ -219,12 +200,5 @@ impl<'a> SegmentRun<'a> {
             queue.rounds.changed.notify_waiters();
         }
         first
-    }
-
-    /// Runs the query of a round. Returns `None` if it is slow, so that each operation still has time to run alone: a
-    /// replica answers for all keys at once, and one of them may be locked there. The query changes no value.
-    pub(super) async fn prepare_shared(&mut self, operations: Range<usize>) -> Option<BatchSegment<'a>> {
-        let until = (Instant::now() + SLOW_THRESHOLD).min(self.begun + self.cluster.options().timeout / 2);
-        Box::pin(timeout_at(until, self.prepare(operations))).await.ok()
     }
 }
