@@ -35,6 +35,7 @@ mod table_set;
 mod transaction;
 mod types;
 mod view;
+mod visits;
 mod wal;
 
 pub use background_stats::WorkDone;

@@ -8,6 +8,9 @@
 
 use annulus_base::types::Lsn;
 
+use crate::table::TableInfo;
+use crate::visits;
+
 /// Hides all keys of `[from, to)` in tables whose newest entry is older than `lsn`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RangeDrop {
@@ -40,6 +43,7 @@ impl NumberedDrop {
     /// Whether this drop applies to a table of the given age.
     #[inline]
     pub(crate) fn hides(&self, age: TableAge) -> bool {
+        visits::record(1);
         age.max_lsn < self.drop.lsn && age.cleaned < self.number
     }
 }
@@ -51,57 +55,74 @@ pub(crate) struct RangeDrops {
 }
 
 impl RangeDrops {
-    /// Adds a drop that is newer than all before it.
-    pub(crate) fn insert(&mut self, new: NumberedDrop) {
-        if new.drop.from >= new.drop.to {
-            return;
+    /// Adds `drops`, each of which is newer than all before it. Takes linear time if their ranges ascend.
+    pub(crate) fn extend(&mut self, drops: impl IntoIterator<Item = NumberedDrop>) {
+        // The drops behind the point of insertion, in descending order.
+        let mut rest: Vec<NumberedDrop> = Vec::new();
+        for new in drops.into_iter().filter(|new| new.drop.from < new.drop.to) {
+            let RangeDrop { from, to, .. } = &new.drop;
+            while let Some(old) = self.ranges.pop_if(|old| old.drop.to > *from) {
+                visits::record(1);
+                rest.push(old);
+            }
+            while let Some(mut old) = rest.pop_if(|old| old.drop.from < *to) {
+                if old.drop.to > *to {
+                    let mut after = old.clone();
+                    after.drop.from.clone_from(to);
+                    rest.push(after);
+                }
+                if old.drop.from < *from {
+                    if old.drop.to > *from {
+                        old.drop.to.clone_from(from);
+                    }
+                    self.ranges.push(old);
+                }
+            }
+            self.ranges.push(new);
         }
-        let start = self.ranges.partition_point(|old| old.drop.to <= new.drop.from);
-        let end = self.ranges.partition_point(|old| old.drop.from < new.drop.to);
-        let covered = self.ranges.get(start..end).unwrap_or(&[]);
-        let before = covered.first().filter(|old| old.drop.from < new.drop.from).cloned();
-        let after = covered.last().filter(|old| old.drop.to > new.drop.to).cloned();
-        let before = before.map(|mut old| {
-            old.drop.to.clone_from(&new.drop.from);
-            old
-        });
-        let after = after.map(|mut old| {
-            old.drop.from.clone_from(&new.drop.to);
-            old
-        });
-        self.ranges.splice(start..end, before.into_iter().chain([new]).chain(after));
-        // Only the neighbours, because a flush inserts a drop for each slot.
-        let changed = self.ranges.iter().skip(start.saturating_sub(1)).take(5);
-        debug_assert!(changed.is_sorted_by(|one, next| one.drop.to <= next.drop.from), "ranges are disjoint");
+        self.ranges.extend(rest.into_iter().rev());
+    }
+
+    /// Index of the first drop that ends after `key`.
+    #[inline]
+    pub(crate) fn first_ending_after(&self, key: &[u8]) -> usize {
+        self.ranges.partition_point(|old| *old.drop.to <= *key)
+    }
+
+    /// The drop whose range contains `key`.
+    #[inline]
+    pub(crate) fn containing(&self, key: &[u8]) -> Option<&NumberedDrop> {
+        self.ranges.get(self.first_ending_after(key)).filter(|old| *old.drop.from <= *key)
     }
 
     /// Whether `key` is hidden in a table of the given age.
-    #[inline]
     pub(crate) fn hides_key(&self, key: &[u8], age: TableAge) -> bool {
-        if self.ranges.is_empty() {
-            return false;
-        }
-        let index = self.ranges.partition_point(|old| *old.drop.to <= *key);
-        self.ranges.get(index).is_some_and(|old| *old.drop.from <= *key && old.hides(age))
+        self.containing(key).is_some_and(|old| old.hides(age))
     }
 
-    /// Whether any key in `first..=last` may be hidden in a table of the given age.
-    pub(crate) fn overlaps(&self, (first, last): (&[u8], &[u8]), age: TableAge) -> bool {
-        let start = self.ranges.partition_point(|old| *old.drop.to <= *first);
-        let ranges = self.ranges.get(start..).unwrap_or(&[]);
-        ranges.iter().take_while(|old| *old.drop.from <= *last).any(|old| old.hides(age))
+    /// The drops that may hide entries of `table`, in key order and with their indices.
+    pub(crate) fn hiding<'a>(&'a self, table: &'a TableInfo) -> impl Iterator<Item = (usize, &'a NumberedDrop)> {
+        let start = self.first_ending_after(&table.first);
+        let overlapping = (start..).zip(&self.ranges[start..]).take_while(|(_, old)| old.drop.from <= table.last);
+        overlapping.filter(|(_, old)| old.hides(table.age()))
     }
 
     /// Whether a single drop hides all keys in `first..=last` in a table of the given age.
     pub(crate) fn covers(&self, (first, last): (&[u8], &[u8]), age: TableAge) -> bool {
-        let index = self.ranges.partition_point(|old| *old.drop.to <= *first);
-        let contains = |old: &NumberedDrop| *old.drop.from <= *first && *last < *old.drop.to && old.hides(age);
-        self.ranges.get(index).is_some_and(contains)
+        self.containing(first).is_some_and(|old| *last < *old.drop.to && old.hides(age))
     }
 
-    /// Removes the drops for which `needed` returns `false`.
-    pub(crate) fn retain(&mut self, needed: impl FnMut(&NumberedDrop) -> bool) {
-        self.ranges.retain(needed);
+    /// Removes the drops that can hide nothing in `tables`, nor in the WAL from `flushed_to` on.
+    pub(crate) fn prune<'a>(&mut self, tables: impl Iterator<Item = &'a TableInfo>, flushed_to: Lsn) {
+        if self.ranges.is_empty() {
+            return;
+        }
+        let mut is_needed: Vec<bool> = self.ranges.iter().map(|old| old.drop.lsn > flushed_to).collect();
+        for table in tables {
+            self.hiding(table).for_each(|(index, _)| is_needed[index] = true);
+        }
+        let mut is_needed = is_needed.into_iter();
+        self.ranges.retain(|_| is_needed.next() == Some(true));
     }
 
     /// The drops in key order.
@@ -121,6 +142,7 @@ mod tests {
     use proptest::prelude::{ProptestConfig, prop_assert, prop_assert_eq, proptest};
 
     use super::{NumberedDrop, RangeDrop, RangeDrops, TableAge};
+    use crate::table::TableInfo;
 
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(300))]
@@ -133,14 +155,17 @@ mod tests {
                 NumberedDrop { number: index as u64 + 1, drop }
             }).collect();
             let mut drops = RangeDrops::default();
-            all.iter().for_each(|drop| drops.insert(drop.clone()));
+            all.chunks(5).for_each(|edit| drops.extend(edit.iter().cloned()));
+            prop_assert!(drops.ranges().iter().all(|old| old.drop.from < old.drop.to));
             prop_assert!(drops.ranges().windows(2).all(|pair| pair[0].drop.to <= pair[1].drop.from));
             for (key, max_lsn, cleaned) in (0..21u8).flat_map(|key| (0..60).map(move |age| (key, age % 8, age / 8 * 2))) {
                 let age = TableAge { max_lsn: Lsn(max_lsn), cleaned };
                 let key = vec![key];
                 let wanted = all.iter().any(|old| old.drop.from <= key && old.drop.to > key && old.hides(age));
                 prop_assert_eq!(drops.hides_key(&key, age), wanted);
-                prop_assert_eq!(drops.overlaps((&key, &key), age), wanted);
+                let (first, last) = (key.clone(), key.clone());
+                let table = TableInfo { number: 1, bytes: 1, keys: 1, expiring_bytes: 0, max_lsn: age.max_lsn, cleaned, first, last };
+                prop_assert_eq!(drops.hiding(&table).count(), usize::from(wanted));
                 prop_assert_eq!(drops.covers((&key, &key), age), wanted);
             }
         }

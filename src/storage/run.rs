@@ -6,26 +6,31 @@ use std::sync::Arc;
 
 use crate::cursor::Cursor;
 use crate::error::Error;
-use crate::range_drop::RangeDrops;
-use crate::table::{Fence, KeyBounds, KeyHash, ReadMode, ReadPattern, Table, TableCursor, TableLookup};
+use crate::range_drop::{NumberedDrop, RangeDrops};
+use crate::table::{Fence, KeyBounds, KeyHash, ReadMode, ReadPattern, Table, TableCursor, TableInfo, TableLookup};
+use crate::visits;
 
-/// A sorted run.
+/// A sorted run. Clones share the list of tables.
 #[derive(Clone)]
 pub(crate) struct Run {
     number: u64,
-    tables: Fence<Arc<Table>>,
+    bytes: u64,
+    keys: u64,
+    tables: Arc<Fence<Arc<Table>>>,
 }
 
 impl Run {
     /// Creates a run of `tables`, which are in key order. Within a level, the run with the greater number is newer.
-    pub(crate) fn new(number: u64, tables: Vec<Arc<Table>>) -> Self {
+    pub(crate) fn new(number: u64, tables: &[Arc<Table>]) -> Self {
         debug_assert!(tables.is_sorted_by(|one, next| one.info.first <= next.info.first), "tables ascend by key");
         let mut fence = Fence::new();
+        let (mut bytes, mut keys) = (0, 0);
         for table in tables {
-            let first = table.info.first.clone();
-            fence.push(&first, table);
+            fence.push(&table.info.first, Arc::clone(table));
+            bytes += table.info.bytes;
+            keys += table.info.keys;
         }
-        Run { number, tables: fence }
+        Run { number, bytes, keys, tables: Arc::new(fence) }
     }
 
     pub(crate) fn number(&self) -> u64 {
@@ -34,12 +39,18 @@ impl Run {
 
     /// The tables in key order.
     pub(crate) fn tables(&self) -> &[Arc<Table>] {
+        visits::record(self.tables.items().len());
         self.tables.items()
     }
 
     /// Total size of the table files.
     pub(crate) fn bytes(&self) -> u64 {
-        self.tables().iter().map(|table| table.info.bytes).sum()
+        self.bytes
+    }
+
+    /// Total number of keys in the table files.
+    pub(crate) fn keys(&self) -> u64 {
+        self.keys
     }
 
     /// The only table that can contain `key`.
@@ -50,9 +61,9 @@ impl Run {
 
     /// Looks `key` up.
     #[inline]
-    pub(crate) fn get(&self, probe: &TableProbe<'_>, drops: &RangeDrops) -> Result<TableLookup, Error> {
+    pub(crate) fn get(&self, probe: &TableProbe<'_>) -> Result<TableLookup, Error> {
         match self.table_of(probe.key) {
-            Some(table) if !drops.hides_key(probe.key, table.info.age()) => {
+            Some(table) if !probe.drop.is_some_and(|drop| drop.hides(table.info.age())) => {
                 table.file.get(probe.key, probe.hash, probe.reads)
             }
             _ => Ok(TableLookup::Absent),
@@ -61,9 +72,21 @@ impl Run {
 
     /// The tables that overlap `span`, ascending.
     pub(crate) fn overlapping(&self, span: KeyBounds<'_>) -> &[Arc<Table>] {
-        let tables = self.tables();
-        let start = tables.partition_point(|table| *table.info.last < *span.from);
+        let tables = self.tables.items();
         let end = span.to.map_or(tables.len(), |to| tables.partition_point(|table| *table.info.first < *to));
+        self.between(span.from, end)
+    }
+
+    /// The tables that overlap a table of another run, ascending.
+    pub(crate) fn overlapping_table(&self, other: &TableInfo) -> &[Arc<Table>] {
+        self.between(&other.first, self.tables.floor_index(&other.last).map_or(0, |last| last + 1))
+    }
+
+    /// The tables before index `end` that reach `from`.
+    fn between(&self, from: &[u8], end: usize) -> &[Arc<Table>] {
+        let tables = self.tables.items();
+        let start = self.tables.floor_index(from).map_or(0, |at| at + usize::from(*tables[at].info.last < *from));
+        visits::record(1 + end.saturating_sub(start));
         tables.get(start..end).unwrap_or(&[])
     }
 }
@@ -73,6 +96,8 @@ impl Run {
 pub(crate) struct TableProbe<'a> {
     pub(crate) key: &'a [u8],
     pub(crate) hash: KeyHash,
+    /// The range drop that contains the key.
+    pub(crate) drop: Option<&'a NumberedDrop>,
     /// Whether the lookup may block on the device.
     pub(crate) reads: ReadMode,
 }
@@ -86,8 +111,8 @@ pub(crate) struct RunCursor {
     to: Option<Vec<u8>>,
     next: usize,
     current: Option<TableCursor>,
-    /// Whether any range drop overlaps the current table.
-    overlaps_drops: bool,
+    /// Index of the first range drop that may end after the current key.
+    next_drop: usize,
 }
 
 impl RunCursor {
@@ -101,7 +126,7 @@ impl RunCursor {
             to: span.0.to.map(<[u8]>::to_vec),
             next: 0,
             current: None,
-            overlaps_drops: false,
+            next_drop: 0,
         }
     }
 
@@ -110,16 +135,24 @@ impl RunCursor {
         let Some(table) = self.tables.get(self.next) else { return Ok(false) };
         self.next += 1;
         let info = &table.info;
-        self.overlaps_drops = info.overlaps_drops(&self.drops);
         let from = self.from.as_slice().max(&info.first);
+        self.next_drop = self.drops.first_ending_after(from);
         let to = self.to.as_deref().filter(|to| *to <= &*info.last);
         self.current = Some(TableCursor::new(&table.file, KeyBounds { from, to }, self.access)?);
         Ok(true)
     }
 
-    fn is_hidden(&self, key: &[u8]) -> bool {
-        let table = self.next.checked_sub(1).and_then(|index| self.tables.get(index));
-        table.is_some_and(|table| self.drops.hides_key(key, table.info.age()))
+    /// Whether a range drop hides the current entry.
+    #[inline]
+    fn is_hidden(&mut self) -> bool {
+        let Some(cursor) = &self.current else { return false };
+        while let Some(numbered) = self.drops.ranges().get(self.next_drop) {
+            if *cursor.key() < *numbered.drop.to {
+                return *numbered.drop.from <= *cursor.key() && numbered.hides(self.tables[self.next - 1].info.age());
+            }
+            self.next_drop += 1;
+        }
+        false
     }
 }
 
@@ -136,9 +169,7 @@ impl Cursor for RunCursor {
                 self.current = None;
                 continue;
             }
-            let hidden =
-                self.overlaps_drops && self.current.as_ref().is_some_and(|cursor| self.is_hidden(cursor.key()));
-            if !hidden {
+            if !self.is_hidden() {
                 return Ok(true);
             }
         }

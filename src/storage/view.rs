@@ -24,6 +24,7 @@ pub(crate) const LEVELS: usize = 8;
 pub(crate) type Replacements = BTreeMap<u64, Vec<Arc<Table>>>;
 
 /// The tables at one moment.
+#[derive(Default)]
 pub(crate) struct TableView {
     pub(crate) id: u64,
     /// Runs by level: newest first in levels 0 and 1, at most one in each deeper level.
@@ -53,17 +54,17 @@ impl TableView {
     /// Looks `key` up without waiting for a device.
     #[inline]
     pub(crate) fn get_cached(&self, key: &[u8]) -> Result<TableLookup, Error> {
-        self.lookup(&TableProbe { key, hash: KeyHash::of(key), reads: ReadMode::Cached })
+        self.lookup(&self.probe(key, ReadMode::Cached))
     }
 
     /// Like [`Self::get_cached`], for a key that was cold a moment ago.
     pub(crate) fn get_again(&self, key: &[u8]) -> Result<TableLookup, Error> {
-        self.lookup(&TableProbe { key, hash: KeyHash::of(key), reads: ReadMode::Retry })
+        self.lookup(&self.probe(key, ReadMode::Retry))
     }
 
     /// Looks `key` up; may block on the device.
     pub(crate) fn get(&self, key: &[u8]) -> Result<Option<BlockValue>, Error> {
-        match self.lookup(&TableProbe { key, hash: KeyHash::of(key), reads: ReadMode::Blocking })? {
+        match self.lookup(&self.probe(key, ReadMode::Blocking))? {
             TableLookup::Found(value) => Ok(Some(value)),
             TableLookup::Absent | TableLookup::Cold => Ok(None),
         }
@@ -102,21 +103,24 @@ impl TableView {
     }
 
     pub(crate) fn stats(&self) -> [LevelStats; LEVELS] {
-        self.levels.each_ref().map(|runs| {
-            let tables = || runs.iter().flat_map(Run::tables);
-            LevelStats {
-                runs: runs.len(),
-                tables: tables().count(),
-                bytes: tables().map(|table| table.info.bytes).sum(),
-                keys: tables().map(|table| table.info.keys).sum(),
-            }
+        self.levels.each_ref().map(|runs| LevelStats {
+            runs: runs.len(),
+            tables: runs.iter().map(|run| run.tables().len()).sum(),
+            bytes: runs.iter().map(Run::bytes).sum(),
+            keys: runs.iter().map(Run::keys).sum(),
         })
+    }
+
+    /// Prepares the lookup of `key` in any number of runs.
+    #[inline]
+    pub(crate) fn probe<'a>(&'a self, key: &'a [u8], reads: ReadMode) -> TableProbe<'a> {
+        TableProbe { key, hash: KeyHash::of(key), drop: self.drops.containing(key), reads }
     }
 
     #[inline]
     fn lookup(&self, probe: &TableProbe<'_>) -> Result<TableLookup, Error> {
         for run in self.runs() {
-            match run.get(probe, &self.drops)? {
+            match run.get(probe)? {
                 TableLookup::Absent => {}
                 found => return Ok(found),
             }

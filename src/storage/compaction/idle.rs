@@ -17,8 +17,8 @@ use crate::compaction::plan::{CompactionPlan, plan_full_merge};
 use crate::compaction::unreadable::UnreadableTables;
 use crate::error::Error;
 use crate::options::Options;
-use crate::run::{Run, TableProbe};
-use crate::table::{KeyHash, ReadMode, Table, TableLookup};
+use crate::run::Run;
+use crate::table::{ReadMode, Table, TableLookup};
 use crate::view::TableView;
 
 /// One second of idle time is required per this many bytes of tables.
@@ -131,11 +131,10 @@ fn superseded_bytes(view: &TableView) -> Result<u64, Error> {
 fn superseded_entry_bytes(table: &Table, older: &[&Run], view: &TableView) -> Result<u64, Error> {
     let mut bytes = 0;
     for key in [&table.info.first[..], &table.info.last[..]] {
-        let probe = TableProbe { key, hash: KeyHash::of(key), reads: ReadMode::Blocking };
+        let probe = view.probe(key, ReadMode::Blocking);
         for run in older {
-            if !matches!(run.get(&probe, &view.drops)?, TableLookup::Absent) {
-                let keys: u64 = run.tables().iter().map(|table| table.info.keys).sum();
-                bytes += run.bytes() / keys.max(1) / 2;
+            if !matches!(run.get(&probe)?, TableLookup::Absent) {
+                bytes += run.bytes() / run.keys().max(1) / 2;
                 break;
             }
         }

@@ -85,21 +85,23 @@ pub(crate) fn plan(
         }
         _ => move_down(view, (options, room), level, unreadable),
     });
-    let plans: Vec<_> = plans.filter(|plan| !unreadable.blocks(plan)).collect();
-    first_that_fits(plans, view, (room, unreadable))
+    first_that_fits(plans.filter(|plan| !unreadable.blocks(plan)), view, (room, unreadable))
         .or_else(|| plan_drop_cleanup(view, unreadable).map(CompactionPlan::Merge))
 }
 
 /// The first of `plans` that is certain to write at most `room` bytes. Failing that, the smallest plan, or a smaller
 /// step that merges deletes with the values they hide: it writes less than it reads, so it may still fit.
 fn first_that_fits(
-    plans: Vec<CompactionPlan>,
+    plans: impl IntoIterator<Item = CompactionPlan>,
     view: &TableView,
     (room, unreadable): (u64, &UnreadableTables),
 ) -> Option<CompactionPlan> {
-    let (short, long): (Vec<_>, Vec<_>) = plans.into_iter().partition(|plan| plan.bytes() <= room);
-    if let Some(plan) = short.into_iter().next() {
-        return Some(plan);
+    let mut long = Vec::new();
+    for plan in plans {
+        if plan.bytes() <= room {
+            return Some(plan);
+        }
+        long.push(plan);
     }
     let step = plan_smallest(view, room)
         .map(CompactionPlan::Merge)
@@ -184,7 +186,7 @@ pub(crate) fn plan_full_merge(
         level if level < deepest => move_down(view, (options, room), level, unreadable),
         _ => None,
     };
-    first_that_fits(plan.into_iter().collect(), view, (room, unreadable))
+    first_that_fits(plan, view, (room, unreadable))
 }
 
 /// Merges all of level 0, or as many of its oldest runs as fit in `room`.
@@ -218,7 +220,7 @@ pub(crate) fn reclaim(
     } else if view.levels[0].len() >= options.level0_runs {
         return plan_full_merge(view, room, unreadable);
     }
-    first_that_fits(vec![CompactionPlan::Merge(slice_level1(view, room, slice))], view, (bytes, unreadable))
+    first_that_fits([CompactionPlan::Merge(slice_level1(view, room, slice))], view, (bytes, unreadable))
 }
 
 /// The level 1 runs that move down first. Each pass over the keys rewrites level 2, so after a burst of writes it takes
@@ -333,21 +335,17 @@ fn move_down(
     unreadable: &UnreadableTables,
 ) -> Option<CompactionPlan> {
     let run = view.levels.get(level)?.first()?;
-    let below = view.levels.get(level + 1)?;
-    let overlap = |table: &Table| -> Vec<Arc<Table>> {
-        let span = KeyBounds { from: &table.info.first, to: None };
-        let overlapping = below.iter().flat_map(|run| run.overlapping(span));
-        overlapping.filter(|other| other.info.first <= table.info.last).map(Arc::clone).collect()
-    };
+    let below = view.levels.get(level + 1)?.first();
+    let overlap = |table: &Table| below.map_or(&[][..], |run| run.overlapping_table(&table.info));
     let cost = |table: &Table| {
-        let bytes: u64 = overlap(table).iter().map(|other| other.info.bytes).sum();
-        bytes as f64 / table.info.bytes.max(1) as f64
+        let overlap = overlap(table);
+        let can_move = !unreadable.contains(table) && !overlap.iter().any(|other| unreadable.contains(other));
+        let bytes: u64 = overlap.iter().map(|other| other.info.bytes).sum();
+        can_move.then(|| bytes as f64 / table.info.bytes.max(1) as f64)
     };
-    let can_move = |table: &&Arc<Table>| {
-        !unreadable.contains(table) && !overlap(table).iter().any(|other| unreadable.contains(other))
-    };
-    let table = run.tables().iter().filter(can_move).min_by(|a, b| cost(a).total_cmp(&cost(b)))?;
-    let mut overlapping = overlap(table);
+    let costs = run.tables().iter().filter_map(|table| Some((table, cost(table)?)));
+    let (table, _) = costs.min_by(|(_, a), (_, b)| a.total_cmp(b))?;
+    let mut overlapping = overlap(table).to_vec();
     let target = level as u8 + 1;
     if overlapping.is_empty() {
         return Some(CompactionPlan::Move { table: Arc::clone(table), level: target });
@@ -362,7 +360,8 @@ fn move_down(
 fn plan_drop_cleanup(view: &TableView, unreadable: &UnreadableTables) -> Option<MergePlan> {
     for (level, runs) in view.levels.iter().enumerate() {
         for (index, run) in runs.iter().enumerate() {
-            let can_clean = |table: &&Arc<Table>| table.info.overlaps_drops(&view.drops) && !unreadable.contains(table);
+            let can_clean =
+                |table: &&Arc<Table>| view.drops.hiding(&table.info).next().is_some() && !unreadable.contains(table);
             let Some(table) = run.tables().iter().find(can_clean) else { continue };
             let mut older = runs.get(index + 1..).unwrap_or(&[]).to_vec();
             older.append(&mut deeper(view, level + 1));

@@ -83,9 +83,7 @@ fn candidates(view: &TableView) -> impl Iterator<Item = (usize, &Arc<Table>)> {
 }
 
 fn is_deepest(view: &TableView, level: usize, table: &Table) -> bool {
-    let span = KeyBounds { from: &table.info.first, to: None };
-    let is_below = |run: &Run| run.overlapping(span).first().is_some_and(|below| below.info.first <= table.info.last);
-    !view.levels.iter().skip(level + 1).flatten().any(is_below)
+    view.levels.iter().skip(level + 1).flatten().all(|run| run.overlapping_table(&table.info).is_empty())
 }
 
 /// Whether at least half of the expiring entries in a sample of `table` can be dropped now.

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use annulus_base::types::Lsn;
 
 use crate::manifest::format::{ManifestEdit, PlacedTable};
-use crate::range_drop::{NumberedDrop, RangeDrops};
+use crate::range_drop::RangeDrops;
 use crate::table::{BOUND_BYTES, common_len, shorten_first, shorten_last};
 use crate::view::LEVELS;
 use crate::wal::WalMetadata;
@@ -73,9 +73,7 @@ impl ManifestState {
                 return Err("an edit adds a duplicate SSTable");
             }
         }
-        for drop in &edit.drops {
-            self.drops.insert(drop.clone());
-        }
+        self.drops.extend(edit.drops.iter().cloned());
         self.key_counts = edit.key_counts.or(self.key_counts);
         self.flushed_to = edit.flushed_to.unwrap_or(self.flushed_to).max(self.flushed_to);
         self.segments.extend(&edit.segments);
@@ -89,22 +87,17 @@ impl ManifestState {
     /// Removes the drops that can no longer hide anything: no table in their range is older, and neither is the
     /// unflushed WAL. A removed drop may reappear after a restart, which is harmless.
     pub(crate) fn prune_drops(&mut self) {
-        let ManifestState { tables, drops, flushed_to, .. } = self;
-        if drops.ranges().is_empty() {
-            return;
-        }
-        let is_older = |old: &NumberedDrop, placed: &PlacedTable| {
-            old.hides(placed.info.age()) && placed.info.last >= old.drop.from && placed.info.first < old.drop.to
-        };
-        drops.retain(|old| old.drop.lsn > *flushed_to || tables.values().any(|placed| is_older(old, placed)));
+        self.drops.prune(self.tables.values().map(|placed| &placed.info), self.flushed_to);
     }
 
-    /// Shortens the bounds of tables with long keys. A manifest file may still contain the full keys; edits derived
-    /// from the shortened bounds are valid for both.
-    pub(crate) fn shorten_bounds(&mut self) {
-        let is_short = |placed: &PlacedTable| placed.info.first.len().max(placed.info.last.len()) <= BOUND_BYTES;
-        if self.tables.values().all(is_short) {
-            return;
+    /// Shortens the bounds of tables with long keys, and returns the numbers of the tables that it changed. A manifest
+    /// file may still contain the full keys; edits derived from the shortened bounds are valid for both.
+    pub(crate) fn shorten_bounds(&mut self) -> Vec<u64> {
+        let lens = |placed: &PlacedTable| (placed.info.first.len(), placed.info.last.len());
+        let all = self.tables.iter().map(|(number, placed)| (*number, lens(placed)));
+        let long: Vec<_> = all.filter(|(_, (first, last))| *first.max(last) > BOUND_BYTES).collect();
+        if long.is_empty() {
+            return Vec::new();
         }
         let mut tables: Vec<_> = self.tables.values_mut().collect();
         tables.sort_by(|a, b| (a.level, a.run, &a.info.first).cmp(&(b.level, b.run, &b.info.first)));
@@ -120,6 +113,8 @@ impl ManifestState {
         if let Some(last) = before {
             shorten_last(&mut last.info.last, 0);
         }
+        let shortened = long.into_iter().filter(|(number, before)| lens(&self.tables[number]) != *before);
+        shortened.map(|(number, _)| number).collect()
     }
 
     /// An edit that builds this state from scratch.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use annulus_base::types::Lsn;
 
-use crate::range_drop::{RangeDrops, TableAge};
+use crate::range_drop::TableAge;
 use crate::table::reader::TableFile;
 
 /// The metadata of a table that is known without opening it.
@@ -37,11 +37,6 @@ impl TableInfo {
     #[inline]
     pub(crate) fn age(&self) -> TableAge {
         TableAge { max_lsn: self.max_lsn, cleaned: self.cleaned }
-    }
-
-    /// Whether range drops may hide some of its entries.
-    pub(crate) fn overlaps_drops(&self, drops: &RangeDrops) -> bool {
-        drops.overlaps((&self.first, &self.last), self.age())
     }
 }
 

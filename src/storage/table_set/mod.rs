@@ -9,10 +9,11 @@
 //!
 //! Opening is in `open`. The engine owns the memtables, the WAL and the directory lock.
 
+mod next_view;
 mod open;
 mod rewrite;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -32,12 +33,14 @@ use crate::options::Options;
 use crate::range_drop::{NumberedDrop, RangeDrops, TableAge};
 use crate::run::Run;
 use crate::table::{Compression, RunOptions, RunWriter, Table, TableContext, TableFile, TableOptions, table_path};
-use crate::view::{LEVELS, TableView};
+use crate::table_set::next_view::{ChangedTables, next_view};
+use crate::view::TableView;
 
 pub(crate) use crate::compaction::Compactor;
 pub(crate) use crate::flush::{Flush, FlushInfo};
 pub(crate) use crate::manifest::ManifestEdit;
 pub(crate) use crate::range_drop::RangeDrop;
+pub(crate) use crate::table_set::next_view::build_view;
 pub(crate) use crate::table_set::open::LoadedTables;
 pub(crate) use crate::table_set::rewrite::RewrittenTables;
 
@@ -72,8 +75,6 @@ struct LiveManifest {
     state: ManifestState,
     /// Active range drops that are only in the WAL, because the manifest could not grow on a full disk.
     pending_drops: Vec<NumberedDrop>,
-    /// Number of views built so far.
-    views: u64,
 }
 
 impl TableSet {
@@ -116,7 +117,7 @@ impl TableSet {
         let numbered = |drop: &RangeDrop| NumberedDrop { number: self.shared.next_number(), drop: drop.clone() };
         let new: Vec<_> = ranges.iter().map(numbered).collect();
         let mut drops = RangeDrops::default();
-        new.iter().for_each(|drop| drops.insert(drop.clone()));
+        drops.extend(new.iter().cloned());
         let view = self.view();
         let is_covered = |table: &&Arc<Table>| drops.covers((&table.info.first, &table.info.last), table.info.age());
         let covered = view.runs().flat_map(Run::tables).filter(is_covered);
@@ -353,13 +354,15 @@ impl LiveManifest {
         let corrupt = |what| Error::corrupt(&context.dir, 0, what);
         self.state.apply(edit).map_err(corrupt)?;
         self.state.prune_drops();
-        self.state.shorten_bounds();
+        let mut changed: BTreeSet<u64> = self.state.shorten_bounds().into_iter().collect();
+        changed.extend(&edit.removed);
+        changed.extend(edit.trimmed.iter().map(|(number, _)| number));
+        changed.extend(edit.added.iter().map(|placed| placed.info.number));
         let old = view.load_full();
-        for table in old.runs().flat_map(Run::tables) {
+        for table in old.runs().flat_map(Run::tables).filter(|table| changed.contains(&table.info.number)) {
             files.insert(table.info.number, Arc::clone(&table.file));
         }
-        self.views += 1;
-        let new = build_view(&self.state, context, (self.views, &files))?;
+        let new = next_view(&old, &self.state, context, &ChangedTables { numbers: &changed, files: &files })?;
         view.store(Arc::new(new));
         // Retire files only now: a table dropped while it is still referenced must keep its file.
         for number in edit.removed.iter().filter(|number| !self.state.tables.contains_key(number)) {
@@ -371,33 +374,7 @@ impl LiveManifest {
     }
 }
 
-/// Builds the view of `state`, reusing the handles in `files`.
-pub(crate) fn build_view(
-    state: &ManifestState,
-    context: &Arc<TableContext>,
-    (id, files): (u64, &HashMap<u64, Arc<TableFile>>),
-) -> Result<TableView, Error> {
-    let mut runs: BTreeMap<(u8, u64), Vec<Arc<Table>>> = BTreeMap::new();
-    for placed in state.tables.values() {
-        let (number, bytes) = (placed.info.number, placed.info.bytes);
-        let file = files.get(&number).map(Arc::clone);
-        let file = file.unwrap_or_else(|| Arc::new(TableFile::new(context, number, bytes)));
-        let table = Arc::new(Table { info: placed.info.clone(), file });
-        runs.entry((placed.level, placed.run)).or_default().push(table);
-    }
-    let mut levels: [Vec<Run>; LEVELS] = Default::default();
-    // Descending run numbers, so newest first.
-    for ((level, run), mut tables) in runs.into_iter().rev() {
-        tables.sort_by(|a, b| a.info.first.cmp(&b.info.first));
-        if let Some(pair) = tables.windows(2).find(|pair| pair[0].info.last >= pair[1].info.first) {
-            return Err(Error::corrupt(pair[1].file.path(), 0, "the SSTable overlaps another in its run"));
-        }
-        if let Some(level) = levels.get_mut(usize::from(level)) {
-            level.push(Run::new(run, tables));
-        }
-    }
-    Ok(TableView { id, levels, drops: Arc::new(state.drops.clone()) })
-}
-
+#[cfg(test)]
+mod scale_tests;
 #[cfg(test)]
 pub(crate) mod tests;

@@ -4,7 +4,6 @@
 //! Invariant: a file is removed only after a manifest without it is on stable storage. The manifest that was read may
 //! exist only in the page cache, if the device failed during an earlier run.
 
-use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -66,7 +65,7 @@ impl LoadedTables {
             open_tables: OpenTables::new(options.open_tables),
             obsolete_tables: Mutex::new(Vec::new()),
         });
-        let view = build_view(&state, &context, (1, &HashMap::new()))?;
+        let view = build_view(&state, &context)?;
         reject_future_format(&view)?;
         Ok(LoadedTables { state, context, view, is_new, recounted: None, findings })
     }
@@ -169,7 +168,7 @@ impl LoadedTables {
             numbers: Arc::new(AtomicU64::new(state.next_number)),
             view: ArcSwap::from_pointee(view),
             counters: BackgroundCounters::default(),
-            manifest: Mutex::new(LiveManifest { file, state, pending_drops: Vec::new(), views: 1 }),
+            manifest: Mutex::new(LiveManifest { file, state, pending_drops: Vec::new() }),
         };
         Ok(TableSet { shared: Arc::new(shared) })
     }

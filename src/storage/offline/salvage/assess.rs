@@ -168,7 +168,7 @@ impl Assessment {
             self.add_table(&path, PlacedTable { level: 0, run: 0, info }, &found);
         }
         remains.drops.sort_by_key(|drop| drop.number);
-        remains.drops.into_iter().for_each(|drop| self.drops.insert(drop));
+        self.drops.extend(remains.drops);
         self.next_number = self.next_number.max(remains.next_number);
         self.wal = WalMetadata::default();
         Ok(())
@@ -218,7 +218,7 @@ impl Assessment {
         // because its number determines which tables already have it applied.
         drops.sort_by_key(|numbered| (numbered.drop.lsn, Reverse(numbered.number)));
         self.drops = RangeDrops::default();
-        drops.into_iter().for_each(|drop| self.drops.insert(drop));
+        self.drops.extend(drops);
     }
 
     fn list_removed(&mut self, dir: &Path, names: &[String]) {

@@ -1,6 +1,6 @@
 //! Reads the entries of a store that no process has open, without changing any file.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -56,7 +56,7 @@ impl StoreContents {
     }
 
     pub(super) fn of_tables(state: &ManifestState, context: &Arc<TableContext>) -> Result<StoreContents, Error> {
-        let tables = build_view(state, context, (1, &HashMap::new()))?;
+        let tables = build_view(state, context)?;
         Ok(StoreContents { tables, logged: BTreeMap::new(), _lock: None })
     }
 
