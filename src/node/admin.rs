@@ -28,6 +28,7 @@ use crate::command::{ClusterSettingChange, RedisSetting, SettingDrift};
 use crate::config::{Change, ChangeError, OutputClass, Settings, ValueError};
 use crate::node::autoscale::AutoscaleSettings;
 use crate::node::cluster_settings::ClusterSettings;
+use crate::node::fd_budget::FdBudget;
 use crate::node::identity::check_levels;
 use crate::node::logging::LogControl;
 use crate::node::security::Security;
@@ -58,7 +59,7 @@ pub(crate) struct NodeAdmin {
     pub(super) started: Duration,
     pub(super) log: Option<LogControl>,
     pub(super) store: Options,
-    clients_ceiling: u64,
+    fd_budget: FdBudget,
     repair: OnceLock<RepairServices>,
     pub(super) cluster: OnceLock<Arc<Cluster>>,
     pub(super) cluster_settings: ClusterSettings,
@@ -87,8 +88,7 @@ pub(super) struct AdminParts {
     pub(super) buffers: Arc<BufferBudget>,
     pub(super) log: Option<LogControl>,
     pub(super) store: Options,
-    /// The most client connections that the machine allows.
-    pub(super) clients_ceiling: u64,
+    pub(super) fd_budget: FdBudget,
 }
 
 impl NodeAdmin {
@@ -107,7 +107,7 @@ impl NodeAdmin {
             buffers,
             log,
             store,
-            clients_ceiling,
+            fd_budget,
         } = parts;
         replica.changes().enable_events(settings.event_classes().is_enabled());
         Arc::new(NodeAdmin {
@@ -128,7 +128,7 @@ impl NodeAdmin {
             buffers,
             log,
             store,
-            clients_ceiling,
+            fd_budget,
             repair: OnceLock::new(),
             cluster: OnceLock::new(),
             cluster_settings: ClusterSettings::new(settings),
@@ -262,8 +262,8 @@ impl NodeAdmin {
     fn apply_settings(&self, settings: &Settings, before: &Settings) -> Result<(), String> {
         let clients = settings.count("max-clients");
         let has_changed = |name| settings.value(name) != before.value(name);
-        if has_changed("max-clients") && clients > self.clients_ceiling && clients > self.registry.limit() {
-            let ceiling = self.clients_ceiling;
+        if has_changed("max-clients") && clients > self.fd_budget.clients && clients > self.registry.limit() {
+            let ceiling = self.fd_budget.clients;
             return Err(format!("the open-file limit allows {ceiling} clients; raise `ulimit -n` and restart"));
         }
         if has_changed("requirepass") {
@@ -272,7 +272,9 @@ impl NodeAdmin {
         if let Some(log) = self.log.as_ref().filter(|_| has_changed("log-level")) {
             log.set_level(settings.text("log-level"))?;
         }
-        self.registry.set_limit(clients.min(self.clients_ceiling));
+        // It is never raised again, because lowering `max-clients` closes no connection.
+        self.replica.engine().lower_open_tables_limit(self.fd_budget.open_tables(settings));
+        self.registry.set_limit(clients.min(self.fd_budget.clients));
         let new = tunables(settings);
         let pairs = [
             (&self.tunables.slowlog_max_len, new.slowlog_max_len),

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use annulus_base::types::PartitionLayout;
-use annulus_storage::{Durability, FOLDER, LevelStats, Options, STAGED_BYTES, Stats};
+use annulus_storage::{Durability, Engine, FOLDER, LevelStats, Options, STAGED_BYTES, Stats};
 
 use crate::config::Settings;
 use crate::status::MemoryBudget;
@@ -56,7 +56,8 @@ pub(super) fn budgets(stats: &Stats, options: &Options) -> Vec<MemoryBudget> {
 }
 
 /// Returns the engine's remaining statistics by name.
-pub(super) fn info_fields(stats: &Stats, options: &Options) -> Vec<(&'static str, u64)> {
+pub(super) fn info_fields(stats: &Stats, engine: &Engine) -> Vec<(&'static str, u64)> {
+    let filters = engine.filter_memory();
     let sum = |of: fn(&LevelStats) -> u64| stats.levels.iter().map(of).sum();
     let runs = |level: usize| stats.levels.get(level).map_or(0, |level| level.runs as u64);
     vec![
@@ -72,10 +73,12 @@ pub(super) fn info_fields(stats: &Stats, options: &Options) -> Vec<(&'static str
         ("compaction_waiting_bytes", stats.compaction_bytes),
         ("tables", sum(|level| level.tables as u64)),
         ("tables_open", stats.open_tables as u64),
-        ("tables_open_limit", options.open_tables as u64),
+        ("tables_open_limit", engine.open_tables_limit() as u64),
         ("tables_damaged", stats.damage.len() as u64),
         ("table_bytes", sum(|level| level.bytes)),
         ("table_keys", sum(|level| level.keys)),
+        ("table_filter_bytes", filters.needed_bytes),
+        ("table_filter_limit_bytes", filters.limit_bytes),
         ("level0_runs", runs(0)),
         ("level1_runs", runs(1)),
     ]

@@ -7,8 +7,10 @@ use annulus_model::membership::SMALL_CLUSTER_MEMBERS;
 
 use crate::config::Settings;
 
-/// SSTables that the store keeps open if the limit allows.
+/// SSTables that the store keeps open if the limit allows, even at the expense of connections.
 const TABLE_FILES: u64 = 1_024;
+/// SSTables that it keeps open if connections do not need the descriptors: enough for a few terabytes.
+const MAX_TABLE_FILES: u64 = 1 << 17;
 /// All other descriptors: WAL segments, manifests, SSTables being written, the HTTP port, standard streams and the
 /// runtimes' own.
 const OTHER_FILES: u64 = 192;
@@ -20,15 +22,23 @@ const PEER_FILES: u64 = FILES_PER_PEER * 1_000;
 /// How many files of each kind may be open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct FdBudget {
-    /// SSTables of the store.
-    pub(super) tables: u64,
+    /// SSTables of the store, however many clients are allowed.
+    tables: u64,
     /// Client connections.
     pub(super) clients: u64,
 }
 
-/// Returns the open-file limit that a node with these settings needs.
+impl FdBudget {
+    /// Returns how many SSTables may be open. The store also gets what neither `max-clients` nor any peers can use.
+    pub(super) fn open_tables(self, settings: &Settings) -> usize {
+        let unused = self.clients.saturating_sub(settings.count("max-clients") + PEER_FILES);
+        self.tables.saturating_add(unused).min(MAX_TABLE_FILES) as usize
+    }
+}
+
+/// Returns the open-file limit that a node with these settings can use.
 pub(super) fn wanted_files(settings: &Settings) -> u64 {
-    settings.count("max-clients") + TABLE_FILES + OTHER_FILES + PEER_FILES
+    settings.count("max-clients") + MAX_TABLE_FILES + OTHER_FILES + PEER_FILES
 }
 
 /// Divides `open_files`: the store gets up to half, and connections get the rest. If the store has its full share, up
@@ -44,7 +54,19 @@ pub(super) fn divide(open_files: u64, members: usize) -> FdBudget {
 
 #[cfg(test)]
 mod tests {
-    use super::{FdBudget, divide};
+    use super::{FdBudget, divide, wanted_files};
+    use crate::config::Settings;
+
+    #[test]
+    fn store_gets_what_connections_cannot_use() {
+        let settings = Settings::new();
+        let wanted = wanted_files(&settings);
+        for (open_files, tables) in
+            [(1024, 320), (13_216, 1024), (65_536, 53_344), (wanted, 131_072), (u64::MAX, 131_072)]
+        {
+            assert_eq!(divide(open_files, 3).open_tables(&settings), tables, "{open_files}");
+        }
+    }
 
     #[test]
     fn store_keeps_its_share_under_low_limits() {

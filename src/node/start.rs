@@ -114,7 +114,7 @@ impl Node {
         let identity = identity(&resources, config, (&candidate, &addresses), ledger.facts().node_number);
         let fd_budget = fd_budget::divide(resources.open_files, member_count(&ledger)?);
         let mut store = engine_options::options(settings, dir, incarnation.ledger.facts().layout);
-        store.open_tables = store.open_tables.min(fd_budget.tables as usize);
+        store.open_tables = fd_budget.open_tables(settings);
         let tokens = TokenSigner::new(&incarnation.ledger.facts().secret);
         let replica = Arc::new(open_replica(env, settings, &store, incarnation)?);
         let registry = Arc::new(ClientRegistry::new(client_limit(settings, fd_budget.clients)));
@@ -141,7 +141,7 @@ impl Node {
             buffers: BufferBudget::new(settings.bytes("connection-buffers-max") as usize),
             log,
             store,
-            clients_ceiling: fd_budget.clients,
+            fd_budget,
         };
         let admin = NodeAdmin::new(parts, settings, users);
         let services = services(&admin, settings, (tokens, wiring.cluster(&admin, settings)?))?;

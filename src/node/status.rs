@@ -102,7 +102,7 @@ fn store(admin: &NodeAdmin, settings: &Settings, stats: annulus_storage::Stats) 
         finished_ms: load(&admin.scrub_stats.finished_ms),
         damaged_collections: damaged.count() as u64,
     };
-    let mut fields = engine_options::info_fields(&stats, &admin.store);
+    let mut fields = engine_options::info_fields(&stats, engine);
     fields.extend([
         ("collections_damaged", scrub.damaged_collections),
         ("scrub_passes", load(&admin.scrub_stats.passes)),

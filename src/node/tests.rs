@@ -184,6 +184,20 @@ async fn config_set_works_with_low_open_file_limit() {
 }
 
 #[tokio::test]
+async fn store_returns_descriptors_when_max_clients_is_raised() {
+    let many = Resources { open_files: 50_000, ..resources(&Arc::new(SimDisk::new(1))) };
+    let net = Arc::clone(&many.env.net);
+    let node = Node::start(many, &config(&[])).await.expect("a new node");
+    let mut client = net.connect(node.identity().client_address).await.expect("the node listens");
+    for (clients, tables) in [(10_000, 37_808), (30_000, 17_808), (100, 17_808), (48_784, 1024)] {
+        assert_eq!(ask(&mut *client, &format!("CONFIG SET max-clients {clients}\r\n")).await, "+OK\r\n");
+        let info = ask(&mut *client, "INFO persistence\r\n").await;
+        assert!(info.contains(&format!("tables_open_limit:{tables}\r\n")), "{clients}: {info}");
+    }
+    node.stop().await.expect("nothing fails");
+}
+
+#[tokio::test]
 async fn failed_start_writes_nothing() {
     let disk = Arc::new(SimDisk::new(1));
     let (first, second) = (resources(&disk), resources(&Arc::new(SimDisk::new(2))));

@@ -1,15 +1,19 @@
 //! The block cache: decompressed data blocks, index blocks and Bloom filters read from SSTables.
 //!
-//! Every lookup consults filters and indexes, so these are *pinned* to their open table as long as they take at most
-//! three quarters of the limit. A pinned entry needs no cache lookup and is never evicted by a data block (measured:
-//! this saves a tenth of the cost of an absent key, and half that of a hot one). Beyond that share, they compete with
-//! data blocks.
+//! Every lookup consults filters and indexes, so these are *pinned* to their table as long as they take at most three
+//! quarters of the limit. A pinned entry needs no cache lookup and is never evicted by a data block (measured: this
+//! saves a tenth of the cost of an absent key, and half that of a hot one). Beyond that share, they compete with data
+//! blocks. Indexes leave room for all filters: a lookup needs a filter of each run but only one index block, which is
+//! also much smaller.
 //!
 //! Keys are ordered by hash, so the neighbours of a hot record are cold. A lookup therefore caches a record of medium
 //! size without the rest of its block, which lets four times as many records of 1 KB stay in memory.
 //!
-//! Invariant: the cache is bounded in bytes, including pinned entries. A table number is never reused within a process,
-//! so an entry cannot be mistaken for another table's.
+//! Invariant: the cache is bounded in bytes, including pinned entries. The exception is the tables' fences, which are
+//! always pinned. They exceed the limit if they leave less than an eighth of it, which other entries always keep. Fences
+//! that are loaded after filters and indexes have filled their share need only take an eighth for that.
+//!
+//! Invariant: a table number is never reused within a process, so an entry cannot be mistaken for another table's.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -80,12 +84,54 @@ impl Weighter<BlockKey, CacheEntry> for ByteWeighter {
     }
 }
 
+/// What a table pins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PinKind {
+    /// The list of a table's filter blocks or index blocks.
+    Fence,
+    Filter,
+    Index,
+}
+
+/// Bytes of pinned entries.
+#[derive(Debug, Default)]
+struct PinnedBytes {
+    total: u64,
+    fences: u64,
+    filters: u64,
+    /// The size of the filters of all live tables, whether pinned or not.
+    all_filters: u64,
+    /// What the capacity for other entries was last reduced by. At least `total`.
+    reserved: u64,
+}
+
+impl PinnedBytes {
+    fn update(&mut self, kind: PinKind, change: impl Fn(u64) -> u64) {
+        self.total = change(self.total);
+        match kind {
+            PinKind::Fence => self.fences = change(self.fences),
+            PinKind::Filter => self.filters = change(self.filters),
+            PinKind::Index => {}
+        }
+    }
+}
+
+/// The memory that the Bloom filters of a store need. Lookups read filters from disk if it exceeds the limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct FilterMemory {
+    /// The size of the filters of all SSTables.
+    pub needed_bytes: u64,
+    /// The part of the block cache that filters may take.
+    pub limit_bytes: u64,
+}
+
 /// The block cache, shared by all tables of an engine.
 pub(crate) struct BlockCache {
     // Clients cannot choose table numbers or offsets, so a fixed hash seed is safe.
     cache: Cache<BlockKey, CacheEntry, ByteWeighter, FixedState>,
     limit: u64,
-    pinned: Mutex<u64>,
+    pinned: Mutex<PinnedBytes>,
     hits: StripedCounter,
     misses: AtomicU64,
     waits: AtomicU64,
@@ -113,31 +159,68 @@ impl BlockCache {
         BlockCache {
             cache,
             limit: bytes,
-            pinned: Mutex::new(0),
+            pinned: Mutex::default(),
             hits: StripedCounter::default(),
             misses: AtomicU64::new(0),
             waits: AtomicU64::new(0),
         }
     }
 
-    /// Reserves `bytes` of the limit for data that an open table pins. Returns `false` if pinned data would exceed
-    /// three quarters of the limit.
-    pub(crate) fn pin(&self, bytes: usize) -> bool {
+    /// Reserves `bytes` of the limit for data that a table pins. Returns `false` if there is no room for that kind.
+    pub(crate) fn pin(&self, kind: PinKind, bytes: usize) -> bool {
         let mut pinned = self.pinned.lock();
-        let sum = pinned.saturating_add(bytes as u64);
-        if sum > self.limit / 4 * 3 {
+        let unpinned_filters = pinned.all_filters.saturating_sub(pinned.filters);
+        let room = match kind {
+            PinKind::Fence => u64::MAX,
+            PinKind::Filter => self.filter_limit(&pinned).saturating_sub(pinned.total - pinned.fences),
+            PinKind::Index => self.pin_limit().saturating_sub(pinned.total + unpinned_filters),
+        };
+        if bytes as u64 > room {
             return false;
         }
-        *pinned = sum;
-        self.cache.set_capacity(self.limit - sum);
+        pinned.update(kind, |sum| sum + bytes as u64);
+        self.resize(&mut pinned);
         true
     }
 
     /// Releases pinned bytes.
-    pub(crate) fn unpin(&self, bytes: usize) {
+    pub(crate) fn unpin(&self, kind: PinKind, bytes: usize) {
         let mut pinned = self.pinned.lock();
-        *pinned = pinned.saturating_sub(bytes as u64);
-        self.cache.set_capacity(self.limit - *pinned);
+        pinned.update(kind, |sum| sum.saturating_sub(bytes as u64));
+        self.resize(&mut pinned);
+    }
+
+    /// Sets the size of the filters of all live tables.
+    pub(crate) fn expect_filters(&self, bytes: u64) {
+        self.pinned.lock().all_filters = bytes;
+    }
+
+    pub(crate) fn filter_memory(&self) -> FilterMemory {
+        let pinned = self.pinned.lock();
+        FilterMemory { needed_bytes: pinned.all_filters, limit_bytes: self.filter_limit(&pinned) }
+    }
+
+    fn pin_limit(&self) -> u64 {
+        self.limit / 4 * 3
+    }
+
+    /// Fences that are loaded after indexes have filled their share take the room of data before that of filters.
+    fn filter_limit(&self, pinned: &PinnedBytes) -> u64 {
+        self.pin_limit().min((self.limit - self.min_capacity()).saturating_sub(pinned.fences))
+    }
+
+    /// The room that is always left for entries that are not pinned.
+    fn min_capacity(&self) -> u64 {
+        self.limit / 8
+    }
+
+    /// Resizes in steps, because each resize locks every shard and rounds down its number of ghost entries.
+    fn resize(&self, pinned: &mut PinnedBytes) {
+        let step = self.limit / 256;
+        if !(pinned.total..=pinned.total + 2 * step).contains(&pinned.reserved) {
+            pinned.reserved = pinned.total + step;
+            self.cache.set_capacity(self.limit.saturating_sub(pinned.reserved).max(self.min_capacity()));
+        }
     }
 
     #[inline]
@@ -173,7 +256,7 @@ impl BlockCache {
     }
 
     pub(crate) fn used_bytes(&self) -> u64 {
-        self.cache.weight() + *self.pinned.lock()
+        self.cache.weight() + self.pinned.lock().total
     }
 
     pub(crate) fn limit_bytes(&self) -> u64 {
@@ -185,7 +268,7 @@ impl BlockCache {
 mod tests {
     use std::sync::Arc;
 
-    use super::{BlockCache, BlockKey, CacheEntry};
+    use super::{BlockCache, BlockKey, CacheEntry, FilterMemory, PinKind};
 
     #[test]
     fn the_cache_stays_below_its_limit() {
@@ -208,12 +291,35 @@ mod tests {
         };
         fill();
         assert!(cache.used_bytes() > 900_000);
-        assert!(cache.pin(400_000));
-        assert!(!cache.pin(400_000), "more than three quarters");
+        assert!(cache.pin(PinKind::Filter, 400_000));
+        assert!(!cache.pin(PinKind::Filter, 400_000), "more than three quarters");
         assert!(cache.used_bytes() <= cache.limit_bytes() + 16, "{}", cache.used_bytes());
         fill();
         assert!(cache.used_bytes() <= cache.limit_bytes() + 16, "{}", cache.used_bytes());
-        cache.unpin(400_000);
-        assert!(cache.pin(500_000));
+        cache.unpin(PinKind::Filter, 400_000);
+        assert!(cache.pin(PinKind::Filter, 500_000));
+    }
+
+    #[test]
+    fn small_pins_rarely_resize_the_cache() {
+        let cache = BlockCache::new(1 << 20);
+        assert!(cache.pin(PinKind::Filter, 100));
+        let capacity = cache.cache.capacity();
+        assert!(cache.pin(PinKind::Filter, 4000));
+        cache.unpin(PinKind::Filter, 100);
+        assert_eq!(cache.cache.capacity(), capacity);
+        assert!(cache.pin(PinKind::Filter, 4000));
+        assert!(cache.cache.capacity() < capacity);
+    }
+
+    #[test]
+    fn indexes_leave_room_for_all_filters() {
+        let cache = BlockCache::new(1000);
+        cache.expect_filters(600);
+        assert!(cache.pin(PinKind::Fence, 50) && cache.pin(PinKind::Filter, 200));
+        assert!(!cache.pin(PinKind::Index, 101) && cache.pin(PinKind::Index, 100));
+        assert!(cache.pin(PinKind::Fence, 125), "a table cannot be read without its fences");
+        assert!(cache.pin(PinKind::Filter, 400) && !cache.pin(PinKind::Filter, 1));
+        assert_eq!(cache.filter_memory(), FilterMemory { needed_bytes: 600, limit_bytes: 700 });
     }
 }

@@ -39,6 +39,7 @@ mod visits;
 mod wal;
 
 pub use background_stats::WorkDone;
+pub use cache::FilterMemory;
 pub use count_delta::{Bucket, CountDelta};
 pub use detect::has_store;
 pub use engine::{

@@ -13,7 +13,7 @@ use crate::error::Error;
 use crate::merge::MergeCursor;
 use crate::range_drop::RangeDrops;
 use crate::run::{Run, RunCursor, TableProbe};
-use crate::table::{KeyBounds, KeyHash, ReadMode, ReadPattern, Table};
+use crate::table::{Bloom, KeyBounds, KeyHash, ReadMode, ReadPattern, Table};
 
 pub(crate) use crate::table::{BlockValue, TableLookup};
 
@@ -109,6 +109,12 @@ impl TableView {
             bytes: runs.iter().map(Run::bytes).sum(),
             keys: runs.iter().map(Run::keys).sum(),
         })
+    }
+
+    /// The size of the Bloom filters of all tables.
+    pub(crate) fn filter_bytes(&self) -> u64 {
+        let of_level = |(level, runs): (u8, &Vec<Run>)| Bloom::bits_for(runs.iter().map(Run::keys).sum(), level) / 8;
+        (0..).zip(&self.levels).map(of_level).sum()
     }
 
     /// Prepares the lookup of `key` in any number of runs.

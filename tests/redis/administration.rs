@@ -229,11 +229,14 @@ fn http_shows_metrics_and_health() {
         "# TYPE annulus_command_calls_total counter",
         "annulus_memory_limit_bytes{budget=\"memtables\"} 335544320",
         "annulus_memory_limit_bytes{budget=\"transactions\"} 134217728",
-        "annulus_engine{field=\"tables_open_limit\"} 1024",
+        "annulus_engine{field=\"tables_open\"} 0",
         "annulus_healthy 1",
     ] {
         assert!(metrics.lines().any(|found| found == line), "{line}: {metrics}");
     }
+    let limit = metrics.lines().find_map(|line| line.strip_prefix("annulus_engine{field=\"tables_open_limit\"} "));
+    let limit = limit.and_then(|text| text.parse::<u64>().ok());
+    assert!(limit.is_some_and(|limit| (1024..=131_072).contains(&limit)), "{metrics}");
     assert!(server.http("/nosuch").starts_with("HTTP/1.1 404"));
     let page = server.http("/");
     assert!(page.starts_with("HTTP/1.1 200") && page.contains("content-security-policy: default-src 'none'"), "{page}");

@@ -97,6 +97,11 @@ impl Engine {
         Ok(Engine { shared })
     }
 
+    /// Lowers [`Options::open_tables`] to `limit` if it is higher, and closes the excess files.
+    pub fn lower_open_tables_limit(&self, limit: usize) {
+        self.shared.tables.open_tables().lower_limit(limit);
+    }
+
     /// Leaves the files as [`Engine::close`] does, for an engine that is still shared. It stays usable.
     ///
     /// # Errors

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use annulus_base::metrics::HistogramSnapshot;
 
 use crate::background_stats::WorkDone;
-use crate::cache::CacheStats;
+use crate::cache::{CacheStats, FilterMemory};
 use crate::engine::Engine;
 use crate::view::LevelStats;
 use crate::wal::Stalled;
@@ -66,6 +66,18 @@ impl Stats {
 }
 
 impl Engine {
+    /// The memory that the Bloom filters need, and how much they may take.
+    #[must_use]
+    pub fn filter_memory(&self) -> FilterMemory {
+        self.shared.tables.filter_memory()
+    }
+
+    /// The current limit of open table files.
+    #[must_use]
+    pub fn open_tables_limit(&self) -> usize {
+        self.shared.tables.open_tables().limit()
+    }
+
     /// Returns the current statistics.
     #[must_use]
     pub fn stats(&self) -> Stats {
@@ -81,7 +93,7 @@ impl Engine {
         });
         Stats {
             staged_bytes: shared.staged_bytes.load(Ordering::Relaxed),
-            open_tables: shared.tables.open_tables(),
+            open_tables: shared.tables.open_tables().count(),
             log_segments: shared.wal.segments(),
             syncs: shared.wal.syncs(),
             stalls: shared.stalls.load(Ordering::Relaxed),

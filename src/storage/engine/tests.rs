@@ -183,7 +183,8 @@ fn last_flushed_memtable_serves_reads() {
     put(&engine, &one, b"1");
     engine.freeze().unwrap();
     assert!(engine.stats().kept_bytes > 0);
-    assert_eq!((get(&engine, &one), engine.stats().cache_bytes), (Some(b"1".to_vec()), 0));
+    let fences = engine.stats().cache_bytes;
+    assert_eq!((get(&engine, &one), engine.stats().cache_bytes), (Some(b"1".to_vec()), fences));
     // A drop also removes it from the kept memtable, which the next flush replaces.
     engine.drop_ranges(&mut || vec![ScanRange { from: key(1, 0, ""), to: key(1, 1, "") }]).unwrap();
     assert_eq!(get(&engine, &one), None);

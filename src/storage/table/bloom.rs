@@ -76,10 +76,14 @@ enum Kind {
 }
 
 impl Bloom {
+    /// The size in bits of the filters for this many keys in `level`.
+    pub(crate) fn bits_for(keys: u64, level: u8) -> u64 {
+        (keys as f64 * if level <= LAST_UPPER_LEVEL { UPPER_BITS } else { DEEP_BITS }) as u64
+    }
+
     /// Builds the contents of a filter block for `keys` in a table of `level`.
     pub(crate) fn encode(keys: &[KeyHash], level: u8) -> Vec<u8> {
-        let bits_of_key = if level <= LAST_UPPER_LEVEL { UPPER_BITS } else { DEEP_BITS };
-        let bits = (keys.len() as f64 * bits_of_key) as usize;
+        let bits = Bloom::bits_for(keys.len() as u64, level) as usize;
         let mut lines = vec![Line::default(); bits.div_ceil(8 * LINE_BYTES).max(1)];
         for key in keys {
             let line = key.line(lines.len());

@@ -53,7 +53,7 @@ pub(crate) struct TableCursor {
 impl TableCursor {
     /// Creates a cursor before the first key of `span`.
     pub(crate) fn new(table: &Arc<TableFile>, span: KeyBounds<'_>, access: ReadPattern) -> Result<Self, Error> {
-        let mut blocks = table.blocks()?;
+        let mut blocks = table.blocks();
         blocks.seek(span.from)?;
         Ok(TableCursor {
             blocks,

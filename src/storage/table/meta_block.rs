@@ -1,10 +1,10 @@
-//! A table's index blocks and filter blocks: decoded on first use, then pinned to the open table or stored in the block
+//! A table's index blocks and filter blocks: decoded on first use, then pinned to the table or stored in the block
 //! cache.
 
 use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 
-use crate::cache::CacheEntry;
+use crate::cache::{CacheEntry, PinKind};
 use crate::table::bloom::Bloom;
 use crate::table::entries::BlockCursor;
 use crate::table::fence::Fence;
@@ -28,8 +28,8 @@ impl<T> LazyBlock<T> {
     }
 }
 
-/// All filter blocks or all index blocks of a table, by first key. Pinned blocks count against the cache limit until
-/// this is dropped.
+/// All filter blocks or all index blocks of a table, by first key. This list and its pinned blocks count against the
+/// cache limit until it is dropped.
 pub(crate) struct LazyBlocks<T: MetaBlock> {
     fence: Fence<LazyBlock<T>>,
     context: Arc<TableContext>,
@@ -38,6 +38,7 @@ pub(crate) struct LazyBlocks<T: MetaBlock> {
 impl<T: MetaBlock> LazyBlocks<T> {
     /// Wraps a fence of blocks that are not loaded yet.
     pub(crate) fn new(fence: Fence<LazyBlock<T>>, context: &Arc<TableContext>) -> Self {
+        context.cache.pin(PinKind::Fence, fence.bytes());
         LazyBlocks { fence, context: Arc::clone(context) }
     }
 
@@ -60,8 +61,9 @@ impl<T: MetaBlock> Drop for LazyBlocks<T> {
     fn drop(&mut self) {
         let pinned: usize = self.pinned().map(|block| block.bytes()).sum();
         if pinned > 0 {
-            self.context.cache.unpin(pinned);
+            self.context.cache.unpin(T::PIN, pinned);
         }
+        self.context.cache.unpin(PinKind::Fence, self.fence.bytes());
     }
 }
 
@@ -69,6 +71,8 @@ impl<T: MetaBlock> Drop for LazyBlocks<T> {
 pub(crate) trait MetaBlock: Sized {
     /// The kind of the stored block.
     const KIND: BlockKind;
+    /// How the cache counts it once it is pinned.
+    const PIN: PinKind;
 
     /// Decodes a block's contents, or describes the corruption.
     fn decode(contents: Arc<[u8]>) -> Result<Self, &'static str>;
@@ -82,6 +86,7 @@ pub(crate) trait MetaBlock: Sized {
 
 impl MetaBlock for Bloom {
     const KIND: BlockKind = BlockKind::Filter;
+    const PIN: PinKind = PinKind::Filter;
 
     fn decode(contents: Arc<[u8]>) -> Result<Self, &'static str> {
         Bloom::decode(&contents)
@@ -102,6 +107,7 @@ impl MetaBlock for Bloom {
 
 impl MetaBlock for IndexBlock {
     const KIND: BlockKind = BlockKind::Index;
+    const PIN: PinKind = PinKind::Index;
 
     fn decode(contents: Arc<[u8]>) -> Result<Self, &'static str> {
         decode_fence(contents, |handle| handle)
@@ -135,7 +141,7 @@ pub(crate) fn decode_fence<T>(contents: Arc<[u8]>, item: impl Fn(BlockHandle) ->
 
 /// A reference to a filter or index block for the duration of a lookup.
 pub(crate) enum BlockRef<'a, T> {
-    /// Borrowed from the open table.
+    /// Borrowed from the table.
     Pinned(&'a T),
     /// Shared with the cache.
     Shared(Arc<T>),

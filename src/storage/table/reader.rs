@@ -6,6 +6,7 @@
 //! Invariant: a file is removed only after its last handle is dropped, and never by the reader thread that drops it: it
 //! is queued in `garbage` for compaction to remove.
 //!
+//! A table's metadata stays in memory when its file is closed, so only a lookup that has to read needs a descriptor.
 //! A lookup allocates only what it inserts into the cache.
 
 use std::cell::RefCell;
@@ -90,19 +91,20 @@ pub(crate) struct TableFile {
     bytes: u64,
     path: PathBuf,
     context: Arc<TableContext>,
-    open: ArcSwapOption<OpenTable>,
-    /// The filters, if they stay in memory when the table is closed. Reading them needs no locked instruction, which
-    /// would keep the CPU from loading the filters of several tables at once.
-    resident_filters: OnceLock<Arc<LazyBlocks<Bloom>>>,
+    open: ArcSwapOption<OpenFile>,
+    /// Reading it needs no locked instruction, which would keep the CPU from loading the filters of several tables at
+    /// once.
+    metadata: OnceLock<TableMetadata>,
     used: AtomicBool,
     obsolete: AtomicBool,
     has_cached_records: AtomicBool,
 }
 
-/// The file handle and fences of an open table.
-struct OpenTable {
-    file: Box<dyn File>,
-    filters: Arc<LazyBlocks<Bloom>>,
+struct OpenFile(Box<dyn File>);
+
+/// The fences of a table, with the blocks that are pinned to them.
+struct TableMetadata {
+    filters: LazyBlocks<Bloom>,
     index: LazyBlocks<IndexBlock>,
     /// Only the handle is kept, because the smallest and greatest key may be long.
     properties: BlockHandle,
@@ -121,7 +123,7 @@ impl TableFile {
             path: table_path(&context.dir, number),
             context: Arc::clone(context),
             open: ArcSwapOption::empty(),
-            resident_filters: OnceLock::new(),
+            metadata: OnceLock::new(),
             used: AtomicBool::new(false),
             obsolete: AtomicBool::new(false),
             has_cached_records: AtomicBool::new(false),
@@ -134,40 +136,35 @@ impl TableFile {
 
     /// Reads the table's properties; may block.
     pub(crate) fn properties(self: &Arc<Self>) -> Result<TableProperties, Error> {
-        let open = self.open_now()?;
-        let contents = self.read(&*open.file, open.properties, (BlockKind::Properties, ReadMode::Blocking))?;
+        let handle = self.metadata_now()?.properties;
+        let contents = self.read(handle, BlockKind::Properties, ReadMode::Blocking)?;
         let properties = contents.and_then(|contents| TableProperties::decode(&contents).ok());
-        properties.ok_or_else(|| self.corrupt(open.properties.offset, "cannot decode the SSTable properties"))
+        properties.ok_or_else(|| self.corrupt(handle.offset, "cannot decode the SSTable properties"))
     }
 
     /// Looks `key` up.
     pub(crate) fn get(self: &Arc<Self>, key: &[u8], hash: KeyHash, reads: ReadMode) -> Result<TableLookup, Error> {
-        let may_contain =
-            self.resident_filters.get().and_then(|filters| filters.floor(key)?.pinned.get()?.may_contain(hash).into());
-        if may_contain == Some(false) {
-            return Ok(TableLookup::Absent);
-        }
-        let open = self.opened(reads)?;
-        let Some(open) = open.as_deref() else { return Ok(TableLookup::Cold) };
-        if may_contain.is_none()
-            && let Some(part) = open.filters.floor(key)
-        {
-            match self.meta_block(open, part, reads)? {
+        let metadata = match (self.metadata.get(), reads) {
+            (Some(metadata), _) => metadata,
+            (None, ReadMode::Blocking) => self.load_metadata()?,
+            (None, ReadMode::Cached | ReadMode::Retry) => return Ok(TableLookup::Cold),
+        };
+        if let Some(part) = metadata.filters.floor(key) {
+            match self.meta_block(part, reads)? {
                 None => return Ok(TableLookup::Cold),
                 Some(filter) if !filter.may_contain(hash) => return Ok(TableLookup::Absent),
                 Some(_) => {}
             }
         }
-        let Some(part) = open.index.floor(key) else { return Ok(TableLookup::Absent) };
-        let Some(index) = self.meta_block(open, part, reads)? else { return Ok(TableLookup::Cold) };
+        let Some(part) = metadata.index.floor(key) else { return Ok(TableLookup::Absent) };
+        let Some(index) = self.meta_block(part, reads)? else { return Ok(TableLookup::Cold) };
         let Some(handle) = index.floor(key).copied() else { return Ok(TableLookup::Absent) };
-        self.get_in_block(open, handle, (key, hash), reads)
+        self.get_in_block(handle, (key, hash), reads)
     }
 
-    /// Opens the table for iteration over its data blocks.
-    pub(crate) fn blocks(self: &Arc<Self>) -> Result<BlockIter, Error> {
-        let (table, open) = (Arc::clone(self), self.open_now()?);
-        Ok(BlockIter { table, open, next_index_block: 0, index_block: None, next: 0 })
+    /// Starts an iteration over the table's data blocks.
+    pub(crate) fn blocks(self: &Arc<Self>) -> BlockIter {
+        BlockIter { table: Arc::clone(self), next_index_block: 0, index_block: None, next: 0 }
     }
 
     /// Marks the file as obsolete, so that it is removed after its last handle is dropped.
@@ -175,19 +172,24 @@ impl TableFile {
         self.obsolete.store(true, Ordering::Release);
     }
 
-    /// Whether the table was used since the last call.
-    pub(crate) fn take_used(&self) -> bool {
+    /// Whether the file was read since the last call.
+    pub(super) fn take_used(&self) -> bool {
         self.used.swap(false, Ordering::Relaxed)
     }
 
+    #[cfg(test)]
+    pub(super) fn is_open(&self) -> bool {
+        self.open.load().is_some()
+    }
+
     /// Closes the file. The next blocking reader reopens it.
-    pub(crate) fn close(&self) {
+    pub(super) fn close(&self) {
         self.open.store(None);
     }
 
-    /// The open table; `None` if it is closed and the reader may not block.
+    /// The open file; `None` if it is closed and the reader may not block.
     #[inline]
-    fn opened(self: &Arc<Self>, reads: ReadMode) -> Result<Guard<Option<Arc<OpenTable>>>, Error> {
+    fn file(self: &Arc<Self>, reads: ReadMode) -> Result<Guard<Option<Arc<OpenFile>>>, Error> {
         // Store only on change, so that cores reading the same table do not contend for the cache line.
         if !self.used.load(Ordering::Relaxed) {
             self.used.store(true, Ordering::Relaxed);
@@ -199,47 +201,55 @@ impl TableFile {
         }
     }
 
-    fn open_now(self: &Arc<Self>) -> Result<Arc<OpenTable>, Error> {
-        let open = self.opened(ReadMode::Blocking)?;
-        Ok(Guard::into_inner(open).expect("a blocking read always opens the SSTable"))
-    }
-
     #[cold]
-    fn open_file(self: &Arc<Self>) -> Result<Arc<OpenTable>, Error> {
+    fn open_file(self: &Arc<Self>) -> Result<Arc<OpenFile>, Error> {
         let file = self.context.disk.open(&self.path, OpenMode::Read).map_err(|source| self.io(source))?;
         let bytes = file.len().map_err(|source| self.io(source))?;
         if bytes != self.bytes {
             return Err(self.corrupt(bytes.min(self.bytes), "file size does not match the manifest"));
         }
+        let open = Arc::new(OpenFile(file));
+        // Another reader may have opened and registered it meanwhile.
+        if self.open.swap(Some(Arc::clone(&open))).is_none() {
+            self.context.open_tables.on_opened(self);
+        }
+        Ok(open)
+    }
+
+    /// Fills `bytes` from the file. Returns `false` if a non-blocking read would have to wait.
+    fn read_at(self: &Arc<Self>, bytes: &mut [u8], offset: u64, reads: ReadMode) -> Result<bool, Error> {
+        let open = self.file(reads)?;
+        let Some(OpenFile(file)) = open.as_deref() else { return Ok(false) };
+        let read = match reads {
+            ReadMode::Blocking => file.read_at(bytes, offset).map(|()| true),
+            ReadMode::Cached | ReadMode::Retry => file.read_if_cached(bytes, offset),
+        };
+        read.map_err(|source| self.io(source))
+    }
+
+    fn metadata_now(self: &Arc<Self>) -> Result<&TableMetadata, Error> {
+        self.metadata.get().map_or_else(|| self.load_metadata(), Ok)
+    }
+
+    #[cold]
+    fn load_metadata(self: &Arc<Self>) -> Result<&TableMetadata, Error> {
         let mut footer = [0; FOOTER_BYTES];
-        let offset = bytes.checked_sub(FOOTER_BYTES as u64);
+        let offset = self.bytes.checked_sub(FOOTER_BYTES as u64);
         let offset = offset.ok_or_else(|| self.corrupt(0, "the file is shorter than an SSTable footer"))?;
-        file.read_at(&mut footer, offset).map_err(|source| self.io(source))?;
+        self.read_at(&mut footer, offset, ReadMode::Blocking)?;
         let footer = Footer::decode(&footer).map_err(|bad| match bad {
             FooterError::Damaged(what) => self.corrupt(offset, what),
             FooterError::Future(version) => {
                 Error::FutureFormat { path: self.path.clone(), version, supported: FORMAT_VERSION }
             }
         })?;
-        let filters = match self.resident_filters.get() {
-            Some(filters) => Arc::clone(filters),
-            None => Arc::new(self.read_fence(&*file, footer.filters)?),
-        };
-        if self.resident_filters.get().is_none()
-            && self.context.open_tables.acquire_resident_filters()
-            && self.resident_filters.set(Arc::clone(&filters)).is_err()
-        {
-            self.context.open_tables.release_resident_filters();
-        }
-        let index = self.read_fence(&*file, footer.index)?;
-        let open = Arc::new(OpenTable { file, filters, index, properties: footer.properties });
-        self.open.store(Some(Arc::clone(&open)));
-        self.context.open_tables.on_opened(self);
-        Ok(open)
+        let filters = self.read_fence(footer.filters)?;
+        let index = self.read_fence(footer.index)?;
+        Ok(self.metadata.get_or_init(|| TableMetadata { filters, index, properties: footer.properties }))
     }
 
-    fn read_fence<T: MetaBlock>(&self, file: &dyn File, handle: BlockHandle) -> Result<LazyBlocks<T>, Error> {
-        let fence = match self.read(file, handle, (BlockKind::Fence, ReadMode::Blocking))? {
+    fn read_fence<T: MetaBlock>(self: &Arc<Self>, handle: BlockHandle) -> Result<LazyBlocks<T>, Error> {
+        let fence = match self.read(handle, BlockKind::Fence, ReadMode::Blocking)? {
             Some(contents) => {
                 decode_fence(contents, LazyBlock::new).map_err(|what| self.corrupt(handle.offset, what))?
             }
@@ -250,14 +260,13 @@ impl TableFile {
 
     #[inline]
     fn meta_block<'a, T: MetaBlock>(
-        &self,
-        open: &'a OpenTable,
+        self: &Arc<Self>,
         part: &'a LazyBlock<T>,
         reads: ReadMode,
     ) -> Result<Option<BlockRef<'a, T>>, Error> {
         match part.pinned.get() {
             Some(pinned_block) => Ok(Some(BlockRef::Pinned(pinned_block))),
-            None => Ok(self.load_meta_block(open, part, reads)?.map(BlockRef::Shared)),
+            None => Ok(self.load_meta_block(part, reads)?.map(BlockRef::Shared)),
         }
     }
 
@@ -265,8 +274,7 @@ impl TableFile {
     /// room.
     #[cold]
     fn load_meta_block<T: MetaBlock>(
-        &self,
-        open: &OpenTable,
+        self: &Arc<Self>,
         part: &LazyBlock<T>,
         reads: ReadMode,
     ) -> Result<Option<Arc<T>>, Error> {
@@ -275,7 +283,7 @@ impl TableFile {
         let found = match cached {
             Some(found) => found,
             None => {
-                let Some(contents) = self.read(&*open.file, part.handle, (T::KIND, reads))? else { return Ok(None) };
+                let Some(contents) = self.read(part.handle, T::KIND, reads)? else { return Ok(None) };
                 let decoded = T::decode(contents).map_err(|what| self.corrupt(part.handle.offset, what))?;
                 let decoded = Arc::new(decoded);
                 if !self.pin(part, &decoded) {
@@ -287,13 +295,13 @@ impl TableFile {
         Ok(Some(found))
     }
 
-    /// Pins a block to its open table. Returns `false` if too much is pinned already.
+    /// Pins a block to its table. Returns `false` if too much is pinned already.
     fn pin<T: MetaBlock>(&self, part: &LazyBlock<T>, decoded: &Arc<T>) -> bool {
         let bytes = decoded.bytes();
-        let pinned = self.context.cache.pin(bytes);
+        let pinned = self.context.cache.pin(T::PIN, bytes);
         if pinned && part.pinned.set(Arc::clone(decoded)).is_err() {
             // Another reader pinned it first.
-            self.context.cache.unpin(bytes);
+            self.context.cache.unpin(T::PIN, bytes);
         }
         pinned
     }
@@ -301,8 +309,7 @@ impl TableFile {
     /// Looks `key` up in the data block at `handle`.
     #[inline]
     fn get_in_block(
-        &self,
-        open: &OpenTable,
+        self: &Arc<Self>,
         handle: BlockHandle,
         (key, hash): (&[u8], KeyHash),
         reads: ReadMode,
@@ -327,7 +334,7 @@ impl TableFile {
             }
             other => other.is_some(),
         };
-        let Some(block) = self.read(&*open.file, handle, (BlockKind::Data, reads))? else {
+        let Some(block) = self.read(handle, BlockKind::Data, reads)? else {
             return Ok(TableLookup::Cold);
         };
         cache.record_miss(reads != ReadMode::Cached);
@@ -347,23 +354,18 @@ impl TableFile {
     /// Reads a block from the file, bypassing the block cache. Returns `None` if a non-blocking read would have to
     /// wait.
     fn read(
-        &self,
-        file: &dyn File,
+        self: &Arc<Self>,
         handle: BlockHandle,
-        how: (BlockKind, ReadMode),
+        kind: BlockKind,
+        reads: ReadMode,
     ) -> Result<Option<Arc<[u8]>>, Error> {
         self.check_handle(handle)?;
         STORED.with_borrow_mut(|stored| {
             stored.resize(handle.bytes as usize, 0);
-            match how.1 {
-                ReadMode::Blocking => file.read_at(stored, handle.offset).map_err(|source| self.io(source))?,
-                ReadMode::Cached | ReadMode::Retry => {
-                    if !file.read_if_cached(stored, handle.offset).map_err(|source| self.io(source))? {
-                        return Ok(None);
-                    }
-                }
+            if !self.read_at(stored, handle.offset, reads)? {
+                return Ok(None);
             }
-            block::open(stored, how.0).map(Some).map_err(|what| self.corrupt(handle.offset, what))
+            block::open(stored, kind).map(Some).map_err(|what| self.corrupt(handle.offset, what))
         })
     }
 
@@ -388,14 +390,12 @@ impl TableFile {
 
 impl Drop for TableFile {
     fn drop(&mut self) {
-        self.context.open_tables.on_dropped();
-        if self.resident_filters.get().is_some() {
-            self.context.open_tables.release_resident_filters();
+        // Close the file first, because removing an open file frees no space.
+        if self.open.swap(None).is_some() {
+            self.context.open_tables.on_dropped();
         }
         if *self.obsolete.get_mut() {
-            // Close the file first, because removing an open file frees no space.
-            let pinned = |open: Arc<OpenTable>| open.index.pinned().cloned().collect();
-            let index = self.open.swap(None).map_or_else(Vec::new, pinned);
+            let index = self.metadata.take().map_or_else(Vec::new, |it| it.index.pinned().cloned().collect());
             let has_cached_records = *self.has_cached_records.get_mut();
             self.context.obsolete_tables.lock().push(ObsoleteTable { number: self.number, index, has_cached_records });
         }
@@ -410,7 +410,6 @@ pub(crate) fn table_path(dir: &Path, number: u64) -> PathBuf {
 /// Iterates over the data blocks of a table in order.
 pub(crate) struct BlockIter {
     table: Arc<TableFile>,
-    open: Arc<OpenTable>,
     next_index_block: usize,
     index_block: Option<Arc<IndexBlock>>,
     /// Index in `part` of the next data block.
@@ -420,7 +419,7 @@ pub(crate) struct BlockIter {
 impl BlockIter {
     /// Positions the iterator before the block that would contain `from`.
     pub(crate) fn seek(&mut self, from: &[u8]) -> Result<(), Error> {
-        self.next_index_block = self.open.index.floor_index(from).unwrap_or(0);
+        self.next_index_block = self.table.metadata_now()?.index.floor_index(from).unwrap_or(0);
         self.open_index_block()?;
         self.next = self.index_block.as_ref().and_then(|part| part.floor_index(from)).unwrap_or(0);
         Ok(())
@@ -443,11 +442,11 @@ impl BlockIter {
     /// Moves to the start of the next index block. Returns `false` after the last.
     fn open_index_block(&mut self) -> Result<bool, Error> {
         (self.index_block, self.next) = (None, 0);
-        let Some(part) = self.open.index.items().get(self.next_index_block) else { return Ok(false) };
+        let Some(part) = self.table.metadata_now()?.index.items().get(self.next_index_block) else { return Ok(false) };
         self.next_index_block += 1;
         self.index_block = match part.pinned.get() {
             Some(pinned_block) => Some(Arc::clone(pinned_block)),
-            None => self.table.load_meta_block(&self.open, part, ReadMode::Blocking)?,
+            None => self.table.load_meta_block(part, ReadMode::Blocking)?,
         };
         Ok(self.index_block.is_some())
     }
@@ -472,7 +471,7 @@ impl BlockIter {
         let left = self.table.bytes - handle.offset;
         let len = left.min(readahead.max(handle.bytes as usize) as u64);
         stored.resize(len as usize, 0);
-        self.open.file.read_at(stored, handle.offset).map_err(|source| self.table.io(source))
+        self.table.read_at(stored, handle.offset, ReadMode::Blocking).map(|_| ())
     }
 
     /// Validates and decompresses the stored bytes of a data block.

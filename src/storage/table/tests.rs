@@ -148,7 +148,7 @@ fn block_lens(value_bytes: usize) -> Vec<u32> {
     let context = context(&disk(), 10);
     let infos = write(&context, &map, Compression::Raw, u64::MAX);
     let table = Arc::new(TableFile::new(&context, infos[0].number, infos[0].bytes));
-    let mut walk = table.blocks().expect("sound");
+    let mut walk = table.blocks();
     let mut lens: Vec<_> =
         std::iter::from_fn(|| walk.next_handle().expect("sound")).map(|handle| handle.bytes).collect();
     lens.pop();
@@ -262,10 +262,14 @@ fn open_tables_are_bounded() {
         assert_eq!(get(&tables[index], key, ReadMode::Blocking).expect("sound").as_ref(), Some(value));
         assert!(context.open_tables.count() <= 3);
     }
-    let open = infos.iter().zip(&tables).filter(|(info, table)| {
-        !matches!(table.get(&info.first, KeyHash::of(&info.first), ReadMode::Cached), Ok(TableLookup::Cold))
-    });
-    assert_eq!(open.count(), 3);
+    let open = || tables.iter().filter(|table| table.is_open()).count();
+    assert_eq!((open(), context.open_tables.count()), (3, 3));
+    context.open_tables.lower_limit(2);
+    context.open_tables.lower_limit(5);
+    assert_eq!((open(), context.open_tables.count(), context.open_tables.limit()), (2, 2, 2));
+    for (info, table) in infos.iter().zip(&tables) {
+        assert!(get(table, &info.first, ReadMode::Cached).expect("sound").is_some(), "a cached block needs no file");
+    }
     drop(tables);
     assert_eq!(context.open_tables.count(), 0);
 }
@@ -343,7 +347,7 @@ fn golden_tables_read_back() {
 }
 
 #[test]
-fn pinned_blocks_are_counted_and_released_on_close() {
+fn pinned_blocks_are_counted_and_released_with_their_table() {
     let context = context(&disk(), 10);
     let map = sample(3000);
     let infos = write(&context, &map, Compression::Raw, u64::MAX);
@@ -356,9 +360,8 @@ fn pinned_blocks_are_counted_and_released_on_close() {
         assert!(get(&table, key, ReadMode::Cached).expect("sound").is_some());
     }
     let all = context.cache.used_bytes();
-    table.close();
-    assert!(context.cache.used_bytes() < all - 3000, "what was pinned is free again");
-    assert!(get(&table, key, ReadMode::Blocking).expect("sound").is_some());
+    drop(table);
+    assert!(context.cache.used_bytes() < all - filter_and_one_part, "what was pinned is free again");
 }
 
 #[test]

@@ -23,7 +23,7 @@ use arc_swap::{ArcSwap, Guard};
 use parking_lot::Mutex;
 
 use crate::background_stats::{BackgroundCounters, WorkDone};
-use crate::cache::CacheStats;
+use crate::cache::{CacheStats, FilterMemory};
 use crate::compaction::backlog_bytes;
 use crate::cursor::Cursor;
 use crate::error::Error;
@@ -32,7 +32,9 @@ use crate::manifest::{ManifestFile, ManifestState, counts_path};
 use crate::options::Options;
 use crate::range_drop::{NumberedDrop, RangeDrops, TableAge};
 use crate::run::Run;
-use crate::table::{Compression, RunOptions, RunWriter, Table, TableContext, TableFile, TableOptions, table_path};
+use crate::table::{
+    Compression, OpenTables, RunOptions, RunWriter, Table, TableContext, TableFile, TableOptions, table_path,
+};
 use crate::table_set::next_view::{ChangedTables, next_view};
 use crate::view::TableView;
 
@@ -188,9 +190,12 @@ impl TableSet {
         backlog_bytes(&self.shared.view(), &self.shared.options)
     }
 
-    /// Number of open table files.
-    pub(crate) fn open_tables(&self) -> usize {
-        self.shared.context.open_tables.count()
+    pub(crate) fn open_tables(&self) -> &OpenTables {
+        &self.shared.context.open_tables
+    }
+
+    pub(crate) fn filter_memory(&self) -> FilterMemory {
+        self.shared.context.cache.filter_memory()
     }
 
     /// Bytes in the block cache, and its limit.

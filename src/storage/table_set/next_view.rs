@@ -59,7 +59,9 @@ pub(super) fn next_view(
         }
     }
     let drops = if *old.drops == state.drops { Arc::clone(&old.drops) } else { Arc::new(state.drops.clone()) };
-    Ok(TableView { id: old.id + 1, levels, drops })
+    let view = TableView { id: old.id + 1, levels, drops };
+    context.cache.expect_filters(view.filter_bytes());
+    Ok(view)
 }
 
 fn sorted_run(number: u64, mut tables: Vec<Arc<Table>>) -> Result<Run, Error> {

@@ -2,15 +2,18 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use annulus_base::types::{Lsn, SLOTS};
 use annulus_env::Disk;
+use annulus_env::sim::OperationKind;
 
 use crate::manifest::{ManifestEdit, ManifestFile, ManifestState, PlacedTable};
 use crate::options::{Durability, Options};
+use crate::range_drop::TableAge;
 use crate::run::Run;
-use crate::table::{TableInfo, table_path};
-use crate::table_set::tests::{Map, Store};
+use crate::table::{Compression, TableInfo, table_path};
+use crate::table_set::tests::{Map, Store, live_entries};
 use crate::table_set::{JobProgress, RangeDrop};
 use crate::visits;
 
@@ -82,4 +85,55 @@ fn edits_after_flushdb_grow_linearly() {
         assert_eq!(address(&before.levels[5]), address(&after.levels[5]), "an unchanged run is shared");
         assert!(Arc::ptr_eq(&before.levels[4][0].tables()[10], &after.levels[4][0].tables()[9]));
     }
+}
+
+/// A store with about `count` tables in three levels, of which eight may be open. Its keys are the multiples of 4.
+fn store_of_real_tables(count: u32, cache_bytes: u64) -> Store {
+    let Store { disk, options, .. } = Store::new(1);
+    let options = Options { block_bytes: 256, open_tables: 8, cache_bytes, ..options };
+    let store = Store::open(disk, options).expect("sound");
+    let shared = &store.tables.shared;
+    for (level, stride) in [(4, 4), (3, 32), (2, 256)] {
+        let mut writer = shared.run_writer((level, Compression::Raw), TableAge { max_lsn: Lsn(0), cleaned: 0 });
+        (0..count * 256).step_by(stride).for_each(|key| writer.add(&key.to_be_bytes(), &[7; 54]).expect("sound"));
+        let added = writer.finish().expect("sound").into_iter().map(|info| PlacedTable { level, run: 0, info });
+        assert!(shared.commit(ManifestEdit { added: added.collect(), ..Default::default() }).expect("sound"));
+    }
+    store.reopen()
+}
+
+#[test]
+fn missing_keys_rarely_read_a_file() {
+    for count in [100, 1000] {
+        // Room for the filters, but not for the indexes.
+        let store = store_of_real_tables(count, u64::from(count) * 600);
+        let view = store.tables.view();
+        assert!(view.stats().iter().map(|level| level.tables).sum::<usize>() >= count as usize);
+        // A scan comes first, and would take all the room for indexes.
+        assert!(live_entries(&view).len() >= 64 * count as usize);
+        let lookups = 10 * count;
+        let look_up = |remainder: u32| {
+            let keys = (0..lookups).map(|index| index * 7919 % (count * 64) * 4 + remainder);
+            keys.for_each(|key| assert!(view.get(&key.to_be_bytes()).expect("sound").is_none()));
+        };
+        look_up(1);
+        let reads = Arc::new(AtomicU32::new(0));
+        let counter = Arc::clone(&reads);
+        store.disk.fail_where(move |operation| {
+            counter.fetch_add(u32::from(operation.kind == OperationKind::Read), Ordering::Relaxed);
+            None
+        });
+        look_up(2);
+        let reads = reads.load(Ordering::Relaxed);
+        assert!((1..lookups / 10).contains(&reads), "{reads} reads for {lookups} keys");
+        assert_eq!(store.tables.open_tables().count(), 8);
+    }
+}
+
+#[test]
+fn filter_memory_shows_whether_the_filters_fit() {
+    let memory = |cache_bytes| store_of_real_tables(100, cache_bytes).tables.filter_memory();
+    let (small, large) = (memory(8 << 10), memory(64 << 10));
+    assert_eq!(small.needed_bytes, (6400 + 800 + 100) * 21 / 16);
+    assert!(small.needed_bytes > small.limit_bytes && large.needed_bytes < large.limit_bytes, "{small:?} {large:?}");
 }
