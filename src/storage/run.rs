@@ -43,6 +43,11 @@ impl Run {
         self.tables.items()
     }
 
+    /// The table at `index` in key order.
+    pub(crate) fn table(&self, index: usize) -> &Arc<Table> {
+        &self.tables.items()[index]
+    }
+
     /// Total size of the table files.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes

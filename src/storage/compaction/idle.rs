@@ -26,9 +26,9 @@ const BYTES_PER_SECOND: u64 = 128 << 20;
 /// The shortest write pause that counts as idle.
 const MIN_IDLE: Duration = Duration::from_secs(1);
 /// One in this many bytes may be garbage without triggering a merge. Full levels with a fanout of 8 have about a ninth.
-const GARBAGE_DIVISOR: u64 = 8;
+pub(super) const GARBAGE_DIVISOR: u64 = 8;
 /// The tolerated fraction of garbage when the disk is low on space and writes are rejected.
-const LOW_SPACE_GARBAGE_DIVISOR: u64 = 64;
+pub(super) const LOW_SPACE_GARBAGE_DIVISOR: u64 = 64;
 /// Number of tables sampled per run.
 const SAMPLE_TABLES: usize = 32;
 

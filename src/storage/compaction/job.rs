@@ -73,10 +73,9 @@ impl MergeJob {
                 return self.finish(shared, filter);
             }
             let (key, value) = (self.merge.key(), self.merge.value());
-            let is_deepest = self.plan.deeper.iter().all(|run| run.table_of(key).is_none());
-            let depth = if is_deepest { Depth::Deepest } else { Depth::Above };
+            let depth = self.plan.depth_of(key);
             match filter.judge(key, value, depth) {
-                FilterDecision::Drop if is_deepest => {}
+                FilterDecision::Drop if depth == Depth::Deepest => {}
                 FilterDecision::Keep | FilterDecision::Drop => writer.add_counting_expiring(key, value, filter)?,
                 FilterDecision::Replace(value) => writer.add_counting_expiring(key, &value, filter)?,
             }

@@ -1,9 +1,10 @@
 //! Compaction: limits the number of runs that a lookup has to search, and reclaims the space of superseded entries.
 //!
-//! `plan` picks the next required compaction, as a pure function of the view and the free space. `ttl` and `idle`
-//! pick optional ones when none is required. `job` runs a compaction in small steps, `throttle` limits its rate, and
-//! [`Compactor`] drives them all. Scheduling priority is up to the thread that calls [`Compactor::step`].
+//! `plan` picks the next required compaction, as a pure function of the view and the free space. `dropped`, `ttl` and
+//! `idle` pick optional ones when none is required. `job` runs a compaction in small steps, `throttle` limits its rate,
+//! and [`Compactor`] drives them all. Scheduling priority is up to the thread that calls [`Compactor::step`].
 
+mod dropped;
 mod idle;
 mod job;
 mod plan;
@@ -11,6 +12,8 @@ mod throttle;
 mod ttl;
 mod unreadable;
 
+#[cfg(test)]
+mod dropped_tests;
 #[cfg(test)]
 mod tests;
 
@@ -21,6 +24,7 @@ use std::time::Duration;
 use annulus_base::types::Lsn;
 use annulus_env::Step;
 
+use crate::compaction::dropped::DropCompaction;
 use crate::compaction::idle::{IdleCompaction, NextCompaction};
 use crate::compaction::job::MergeJob;
 use crate::compaction::plan::{CompactionPlan, plan, reclaim};
@@ -46,6 +50,7 @@ pub(crate) struct Compactor {
     job: Option<MergeJob>,
     throttle: CompactionThrottle,
     unreadable: UnreadableTables,
+    dropped: DropCompaction,
     ttl: TtlCompaction,
     idle: IdleCompaction,
     /// Whether the disk is low on space. Compactions that free space then come first and are not throttled.
@@ -70,6 +75,7 @@ impl Compactor {
             job: None,
             throttle: CompactionThrottle::default(),
             unreadable: UnreadableTables::default(),
+            dropped: DropCompaction::default(),
             ttl: TtlCompaction::default(),
             idle: IdleCompaction::default(),
             is_low_on_space: false,
@@ -83,6 +89,7 @@ impl Compactor {
 
     pub(crate) fn set_low_on_space(&mut self, is_low_on_space: bool) {
         self.is_low_on_space = is_low_on_space;
+        self.dropped.is_low_on_space = is_low_on_space;
     }
 
     /// Runs one bounded step. Returns `Done` if nothing needs compaction now.
@@ -151,8 +158,6 @@ impl Compactor {
         let first = if self.is_low_on_space { self.reclaim((&view, flushed), budget) } else { None };
         let plan = match first.or_else(|| plan(&view, (self.shared.options(), budget), &self.unreadable)) {
             Some(plan) => plan,
-            // While a table is unreadable, run only required compactions.
-            None if self.unreadable.first().is_some() => return Ok(JobProgress::Done),
             None => match self.plan_optional((&view, flushed), budget, now)? {
                 NextCompaction::Compact(plan) => plan,
                 NextCompaction::Continue => return Ok(JobProgress::Again),
@@ -179,13 +184,18 @@ impl Compactor {
             .flatten()
     }
 
-    /// Picks a TTL or idle compaction when none is required.
+    /// Picks a drop, TTL or idle compaction when none is required.
     fn plan_optional(
         &mut self,
         (view, flushed): (&TableView, Lsn),
         budget: u64,
         now: Duration,
     ) -> Result<NextCompaction, Error> {
+        let dropped = self.dropped.next(view, &*self.filter, &mut self.unreadable, now)?;
+        // TTL and idle compaction wait while a table is unreadable.
+        if !matches!(dropped, NextCompaction::Idle) || self.unreadable.first().is_some() {
+            return Ok(dropped);
+        }
         let first = self.ttl.next(view, (&*self.filter, &mut self.unreadable), now)?;
         if matches!(first, NextCompaction::Compact(_)) {
             self.idle.reset_estimate();

@@ -4,8 +4,7 @@
 //! of the next. Deeper levels are leveled: each is one run, `fanout` times larger than the one above, and its excess
 //! moves down one table at a time, merged with the tables it overlaps. Level 1 moves down in key slices, starting at
 //! the smallest key, so that no job is long; so does a table with a large overlap. A slice ends at a partition boundary
-//! unless the partition is large, and tables that straddle its end are trimmed rather than rewritten. When there is
-//! nothing else to do, tables partly hidden by range drops are rewritten so that the drops can be removed.
+//! unless the partition is large, and tables that straddle its end are trimmed rather than rewritten.
 //!
 //! The levels above the deepest are sized from the bottom up. Otherwise a deepest level that has only begun to fill
 //! could have a second version of all its keys above it.
@@ -23,6 +22,7 @@ use std::sync::Arc;
 use annulus_base::types::{PartitionLayout, SLOTS};
 
 use crate::compaction::unreadable::UnreadableTables;
+use crate::filter::Depth;
 use crate::options::Options;
 use crate::run::Run;
 use crate::table::{KeyBounds, Table};
@@ -67,6 +67,14 @@ pub(crate) struct MergePlan {
     pub(crate) deeper: Vec<Run>,
 }
 
+impl MergePlan {
+    /// Whether a run below the inputs may hold `key`.
+    #[inline]
+    pub(super) fn depth_of(&self, key: &[u8]) -> Depth {
+        if self.deeper.iter().all(|run| run.table_of(key).is_none()) { Depth::Deepest } else { Depth::Above }
+    }
+}
+
 /// The most urgent compaction that avoids unreadable tables and, if possible, writes at most `room` bytes.
 pub(crate) fn plan(
     view: &TableView,
@@ -86,7 +94,6 @@ pub(crate) fn plan(
         _ => move_down(view, (options, room), level, unreadable),
     });
     first_that_fits(plans.filter(|plan| !unreadable.blocks(plan)), view, (room, unreadable))
-        .or_else(|| plan_drop_cleanup(view, unreadable).map(CompactionPlan::Merge))
 }
 
 /// The first of `plans` that is certain to write at most `room` bytes. Failing that, the smallest plan, or a smaller
@@ -354,21 +361,6 @@ fn move_down(
     overlapping.retain(|other| to.as_ref().is_none_or(|to| other.info.first < *to));
     let inputs = vec![vec![Arc::clone(table)], overlapping];
     Some(CompactionPlan::Merge(MergePlan { inputs, to, level: target, run: Some(0), deeper: deeper(view, level + 2) }))
-}
-
-/// Rewrites the first table that is partly hidden by range drops.
-fn plan_drop_cleanup(view: &TableView, unreadable: &UnreadableTables) -> Option<MergePlan> {
-    for (level, runs) in view.levels.iter().enumerate() {
-        for (index, run) in runs.iter().enumerate() {
-            let can_clean =
-                |table: &&Arc<Table>| view.drops.hiding(&table.info).next().is_some() && !unreadable.contains(table);
-            let Some(table) = run.tables().iter().find(can_clean) else { continue };
-            let mut older = runs.get(index + 1..).unwrap_or(&[]).to_vec();
-            older.append(&mut deeper(view, level + 1));
-            return Some(rewrite(table, (level, run.number()), older));
-        }
-    }
-    None
 }
 
 /// Rewrites `table` within its level and run. `deeper` are the runs that may contain older entries.

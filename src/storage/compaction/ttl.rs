@@ -5,7 +5,7 @@
 //! its expiring bytes. If they justify a rewrite, a sample of the entries is periodically passed to the filter, which
 //! alone knows when they can be dropped.
 //!
-//! Levels 0 and 1 are left to regular and idle compaction; see `lull`. So is a table with others below it, because
+//! Levels 0 and 1 are left to regular and idle compaction; see `idle`. So is a table with others below it, because
 //! dropping its entries would resurrect older versions.
 //!
 //! Invariant: a table is rewritten only after a droppable entry was found in it, so no table is rewritten repeatedly

@@ -137,3 +137,19 @@ fn filter_memory_shows_whether_the_filters_fit() {
     assert_eq!(small.needed_bytes, (6400 + 800 + 100) * 21 / 16);
     assert!(small.needed_bytes > small.limit_bytes && large.needed_bytes < large.limit_bytes, "{small:?} {large:?}");
 }
+
+#[test]
+fn search_for_dropped_data_grows_linearly() {
+    for count in [100, 1000] {
+        let Store { disk, options, .. } = store_of_real_tables(count, 1 << 20);
+        // No level is full.
+        let mut store = Store::open(disk, Options { memtable_bytes: 1 << 30, ..options }).expect("sound");
+        let drop =
+            |key: u32| RangeDrop { from: key.to_be_bytes().into(), to: (key + 1).to_be_bytes().into(), lsn: Lsn(1) };
+        let drops: Vec<_> = (0..count).map(|index| drop(index * 256 + 4)).collect();
+        store.tables.drop_ranges(&drops).expect("sound");
+        let visits = visits::during(|| store.compact().expect("sound"));
+        assert!((count..30 * count).contains(&(visits as u32)), "{visits} visits for {count} tables");
+        assert_eq!(store.tables.background_stats().compactions, 0);
+    }
+}
