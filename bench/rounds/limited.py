@@ -26,6 +26,7 @@ class LimitedMembers(Members):
         node = super().add()
         node.binary = self.binary
         if self.limit:
+            node.has_cgroup = True
             prefix, command = self.groups.enter_context(self.limit(str(node.port))), node.command
             node.command = lambda: [*prefix, *command()]
         return node

@@ -4,7 +4,9 @@ Invariant: what a trio uses is the sum of its three processes. `ports` are those
 for Annulus and etcd that of one node: etcd's leader, which saves etcd the way from a follower to it.
 """
 
+import functools
 import json
+import subprocess
 import time
 import urllib.request
 
@@ -13,6 +15,7 @@ from harness.servers import Annulus, Server, ServerFailed, free_port
 from rounds.peers import Valkey
 
 READY_SECONDS = 60
+SHARE_FLAG = "--nodes-per-machine"
 
 
 class Trio:
@@ -78,10 +81,17 @@ class Trio:
         self.wait_whole()
 
 
+@functools.cache
+def has_flag(binary: str, flag: str) -> bool:
+    """Whether this build's `serve` knows a flag."""
+    return flag in subprocess.run([binary, "serve", "--help"], capture_output=True, text=True, check=True).stdout
+
+
 class AnnulusNode(Annulus):
     """One of the nodes of a cluster; `founders` is how many it begins with."""
 
     founders = 3
+    has_cgroup = False
 
     def __init__(self, directory, durability, options, binary=None):
         super().__init__(directory, durability, options)
@@ -91,6 +101,8 @@ class AnnulusNode(Annulus):
         """The first node founds the cluster, the others join it."""
         binary, *words = super().command()
         binary = str(self.binary or binary)
+        if not self.has_cgroup and not any(word.startswith(SHARE_FLAG) for word in words) and has_flag(binary, SHARE_FLAG):
+            words += [SHARE_FLAG, str(self.founder.founders)]
         if "--found" not in words:
             return [binary, *words]
         place = words.index("--found")

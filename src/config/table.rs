@@ -568,8 +568,8 @@ pub static SPECS: &[Spec] = &[
         "cache-bytes",
         Kind::Bytes(MB, 1024 * GB),
         "128MB",
-        "Size of the cache for SSTable blocks, filters and indexes. The default shrinks on a machine with too little \
-         memory.",
+        "Size of the cache for SSTable blocks, filters and indexes. The default grows to a quarter of the memory that \
+         the other budgets leave, and shrinks on a machine with too little.",
     ),
     Spec::new(
         "reactors",
@@ -584,7 +584,19 @@ pub static SPECS: &[Spec] = &[
         "0",
         "Deprecated. It has no effect.",
     ),
-    Spec::new("read-threads", Kind::Number(1, 256), "6", "Number of threads for reads that wait for the disk."),
+    Spec::new(
+        "read-threads",
+        Kind::Number(1, 256),
+        "6",
+        "Number of threads for reads that wait for the disk. The default grows to two per core, at most 64.",
+    ),
+    Spec::new(
+        "nodes-per-machine",
+        Kind::Number(1, 1000),
+        "1",
+        "Number of nodes that share this machine or container. The defaults that grow with memory and cores use only \
+         this node's share. `annulus local` sets it.",
+    ),
     Spec::new(
         "notify-keyspace-events",
         Kind::Text,

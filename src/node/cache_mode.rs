@@ -11,19 +11,22 @@ use annulus_model::membership::Key;
 use annulus_model::ring::Member;
 
 use crate::command::{CACHE_MODE_SETTINGS, START_CACHE_MODE};
-use crate::config::Settings;
+use crate::config::{Origin, Settings};
 use crate::node::admin::NodeAdmin;
 use crate::status::{Remedy, Warning};
 
 /// The table of accesses gets this fraction of `cache-bytes`, in addition to it.
 const TABLE_DIVISOR: u64 = 8;
+/// The most that the table gets of a default cache. It is zeroed at once, on a reactor.
+const MAX_DEFAULT_TABLE_BYTES: u64 = 128 << 20;
 /// How long after the start the settings of other members may be unknown without a warning.
 const GOSSIP_GRACE: Duration = Duration::from_secs(10);
 
 /// Returns the size of the table of accesses if `settings` need one, and otherwise zero.
 pub(super) fn table_bytes(settings: &Settings) -> u64 {
     let has_table = limit_of(settings).is_some_and(|it| matches!(it.order, EvictionOrder::Lru | EvictionOrder::Lfu));
-    if has_table { settings.bytes("cache-bytes") / TABLE_DIVISOR } else { 0 }
+    let limit = if *settings.place("cache-bytes") == Origin::Default { MAX_DEFAULT_TABLE_BYTES } else { u64::MAX };
+    if has_table { limit.min(settings.bytes("cache-bytes") / TABLE_DIVISOR) } else { 0 }
 }
 
 /// Cache mode as this node last applied it.

@@ -1,7 +1,8 @@
 //! Fits the memory budgets into the process's memory limit.
 //!
-//! Default budgets shrink until they fit. Explicitly configured budgets stay, with a warning if they do not fit.
-//! Components without a setting (transactions, the WAL buffer, hints) have fixed limits, which count towards the total.
+//! The default cache grows with spare memory, and default budgets shrink until they fit. Explicitly configured budgets
+//! stay, with a warning if they do not fit. Components without a setting (transactions, the WAL buffer, hints) have
+//! fixed limits, which count towards the total.
 //!
 //! If even the smallest budgets exceed the limit, the worst case cannot be made to fit. The memtables and the cache then
 //! overlap with the budget for large transactions, which is rarely used, up to sizes at which they are efficient.
@@ -28,10 +29,14 @@ const WAL_BUFFER: u64 = 8 * MB;
 const HINTS: u64 = 52 * MB;
 /// The cache is never shrunk below this size automatically.
 const MIN_CACHE: u64 = 8 * MB;
+/// The largest value of `cache-bytes`.
+const MAX_CACHE: u64 = 1 << 40;
 /// Smaller memtables multiply the work of compaction.
 const EFFICIENT_MEMTABLE: u64 = 12 * MB;
 /// Room for the indexes and filters of a few gigabytes, and as much again for records.
 const EFFICIENT_CACHE: u64 = 60 * MB;
+/// The default cache takes one in this many spare bytes. The rest serves as page cache, which holds compressed blocks.
+const SPARE_DIVISOR: u64 = 4;
 
 /// Whether a node needs memory for replication.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,6 +62,8 @@ pub(super) fn fit(config: &Config, role: Role, limit: Option<MemoryLimit>) -> Co
     let bytes = limit.bytes() / 10 * 9;
     if total_bytes(&config.settings, role) > bytes {
         shrink(&mut fitted.settings, role, bytes);
+    } else {
+        grow_cache(&mut fitted.settings, role, limit.bytes());
     }
     if total_bytes(&fitted.settings, role) > limit.bytes() {
         overlap_transactions(&mut fitted.settings, role, bytes);
@@ -114,6 +121,17 @@ fn fixed_bytes(settings: &Settings, role: Role) -> u64 {
     let large_values = if settings.has_default_pair_limit() { 0 } else { large_value_bytes(settings, role) };
     let hints = if role == Role::Standalone { 0 } else { HINTS };
     PROGRAM + WAL_BUFFER + large_values + hints + 2 * STAGED_BYTES as u64 + settings.bytes("connection-buffers-max")
+}
+
+/// Raises the default cache to its part of what the other budgets leave of this node's share of `bytes`.
+fn grow_cache(settings: &mut Settings, role: Role, bytes: u64) {
+    let others = total_bytes(settings, role) - cache_budgets(settings);
+    let spare = (bytes / settings.count("nodes-per-machine")).saturating_sub(others);
+    let megabytes = (spare / SPARE_DIVISOR / MB).min(MAX_CACHE / MB);
+    if *settings.place("cache-bytes") == Origin::Default && megabytes * MB > settings.bytes("cache-bytes") {
+        // Cannot fail: the value lies between the default and the maximum.
+        let _ = settings.set("cache-bytes", &format!("{megabytes}MB"), Origin::Default);
+    }
 }
 
 /// Shrinks the memtables and the cache proportionally, unless they were set explicitly.
@@ -189,8 +207,17 @@ mod tests {
     }
 
     #[test]
+    fn default_cache_grows_with_the_share_of_memory() {
+        assert_eq!(fitted(4096, &[]), (64, 880, true));
+        assert_eq!(fitted(40_960, &[]), (64, 10_096, true));
+        assert_eq!(fitted(40_960, &[("nodes-per-machine", "10")]), (64, 880, true));
+        assert_eq!(fitted(4096, &[("nodes-per-machine", "10")]), (64, 128, true));
+        assert_eq!(fitted(40_960, &[("cache-bytes", "128MB")]), (64, 128, true));
+        assert_eq!(fitted(8 << 20, &[]), (64, 1 << 20, true));
+    }
+
+    #[test]
     fn default_budgets_shrink_to_fit() {
-        assert_eq!(fitted(4096, &[]), (64, 128, true));
         assert_eq!(fitted(512, &[]), (31, 62, true));
         assert_eq!(fitted(384, &[]), (15, 30, true));
         assert_eq!(fitted(256, &[]), (12, 60, false), "large transactions do not fit");

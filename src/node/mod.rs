@@ -35,6 +35,7 @@ mod security;
 pub(crate) mod signal;
 mod start;
 mod status;
+mod thread_counts;
 mod upgrade;
 mod users;
 pub(crate) mod wiring;

@@ -17,7 +17,7 @@ use crate::node::fd_budget::wanted_files;
 use crate::node::logging::LogControl;
 use crate::node::signal::{HangupAction, StopSignals};
 use crate::node::start::Resources;
-use crate::node::{Ending, Node, exit_reason, memory_budget};
+use crate::node::{Ending, Node, exit_reason, memory_budget, thread_counts};
 use crate::status::NodeIdentity;
 
 /// How long a signal during startup waits for the start to complete. A node that already serves clients completes
@@ -29,6 +29,7 @@ const STARTUP_GRACE: Duration = Duration::from_millis(500);
 /// # Errors
 /// Returns the reason why the node failed to start or stopped by itself.
 pub fn run(config: &Config) -> Result<ExitCode, Error> {
+    let config = &thread_counts::fit(config, os::cores());
     let settings = &config.settings;
     os::refuse_huge_pages();
     // A process that already has a logger (a test that runs several nodes) keeps it.

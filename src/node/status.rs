@@ -152,8 +152,17 @@ fn warnings(admin: &NodeAdmin, settings: &Settings) -> Vec<Warning> {
         Remedy::SyncClocks.warnings(clocks),
         Remedy::AwaitRepair.warnings(suspect_data.chain(overdue)),
         Remedy::SyncClocks.warnings(admin.replica.clock().clock_notice()),
+        filter_warnings(admin),
     ]
     .concat()
+}
+
+/// Returns a warning if lookups have to read Bloom filters from disk. It has no figures, because each new text is logged.
+fn filter_warnings(admin: &NodeAdmin) -> Vec<Warning> {
+    let filters = admin.replica.engine().filter_memory();
+    let text = "the Bloom filters do not fit in three quarters of cache-bytes, so reads and writes are slower; \
+                compare table_filter_bytes with table_filter_limit_bytes in INFO persistence";
+    Remedy::EnlargeBlockCache.warnings((filters.needed_bytes > filters.limit_bytes).then(|| text.to_owned()))
 }
 
 /// Returns a warning about clock skew, if there is any.
@@ -178,7 +187,7 @@ fn clock_warning(clock: ClockSkew) -> Option<String> {
 /// problems themselves.
 pub(super) fn logged_warnings(admin: &NodeAdmin, settings: &Settings) -> Vec<Warning> {
     let lost = Remedy::RestoreReplicas.warnings(unreachable_warning(admin));
-    [quorum_warnings(admin, settings), handshake_warnings(admin, settings), lost].concat()
+    [quorum_warnings(admin, settings), handshake_warnings(admin, settings), lost, filter_warnings(admin)].concat()
 }
 
 /// Returns a warning that most members may have changed address, once they have had time to respond.

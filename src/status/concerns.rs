@@ -11,6 +11,7 @@ const SALVAGE: &str = "check the disk, then stop the node and run `annulus salva
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Remedy {
     FreeDisk,
+    EnlargeBlockCache,
     RestoreReplicas,
     MatchPeers,
     CorrectFile,
@@ -33,6 +34,7 @@ impl Remedy {
     fn text(self) -> &'static str {
         match self {
             Remedy::FreeDisk => "free or add disk space, delete keys, or add a node",
+            Remedy::EnlargeBlockCache => "raise `cache-bytes` or add memory, then restart the node; or add a node",
             Remedy::RestoreReplicas => {
                 "start or reconnect the missing replicas; if they are lost for good, use `annulus recover`"
             }

@@ -41,8 +41,7 @@ impl LocalCluster {
             ("--autoscale-max", max.to_string()),
             ("--autoscale-cpu-percent", percent.to_string()),
         ];
-        let is_chosen = |name: &str| self.flags.iter().any(|flag| flag.split('=').next() == Some(name));
-        let flags = flags.into_iter().filter(|(name, _)| !is_chosen(name));
+        let flags = flags.into_iter().filter(|(name, _)| !self.has_flag(name));
         flags.flat_map(|(name, value)| [name.to_owned(), value]).collect()
     }
 

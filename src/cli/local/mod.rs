@@ -40,6 +40,8 @@ pub const MAX_LOCAL_NODES: u16 = 9;
 const LOCALHOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 /// The offset of a node's peer port from its client port.
 const PEER_PORT_OFFSET: u16 = 10_000;
+/// The flag that makes the nodes divide the machine's memory and cores.
+const SHARE_FLAG: &str = "--nodes-per-machine";
 /// The default client port.
 const DEFAULT_PORT: u16 = 6379;
 /// How often the node processes are checked.
@@ -280,9 +282,17 @@ impl LocalCluster {
                 words.extend(["--found".to_owned(), plan.stay.len().to_string()]);
             }
         }
+        if !self.has_flag(SHARE_FLAG) {
+            words.extend([SHARE_FLAG.to_owned(), self.max_nodes().to_string()]);
+        }
         words.extend(self.scaling_flags());
         words.extend(tls::node_flags(&self.flags, number));
         words
+    }
+
+    /// Returns whether the user has passed this flag for the nodes.
+    fn has_flag(&self, name: &str) -> bool {
+        self.flags.iter().any(|flag| flag.split('=').next() == Some(name))
     }
 
     fn client_address(&self, number: u16) -> SocketAddr {
@@ -365,7 +375,8 @@ mod tests {
         };
         assert_eq!(
             cluster.command(2),
-            "target/release/annulus serve --listen localhost:6380 --data \"my data/node-2\" --name node-2 --durability none"
+            "target/release/annulus serve --listen localhost:6380 --data \"my data/node-2\" --name node-2 \
+             --nodes-per-machine 3 --durability none"
         );
         assert!(cluster.banner(&[], &Access::default(), None).ends_with("\n  target/release/annulus status\n"));
         let elsewhere = LocalCluster { port: 7000, ..cluster.clone() };
@@ -380,6 +391,7 @@ mod tests {
         assert!(cluster.arguments(1, Some((7, &grown))).join(" ").contains("--join 127.0.0.1:16380,127.0.0.1:16381 "));
         let flags = vec!["--autoscale=advise".to_owned()];
         let scaled = LocalCluster { scale: Some((3, 5)), flags, ..cluster }.arguments(1, None).join(" ");
+        assert!(scaled.contains("--nodes-per-machine 5 "), "{scaled}");
         assert!(scaled.contains("--autoscale-min 3 --autoscale-max 5 --autoscale-cpu-percent "), "{scaled}");
         assert_eq!(scaled.matches("--autoscale ").count(), 0, "somebody has chosen: {scaled}");
     }

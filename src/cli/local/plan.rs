@@ -80,6 +80,12 @@ impl LocalCluster {
         Ok(if has_left { DirState::Left } else { DirState::Member })
     }
 
+    /// Returns the number of nodes that share the machine once the cluster has its largest size.
+    pub(super) fn max_nodes(&self) -> u16 {
+        let existing = || (1..=MAX_LOCAL_NODES).filter(|number| self.is_member(*number)).count() as u16;
+        self.scale.map(|(_, max)| max).or(self.nodes).unwrap_or_else(|| existing().max(DEFAULT_NODES))
+    }
+
     /// Returns whether a node is a member. An unreadable directory counts as a member.
     pub(super) fn is_member(&self, number: u16) -> bool {
         !matches!(self.dir_state(number), Ok(DirState::Empty | DirState::Left))

@@ -5,7 +5,7 @@ use std::path::Path;
 use annulus_env::tls::{ConnectorOptions, KeyPairFiles, Mode};
 
 use crate::cli::client::Access;
-use crate::cli::local::LocalCluster;
+use crate::cli::local::{LocalCluster, SHARE_FLAG};
 use crate::config::{Origin, Settings};
 
 const PORT_FLAG: &str = "--tls-port";
@@ -17,6 +17,9 @@ impl LocalCluster {
         self.password = settings.text("requirepass").to_owned();
         if access.user.is_none() && !self.password.is_empty() {
             access.password.clone_from(&self.password);
+        }
+        if !matches!(settings.place("nodes-per-machine"), Origin::Default | Origin::Flag(_)) {
+            self.flags.push(format!("{SHARE_FLAG}={}", settings.count("nodes-per-machine")));
         }
         if !matches!(settings.place("sentinel-port"), Origin::Flag(_)) {
             self.flags.extend(settings.sentinel_port().map(|port| format!("{SENTINEL_PORT_FLAG}={port}")));

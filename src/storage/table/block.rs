@@ -30,11 +30,20 @@ impl Compression {
 
 const RAW: u8 = 0;
 const ZSTD: u8 = 1;
+/// The largest buffer that a thread keeps between blocks. No memory budget covers these.
+const MAX_KEPT_BYTES: usize = 256 << 10;
 
 thread_local! {
     static COMPRESSOR: RefCell<Option<Compressor<'static>>> = const { RefCell::new(None) };
     static DECOMPRESSOR: RefCell<Option<Decompressor<'static>>> = const { RefCell::new(None) };
     static SCRATCH: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
+}
+
+/// Frees a thread's buffer if a large block has grown it.
+pub(super) fn release_if_large(buffer: &mut Vec<u8>) {
+    if buffer.capacity() > MAX_KEPT_BYTES {
+        *buffer = Vec::new();
+    }
 }
 
 /// Appends `contents` to `out` as a block, and returns the block's stored length.
@@ -55,6 +64,7 @@ pub(crate) fn seal(kind: BlockKind, contents: &[u8], compression: Compression, o
         Some(packed) => SCRATCH.with_borrow(|scratch| out.extend_from_slice(&scratch[..packed])),
         None => out.extend_from_slice(contents),
     }
+    SCRATCH.with_borrow_mut(release_if_large);
     let crc = crc64(&out[start + 8..]).to_le_bytes();
     out[start..start + 8].copy_from_slice(&crc);
     (out.len() - start) as u32
@@ -88,7 +98,11 @@ pub(crate) fn open(stored: &[u8], kind: BlockKind) -> Result<Arc<[u8]>, &'static
     match compression {
         RAW if reader.remaining() == len => Ok(Arc::from(reader.rest())),
         RAW => Err("block length mismatch"),
-        ZSTD if len <= MAX_CONTENT_BYTES => decompress(reader.rest(), len),
+        ZSTD if len <= MAX_CONTENT_BYTES => {
+            let contents = decompress(reader.rest(), len);
+            SCRATCH.with_borrow_mut(release_if_large);
+            contents
+        }
         ZSTD => Err("block length exceeds the maximum"),
         _ => Err("unknown block compression"),
     }
@@ -144,7 +158,7 @@ fn decompress(packed: &[u8], len: usize) -> Result<Arc<[u8]>, &'static str> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Compression, open, seal};
+    use super::{Compression, MAX_KEPT_BYTES, SCRATCH, open, seal};
     use crate::table::format::{BLOCK_HEADER_BYTES, BlockKind};
 
     fn check(contents: &[u8], compression: Compression) -> usize {
@@ -167,6 +181,13 @@ mod tests {
         }
         assert!(check(&[7; 4096], Compression::Zstd(1)) < 100);
         assert_eq!(check(&noise, Compression::Zstd(1)), BLOCK_HEADER_BYTES + 4096, "raw if nothing is saved");
+    }
+
+    #[test]
+    fn thread_keeps_no_large_buffer() {
+        let contents = vec![7; 2 * MAX_KEPT_BYTES];
+        check(&contents, Compression::Zstd(1));
+        assert!(SCRATCH.with_borrow(Vec::capacity) <= MAX_KEPT_BYTES);
     }
 
     #[test]

@@ -360,13 +360,15 @@ impl TableFile {
         reads: ReadMode,
     ) -> Result<Option<Arc<[u8]>>, Error> {
         self.check_handle(handle)?;
-        STORED.with_borrow_mut(|stored| {
+        let contents = STORED.with_borrow_mut(|stored| {
             stored.resize(handle.bytes as usize, 0);
             if !self.read_at(stored, handle.offset, reads)? {
                 return Ok(None);
             }
             block::open(stored, kind).map(Some).map_err(|what| self.corrupt(handle.offset, what))
-        })
+        });
+        STORED.with_borrow_mut(block::release_if_large);
+        contents
     }
 
     /// Checks that a handle lies within the file; a valid checksum does not guarantee that.
