@@ -588,7 +588,15 @@ pub static SPECS: &[Spec] = &[
         "read-threads",
         Kind::Number(1, 256),
         "6",
-        "Number of threads for reads that wait for the disk. The default grows to two per core, at most 64.",
+        "Number of threads for reads that wait for the disk. The default grows to two per core, at most 64 and \
+         one per 128 MB of memory.",
+    ),
+    Spec::new(
+        "compaction-threads",
+        Kind::Number(1, 16),
+        "1",
+        "Number of threads among which a large compaction is divided. The default grows to one per four cores, at \
+         most 4 and one per GB of memory.",
     ),
     Spec::new(
         "nodes-per-machine",

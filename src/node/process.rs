@@ -29,7 +29,7 @@ const STARTUP_GRACE: Duration = Duration::from_millis(500);
 /// # Errors
 /// Returns the reason why the node failed to start or stopped by itself.
 pub fn run(config: &Config) -> Result<ExitCode, Error> {
-    let config = &thread_counts::fit(config, os::cores());
+    let config = &thread_counts::fit(config, os::cores(), os::memory_limit().map(os::MemoryLimit::bytes));
     let settings = &config.settings;
     os::refuse_huge_pages();
     // A process that already has a logger (a test that runs several nodes) keeps it.

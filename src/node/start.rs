@@ -254,6 +254,7 @@ pub(super) fn open_replica(
     let filter = Arc::<PurgeFloors>::clone(&floors);
     let data = Path::new(settings.text("data"));
     let engine = Engine::open(env, store.clone(), filter).map_err(|source| Error::from_storage(source, data))?;
+    engine.add_compaction_threads(settings.count("compaction-threads") as usize - 1);
     // The engine has created its folder. The directory entry must be as durable as the contents.
     env.disk.sync_dir(data).map_err(|source| Error::Machine { tried: "cannot fsync the data directory", source })?;
     ledger.record_store()?;

@@ -8,10 +8,14 @@ use proptest::test_runner::TestCaseError;
 use crate::history::{Dice, KEYS, Work, keys};
 use crate::store::{State, check, contents, key, open, options, record};
 
-fn run(seed: u64, durability: Durability) {
+fn run(seed: u64, durability: Durability, helpers: usize) {
     let mut dice = Dice::new(seed);
     let mut machine = SimMachine::new(seed);
-    let options = options(durability);
+    let mut options = options(durability);
+    // Smaller tables make compactions large enough to divide.
+    options.table_bytes /= 1 + helpers as u64;
+    let open =
+        |machine: &SimMachine, options| open(machine, options).inspect(|engine| engine.add_compaction_threads(helpers));
     let mut engine = open(&machine, &options).unwrap();
     let mut state = State::new();
     for round in 0..1_500 {
@@ -44,8 +48,13 @@ fn run(seed: u64, durability: Durability) {
 fn matches_ordered_map_across_reopens() {
     for seed in 0..6 {
         let durability = [Durability::Sync, Durability::EverySec, Durability::None][seed as usize % 3];
-        run(seed, durability);
+        run(seed, durability, 0);
     }
+}
+
+#[test]
+fn matches_ordered_map_with_parallel_compaction() {
+    (0..3).for_each(|seed| run(seed, Durability::Sync, 3));
 }
 
 /// Generates a key with either an empty record (a delete) or an expiry bucket and a payload.

@@ -144,6 +144,28 @@ fn racing_updates_are_all_counted() {
 }
 
 #[test]
+fn parallel_compaction_keeps_every_update() {
+    const KEY_COUNT: u64 = 4_000;
+    let dir = tempfile::tempdir().unwrap();
+    let options =
+        Options { table_bytes: 8 << 10, level0_runs: 2, level1_runs: 2, ..small(dir.path(), Durability::None) };
+    let env = os::env(&os::Options::new());
+    let engine = Engine::open(&env, options.clone(), Arc::new(KeepAll)).unwrap();
+    engine.add_compaction_threads(3);
+    for number in 0..4 * KEY_COUNT {
+        let hash = (number % KEY_COUNT).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        increment(&engine, &[&key((hash % 50) as u16)[..3], &hash.to_be_bytes()].concat());
+        if number % 16 == 0 {
+            engine.write_out().unwrap();
+        }
+    }
+    assert!(engine.stats().work.compactions > 3);
+    assert_eq!(total(&engine), (KEY_COUNT, 4 * KEY_COUNT));
+    engine.close().unwrap();
+    assert_eq!(total(&Engine::open(&env, options, Arc::new(KeepAll)).unwrap()), (KEY_COUNT, 4 * KEY_COUNT));
+}
+
+#[test]
 fn snapshot_during_flushes_contains_all_earlier_writes() {
     let place = tempfile::tempdir().unwrap();
     let options = small(&place.path().join("store"), Durability::None);

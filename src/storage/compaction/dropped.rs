@@ -5,8 +5,10 @@
 //!
 //! Garbage includes the entries that the filter now drops: the chunks of a collection lie outside the range of its key.
 //!
-//! Invariant: a table is examined once for each drop that hides some of it, and again if the disk runs low on space.
+//! Invariant: a table is examined once for each drop that hides some of it, and again if the disk runs low on space
+//! and after each start.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,6 +25,8 @@ use crate::view::TableView;
 #[derive(Debug, Default)]
 pub(crate) struct DropCompaction {
     pub(super) is_low_on_space: bool,
+    /// Bytes of entries that were sampled and not yet charged to the throttle.
+    pub(super) sampled_bytes: Cell<u64>,
     /// The view and the divisor for which `candidates` were listed.
     listed_for: Option<(u64, u64)>,
     /// The tables to examine, deepest last. Those go first, because the filter drops nothing that has a table below it.
@@ -68,7 +72,7 @@ impl DropCompaction {
         let runs = &view.levels[candidate.level];
         let older = runs[candidate.run + 1..].iter().chain(view.levels[candidate.level + 1..].iter().flatten());
         let plan = rewrite(table, (candidate.level, runs[candidate.run].number()), older.cloned().collect());
-        let frees_enough = has_garbage(table, view, &plan, filter, 1.0 / divisor as f64);
+        let frees_enough = has_garbage(table, view, &plan, filter, 1.0 / divisor as f64, &self.sampled_bytes);
         if frees_enough.inspect_err(|error| unreadable.add(&plan, error, now))? {
             return Ok(NextCompaction::Compact(CompactionPlan::Merge(plan)));
         }
@@ -111,11 +115,17 @@ fn has_garbage(
     plan: &MergePlan,
     filter: &dyn Filter,
     min_share: f64,
+    sampled_bytes: &Cell<u64>,
 ) -> Result<bool, Error> {
     let info = &table.info;
+    // A sample would count the trimmed entries in its first block as live.
+    if view.drops.covers((&info.first, &info.last), info.age()) {
+        return Ok(true);
+    }
     let ranges = view.drops.hiding(info).map(|(_, it)| (&it.drop.from[..], &it.drop.to[..]));
     let upper_bound = table.share_of_blocks(ranges)? + info.expiring_bytes as f64 / info.bytes.max(1) as f64;
     let is_garbage = |key: &[u8], value: &[u8]| {
+        sampled_bytes.set(sampled_bytes.get() + (key.len() + value.len()) as u64);
         view.drops.hides_key(key, info.age())
             || (filter.is_spent(value)
                 && plan.depth_of(key) == Depth::Deepest

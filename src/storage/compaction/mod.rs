@@ -1,19 +1,25 @@
 //! Compaction: limits the number of runs that a lookup has to search, and reclaims the space of superseded entries.
 //!
 //! `plan` picks the next required compaction, as a pure function of the view and the free space. `dropped`, `ttl` and
-//! `idle` pick optional ones when none is required. `job` runs a compaction in small steps, `throttle` limits its rate,
-//! and [`Compactor`] drives them all. Scheduling priority is up to the thread that calls [`Compactor::step`].
+//! `idle` pick optional ones when none is required. `job` divides a compaction into parts at the keys that `split`
+//! chooses, `queue` hands them to threads, `part` merges one in small steps, and `throttle` limits the rate.
+//! [`Compactor`] drives them all. Scheduling priority is up to the thread that calls [`Compactor::step`].
 
 mod dropped;
 mod idle;
 mod job;
+mod part;
 mod plan;
+mod queue;
+mod split;
 mod throttle;
 mod ttl;
 mod unreadable;
 
 #[cfg(test)]
 mod dropped_tests;
+#[cfg(test)]
+mod parallel_tests;
 #[cfg(test)]
 mod tests;
 
@@ -26,9 +32,8 @@ use annulus_env::Step;
 
 use crate::compaction::dropped::DropCompaction;
 use crate::compaction::idle::{IdleCompaction, NextCompaction};
-use crate::compaction::job::MergeJob;
-use crate::compaction::plan::{CompactionPlan, plan, reclaim};
-use crate::compaction::throttle::{CompactionThrottle, rate};
+use crate::compaction::plan::{CompactionPlan, MergePlan, plan, reclaim};
+use crate::compaction::queue::JobOutcome;
 use crate::compaction::ttl::TtlCompaction;
 use crate::compaction::unreadable::UnreadableTables;
 use crate::error::Error;
@@ -39,6 +44,7 @@ use crate::table_set::{JobProgress, TableSetShared};
 use crate::view::TableView;
 
 pub(crate) use crate::compaction::plan::backlog_bytes;
+pub(crate) use crate::compaction::queue::{PartQueue, PartStep};
 
 /// Lower bound on a job's size limit after out-of-space failures. A small store uses its unit size instead.
 const MIN_JOB_BYTES: u64 = 1 << 20;
@@ -46,9 +52,11 @@ const MIN_JOB_BYTES: u64 = 1 << 20;
 /// Drives compaction. Owned by one thread.
 pub(crate) struct Compactor {
     shared: Arc<TableSetShared>,
-    filter: Arc<dyn Filter>,
-    job: Option<MergeJob>,
-    throttle: CompactionThrottle,
+    queue: Arc<PartQueue>,
+    /// The merge whose parts are in the queue.
+    job: Option<Arc<MergePlan>>,
+    /// Whether the last step found all remaining parts taken by other threads.
+    is_waiting: bool,
     unreadable: UnreadableTables,
     dropped: DropCompaction,
     ttl: TtlCompaction,
@@ -61,8 +69,6 @@ pub(crate) struct Compactor {
     recheck_after: Option<Duration>,
     /// Bytes of entries processed by the last step.
     step_bytes: u64,
-    /// Bytes processed by the current job.
-    written: u64,
     /// Size limit for jobs after one ran out of space: the disk may accept less than it reports as free.
     max_job_bytes: u64,
 }
@@ -71,9 +77,9 @@ impl Compactor {
     pub(crate) fn new(shared: &Arc<TableSetShared>, filter: Arc<dyn Filter>) -> Self {
         Compactor {
             shared: Arc::clone(shared),
-            filter,
+            queue: Arc::new(PartQueue::new(shared, filter)),
             job: None,
-            throttle: CompactionThrottle::default(),
+            is_waiting: false,
             unreadable: UnreadableTables::default(),
             dropped: DropCompaction::default(),
             ttl: TtlCompaction::default(),
@@ -82,7 +88,6 @@ impl Compactor {
             reclaimed: None,
             recheck_after: None,
             step_bytes: 0,
-            written: 0,
             max_job_bytes: u64::MAX,
         }
     }
@@ -99,21 +104,28 @@ impl Compactor {
     /// table that could not be read.
     pub(crate) fn step(&mut self) -> Result<JobProgress, Error> {
         self.step_bytes = 0;
-        let Some(mut job) = self.job.take() else { return self.begin() };
-        let now = self.shared.clock().monotonic();
-        let stepped = job.step(&self.shared, &*self.filter);
-        self.written += job.step_bytes();
-        if matches!(stepped, Err(Error::Full { .. })) {
-            self.max_job_bytes = (self.written / 2).max(MIN_JOB_BYTES.min(self.shared.options().unit_bytes()));
+        self.is_waiting = false;
+        if self.job.is_none() {
+            return self.begin();
         }
-        let progress = stepped.inspect_err(|error| self.unreadable.add(job.plan(), error, now))?;
-        self.step_bytes = job.step_bytes();
-        if progress == JobProgress::Again {
-            self.job = Some(job);
+        let stepped = self.queue.step();
+        if let PartStep::Merged(bytes) = stepped {
+            self.step_bytes = bytes;
+        } else if let Some(outcome) = self.queue.take_outcome() {
+            self.end_job(outcome)?;
         } else {
-            self.max_job_bytes = self.max_job_bytes.saturating_mul(2);
+            self.is_waiting = stepped == PartStep::Empty;
         }
         Ok(JobProgress::Again)
+    }
+
+    pub(crate) fn queue(&self) -> &Arc<PartQueue> {
+        &self.queue
+    }
+
+    /// Whether there is nothing to do until another thread has ended its part.
+    pub(crate) fn is_waiting(&self) -> bool {
+        self.is_waiting
     }
 
     /// Bytes of entries processed by the last step.
@@ -132,9 +144,8 @@ impl Compactor {
     }
 
     /// Schedules the next step from the size of the last one and the compaction backlog.
-    pub(crate) fn next_step(&mut self) -> Step {
-        let rate = rate(self.shared.view().level0_runs(), self.shared.options()).filter(|_| !self.is_low_on_space);
-        self.throttle.consume(self.step_bytes, self.shared.clock().monotonic(), rate).map_or(Step::Again, Step::After)
+    pub(crate) fn next_step(&self) -> Step {
+        self.queue.next_step(self.step_bytes, self.is_low_on_space)
     }
 
     /// Schedules the next step after one that found no work.
@@ -154,7 +165,6 @@ impl Compactor {
         // `flushed`.
         let (flushed, view) = (self.shared.flushed_to(), self.shared.view());
         let budget = self.shared.compaction_budget().min(self.max_job_bytes);
-        self.written = 0;
         let first = if self.is_low_on_space { self.reclaim((&view, flushed), budget) } else { None };
         let plan = match first.or_else(|| plan(&view, (self.shared.options(), budget), &self.unreadable)) {
             Some(plan) => plan,
@@ -169,10 +179,29 @@ impl Compactor {
             },
         };
         match plan {
-            CompactionPlan::Merge(plan) => self.job = Some(MergeJob::new(&self.shared, &view, plan)),
+            CompactionPlan::Merge(plan) => self.start_job(&view, plan),
             CompactionPlan::Move { table, level } => self.move_table(&table, level)?,
         }
         Ok(JobProgress::Again)
+    }
+
+    fn start_job(&mut self, view: &TableView, plan: MergePlan) {
+        let plan = Arc::new(plan);
+        self.queue.start(job::parts(&self.shared, view, &plan, 1 + self.queue.helpers().len()));
+        self.job = Some(plan);
+    }
+
+    fn end_job(&mut self, JobOutcome { outputs, bytes, error }: JobOutcome) -> Result<(), Error> {
+        let Some(plan) = self.job.take() else { return Ok(()) };
+        let ended = error.map_or_else(|| job::commit(&self.shared, &*self.queue.filter, &plan, outputs), Err);
+        match &ended {
+            Ok(()) => self.max_job_bytes = self.max_job_bytes.saturating_mul(2),
+            Err(Error::Full { .. }) => {
+                self.max_job_bytes = (bytes / 2).max(MIN_JOB_BYTES.min(self.shared.options().unit_bytes()));
+            }
+            Err(error) => self.unreadable.add(&plan, error, self.shared.clock().monotonic()),
+        }
+        ended
     }
 
     /// Plans a compaction that frees space, if it is worth the writes and no table is unreadable.
@@ -191,12 +220,13 @@ impl Compactor {
         budget: u64,
         now: Duration,
     ) -> Result<NextCompaction, Error> {
-        let dropped = self.dropped.next(view, &*self.filter, &mut self.unreadable, now)?;
+        let dropped = self.dropped.next(view, &*self.queue.filter, &mut self.unreadable, now)?;
+        self.step_bytes = self.dropped.sampled_bytes.take();
         // TTL and idle compaction wait while a table is unreadable.
         if !matches!(dropped, NextCompaction::Idle) || self.unreadable.first().is_some() {
             return Ok(dropped);
         }
-        let first = self.ttl.next(view, (&*self.filter, &mut self.unreadable), now)?;
+        let first = self.ttl.next(view, (&*self.queue.filter, &mut self.unreadable), now)?;
         if matches!(first, NextCompaction::Compact(_)) {
             self.idle.reset_estimate();
         }

@@ -311,7 +311,7 @@ fn slice_end<'a>(
 }
 
 /// Estimates the bytes of `table` below `to`. Keys start with a slot and a hash, so they are evenly distributed.
-fn bytes_below(table: &Table, to: Option<&[u8]>) -> u64 {
+pub(super) fn bytes_below(table: &Table, to: Option<&[u8]>) -> u64 {
     let head = |key: &[u8]| {
         let mut head = [0; 8];
         head.iter_mut().zip(key).for_each(|(to, from)| *to = *from);

@@ -8,7 +8,6 @@ use annulus_base::types::Lsn;
 use annulus_env::{Clock as _, Step};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::compaction::job::MergeJob;
 use crate::compaction::plan::{CompactionPlan, plan, plan_full_merge, reclaim};
 use crate::compaction::unreadable::UnreadableTables;
 use crate::manifest::{ManifestEdit, PlacedTable};
@@ -19,12 +18,12 @@ use crate::table::Compression;
 use crate::table_set::JobProgress;
 use crate::table_set::tests::{Map, Store, TOMBSTONE, check_reads, live_entries};
 
-fn key(slot: u16) -> Vec<u8> {
+pub(super) fn key(slot: u16) -> Vec<u8> {
     [&slot.to_be_bytes()[..], b"key"].concat()
 }
 
 /// Values of 100 bytes that do not compress.
-fn fill(slots: impl Iterator<Item = u16>, value: u8) -> Map {
+pub(super) fn fill(slots: impl Iterator<Item = u16>, value: u8) -> Map {
     let noise = |slot: u16| (0..100).map(|at| xxh3_64(&[slot as u8, (slot >> 8) as u8, value, at]) as u8).collect();
     slots.map(|slot| (key(slot), noise(slot))).collect()
 }
@@ -161,7 +160,7 @@ fn a_drop_during_a_compaction_wins() {
     assert_eq!(runs_per_level(&store).iter().sum::<usize>(), 0);
 }
 
-fn table_files(store: &Store) -> usize {
+pub(super) fn table_files(store: &Store) -> usize {
     let is_table = |path: &&std::path::PathBuf| path.extension().is_some_and(|kind| kind == "table");
     store.disk.files().iter().filter(is_table).count()
 }
@@ -403,7 +402,7 @@ fn table_with_large_overlap_moves_down_in_slices() {
         let CompactionPlan::Merge(merge) = plan else { panic!("they overlap") };
         let bytes: u64 = merge.inputs.iter().flatten().map(|table| table.info.bytes).sum();
         assert!(bytes < 14 * store.options.table_bytes, "{bytes} bytes at once");
-        store.compactor.job = Some(MergeJob::new(&store.compactor.shared, &store.tables.view(), merge));
+        store.compactor.start_job(&store.tables.view(), merge);
         store.compact().expect("sound");
         jobs += 1;
     }
@@ -428,7 +427,7 @@ fn deletes_free_space_when_a_normal_slice_does_not_fit() {
     {
         assert!(plan.bytes() <= room, "{} bytes would be tried for ever", plan.bytes());
         let CompactionPlan::Merge(merge) = plan else { panic!("they overlap") };
-        store.compactor.job = Some(MergeJob::new(&store.compactor.shared, &store.tables.view(), merge));
+        store.compactor.start_job(&store.tables.view(), merge);
         store.compact().expect("sound");
     }
     let left = fill((1..4000).step_by(2), 1);

@@ -1,4 +1,4 @@
-//! The flush thread, which also preallocates WAL space, and the compaction thread.
+//! The flush thread, which also preallocates WAL space, and the compaction threads.
 //!
 //! A flush writes the frozen entries of the oldest generation in shard order, which is key order. One manifest edit
 //! records the tables, the key counts at the end of the generation and the new start of the WAL. Then the frozen
@@ -26,7 +26,7 @@ use crate::engine::{Engine, EngineShared, RETRY};
 use crate::error::Error;
 use crate::key_counts;
 use crate::memtable::{FrozenShard, KeepFlushed, MemtableEntry, MemtableTree, TreePosition};
-use crate::table_set::{Compactor, Flush, FlushInfo, JobProgress};
+use crate::table_set::{Compactor, Flush, FlushInfo, JobProgress, PartStep};
 use crate::wal::{DiskSpace, FrozenGeneration, WriteDebt};
 
 /// Retry delay when an unreadable table blocks all remaining compactions.
@@ -249,7 +249,39 @@ impl EngineShared {
                 .is_ok_and(|free| free < resume_free_bytes(self.options.unit_bytes()))
     }
 
-    /// Runs one step of the compaction thread.
+    /// How many level 0 runs there are beyond those at which writes are paced. Each frozen memtable is about to become one.
+    fn excess_runs(&self, runs: usize, frozen_memtables: usize) -> Option<usize> {
+        (runs + frozen_memtables).checked_sub(self.options.slowdown_runs())
+    }
+
+    /// Runs one step of a further compaction thread, which only merges parts of the first one's job.
+    pub(crate) fn compaction_helper_thread(&self) -> Step {
+        if self.is_closing() {
+            return Step::Done;
+        }
+        if self.wal.failure().is_some() {
+            return Step::Idle;
+        }
+        match self.compaction_queue.step() {
+            PartStep::Empty => Step::Idle,
+            PartStep::Ended => {
+                self.wakers.get().inspect(|wakes| wakes.compaction.wake());
+                Step::Again
+            }
+            PartStep::Merged(bytes) => {
+                let runs = self.tables.borrow_view().level0_runs();
+                let is_pacing = self.wal.with_buffer(|buffer| {
+                    let excess_runs = self.excess_runs(runs, buffer.frozen());
+                    // Only the first thread starts pacing, because only it would end it.
+                    buffer.pace(bytes, excess_runs.filter(|_| buffer.is_paced()));
+                    excess_runs.is_some()
+                });
+                if is_pacing { Step::Again } else { self.compaction_queue.next_step(bytes, self.is_low_on_space()) }
+            }
+        }
+    }
+
+    /// Runs one step of the first compaction thread.
     pub(crate) fn compaction_thread(&self, compactor: &mut Compactor) -> Step {
         if self.is_closing() {
             return Step::Done;
@@ -263,14 +295,14 @@ impl EngineShared {
         let (runs, is_working) = (self.tables.borrow_view().level0_runs(), matches!(step, Ok(JobProgress::Again)));
         let is_pacing = self.wal.with_buffer(|buffer| {
             buffer.stall_causes().compaction_full = is_full;
-            // Each frozen memtable is about to become a run.
-            let excess_runs = (runs + buffer.frozen()).checked_sub(self.options.slowdown_runs());
+            let excess_runs = self.excess_runs(runs, buffer.frozen());
             buffer.pace(compactor.step_bytes(), excess_runs.filter(|_| is_working));
             excess_runs.is_some()
         });
         self.update_backpressure();
         self.set_blocking_table(if matches!(step, Ok(JobProgress::Done)) { compactor.blocking_table() } else { None });
         match step {
+            Ok(JobProgress::Again) if compactor.is_waiting() => Step::Idle,
             Ok(JobProgress::Again) if is_pacing => Step::Again,
             Ok(JobProgress::Again) => compactor.next_step(),
             Ok(JobProgress::Done) if compactor.blocking_table().is_some() => Step::After(BLOCKED_RETRY),

@@ -55,7 +55,7 @@ use crate::live_bytes::EntrySize;
 use crate::memtable::Shard;
 use crate::options::{Durability, Options};
 use crate::table::KeyBounds;
-use crate::table_set::TableSet;
+use crate::table_set::{PartQueue, TableSet};
 use crate::types::{Fetched, ScanRange};
 use crate::view::{BlockValue, TableLookup, TableView};
 use crate::wal::Wal;
@@ -100,6 +100,7 @@ pub(crate) struct EngineShared {
     // Internally synchronised.
     pub(crate) wal: Wal,
     tables: TableSet,
+    compaction_queue: Arc<PartQueue>,
     database_keys: Box<[AtomicI64]>,
     closing: AtomicBool,
     /// Whether a [`ExclusiveLock`] exists.
@@ -329,8 +330,6 @@ impl Drop for Engine {
     /// Signals the background threads to stop, without waiting for them.
     fn drop(&mut self) {
         self.shared.closing.store(true, Ordering::Release);
-        if let Some(wakes) = self.shared.wakers.get() {
-            [&wakes.commit, &wakes.flush, &wakes.compaction].into_iter().for_each(|wake| wake.wake());
-        }
+        self.shared.threads().iter().for_each(|thread| thread.wake());
     }
 }

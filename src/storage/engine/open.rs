@@ -12,7 +12,7 @@ use std::sync::{Arc, OnceLock};
 use std::{io, iter};
 
 use annulus_base::types::Lsn;
-use annulus_env::{Disk, Env, FileLock, Priority};
+use annulus_env::{Disk, Env, FileLock, Priority, Wake};
 use parking_lot::{Mutex, RwLock};
 
 use crate::engine::commit::Committer;
@@ -25,7 +25,7 @@ use crate::filter::Filter;
 use crate::key_counts::{SavedCounts, SlotDb};
 use crate::memtable::{HashedKey, MemtableEntry, Shard};
 use crate::options::Options;
-use crate::table_set::{LoadedTables, ManifestEdit, RangeDrop};
+use crate::table_set::{Compactor, LoadedTables, ManifestEdit, RangeDrop};
 use crate::wal::{ReplayedOp, Truncation, Wal, WalMetadata, WalRecovery, Write, replay};
 
 /// The lock file that keeps a second process out.
@@ -65,6 +65,7 @@ impl Engine {
         begun.register_with(Box::new(move |generation| {
             registering.record_wal_edit(&ManifestEdit { segments: vec![generation], ..ManifestEdit::default() })
         }));
+        let compactor = tables.compactor(Arc::clone(&filter));
         let shared = Arc::new(EngineShared {
             env: env.clone(),
             slot_shift: options.layout.slots_per_partition().trailing_zeros(),
@@ -74,6 +75,7 @@ impl Engine {
             wakers: OnceLock::new(),
             wal: begun,
             tables,
+            compaction_queue: Arc::clone(compactor.queue()),
             database_keys,
             closing: AtomicBool::new(false),
             is_locked_exclusively: AtomicBool::new(false),
@@ -93,8 +95,18 @@ impl Engine {
             last_error: Mutex::new(None),
             corrupt_tables: CorruptTables::default(),
         });
-        shared.start();
+        shared.start(compactor);
         Ok(Engine { shared })
+    }
+
+    /// Starts `count` more compaction threads. Large compactions are divided among all of them by key range, so the
+    /// [`Filter`] is then called concurrently.
+    pub fn add_compaction_threads(&self, count: usize) {
+        for _ in 0..count {
+            let shared = Arc::clone(&self.shared);
+            let step = Box::new(move || shared.compaction_helper_thread());
+            self.shared.compaction_queue.add_helper(self.shared.env.pool.drive("compaction", Priority::Low, step));
+        }
     }
 
     /// Lowers [`Options::open_tables`] to `limit` if it is higher, and closes the excess files.
@@ -122,11 +134,9 @@ impl Engine {
     pub fn close(self) -> Result<(), Error> {
         let synced = self.sync_for_exit();
         self.shared.closing.store(true, Ordering::Release);
-        if let Some(wakes) = self.shared.wakers.get() {
-            for wake in [&wakes.commit, &wakes.flush, &wakes.compaction] {
-                wake.wake();
-                wake.join();
-            }
+        for thread in self.shared.threads() {
+            thread.wake();
+            thread.join();
         }
         synced
     }
@@ -160,12 +170,17 @@ fn lock(disk: &dyn Disk, options: &Options) -> Result<Box<dyn FileLock>, Error> 
 }
 
 impl EngineShared {
-    fn start(self: &Arc<Self>) {
+    /// All background threads.
+    pub(super) fn threads(&self) -> Vec<Arc<dyn Wake>> {
+        let fixed = self.wakers.get().into_iter().flat_map(|wakes| [&wakes.commit, &wakes.flush, &wakes.compaction]);
+        fixed.cloned().chain(self.compaction_queue.helpers()).collect()
+    }
+
+    fn start(self: &Arc<Self>, mut compactor: Compactor) {
         let pool = &self.env.pool;
         let mut committer = Committer::new(Arc::clone(self));
         let flushing = Arc::clone(self);
         let compacting = Arc::clone(self);
-        let mut compactor = self.tables.compactor(Arc::clone(&self.filter));
         let wakes = Wakers {
             commit: pool.drive("commit", Priority::Normal, Box::new(move || committer.step())),
             flush: pool.drive("flush", Priority::Low, Box::new(move || flushing.flush_thread())),

@@ -95,7 +95,8 @@ impl RunWriter {
                 && partition_of(self.options.layout, key) != partition_of(self.options.layout, writer.last_key()))
     }
 
-    fn end_table(&mut self) -> Result<(), Error> {
+    /// Finishes and syncs the current table.
+    pub(crate) fn end_table(&mut self) -> Result<(), Error> {
         let Some((number, writer)) = self.current.take() else { return Ok(()) };
         let written = writer.finish(self.options.age.max_lsn).inspect_err(|_| self.remove(number))?;
         let entry_bytes = std::mem::take(&mut self.entry_bytes);

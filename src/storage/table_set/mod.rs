@@ -38,7 +38,7 @@ use crate::table::{
 use crate::table_set::next_view::{ChangedTables, next_view};
 use crate::view::TableView;
 
-pub(crate) use crate::compaction::Compactor;
+pub(crate) use crate::compaction::{Compactor, PartQueue, PartStep};
 pub(crate) use crate::flush::{Flush, FlushInfo};
 pub(crate) use crate::manifest::ManifestEdit;
 pub(crate) use crate::range_drop::RangeDrop;

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use annulus_base::types::Lsn;
-use annulus_env::Disk as _;
 use annulus_env::sim::{Cached, Fault, ManualClock, OperationKind, SimDisk, SimMachine};
+use annulus_env::{Disk as _, Wake};
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 
@@ -89,6 +89,14 @@ impl Cursor for MapCursor {
     }
 }
 
+/// A compaction thread that runs only when a test steps the queue.
+struct ManualHelper;
+
+impl Wake for ManualHelper {
+    fn wake(&self) {}
+    fn join(&self) {}
+}
+
 /// A table set on a simulated disk.
 pub(crate) struct Store {
     pub(crate) disk: SimDisk,
@@ -125,6 +133,12 @@ impl Store {
     pub(crate) fn reopen(self) -> Self {
         let Store { disk, options, .. } = self;
         Store::open(disk, options).expect("sound")
+    }
+
+    /// Divides compactions as if there were `count` threads.
+    pub(crate) fn with_threads(self, count: u64) -> Self {
+        (1..count).for_each(|_| self.compactor.queue().add_helper(Arc::new(ManualHelper)));
+        self
     }
 
     pub(crate) fn flush(&self, map: &Map, lsn: u64) -> Result<(), Error> {
@@ -215,7 +229,8 @@ fn random_range(random: &mut SmallRng) -> (Vec<u8>, Vec<u8>) {
 fn random_histories_agree_with_a_map() {
     for seed in 0..6 {
         let mut random = SmallRng::seed_from_u64(seed);
-        let mut store = Store::new(seed);
+        let threads = 1 + seed % 2 * 3;
+        let mut store = Store::new(seed).with_threads(threads);
         let (mut model, mut keys, mut lsn) = (Map::new(), BTreeSet::new(), 0);
         let mut old: Option<(Arc<TableView>, Map)> = None;
         for _ in 0..80 {
@@ -236,7 +251,7 @@ fn random_histories_agree_with_a_map() {
                 7 => {
                     // Views do not survive a restart.
                     old = None;
-                    store = store.reopen();
+                    store = store.reopen().with_threads(threads);
                 }
                 8 => {
                     if let Some((view, model)) = old.replace((store.tables.view(), model.clone())) {

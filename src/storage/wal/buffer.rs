@@ -379,6 +379,10 @@ impl WalBuffer {
         });
     }
 
+    pub(crate) fn is_paced(&self) -> bool {
+        self.budget.is_some()
+    }
+
     /// How far flushes or compaction are behind. Writes are throttled before they have to stall.
     #[inline]
     pub(crate) fn debt(&self) -> WriteDebt {
@@ -387,7 +391,7 @@ impl WalBuffer {
     }
 
     pub(crate) fn is_behind(&self) -> bool {
-        self.budget.is_some() || self.debt().delay().is_some()
+        self.is_paced() || self.debt().delay().is_some()
     }
 
     /// Bytes appended but not yet written.

@@ -15,7 +15,7 @@ use annulus_model::causality::{RecordView, Version};
 use annulus_model::collection::{chunk_set_id, large_count};
 use annulus_storage as storage;
 use annulus_storage::{Depth, Engine, FilterDecision, Read};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use smallvec::SmallVec;
 
 use crate::replica::key::parse_chunk_key;
@@ -31,9 +31,9 @@ const MAX_CACHE_USES: u32 = 256;
 #[derive(Debug, Default)]
 pub(crate) struct ChunkGc {
     engine: OnceLock<Weak<Engine>>,
-    /// The last key looked up, since a key's chunks are adjacent. Chunk sets that it referenced are kept while it is
-    /// cached.
-    cached: Mutex<Option<LiveChunkSets>>,
+    /// The last keys looked up, least recently used first, since a key's chunks are adjacent. Chunk sets that a key
+    /// referenced are kept while it is cached. A lookup first removes an entry, so there are at most as many as threads.
+    cached: Mutex<Vec<LiveChunkSets>>,
     /// Whether a chunk was dropped based on a read that may not be durable yet.
     needs_sync: AtomicBool,
     spared: Arc<Mutex<SparedSets>>,
@@ -119,20 +119,21 @@ impl ChunkGc {
             spared => spared.releases,
         };
         let mut cached = self.cached.lock();
-        let is_current = |cached: &LiveChunkSets| cached.uses > 0 && cached.releases == releases;
-        if !cached.as_ref().is_some_and(|cached| cached.key == key && chunk_set <= cached.until && is_current(cached)) {
-            *cached = self.look_up(key, releases);
+        let index = cached.iter().position(|it| it.key == key).unwrap_or(0);
+        let removed = (index < cached.len()).then(|| cached.remove(index));
+        let current =
+            removed.filter(|it| it.key == key && chunk_set <= it.until && it.uses > 0 && it.releases == releases);
+        // A lookup may wait for the disk, and the other parts of the compaction must not wait with it.
+        let found = current.or_else(|| MutexGuard::unlocked(&mut cached, || self.look_up(key, releases)));
+        let Some(mut live) = found else { return FilterDecision::Keep };
+        live.uses -= 1;
+        let is_referenced = live.chunk_sets.contains(&chunk_set);
+        cached.push(live);
+        if is_referenced {
+            return FilterDecision::Keep;
         }
-        if let Some(cached) = &mut *cached {
-            cached.uses -= 1;
-        }
-        match &*cached {
-            Some(cached) if !cached.chunk_sets.contains(&chunk_set) => {
-                self.needs_sync.store(true, Ordering::Release);
-                FilterDecision::Drop
-            }
-            _ => FilterDecision::Keep,
-        }
+        self.needs_sync.store(true, Ordering::Release);
+        FilterDecision::Drop
     }
 
     fn look_up(&self, key: Vec<u8>, releases: u64) -> Option<LiveChunkSets> {
@@ -164,7 +165,7 @@ impl ChunkGc {
     /// Fsyncs the WAL if a chunk was dropped based on a read.
     pub(crate) fn sync(&self) -> Result<(), storage::Error> {
         // The next compaction starts with a fresh lookup.
-        *self.cached.lock() = None;
+        self.cached.lock().clear();
         if !self.needs_sync.swap(false, Ordering::AcqRel) {
             return Ok(());
         }

@@ -96,8 +96,7 @@ impl Assessment {
 
     /// Whether a range containing the key was dropped after the write.
     pub(super) fn is_dropped(&self, write: &Write<'_>) -> bool {
-        let hides = |drop: &RangeDrop| drop.lsn > write.lsn && *write.key >= *drop.from && *write.key < *drop.to;
-        self.drops.ranges().iter().any(|numbered| hides(&numbered.drop))
+        self.drops.containing(write.key).is_some_and(|it| it.drop.lsn > write.lsn)
     }
 
     fn record_loss(&mut self, path: &Path, what: LossKind) {
