@@ -525,7 +525,7 @@ pub static SPECS: &[Spec] = &[
         "query-buffer-max",
         Kind::Bytes(MB, 2 * GB),
         "32MB",
-        "Maximum size of one connection's pending requests, and so of a single request.",
+        "Maximum size of a single request, and of the requests that one connection keeps in memory.",
     ),
     Spec::new(
         "connection-buffers-max",
@@ -533,6 +533,13 @@ pub static SPECS: &[Spec] = &[
         "64MB",
         "Total memory for the requests, replies and transactions of all connections. The first 32 KB of each \
          connection do not count. At the limit, connections that use this memory and make no progress are closed.",
+    ),
+    Spec::new(
+        "connection-spill-max",
+        Kind::Bytes(MB, 1024 * GB),
+        "4GB",
+        "Total disk space for what connections cannot buffer in memory. A client that writes more without reading its \
+         replies is disconnected.",
     ),
     Spec::new(
         "client-output-buffer-limit",

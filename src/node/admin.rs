@@ -35,8 +35,8 @@ use crate::node::security::Security;
 use crate::node::upgrade::Upgrade;
 use crate::node::wiring::repair::RepairServices;
 use crate::node::wiring::{members, quarantine};
-use crate::node::{Ending, readiness, status, users};
-use crate::server::BufferBudget;
+use crate::node::{Ending, engine_options, readiness, status, users};
+use crate::server::{BufferBudget, SpillFile};
 use crate::session::{ClientRegistry, OutputLimit};
 use crate::status::{ClusterStatus, HintsStatus, HotKeys, NodeIdentity, NodeStatus, Remedy, Warning};
 
@@ -55,6 +55,7 @@ pub(crate) struct NodeAdmin {
     pub(super) security: Arc<Security>,
     pub(super) registry: Arc<ClientRegistry>,
     pub(super) buffers: Arc<BufferBudget>,
+    pub(super) spill: Arc<SpillFile>,
     pub(super) runner: WorkerRunner,
     pub(super) started: Duration,
     pub(super) log: Option<LogControl>,
@@ -112,6 +113,7 @@ impl NodeAdmin {
         replica.changes().enable_events(settings.event_classes().is_enabled());
         Arc::new(NodeAdmin {
             runner: WorkerRunner::new(&env),
+            spill: SpillFile::new(Arc::clone(&env.disk), engine_options::spill_options(settings, &store)),
             hot_keys: Arc::default(),
             scrub_stats: Arc::default(),
             started: env.clock.monotonic(),

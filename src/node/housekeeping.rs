@@ -88,6 +88,7 @@ async fn run_checks(
             }
             services.coordinator.sweep_txn_logs();
             services.coordinator.backups().expire_snapshots();
+            truncate_spill_file(&admin);
             log_corruption(&admin, &mut logged);
             admin.cluster_settings.refresh(&admin);
             warnings = log_warning_changes(&warnings, admin.warnings());
@@ -101,6 +102,14 @@ async fn run_checks(
         }
     }
     None
+}
+
+fn truncate_spill_file(admin: &NodeAdmin) {
+    if admin.spill.has_unused_end() {
+        let spill = Arc::clone(&admin.spill);
+        // If the pool is full, the next call tries again.
+        _ = admin.env.pool.run(Box::new(move || spill.truncate()));
+    }
 }
 
 /// Logs each corrupt SSTable once, with advice.

@@ -147,7 +147,7 @@ impl Node {
         let services = services(&admin, settings, (tokens, wiring.cluster(&admin, settings)?))?;
         let peers_ready = wiring.wait_for_peers(&services);
         let residents = wiring.into_tasks(peers, candidate, &services, &admin);
-        let options = server_options(settings, &admin.buffers);
+        let options = server_options(settings, &admin);
         let server = Server::start(&env, reactors, Arc::clone(&services), residents, &options);
         let listeners = loading.stop().await;
         peers_ready.await;
@@ -319,10 +319,15 @@ fn services(
     Ok(services)
 }
 
-fn server_options(settings: &Settings, buffers: &Arc<BufferBudget>) -> ServerOptions {
+fn server_options(settings: &Settings, admin: &NodeAdmin) -> ServerOptions {
     let limits = ConnectionLimits {
         pair_bytes: settings.bytes("max-pair-bytes") as usize,
         query_bytes: settings.bytes("query-buffer-max") as usize,
     };
-    ServerOptions { limits, buffers: Arc::clone(buffers), durability: engine_options::durability(settings) }
+    ServerOptions {
+        limits,
+        buffers: Arc::clone(&admin.buffers),
+        spill: Arc::clone(&admin.spill),
+        durability: engine_options::durability(settings),
+    }
 }

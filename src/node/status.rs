@@ -19,7 +19,6 @@ use crate::config::Settings;
 use crate::node::admin::NodeAdmin;
 use crate::node::wiring::{discovery, quarantine};
 use crate::node::{autoscale, engine_options};
-use crate::session::ClientRegistry;
 use crate::status::{
     ClusterStatus, ConnectionStatus, KeyspaceStatus, MemoryBudget, NodeStatus, PartitionStatus, ProcessStatus, Remedy,
     ScrubStatus, StoreStatus, Warning,
@@ -32,7 +31,7 @@ const CONNECT_GRACE: Duration = Duration::from_secs(10);
 pub(super) fn gather(admin: &NodeAdmin, settings: &Settings) -> NodeStatus {
     let engine = admin.replica.engine();
     let stats = engine.stats();
-    let connections = ConnectionStatus { closed_stalled: admin.buffers.closed(), ..connections(&admin.registry) };
+    let connections = connections(admin);
     let mut budgets = engine_options::budgets(&stats, &admin.store);
     budgets.push(MemoryBudget {
         name: "connection_buffers",
@@ -388,7 +387,8 @@ fn process() -> ProcessStatus {
     }
 }
 
-fn connections(registry: &ClientRegistry) -> ConnectionStatus {
+fn connections(admin: &NodeAdmin) -> ConnectionStatus {
+    let registry = &admin.registry;
     let (received, rejected) = registry.totals();
     let (received_bytes, sent_bytes) = registry.past_traffic();
     let clients = registry.list();
@@ -397,6 +397,8 @@ fn connections(registry: &ClientRegistry) -> ConnectionStatus {
         count,
         pause: registry.pause.state(),
         limit: registry.limit(),
+        closed_stalled: admin.buffers.closed(),
+        spill: admin.spill.status(),
         closed_at_output_limit: registry.closed_at_output_limit.load(Ordering::Relaxed),
         received,
         rejected,

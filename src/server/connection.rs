@@ -1,9 +1,6 @@
 //! The loop of one client connection: receive, execute, send.
 //!
-//! While replies are being sent, the connection keeps reading up to `query-buffer-max`, so that a client which writes
-//! all its requests before it reads a reply does not deadlock. Reading stops at that limit, or when the shared buffer
-//! budget is scarce. A client that reads nothing for [`BufferBudget::stall_timeout`] is disconnected; a killed client
-//! is disconnected at once, even with unsent replies. The scanner rejects a single request that is too long.
+//! `input.rs` reads and `output.rs` sends. The scanner rejects a single request that is too long.
 //!
 //! Rarely awaited futures are boxed: the smaller a connection's task is, the more tasks fit in the CPU cache.
 //!
@@ -18,7 +15,7 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::task::{Context, Poll, Waker, ready};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use annulus_base::types::ScriptKind;
@@ -26,9 +23,9 @@ use annulus_env::{Clock, Stream, yield_to_ready};
 use annulus_kv::coordinator::CommitQueue;
 use annulus_resp::{RequestLimits, Scanner};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio_util::io::poll_read_buf;
 
 use crate::command::Services;
+use crate::server::backlog::Backlog;
 use crate::server::backpressure;
 use crate::server::buffer_budget::{BufferAdmission, BufferBudget, BufferShare};
 use crate::server::buffer_pool::{BufferPool, BufferSet, READ_BYTES};
@@ -37,18 +34,15 @@ use crate::server::pause_detector::PauseDetector;
 use crate::server::pipeline::group::RunLimits;
 use crate::server::pipeline::sampling::KeySampler;
 use crate::server::scripts::ScriptRuntime;
+use crate::server::spill::{BLOCK_BYTES, SpillFile};
 use crate::server::time_slice::TimeSlice;
 use crate::server::unauthenticated::{self, PendingLogin};
-use crate::session::{Client, ClientEvent, Session};
+use crate::session::{ClientEvent, Session};
 
-/// Replies beyond this size are sent before more commands are executed.
-const MAX_OUTPUT_BYTES: usize = 1 << 20;
-/// Replaces [`MAX_OUTPUT_BYTES`] while the buffer budget is scarce.
-const SCARCE_OUTPUT_BYTES: usize = 64 << 10;
 /// Larger replies are sent immediately: they cost more than a context switch, and use memory while they wait.
 pub(super) const IMMEDIATE_SEND_BYTES: usize = 16 << 10;
 /// How often a waiting connection checks its timeouts and limits.
-const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+pub(super) const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// How often a throttled connection checks the buffer budget.
 const BUDGET_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum time that a connection waits for the buffer budget.
@@ -61,8 +55,6 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Sent to a connection that is closed for stalling while the buffer budget is full.
 const BUFFERS_FULL_REPLY: &[u8] = b"-ERR connection buffers are full; closing this stalled connection\r\n";
-/// Input buffers grow by doubling up to this size.
-const DOUBLING_LIMIT_BYTES: usize = 1 << 20;
 
 /// Size limits that apply to every connection.
 #[derive(Clone, Copy, Debug)]
@@ -89,6 +81,7 @@ pub(super) struct Reactor {
     pub(super) key_sampler: KeySampler,
     pub(super) limits: ConnectionLimits,
     pub(super) buffers: Arc<BufferBudget>,
+    pub(super) spill: Arc<SpillFile>,
     pub(super) last_http_warning: Cell<Option<Duration>>,
     pub(super) last_buffers_warning: Cell<Option<Duration>>,
     pub(super) scripting: ScriptRuntime,
@@ -96,8 +89,9 @@ pub(super) struct Reactor {
 }
 
 impl Reactor {
-    /// Logs that the client at `address` was evicted to free buffers, at most once per [`WARNING_INTERVAL`].
-    fn warn_of_full_buffers(&self, address: SocketAddr) {
+    /// Counts that the client at `address` was evicted to free buffers, and logs it at most once per [`WARNING_INTERVAL`].
+    pub(super) fn record_eviction(&self, address: SocketAddr) {
+        self.buffers.count_closed();
         let now = self.clock.monotonic();
         if self.last_buffers_warning.get().is_none_or(|before| now.saturating_sub(before) >= WARNING_INTERVAL) {
             self.last_buffers_warning.set(Some(now));
@@ -146,11 +140,12 @@ pub(super) struct Connection {
     // Arrival time of the current batch, moved forward by the time the client took to read earlier replies.
     pub(super) arrived: Duration,
     pub(super) time_slice: TimeSlice,
-    stream: Box<dyn Stream>,
+    pub(super) stream: Box<dyn Stream>,
+    pub(super) backlog: Option<Box<Backlog>>,
     pub(super) share: BufferShare,
     // Present until the connection authenticates.
-    pending_login: Option<Box<PendingLogin>>,
-    // The client has closed its sending side.
+    pub(super) pending_login: Option<Box<PendingLogin>>,
+    // No input follows that in the buffer.
     pub(super) at_eof: bool,
 }
 
@@ -170,6 +165,7 @@ impl Connection {
             arrived: Duration::ZERO,
             time_slice: TimeSlice::default(),
             stream,
+            backlog: None,
             share,
             pending_login: None,
             at_eof: false,
@@ -277,9 +273,10 @@ impl Connection {
     }
 
     /// Reports the connection's current memory use to the buffer budget.
-    fn update_share(&mut self, work: &BufferSet) {
+    pub(super) fn update_share(&mut self, work: &BufferSet) {
         let messages = self.session.client.outbox.pending_bytes();
-        self.share.set_bytes(work.used_bytes() + self.session.txn_bytes() + messages);
+        let backlog = if self.backlog.is_some() { BLOCK_BYTES } else { 0 };
+        self.share.set_bytes(work.used_bytes() + self.session.txn_bytes() + messages + backlog);
     }
 
     /// Waits until the full buffer budget admits this connection.
@@ -310,10 +307,10 @@ impl Connection {
     /// Frees the connection's buffers and sends the client an error before the connection is closed.
     async fn evict(&mut self, work: &mut BufferSet) -> ConnectionClosed {
         self.session.closing = true;
-        self.reactor.buffers.count_closed();
-        self.reactor.warn_of_full_buffers(self.session.client.address);
+        self.reactor.record_eviction(self.session.client.address);
         (self.session.queue, work.input, work.output) = (None, vec![0; READ_BYTES], Vec::new());
         drop(self.session.watched.take());
+        self.backlog = None;
         self.share.set_bytes(0);
         let close = async {
             self.stream.write_all(BUFFERS_FULL_REPLY).await?;
@@ -329,7 +326,7 @@ impl Connection {
     }
 
     /// Whether a wait that started at `begun` has reached the stall timeout.
-    fn has_stalled(&self, begun: Duration) -> bool {
+    pub(super) fn has_stalled(&self, begun: Duration) -> bool {
         self.reactor.clock.monotonic().saturating_sub(begun) >= self.reactor.buffers.stall_timeout()
     }
 
@@ -404,7 +401,7 @@ impl Connection {
         context: &mut Context<'_>,
     ) -> Poll<Result<Box<BufferSet>, ConnectionClosed>> {
         let mut work = slot.take().unwrap_or_else(|| self.reactor.pool.take());
-        match poll_receive(&mut *self.stream, (&mut work.input, &self.scanner), context) {
+        match self.poll_receive(&mut work.input, context) {
             Poll::Pending => {
                 self.time_slice.end();
                 if work.is_idle() {
@@ -414,219 +411,11 @@ impl Connection {
                 }
                 Poll::Pending
             }
-            Poll::Ready(Ok(count)) if count > 0 => {
-                self.session.client.count_received(count);
-                Poll::Ready(Ok(work))
-            }
-            Poll::Ready(_) => {
+            Poll::Ready(true) => Poll::Ready(Ok(work)),
+            Poll::Ready(false) => {
                 *slot = Some(work);
                 Poll::Ready(Err(ConnectionClosed))
             }
         }
     }
-
-    /// Whether the client has closed the connection, judging by the input available now.
-    #[cold]
-    pub(super) async fn is_closed(&mut self, work: &mut BufferSet) -> bool {
-        poll_fn(|context| Poll::Ready(self.poll_closed(work, context).is_ready())).await
-    }
-
-    /// Waits until the client closes the connection.
-    pub(super) async fn closed(&mut self, work: &mut BufferSet) {
-        poll_fn(|context| {
-            let closed = self.poll_closed(work, context);
-            self.update_share(work);
-            let has_sent = work.input.len() > self.scanner.consumed();
-            if work.input.len() >= self.reactor.limits.query_bytes || has_sent && self.reactor.buffers.is_full() {
-                // With this much unread input a disconnect can no longer be detected, so treat the client as gone.
-                return Poll::Ready(());
-            }
-            if closed.is_pending() {
-                // Many clients may stay blocked for a long time.
-                work.input.shrink_to_fit();
-            }
-            closed
-        })
-        .await;
-    }
-
-    /// Like [`Connection::poll_closed`], for a client that waits for the end of a pause. Full buffers only stop the
-    /// reading, without a wakeup, so the caller has to poll again from time to time.
-    pub(super) fn poll_closed_while_paused(&mut self, work: &mut BufferSet, context: &mut Context<'_>) -> Poll<()> {
-        while !self.at_eof {
-            self.update_share(work);
-            let is_full = work.input.len() >= self.reactor.limits.query_bytes || self.reactor.buffers.is_scarce();
-            // A little is always read, to notice a disconnect right after the waiting request.
-            if is_full && work.input.len() - self.scanner.consumed() >= READ_BYTES {
-                return Poll::Pending;
-            }
-            let Poll::Ready(received) = poll_receive(&mut *self.stream, (&mut work.input, &self.scanner), context)
-            else {
-                if work.input.len() < READ_BYTES {
-                    // Many clients may stay paused for a long time.
-                    work.input.shrink_to_fit();
-                }
-                return Poll::Pending;
-            };
-            let count = received.unwrap_or(0);
-            self.session.client.count_received(count);
-            self.at_eof = count == 0;
-        }
-        Poll::Ready(())
-    }
-
-    /// Reads the available input; is ready once the client has closed the connection.
-    fn poll_closed(&mut self, work: &mut BufferSet, context: &mut Context<'_>) -> Poll<()> {
-        self.poll_input(work, usize::MAX, context)
-    }
-
-    /// Reads what has arrived of a long pipeline, until the input has `max_bytes`, so that more commands share a commit.
-    pub(super) fn read_ahead(&mut self, work: &mut BufferSet, max_bytes: usize) {
-        if work.input.len() >= READ_BYTES / 2 && !self.reactor.buffers.is_scarce() {
-            // The end of the stream is remembered, and the next wait for input registers its own waker.
-            _ = self.poll_input(work, max_bytes, &mut Context::from_waker(Waker::noop()));
-            self.update_share(work);
-        }
-    }
-
-    fn poll_input(&mut self, work: &mut BufferSet, max_bytes: usize, context: &mut Context<'_>) -> Poll<()> {
-        while !self.at_eof && work.input.len() < max_bytes.min(self.reactor.limits.query_bytes) {
-            match poll_receive(&mut *self.stream, (&mut work.input, &self.scanner), context) {
-                Poll::Pending => return Poll::Pending,
-                Poll::Ready(Ok(count)) => {
-                    self.session.client.count_received(count);
-                    self.at_eof = count == 0;
-                }
-                Poll::Ready(Err(_)) => self.at_eof = true,
-            }
-        }
-        if self.at_eof { Poll::Ready(()) } else { Poll::Pending }
-    }
-
-    /// Sends all replies, reading any input that arrives meanwhile.
-    pub(super) async fn send(&mut self, work: &mut BufferSet) -> Result<(), ConnectionClosed> {
-        if work.output.is_empty() {
-            return Ok(());
-        }
-        let bytes = work.output.len();
-        let mut sent = 0;
-        // The last round flushes, because TLS may still hold the end of the output.
-        loop {
-            let is_flush = sent == bytes;
-            // A timer is created only if the socket does not accept everything at once.
-            let at_once = poll_fn(|context| Poll::Ready(self.poll_send(work, sent, context))).await;
-            sent += match at_once {
-                Poll::Ready(count) => count?,
-                Poll::Pending if self.pending_login.is_some() => return Err(ConnectionClosed),
-                Poll::Pending => Box::pin(self.send_some(work, sent)).await?,
-            };
-            if is_flush {
-                break;
-            }
-        }
-        self.session.client.outbox.mark_flushed();
-        self.session.client.count_sent(bytes);
-        self.session.client.reply_bytes.store(0, Ordering::Relaxed);
-        work.output.clear();
-        (work.replies, work.is_partly_sent) = (0, false);
-        work.output.shrink_to(self.output_limit());
-        if self.share.is_counted() {
-            self.update_share(work);
-        }
-        Ok(())
-    }
-
-    /// Waits until the socket accepts some of the output from offset `sent`, and returns the byte count.
-    async fn send_some(&mut self, work: &mut BufferSet, sent: usize) -> Result<usize, ConnectionClosed> {
-        let client = Arc::clone(&self.session.client);
-        let begun = self.reactor.clock.monotonic();
-        client.reply_bytes.store((work.output.len() - sent) as u64, Ordering::Relaxed);
-        loop {
-            self.update_share(work);
-            if self.exceeds_output_limit(&client) {
-                client.kill_at_output_limit();
-                return Err(ConnectionClosed);
-            }
-            let progress = poll_fn(|context| self.poll_send(work, sent, context));
-            tokio::select! {
-                biased;
-                () = client.killed() => return Err(ConnectionClosed),
-                sent = tokio::time::timeout(STALL_CHECK_INTERVAL, progress) => if let Ok(count) = sent {
-                    // A client that reads replies is not idle.
-                    client.active_ms.store(self.reactor.clock.wall_ms(), Ordering::Relaxed);
-                    return count;
-                },
-            }
-            // Other clients' keyspace events do not wait for a client that does not read.
-            work.batch.traces().stop_holding();
-            if self.has_stalled(begun) {
-                return Err(ConnectionClosed);
-            }
-        }
-    }
-
-    /// Whether the client's pending output exceeds its limit. While the buffer budget is scarce, a backlog of unread
-    /// push messages counts as well, because it starves other clients.
-    fn exceeds_output_limit(&self, client: &Client) -> bool {
-        let tunables = self.reactor.services.admin.tunables();
-        let limit = if client.is_subscribed() { &tunables.message_limit } else { &tunables.reply_limit };
-        let bytes = client.reply_bytes.load(Ordering::Relaxed) as usize + client.outbox.pending_bytes();
-        let starves_others =
-            client.outbox.pending_bytes() > 0 && bytes > MAX_OUTPUT_BYTES && self.reactor.buffers.is_scarce();
-        starves_others || limit.is_exceeded(client, (bytes, self.reactor.clock.wall_ms()))
-    }
-
-    /// Returns the output size above which replies are sent before more commands are executed.
-    pub(super) fn output_limit(&self) -> usize {
-        if self.reactor.buffers.is_scarce() { SCARCE_OUTPUT_BYTES } else { MAX_OUTPUT_BYTES }
-    }
-
-    /// Sends some of the output from offset `sent`, or flushes the stream if none is left. While the socket is full, reads the client's
-    /// input.
-    fn poll_send(
-        &mut self,
-        work: &mut BufferSet,
-        sent: usize,
-        context: &mut Context<'_>,
-    ) -> Poll<Result<usize, ConnectionClosed>> {
-        let (stream, unsent) = (Pin::new(&mut *self.stream), &work.output[sent..]);
-        let written = if unsent.is_empty() {
-            stream.poll_flush(context).map_ok(|()| 0)
-        } else {
-            stream.poll_write(context, unsent)
-        };
-        if let Poll::Ready(written) = written {
-            return Poll::Ready(written.map_err(ConnectionClosed::from));
-        }
-        loop {
-            if self.at_eof || self.pending_login.is_some() {
-                return Poll::Pending;
-            }
-            // Read-ahead is not allowed now. Check again when the client reads, or after `STALL_CHECK_INTERVAL`.
-            if work.input.len() >= self.reactor.limits.query_bytes || self.reactor.buffers.is_scarce() {
-                return Poll::Pending;
-            }
-            let count = ready!(poll_receive(&mut *self.stream, (&mut work.input, &self.scanner), context))?;
-            self.session.client.count_received(count);
-            self.session.client.query_bytes.store(work.input.len() as u64, Ordering::Relaxed);
-            self.at_eof = count == 0;
-            self.update_share(work);
-        }
-    }
-}
-
-/// Appends the socket's available bytes to `input` and returns their count, which is 0 at the end of the stream.
-fn poll_receive(
-    stream: &mut dyn Stream,
-    (input, scanner): (&mut Vec<u8>, &Scanner),
-    context: &mut Context<'_>,
-) -> Poll<io::Result<usize>> {
-    if input.capacity() - input.len() < READ_BYTES {
-        // Large buffers grow by an eighth, because doubling a 64 MB buffer would waste too much.
-        let step = input.len() / if input.len() < DOUBLING_LIMIT_BYTES { 1 } else { 8 };
-        // Every step copies the buffer, so a long argument takes few. Memory still follows the bytes received.
-        let for_argument = (scanner.bytes_needed(input.len()) + 2 * READ_BYTES).min(7 * input.len());
-        input.reserve_exact(READ_BYTES.max(step).max(if input.len() > READ_BYTES { for_argument } else { 0 }));
-    }
-    poll_read_buf(Pin::new(stream), context, input)
 }

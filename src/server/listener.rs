@@ -29,6 +29,7 @@ use crate::server::forward::ForwardBatcher;
 use crate::server::pause_detector::PauseDetector;
 use crate::server::pipeline::sampling::KeySampler;
 use crate::server::scripts::ScriptRuntime;
+use crate::server::spill::SpillFile;
 use crate::session::{Client, Session};
 
 /// Maximum number of accepted connections queued for one reactor.
@@ -38,12 +39,14 @@ const MAX_REFUSALS: usize = 32;
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Settings for serving connections.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(crate) struct ServerOptions {
     /// Size limits that apply to every connection.
     pub limits: ConnectionLimits,
     /// The buffer budget shared by all connections.
     pub buffers: Arc<BufferBudget>,
+    /// Takes what does not fit into that budget.
+    pub spill: Arc<SpillFile>,
     /// When a write may be acknowledged.
     pub durability: Durability,
 }
@@ -104,6 +107,7 @@ impl Server {
                     forward_batcher: ForwardBatcher::default(),
                     limits: options.limits,
                     buffers: options.buffers,
+                    spill: options.spill,
                     last_http_warning: Cell::new(None),
                     last_buffers_warning: Cell::new(None),
                     scripting,

@@ -3,8 +3,8 @@
 //! One task accepts connections and distributes them over the reactors; a connection stays on its reactor. Its loop
 //! reads the available input, plans all complete commands as one batch, executes the batch, encodes the replies, waits
 //! until the data in them is durable (`pipeline/durable.rs`) and sends them. While replies are undelivered the
-//! connection executes nothing more but keeps reading, so a client that sends all its requests before it reads cannot
-//! deadlock.
+//! connection executes nothing more but keeps reading, to disk if need be (`input.rs`), so a client that sends all its
+//! requests before it reads cannot deadlock.
 //!
 //! Until the node is ready, `loading.rs` answers clients and `http.rs` answers health checks. A connection yields to
 //! the others on its reactor after 100 microseconds (`time_slice.rs`).
@@ -16,6 +16,7 @@
 
 mod accept_backoff;
 mod audit;
+mod backlog;
 mod backpressure;
 mod blocking;
 mod buffer_budget;
@@ -26,14 +27,17 @@ mod evictable;
 mod fence;
 mod forward;
 mod http;
+mod input;
 mod lifecycle;
 mod listener;
 mod loading;
+mod output;
 mod pause_detector;
 mod permissions;
 mod pipeline;
 mod ready;
 mod scripts;
+mod spill;
 mod status_page;
 mod time_slice;
 mod tls;
@@ -48,4 +52,5 @@ pub(crate) use http::HttpServer;
 pub(crate) use lifecycle::Lifecycle;
 pub(crate) use listener::{ResidentTask, Server, ServerOptions};
 pub(crate) use loading::LoadingServer;
+pub(crate) use spill::{SpillFile, SpillOptions};
 pub(crate) use tls::TlsService;

@@ -118,6 +118,9 @@ fn connections(board: &mut MetricsSnapshot, status: &NodeStatus) {
     board.count(&metrics::CONNECTIONS_RECEIVED, &[], connections.received);
     board.count(&metrics::CONNECTIONS_REJECTED, &[], connections.rejected);
     board.count(&metrics::CONNECTIONS_CLOSED, &[], connections.closed_stalled);
+    board.count(&metrics::CONNECTIONS_CLOSED_FOR_SPILL, &[], connections.spill.closed);
+    board.gauge(&metrics::SPILL_BYTES, &[], connections.spill.used_bytes as f64);
+    board.count(&metrics::SPILLED_BYTES, &[], connections.spill.written_bytes);
     board.count(&metrics::RECEIVED_BYTES, &[], connections.received_bytes);
 
     board.count(&metrics::SENT_BYTES, &[], connections.sent_bytes);

@@ -32,7 +32,7 @@ pub(crate) use info::{INFO_SECTIONS, InfoSection};
 pub(crate) use last_backup::record_backup;
 pub(crate) use node::{
     AntiEntropyStatus, ClusterStatus, ConnectionStatus, HintsStatus, KeyspaceStatus, MemberHealth, MemoryBudget,
-    NodeStatus, PartitionStatus, ProcessStatus, ScrubStatus, StoreStatus, Totals,
+    NodeStatus, PartitionStatus, ProcessStatus, ScrubStatus, SpillStatus, StoreStatus, Totals,
 };
 pub(crate) use report::StatusReport;
 pub(crate) use scaling::ScalingStatus;

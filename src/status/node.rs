@@ -352,6 +352,17 @@ pub(crate) struct ProcessStatus {
     pub open_files_limit: u64,
 }
 
+/// Statistics of the spill file.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct SpillStatus {
+    /// Space in use.
+    pub used_bytes: u64,
+    /// Total bytes written.
+    pub written_bytes: u64,
+    /// Connections closed because it had no room or failed.
+    pub closed: u64,
+}
+
 /// Statistics of client connections.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ConnectionStatus {
@@ -373,6 +384,8 @@ pub(crate) struct ConnectionStatus {
     pub rejected: u64,
     /// Connections closed for stalling while the buffer budget was full.
     pub closed_stalled: u64,
+    /// The spill file.
+    pub spill: SpillStatus,
     /// Connections closed for too much pending output.
     pub closed_at_output_limit: u64,
     /// Total bytes received.

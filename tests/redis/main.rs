@@ -15,6 +15,7 @@ mod blocking;
 mod bootstrap;
 mod cache_mode;
 mod cancellation;
+mod client_memory;
 mod client_pause;
 mod clients;
 mod cluster_clients;

@@ -4,19 +4,8 @@
 //! normal. Units are seconds, bytes and ratios. A metric released under another name or unit stays, and its help names
 //! its successor.
 
-use crate::metrics::{Metric, MetricGroup, MetricKind};
-
-const fn counter(name: &'static str, labels: &'static [&'static str], help: &'static str) -> Metric {
-    Metric { name, kind: MetricKind::Counter, labels, help }
-}
-
-const fn gauge(name: &'static str, labels: &'static [&'static str], help: &'static str) -> Metric {
-    Metric { name, kind: MetricKind::Gauge, labels, help }
-}
-
-const fn histogram(name: &'static str, labels: &'static [&'static str], help: &'static str) -> Metric {
-    Metric { name, kind: MetricKind::Histogram, labels, help }
-}
+use crate::metrics::declare::{counter, gauge, histogram};
+use crate::metrics::{Metric, MetricGroup};
 
 /// Declares metrics by topic, and the list of all topics.
 macro_rules! topics {
@@ -83,6 +72,13 @@ topics! {
             "Connections closed because they held buffers without making progress while connection-buffers-max was \
              reached."
         );
+        CONNECTIONS_CLOSED_FOR_SPILL = counter(
+            "annulus_connections_closed_for_spill_total",
+            &[],
+            "Connections closed because the spill file had no room for their pipeline, or failed."
+        );
+        SPILL_BYTES = gauge("annulus_spill_bytes", &[], "Space in use in the spill file (connection-spill-max).");
+        SPILLED_BYTES = counter("annulus_spilled_bytes_total", &[], "Bytes written to the spill file.");
         RECEIVED_BYTES = counter("annulus_received_bytes_total", &[], "Bytes received from clients.");
         LONG_COMMANDS = counter(
             "annulus_long_commands_total",

@@ -10,6 +10,7 @@
 //! The values come from the callers.
 
 pub mod catalogue;
+mod declare;
 mod histogram;
 mod striped_counter;
 

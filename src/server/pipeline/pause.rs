@@ -16,6 +16,7 @@ use tokio::time::sleep;
 use crate::command::{Command, CommandFlags, resolve};
 use crate::server::buffer_pool::BufferSet;
 use crate::server::connection::{Connection, ConnectionClosed};
+use crate::server::input::Overflow;
 use crate::server::pipeline::Gathered;
 use crate::server::pipeline::durable::ExecutedBatch;
 use crate::session::{ClientEvent, PauseMode};
@@ -94,7 +95,7 @@ impl Connection {
             let event = tokio::select! {
                 biased;
                 event = client.next_event() => Some(event),
-                () = poll_fn(|context| self.poll_closed_while_paused(work, context)) => Some(ClientEvent::Close),
+                () = poll_fn(|context| self.poll_closed(work, Overflow::Leave, context)) => Some(ClientEvent::Close),
                 _ = changes.changed() => None,
                 () = sleep(left.min(CLOCK_CHECK_INTERVAL)) => None,
             };
@@ -107,7 +108,7 @@ impl Connection {
                 None => {}
             }
         }
-        if poll_fn(|context| Poll::Ready(self.poll_closed_while_paused(work, context).is_ready())).await {
+        if poll_fn(|context| Poll::Ready(self.poll_closed(work, Overflow::Leave, context).is_ready())).await {
             return Err(ConnectionClosed);
         }
         self.share.set_paused(false);

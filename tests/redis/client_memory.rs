@@ -1,0 +1,76 @@
+//! Tests that large pipelines, replies and scripts finish or are refused, while the node's memory stays bounded.
+
+use crate::bootstrap::{start_cluster, wait_until};
+use crate::server::{Connection, Server};
+
+const SMALL_BUFFERS: [&str; 6] =
+    ["--query-buffer-max", "1MB", "--max-pair-bytes", "256KB", "--connection-buffers-max", "2MB"];
+const OK: &str = "+OK\r\n";
+
+fn metric(server: &Server, name: &str) -> u64 {
+    let page = server.http("/metrics");
+    let value = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+    value.and_then(|value| value.trim().parse().ok()).unwrap_or_else(|| panic!("no {name}"))
+}
+
+fn bulk(bytes: &[u8]) -> Vec<u8> {
+    [format!("${}\r\n", bytes.len()).as_bytes(), bytes, b"\r\n"].concat()
+}
+
+/// A value that differs for each `row`, and whose size is no divisor of a block.
+fn value_of(row: usize) -> Vec<u8> {
+    format!("{row:07}").repeat(14_001).into_bytes()
+}
+
+/// Writes 40 MB with as many bytes of replies, which is more than sockets buffer, and reads nothing.
+fn write_pipeline(client: &mut Connection) {
+    for row in 0..400 {
+        client.send(&[b"SET", b"row", &value_of(row)]);
+        client.send(&[b"GET", b"row"]);
+    }
+}
+
+fn read_pipeline(client: &mut Connection) {
+    for row in 0..400 {
+        assert_eq!(client.reply(), OK.as_bytes());
+        assert!(client.reply() == bulk(&value_of(row)), "row {row}");
+    }
+}
+
+#[test]
+fn pipeline_that_is_written_before_any_reply_is_read_finishes() {
+    let (single, cluster) = (Server::with(&SMALL_BUFFERS), start_cluster(&SMALL_BUFFERS));
+    for server in [&single, &cluster[0]] {
+        wait_until("that writes succeed", || server.connect().line("SET row 1") == OK);
+        let mut client = server.connect();
+        write_pipeline(&mut client);
+        assert!(metric(server, "annulus_spill_bytes") > 0);
+        assert!(!server.data().join("spill").exists());
+        read_pipeline(&mut client);
+        client.check(&[("PING", "+PONG\r\n")]);
+        assert_eq!(metric(server, "annulus_spill_bytes"), 0);
+    }
+}
+
+#[test]
+fn pipeline_behind_a_blocking_command_finishes() {
+    let server = Server::with(&SMALL_BUFFERS);
+    let mut client = server.connect();
+    client.send(&[b"BLPOP", b"list", b"0"]);
+    write_pipeline(&mut client);
+    server.connect().check(&[("RPUSH list a", ":1\r\n")]);
+    assert_eq!(client.reply(), b"*2\r\n$4\r\nlist\r\n$1\r\na\r\n");
+    read_pipeline(&mut client);
+}
+
+#[test]
+fn pipeline_above_the_spill_limit_closes_its_connection() {
+    let server = Server::with(&[&SMALL_BUFFERS[..], &["--connection-spill-max", "1MB"]].concat());
+    let mut client = server.connect();
+    let echo = [&b"*2\r\n$4\r\nECHO\r\n"[..], &bulk(&value_of(0))].concat();
+    client.send_what_is_taken(&echo.repeat(400));
+    server.wait_until_it_logs("connection-spill-max is reached");
+    client.read_to_the_end();
+    assert_eq!(metric(&server, "annulus_connections_closed_for_spill_total"), 1);
+    wait_until("that the space is free", || metric(&server, "annulus_spill_bytes") == 0);
+}
