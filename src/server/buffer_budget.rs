@@ -3,13 +3,14 @@
 //!
 //! The budget covers requests, replies and the state of MULTI and WATCH. A connection is counted only once it uses more
 //! than [`FREE_BYTES`], so small requests touch no shared state. There are two thresholds. At
-//! [`BufferBudget::is_scarce`], connections read ahead only to the spill file, and send replies in small parts.
+//! [`BufferBudget::is_scarce`], connections read ahead only to the spill file, send replies in small parts, and spill
+//! those that wait for their client.
 //! At [`BufferBudget::is_full`], connections with large buffers wait, and one that neither reads its replies nor
 //! completes its request is closed after [`BufferBudget::stall_timeout`] rather than after a minute.
 //!
 //! Partly sent transactions free nothing by waiting for each other. One connection at a time therefore gets *priority*:
 //! it may exceed the limit until its buffers are empty. Uncounted connections do not wait at all as long as an extra
-//! quarter of the limit is available to them.
+//! quarter of the limit is available to them, and never with a request such as PING.
 //!
 //! Connections that wait for the end of `CLIENT PAUSE` cannot free their buffers. They give up priority and take nothing
 //! from that quarter, so that `CLIENT UNPAUSE` gets through. Once they fill the limit alone, nobody gets priority.

@@ -255,6 +255,8 @@ impl Connection {
                 }
             }
             self.update_auth_limits();
+            // All results have been copied into replies.
+            work.batch.truncate_arena(0);
             self.append_messages(&mut work);
             self.send(&mut work).await?;
             if executed.is_none() || self.session.closing || self.session.client.is_closing() || work.input.is_empty() {
@@ -285,7 +287,9 @@ impl Connection {
         loop {
             self.update_share(work);
             let now = self.reactor.clock.monotonic();
-            let (services, admission) = (&self.reactor.services, self.share.admission(now));
+            let admission =
+                if self.has_only_trivial_request(work) { BufferAdmission::Now } else { self.share.admission(now) };
+            let services = &self.reactor.services;
             let is_paused = admission == BufferAdmission::Later
                 && services.registry.pause.may_be_active()
                 && services.client_pause().is_some();

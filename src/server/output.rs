@@ -1,12 +1,17 @@
 //! Sends a connection's replies. While the socket is full, the connection executes nothing, but keeps reading
 //! (`input.rs`).
 //!
+//! While the buffer budget is scarce, replies that wait for their client move to the spill file, so that nobody else has
+//! to wait for that client.
+//!
 //! A client that neither reads nor writes for [`BufferBudget::stall_timeout`] is disconnected; a killed client is
 //! disconnected at once, even with unsent replies.
 //!
 //! [`BufferBudget::stall_timeout`]: crate::server::buffer_budget::BufferBudget::stall_timeout
 
+use std::collections::VecDeque;
 use std::future::poll_fn;
+use std::mem::take;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -16,12 +21,14 @@ use std::time::Duration;
 use crate::server::buffer_pool::BufferSet;
 use crate::server::connection::{Connection, ConnectionClosed, STALL_CHECK_INTERVAL};
 use crate::server::input::Overflow;
-use crate::server::spill::BLOCK_BYTES;
+use crate::server::spill::{BLOCK_BYTES, SpillBlock, spill_job};
 
 /// Replies beyond this size are sent before more commands are executed.
 const MAX_OUTPUT_BYTES: usize = 1 << 20;
 /// Replaces [`MAX_OUTPUT_BYTES`] while the buffer budget is scarce.
 const SCARCE_OUTPUT_BYTES: usize = 64 << 10;
+/// A smaller output buffer is not spilled, because a block of it would return to memory at once.
+const MIN_SPILLED_BYTES: usize = 4 * BLOCK_BYTES;
 
 /// When a client last made progress, and how many bytes it had written by then.
 struct Progress {
@@ -66,13 +73,31 @@ impl Connection {
     async fn send_rest(&mut self, work: &mut BufferSet, mut sent: usize) -> Result<(), ConnectionClosed> {
         let mut progress = self.progress_now();
         let mut overflow = Overflow::Leave;
+        let mut unsent_bytes = work.output.len() - sent;
+        let mut spilled = VecDeque::new();
+        let mut may_spill = work.output.capacity() >= MIN_SPILLED_BYTES;
         loop {
             self.update_share(work);
-            self.check_output_limit(work.output.len() - sent)?;
+            self.check_output_limit(unsent_bytes)?;
+            if self.reactor.buffers.is_scarce() {
+                work.batch.shrink();
+                if take(&mut may_spill)
+                    && let Some(blocks) = self.spill_output(work, sent).await
+                {
+                    (spilled, sent) = (blocks.into(), 0);
+                }
+            }
+            if sent == work.output.len()
+                && let Some(block) = spilled.pop_front()
+            {
+                let read = spill_job(&self.reactor.services.coordinator, move || SpillBlock::read(block)).await;
+                (work.output, sent) = (read.map_err(|error| self.abandon(&error))?, 0);
+            }
             match self.send_some(work, sent, overflow).await? {
-                Some(_) if sent == work.output.len() => return Ok(()),
+                Some(_) if unsent_bytes == 0 => return Ok(()),
                 Some(count) => {
                     sent += count;
+                    unsent_bytes -= count;
                     // A client that reads replies is not idle, and can be slowed down without a deadlock.
                     self.session.client.active_ms.store(self.reactor.clock.wall_ms(), Ordering::Relaxed);
                     (progress, overflow) = (self.progress_now(), Overflow::Leave);
@@ -85,6 +110,22 @@ impl Connection {
                 }
             }
         }
+    }
+
+    /// Empties the output, and returns its bytes from offset `sent` as blocks. Changes nothing if the spill file has no room.
+    async fn spill_output(&mut self, work: &mut BufferSet, sent: usize) -> Option<Vec<SpillBlock>> {
+        if !self.reactor.spill.has_room_for_replies(work.output.len() - sent) {
+            return None;
+        }
+        let output = Arc::new(take(&mut work.output));
+        let (spill, lent) = (Arc::clone(&self.reactor.spill), Arc::clone(&output));
+        let written = spill_job(&self.reactor.services.coordinator, move || spill.write(&lent[sent..])).await;
+        if let Err(error) = &written {
+            tracing::debug!(address = %self.session.client.address, %error, "cannot spill a reply");
+            work.output = Arc::unwrap_or_clone(output);
+        }
+        self.update_share(work);
+        written.ok()
     }
 
     /// Waits until the socket accepts some of the output from offset `sent`, and returns the byte count. Returns `None`

@@ -102,6 +102,11 @@ impl SpillFile {
         }
     }
 
+    /// Whether `bytes` of replies may be written. They leave half of the limit to pipelines, which cannot do without it.
+    pub(super) fn has_room_for_replies(&self, bytes: usize) -> bool {
+        self.status().used_bytes + bytes as u64 <= self.options.max_bytes / 2
+    }
+
     /// Counts a connection that is closed because of a [`SpillError`].
     pub(super) fn count_closed(&self) {
         self.closed.fetch_add(1, Ordering::Relaxed);

@@ -74,3 +74,38 @@ fn pipeline_above_the_spill_limit_closes_its_connection() {
     assert_eq!(metric(&server, "annulus_connections_closed_for_spill_total"), 1);
     wait_until("that the space is free", || metric(&server, "annulus_spill_bytes") == 0);
 }
+
+/// Returns clients that have each asked for 12 MB and read none of it, and the reply that they are due.
+fn slow_readers(server: &Server, count: usize) -> (Vec<Connection>, Vec<u8>) {
+    assert_eq!(server.connect().call(&[b"SET", b"row", &value_of(1)]), OK.as_bytes());
+    let words: Vec<&[u8]> = [&b"MGET"[..]].into_iter().chain([&b"row"[..]; 120]).collect();
+    let mut readers: Vec<Connection> = (0..count).map(|_| server.connect()).collect();
+    readers.iter_mut().for_each(|reader| reader.send(&words));
+    (readers, [&b"*120\r\n"[..], &bulk(&value_of(1)).repeat(120)].concat())
+}
+
+fn buffer_bytes(server: &Server) -> u64 {
+    metric(server, "annulus_memory_used_bytes{budget=\"connection_buffers\"}")
+}
+
+#[test]
+fn slow_readers_keep_their_replies_on_disk_and_delay_nobody() {
+    let server = Server::with(&["--connection-buffers-max", "8MB", "--query-buffer-max", "2MB", "--reactors", "1"]);
+    let (mut readers, reply) = slow_readers(&server, 7);
+    wait_until("that all have their replies", || {
+        server.connect().line("CLIENT LIST").matches("events=rw").count() == 7
+    });
+    wait_until("that the replies leave memory", || buffer_bytes(&server) < 1 << 20);
+    server.connect().check(&[("SET other 1", OK), ("GET other", "$1\r\n1\r\n")]);
+    assert!(readers.iter_mut().all(|reader| reader.reply() == reply));
+    assert_eq!(metric(&server, "annulus_connections_closed_for_room_total"), 0);
+}
+
+#[test]
+fn ping_does_not_wait_for_replies_that_cannot_be_spilled() {
+    let server = Server::with(&[&SMALL_BUFFERS[..], &["--connection-spill-max", "1MB"]].concat());
+    let (mut readers, reply) = slow_readers(&server, 1);
+    wait_until("that the reply fills the buffers", || buffer_bytes(&server) > 8 << 20);
+    server.connect().check(&[("PING", "+PONG\r\n")]);
+    assert!(readers[0].reply() == reply, "the reader was not closed to make room");
+}

@@ -47,6 +47,11 @@ pub(crate) struct Scratch {
 }
 
 impl Scratch {
+    /// Frees the buffer for values.
+    pub(crate) fn shrink(&mut self) {
+        self.value = Vec::new();
+    }
+
     /// Takes the key buffer, filled with the engine key of `key`.
     #[inline]
     fn take_key(&mut self, database: Database, key: &[u8]) -> Vec<u8> {

@@ -142,12 +142,12 @@ impl Connection {
                 Some(target) => drop(self.forward_entries(work, index..index + 1, &target).await?),
                 None => self.run_entry(work, index).await?,
             }
-            if work.output.len() > self.output_limit() {
-                self.deliver(work).await?;
-            }
             // The arena is still needed if later commands already have outcomes.
             if work.batch.done() == work.entries[index].operations.end {
                 work.batch.truncate_arena(planned);
+            }
+            if work.output.len() > self.output_limit() {
+                self.deliver(work).await?;
             }
         }
         Ok(())

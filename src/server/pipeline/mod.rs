@@ -29,7 +29,7 @@ use std::mem::take;
 use std::time::Duration;
 
 use annulus_base::types::{Args, Span};
-use annulus_kv::coordinator::{BatchProgress, ExecMode, ExternalFuture};
+use annulus_kv::coordinator::{BatchProgress, ExecMode, ExternalFuture, FREE_BYTES};
 use annulus_kv::replica::Failure;
 use annulus_kv::thresholds::Threshold;
 use annulus_kv::wire::ErrorKind;
@@ -47,7 +47,7 @@ use crate::server::pipeline::lookahead::Run;
 use crate::server::pipeline::receipts::last_keyed_command;
 use crate::server::pipeline::stats::LapTimer;
 use crate::server::time_slice::COMMANDS_PER_CLOCK_CHECK;
-use crate::server::txn::is_multi_key_read_txn;
+use crate::server::txn::{is_multi_key_read_txn, touches_keys};
 
 /// Results are dropped from the arena once they reach this size.
 const ARENA_BYTES: usize = 64 << 10;
@@ -179,6 +179,20 @@ impl Connection {
             self.drop_consumed(work);
         }
         Ok(Some(ExecutedBatch { finished_at: at, share_ns: laps.share_ns() }))
+    }
+
+    /// Whether the input is one short request, such as PING, whose reply is short too.
+    #[cold]
+    pub(super) fn has_only_trivial_request(&mut self, work: &mut BufferSet) -> bool {
+        if work.input.len() > FREE_BYTES || self.session.queue.is_some() {
+            return false;
+        }
+        let Some(request) = self.peek_request(work, 0) else { return false };
+        work.scanned.len() == 1
+            && work.input.len() == self.scanner.consumed()
+            && request.has(CommandFlags::FAST)
+            && !request.has(CommandFlags::PUBSUB)
+            && !touches_keys(&request.parsed(&work.input, &work.spans))
     }
 
     /// In a cluster, returns the future that fetches from other nodes the uncached scripts of a command or an `EXEC`.
@@ -437,15 +451,15 @@ impl Connection {
                     .coalesce_or_prefetch(&self.reactor.services.coordinator, index..receipt_index.unwrap_or(count));
             }
             self.run_entry(work, index).await?;
-            if work.output.len() > self.output_limit() {
-                self.deliver(work).await?;
-                work.batch.refresh_time(self.reactor.services.coordinator.replica());
-            }
             // The results of coalesced commands stay in the arena until the last reply is written.
             if work.batch.arena_bytes() > planned + ARENA_BYTES
                 && work.batch.done() <= work.entries[index].operations.end
             {
                 work.batch.truncate_arena(planned);
+            }
+            if work.output.len() > self.output_limit() {
+                self.deliver(work).await?;
+                work.batch.refresh_time(self.reactor.services.coordinator.replica());
             }
         }
         if let Some(from) = receipt_index {

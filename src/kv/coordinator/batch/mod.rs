@@ -356,6 +356,13 @@ impl Batch {
         }
     }
 
+    /// Frees the memory that only saves work for later operations.
+    pub fn shrink(&mut self) {
+        self.fetched.clear();
+        self.results.plan.shrink_arena();
+        self.scratch.shrink();
+    }
+
     /// Bytes of memory retained for later operations.
     #[must_use]
     pub fn kept_bytes(&self) -> usize {

@@ -95,6 +95,11 @@ impl BatchPlan {
         self.is_routed = false;
         self.phase_state = PhaseState::default();
         self.arena.clear();
+        self.shrink_arena();
+    }
+
+    #[inline]
+    pub(super) fn shrink_arena(&mut self) {
         if self.arena.capacity() > ARENA_KEPT_BYTES {
             self.arena.shrink_to(ARENA_KEPT_BYTES);
         }
