@@ -1,6 +1,7 @@
 //! The errors of size limits that several commands share.
 
-use annulus_kv::replica::Answer;
+use annulus_kv::coordinator::NoMemory;
+use annulus_kv::replica::{Answer, Failure};
 use annulus_kv::wire::ErrorKind;
 
 use crate::command::error::CommandError;
@@ -15,3 +16,9 @@ pub(crate) const REPLY_FULL: CommandError =
     CommandError::new(ErrorKind::TxnLimit, "ERR the reply of this transaction exceeds 64 MB; this command was not run");
 pub(crate) const SCRIPT_CACHE_FULL: CommandError =
     CommandError::new(ErrorKind::Limit, "ERR the script cache is full; see SCRIPT FLUSH");
+
+impl From<NoMemory> for CommandError {
+    fn from(error: NoMemory) -> CommandError {
+        CommandError::from(&Failure::from(error))
+    }
+}

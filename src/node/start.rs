@@ -293,7 +293,7 @@ fn services(
     let services = Arc::new(Services {
         shared_scripts: SharedScripts::new(&scripts, &coordinator, &admin.env.clock),
         libraries: command::Libraries::follow(&**admin, &admin.env.clock),
-        coordinator: Arc::new(coordinator),
+        coordinator: Arc::new(coordinator.with_client_memory(Arc::clone(&admin.buffers.memory))),
         registry: Arc::clone(&admin.registry),
         stats: command::new_stats(),
         slow_log: SlowLog::default(),

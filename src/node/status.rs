@@ -399,6 +399,7 @@ fn connections(admin: &NodeAdmin) -> ConnectionStatus {
         limit: registry.limit(),
         closed_stalled: admin.buffers.closed(),
         spill: admin.spill.status(),
+        memory: admin.buffers.memory.stats(),
         closed_at_output_limit: registry.closed_at_output_limit.load(Ordering::Relaxed),
         received,
         rejected,

@@ -44,6 +44,9 @@ pub struct ScriptLimits {
     pub running: Option<Arc<RunningScript>>,
 }
 
+/// Is told the bytes that a script uses, and returns whether it may continue.
+pub type MemoryHook = Box<dyn FnMut(usize) -> bool>;
+
 /// Enforces the limits of one script at a time.
 pub(super) struct ScriptGuard {
     clock: Arc<dyn Clock>,
@@ -56,6 +59,7 @@ pub(super) struct ScriptGuard {
     reserved_bytes: Cell<usize>,
     /// Set when such a buffer exceeds the limit.
     pub(super) has_refused_memory: Cell<bool>,
+    pub(super) memory_hook: RefCell<Option<MemoryHook>>,
 }
 
 /// Accounts for a Rust buffer that grows while the script continues and may start further ones.
@@ -91,6 +95,7 @@ impl ScriptGuard {
             max_bytes,
             reserved_bytes: Cell::default(),
             has_refused_memory: Cell::default(),
+            memory_hook: RefCell::default(),
         }
     }
 
@@ -161,6 +166,12 @@ impl ScriptGuard {
         Ok(())
     }
 
+    fn report_memory(&self, lua: &Lua) -> Result<(), Stopped> {
+        let mut hook = self.memory_hook.borrow_mut();
+        let may_continue = hook.as_mut().is_none_or(|hook| hook(lua.used_memory() + self.reserved_bytes.get()));
+        if may_continue { Ok(()) } else { Err(self.stop(StopReason::Host)) }
+    }
+
     /// Installs the hook that checks the clock periodically, also in coroutines.
     pub(super) fn install_hook(self: &Rc<Self>, lua: &Lua) -> mlua::Result<()> {
         self.set_hook(lua, CHECK_INSTRUCTIONS)
@@ -169,7 +180,7 @@ impl ScriptGuard {
     fn set_hook(self: &Rc<Self>, lua: &Lua, instructions: u32) -> mlua::Result<()> {
         let guard = Rc::clone(self);
         lua.set_global_hook(HookTriggers::new().every_nth_instruction(instructions), move |lua, _| {
-            if guard.check().is_ok() {
+            if guard.check().and_then(|()| guard.report_memory(lua)).is_ok() {
                 return Ok(VmState::Continue);
             }
             // This applies to the running coroutine. Each has its own hook, including those that wait for this one.

@@ -19,7 +19,7 @@ use mlua::{Lua, LuaOptions, RegistryKey, StdLib, Table, Value};
 
 use crate::bytecode::may_set_globals;
 use crate::functions::LoadedLibraries;
-use crate::guard::{ScriptGuard, ScriptLimits, StopReason};
+use crate::guard::{MemoryHook, ScriptGuard, ScriptLimits, StopReason};
 use crate::host_call::HostCall;
 use crate::launcher::Launcher;
 use crate::library::{self, LibraryContext, Rand48, ScriptProtocol, SharedJsonSettings};
@@ -127,6 +127,11 @@ impl Interpreter {
             compiled_bytes,
             options,
         })
+    }
+
+    /// Has `hook` called every few microseconds while Lua runs. If it refuses, the script ends with [`StopReason::Host`].
+    pub fn set_memory_hook(&self, hook: MemoryHook) {
+        self.guard.memory_hook.replace(Some(hook));
     }
 
     /// Whether the state retains so much that it should be replaced.

@@ -70,7 +70,7 @@ use annulus_resp::Protocol;
 pub use cache::{CalledFunction, RunningScript, ScriptCache, ScriptOrigin};
 pub use error::SourceError;
 pub use functions::{FunctionCall, FunctionInfo, LibrarySource};
-pub use guard::{ScriptLimits, StopReason};
+pub use guard::{MemoryHook, ScriptLimits, StopReason};
 pub use interpreter::{Interpreter, Invocation, Options, check_syntax};
 pub use source::{Script, ScriptSha};
 

@@ -1,5 +1,5 @@
-//! A shared memory budget for the buffers of all connections (`connection-buffers-max`), which bounds memory however
-//! many clients misbehave.
+//! The part of [`ClientMemory`] for the buffers of all connections (`connection-buffers-max`), which bounds memory
+//! however many clients misbehave.
 //!
 //! The budget covers requests, replies and the state of MULTI and WATCH. A connection is counted only once it uses more
 //! than [`FREE_BYTES`], so small requests touch no shared state. There are two thresholds. At
@@ -15,7 +15,7 @@
 //! Connections that wait for the end of `CLIENT PAUSE` cannot free their buffers. They give up priority and take nothing
 //! from that quarter, so that `CLIENT UNPAUSE` gets through. Once they fill the limit alone, nobody gets priority.
 //!
-//! Invariant: `used` is the sum of all live [`BufferShare`]s. It exceeds the limit only by the usage of the priority
+//! Invariant: the usage is the sum of all live [`BufferShare`]s. It exceeds the limit only by the usage of the priority
 //! connection (a transaction is bounded), that extra quarter, and one read or reply per reactor. Paused connections may
 //! add as much as the limit and one request.
 
@@ -23,10 +23,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use annulus_kv::coordinator::{ClientMemory, FREE_BYTES};
+
 use crate::server::unauthenticated::LoginBudget;
 
-/// Buffer bytes that a connection may use without being counted.
-const FREE_BYTES: usize = 32 << 10;
 /// A client that reads no reply bytes for this long is disconnected.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum time that a connection may keep priority, because it blocks the others.
@@ -38,8 +38,7 @@ const STALL_TIMEOUT_WHEN_FULL: Duration = Duration::from_secs(5);
 /// The memory budget shared by the buffers of all connections.
 #[derive(Debug)]
 pub(crate) struct BufferBudget {
-    limit: usize,
-    used: AtomicUsize,
+    pub(crate) memory: Arc<ClientMemory>,
     /// Bytes used by the connection that has priority.
     priority_bytes: AtomicUsize,
     priority_taken: AtomicBool,
@@ -55,8 +54,7 @@ impl BufferBudget {
     #[must_use]
     pub(crate) fn new(limit: usize) -> Arc<Self> {
         Arc::new(BufferBudget {
-            limit,
-            used: AtomicUsize::new(0),
+            memory: ClientMemory::new(limit),
             priority_bytes: AtomicUsize::new(0),
             priority_taken: AtomicBool::new(false),
             paused_bytes: AtomicUsize::new(0),
@@ -68,7 +66,7 @@ impl BufferBudget {
     /// Returns the bytes in use, excluding connections within their free allowance.
     #[must_use]
     pub(crate) fn used_bytes(&self) -> usize {
-        self.used.load(Ordering::Relaxed)
+        self.memory.buffer_bytes()
     }
 
     /// Returns the number of connections closed for stalling while the budget was full.
@@ -84,17 +82,17 @@ impl BufferBudget {
 
     /// Whether three quarters of the budget are used. The rest is reserved for requests in progress and replies.
     pub(super) fn is_scarce(&self) -> bool {
-        self.used_bytes() >= self.limit - self.limit / 4
+        self.memory.is_scarce()
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.used_bytes() >= self.limit
+        self.used_bytes() >= self.memory.limit()
     }
 
     /// Whether even uncounted connections have to wait.
     fn is_exhausted(&self) -> bool {
         let exempt = self.priority_bytes.load(Ordering::Relaxed) + self.paused_bytes.load(Ordering::Relaxed);
-        self.used_bytes().saturating_sub(exempt) >= self.limit + self.limit / 4
+        self.used_bytes().saturating_sub(exempt) >= self.memory.limit() + self.memory.limit() / 4
     }
 
     /// Returns how long a client may occupy buffers without making progress.
@@ -131,11 +129,7 @@ impl BufferShare {
     /// Updates the number of bytes that the connection uses.
     pub(super) fn set_bytes(&mut self, bytes: usize) {
         let bytes = if bytes <= FREE_BYTES { 0 } else { bytes };
-        if bytes > self.bytes {
-            self.buffers.used.fetch_add(bytes - self.bytes, Ordering::Relaxed);
-        } else if bytes < self.bytes {
-            self.buffers.used.fetch_sub(self.bytes - bytes, Ordering::Relaxed);
-        }
+        self.buffers.memory.resize_buffers(self.bytes, bytes);
         if self.is_paused {
             self.buffers.paused_bytes.fetch_add(bytes, Ordering::Relaxed);
             self.buffers.paused_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
@@ -180,7 +174,9 @@ impl BufferShare {
                     BufferAdmission::Now
                 }
             }
-            None if self.buffers.paused_bytes.load(Ordering::Relaxed) >= self.buffers.limit => BufferAdmission::Later,
+            None if self.buffers.paused_bytes.load(Ordering::Relaxed) >= self.buffers.memory.limit() => {
+                BufferAdmission::Later
+            }
             None if self.buffers.priority_taken.swap(true, Ordering::Relaxed) => BufferAdmission::Later,
             None => {
                 self.priority_since = Some(now);

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use annulus_base::types::ScriptKind;
 use annulus_env::{Clock, Stream, yield_to_ready};
-use annulus_kv::coordinator::CommitQueue;
+use annulus_kv::coordinator::{CommitQueue, FREE_BYTES};
 use annulus_resp::{RequestLimits, Scanner};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -246,6 +246,9 @@ impl Connection {
             let executed = Box::pin(self.execute_next(&mut work)).await?;
             self.session.client.end_execution();
             if let Some(executed) = executed {
+                if work.output.len() > FREE_BYTES {
+                    self.update_share(&work);
+                }
                 let coordinator = &self.reactor.services.coordinator;
                 let is_throttled = backpressure::is_needed(coordinator) && work.batch.writes();
                 work = self.await_durable(work, executed).await?;

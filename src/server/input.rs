@@ -139,6 +139,7 @@ impl Connection {
         overflow: Overflow,
         context: &mut Context<'_>,
     ) -> Poll<()> {
+        drop(work.batch.take_memory());
         let closed = self.poll_while_waiting(work, overflow, context);
         if work.input.len() < READ_BYTES {
             work.input.shrink_to_fit();

@@ -18,6 +18,8 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use annulus_kv::coordinator::BatchMemory;
+
 use crate::server::buffer_pool::BufferSet;
 use crate::server::connection::{Connection, ConnectionClosed, STALL_CHECK_INTERVAL};
 use crate::server::input::Overflow;
@@ -66,6 +68,7 @@ impl Connection {
         if self.share.is_counted() {
             self.update_share(work);
         }
+        drop(work.batch.take_memory());
         Ok(())
     }
 
@@ -76,15 +79,21 @@ impl Connection {
         let mut unsent_bytes = work.output.len() - sent;
         let mut spilled = VecDeque::new();
         let mut may_spill = work.output.capacity() >= MIN_SPILLED_BYTES;
+        self.update_share(work);
+        // Others may wait for these reservations only as long as spilling can end the wait.
+        let mut memory = Some(work.batch.take_memory()).filter(|_| may_spill);
+        memory.iter_mut().for_each(BatchMemory::shrink_read);
         loop {
             self.update_share(work);
             self.check_output_limit(unsent_bytes)?;
-            if self.reactor.buffers.is_scarce() {
+            let is_scarce = self.reactor.buffers.is_scarce();
+            if is_scarce || unsent_bytes > MAX_OUTPUT_BYTES {
                 work.batch.shrink();
-                if take(&mut may_spill)
-                    && let Some(blocks) = self.spill_output(work, sent).await
-                {
-                    (spilled, sent) = (blocks.into(), 0);
+            }
+            if is_scarce && take(&mut may_spill) {
+                match self.spill_output(work, sent).await {
+                    Some(blocks) => (spilled, sent, memory) = (blocks.into(), 0, None),
+                    None => memory.iter_mut().for_each(BatchMemory::release_read),
                 }
             }
             if sent == work.output.len()

@@ -121,6 +121,9 @@ fn connections(board: &mut MetricsSnapshot, status: &NodeStatus) {
     board.count(&metrics::CONNECTIONS_CLOSED_FOR_SPILL, &[], connections.spill.closed);
     board.gauge(&metrics::SPILL_BYTES, &[], connections.spill.used_bytes as f64);
     board.count(&metrics::SPILLED_BYTES, &[], connections.spill.written_bytes);
+    board.gauge(&metrics::CLIENT_STATE_BYTES, &[], connections.memory.state_bytes as f64);
+    board.count(&metrics::MEMORY_WAITS, &[], connections.memory.waits);
+    board.count(&metrics::MEMORY_REFUSALS, &[], connections.memory.refusals);
     board.count(&metrics::RECEIVED_BYTES, &[], connections.received_bytes);
 
     board.count(&metrics::SENT_BYTES, &[], connections.sent_bytes);

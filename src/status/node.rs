@@ -386,6 +386,8 @@ pub(crate) struct ConnectionStatus {
     pub closed_stalled: u64,
     /// The spill file.
     pub spill: SpillStatus,
+    /// Reservations for reads, sessions and transactions.
+    pub memory: annulus_kv::coordinator::ClientMemoryStats,
     /// Connections closed for too much pending output.
     pub closed_at_output_limit: u64,
     /// Total bytes received.

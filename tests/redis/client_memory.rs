@@ -1,11 +1,14 @@
 //! Tests that large pipelines, replies and scripts finish or are refused, while the node's memory stays bounded.
 
+use rustix::process::Signal;
+
 use crate::bootstrap::{start_cluster, wait_until};
 use crate::server::{Connection, Server};
 
 const SMALL_BUFFERS: [&str; 6] =
     ["--query-buffer-max", "1MB", "--max-pair-bytes", "256KB", "--connection-buffers-max", "2MB"];
 const OK: &str = "+OK\r\n";
+const NO_MEMORY: &str = "-ERR other requests use all memory for clients";
 
 fn metric(server: &Server, name: &str) -> u64 {
     let page = server.http("/metrics");
@@ -108,4 +111,52 @@ fn ping_does_not_wait_for_replies_that_cannot_be_spilled() {
     wait_until("that the reply fills the buffers", || buffer_bytes(&server) > 8 << 20);
     server.connect().check(&[("PING", "+PONG\r\n")]);
     assert!(readers[0].reply() == reply, "the reader was not closed to make room");
+}
+
+/// Lets twelve clients send `words` at once, and checks that each gets `reply` and that some have waited for memory.
+fn check_reads_take_turns(server: &Server, words: &[&[u8]], reply: &[u8]) {
+    let waits = metric(server, "annulus_memory_waits_total");
+    let mut readers: Vec<Connection> = (0..12).map(|_| server.connect()).collect();
+    readers.iter_mut().for_each(|reader| reader.check(&[("PING", "+PONG\r\n")]));
+    // All requests arrive before the first is executed.
+    server.stand_still();
+    readers.iter_mut().for_each(|reader| reader.send(words));
+    server.signal(Signal::CONT);
+    assert!(readers.iter_mut().all(|reader| reader.reply() == reply));
+    assert!(metric(server, "annulus_memory_waits_total") > waits);
+    assert_eq!(metric(server, "annulus_memory_refusals_total"), 0);
+}
+
+#[test]
+fn concurrent_reads_of_a_large_value_take_turns() {
+    let flags = ["--connection-buffers-max", "16MB", "--query-buffer-max", "8MB", "--request-timeout", "5s"];
+    let (single, cluster) = (Server::with(&flags), start_cluster(&flags));
+    let value = value_of(1).repeat(40);
+    for server in [&single, &cluster[0]] {
+        wait_until("that writes succeed", || server.connect().call(&[b"HSET", b"hash", b"field", &value])[0] == b':');
+        check_reads_take_turns(
+            server,
+            &[b"HMGET", b"hash", b"field", b"field"],
+            &[&b"*2\r\n"[..], &bulk(&value).repeat(2)].concat(),
+        );
+    }
+}
+
+#[test]
+fn scripts_and_transactions_share_one_budget() {
+    let server = Server::with(&[&SMALL_BUFFERS[..], &["--busy-reply-threshold", "0"]].concat());
+    let (mut client, mut script) = (server.connect(), server.connect());
+    assert_eq!(client.call(&[b"SET", b"row", &value_of(1)]), OK.as_bytes());
+    let read_in_txn = |client: &mut Connection| {
+        client.check(&[("MULTI", OK), ("GET row", "+QUEUED\r\n")]);
+        client.line("EXEC")
+    };
+    script.send(&[b"EVAL", b"local kept = ('x'):rep(8 * 2^20) while true do end", b"0"]);
+    wait_until("that the script has its memory", || metric(&server, "annulus_client_state_bytes") >= 8 << 20);
+    let refused = read_in_txn(&mut client);
+    assert!(refused.contains(NO_MEMORY), "{refused:.200}");
+    client.check(&[("STRLEN row", ":98007\r\n"), ("SCRIPT KILL", OK)]);
+    assert!(script.reply().starts_with(b"-"));
+    assert!(read_in_txn(&mut client).starts_with("*1\r\n$98007\r\n"));
+    wait_until("that all is released", || metric(&server, "annulus_client_state_bytes") == 0);
 }

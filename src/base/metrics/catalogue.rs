@@ -79,6 +79,13 @@ topics! {
         );
         SPILL_BYTES = gauge("annulus_spill_bytes", &[], "Space in use in the spill file (connection-spill-max).");
         SPILLED_BYTES = counter("annulus_spilled_bytes_total", &[], "Bytes written to the spill file.");
+        CLIENT_STATE_BYTES = gauge(
+            "annulus_client_state_bytes",
+            &[],
+            "Memory reserved for transactions, scripts, subscriptions and client names."
+        );
+        MEMORY_WAITS = counter("annulus_memory_waits_total", &[], "Reads of large values that waited for memory.");
+        MEMORY_REFUSALS = counter("annulus_memory_refusals_total", &[], "Requests refused for lack of memory.");
         RECEIVED_BYTES = counter("annulus_received_bytes_total", &[], "Bytes received from clients.");
         LONG_COMMANDS = counter(
             "annulus_long_commands_total",

@@ -14,6 +14,7 @@ mod backup;
 mod batch;
 mod broadcast;
 mod catch_up;
+mod client_memory;
 mod cluster;
 mod cold_reads;
 mod commit_queue;
@@ -48,9 +49,12 @@ pub use backup::{
     BackupItem, BackupPage, BackupReadOptions, BackupSibling, BackupStart, BackupStats, BackupToken, BackupValue,
     Backups, EncodePiece, LargeSource, Piece,
 };
-pub use batch::{Batch, BatchPlan, BatchResults, ConsistencyLevels, ExternalFuture, LookupCounts, PhaseState};
+pub use batch::{
+    Batch, BatchMark, BatchMemory, BatchPlan, BatchResults, ConsistencyLevels, ExternalFuture, LookupCounts, PhaseState,
+};
 pub use broadcast::TxnMessages;
 pub use catch_up::CatchUpStats;
+pub use client_memory::{ClientMemory, ClientMemoryStats, FREE_BYTES, MemoryUse, NoMemory, Reservation};
 pub use cluster::{Cluster, ClusterOptions, ClusterParts, ClusterStats, ClusterView, Members, PendingResponse};
 
 #[cfg(test)]
@@ -101,7 +105,7 @@ pub enum ExecMode {
     /// All of them, each independently.
     Each,
     /// At least one: as many as share a round and as there is room for the values they read. A caller that writes replies in between
-    /// thus buffers few values at a time.
+    /// thus buffers few values at a time. Reads of large values wait for [`ClientMemory`].
     Prefix,
     /// They are one command, which a standalone node runs atomically.
     Command,
@@ -132,6 +136,7 @@ pub struct Coordinator {
     overdue_scripts: Mutex<[usize; 2]>,
     /// Queues long commands. One holds the write lock while its keys are locked; blocked writers wait for a read lock.
     long_commands: RwLock<()>,
+    client_memory: Arc<ClientMemory>,
 }
 
 impl Coordinator {
@@ -167,7 +172,20 @@ impl Coordinator {
             snapshots,
             overdue_scripts,
             long_commands: RwLock::new(()),
+            client_memory: ClientMemory::new(usize::MAX),
         }
+    }
+
+    /// Limits the memory for clients.
+    #[must_use]
+    pub fn with_client_memory(self, client_memory: Arc<ClientMemory>) -> Self {
+        Coordinator { client_memory, ..self }
+    }
+
+    /// The memory budget of this node's clients.
+    #[must_use]
+    pub fn client_memory(&self) -> &Arc<ClientMemory> {
+        &self.client_memory
     }
 
     /// The cluster, or `None` on a standalone node.
@@ -185,7 +203,7 @@ impl Coordinator {
     /// Runs the operations before `until` in order, waiting where needed.
     pub async fn execute(&self, mode: ExecMode, batch: &mut Batch, input: &[u8], until: usize) {
         match (mode, &self.cluster) {
-            (ExecMode::Prefix, Some(cluster)) => Box::pin(self.replicate_some(cluster, batch, input, until)).await,
+            (ExecMode::Prefix, Some(cluster)) => Box::pin(self.replicate_prefix(cluster, batch, input, until)).await,
             (ExecMode::Each | ExecMode::Prefix, _) => self.execute_until(batch, input, until).await,
             (ExecMode::Command, _) => self.execute_command(batch, input, until).await,
             (ExecMode::Receipt, _) => self.execute_with_receipt(batch, input, until).await,

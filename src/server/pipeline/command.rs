@@ -14,7 +14,7 @@
 use std::ops::Range;
 
 use annulus_base::types::Args;
-use annulus_kv::coordinator::{Batch, ExecMode, ForwardedReply, ScriptView, TxnView};
+use annulus_kv::coordinator::{Batch, ExecMode, FREE_BYTES, ForwardedReply, ScriptView, TxnView};
 use annulus_kv::replica::Failure;
 use annulus_kv::wire::{CommandVerdict, ErrorClass, ErrorKind};
 use annulus_resp::{Protocol, Reply};
@@ -329,25 +329,35 @@ impl ExecContext<'_> {
         self.end(before, Some(part.resolved));
     }
 
-    /// Takes a step, and replaces the reply with an error if it grows beyond `max_bytes` bytes. Only reads such as MGET
-    /// continue after starting their reply.
+    /// Takes a step, and replaces the reply with an error if it grows beyond `max_bytes` bytes or its transaction gets no
+    /// memory. Only reads such as MGET continue after starting their reply.
     pub(crate) fn step_within(
         &mut self,
         run: &mut RunningCommand,
         part: &ParsedCommand<'_>,
         max_bytes: usize,
     ) -> FinishResult {
-        if self.step(run, part.args) == FinishResult::More {
-            if self.output.len() - run.reply_start <= max_bytes {
-                return FinishResult::More;
-            }
+        let next = self.step(run, part.args);
+        let is_too_long = next == FinishResult::More && self.output.len() - run.reply_start > max_bytes;
+        let Err(error) = (if is_too_long { Err(REPLY_FULL) } else { self.reserve_txn_memory() }) else { return next };
+        if next == FinishResult::More {
             // Discard the operations that it has just planned.
             run.operations.end = self.batch.done();
             self.batch.discard_from(run.operations.end);
-            self.output.truncate(run.reply_start);
-            self.fail(&REPLY_FULL);
         }
+        self.output.truncate(run.reply_start);
+        self.fail(&error);
         FinishResult::Done
+    }
+
+    /// Reserves memory for the replies and messages of the running transaction, if any. It cannot wait, because it has locks.
+    #[inline]
+    pub(crate) fn reserve_txn_memory(&mut self) -> Result<(), CommandError> {
+        let bytes = self.output.len() + self.batch.deferred_bytes();
+        if bytes <= FREE_BYTES || !self.is_isolated {
+            return Ok(());
+        }
+        Ok(self.batch.reserve_for_txn(self.services.coordinator.client_memory(), bytes)?)
     }
 
     fn finish(&mut self, run: &RunningCommand) {

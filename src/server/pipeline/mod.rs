@@ -485,19 +485,24 @@ impl Connection {
         loop {
             let until = run.operations().end;
             let coordinator = &self.reactor.services.coordinator;
-            if coordinator.advance_command(&mut work.batch, &work.input, until) == BatchProgress::Waiting {
-                // Waiting would not help SUNION and the like: a multi-get cannot read large collections.
-                let needs_locks = may_rerun && is_multi_key_read_txn(command);
-                if !needs_locks {
-                    coordinator.execute(ExecMode::Command, &mut work.batch, &work.input, until).await;
-                    self.time_slice.end();
+            let mark = work.batch.mark();
+            let waits = coordinator.advance_command(&mut work.batch, &work.input, until) == BatchProgress::Waiting;
+            // Waiting would not help SUNION and the like: a multi-get cannot read large collections.
+            let needs_locks = waits && may_rerun && is_multi_key_read_txn(command);
+            if waits && !needs_locks {
+                coordinator.execute(ExecMode::Command, &mut work.batch, &work.input, until).await;
+                self.time_slice.end();
+            }
+            if work.batch.has_large_results(mark)
+                && !Box::pin(coordinator.reserve_results(&mut work.batch, mark, until)).await
+            {
+                continue;
+            }
+            if waits && (work.batch.take_read_by_key() || needs_locks) && take(&mut may_rerun) {
+                if Box::pin(self.rerun_atomically(work, index, before)).await {
+                    return Ok(());
                 }
-                if (work.batch.take_read_by_key() || needs_locks) && take(&mut may_rerun) {
-                    if Box::pin(self.rerun_atomically(work, index, before)).await {
-                        return Ok(());
-                    }
-                    continue;
-                }
+                continue;
             }
             if is_partly_sent && run.has_failed(&work.batch) {
                 // Part of the reply is already sent, so an error cannot replace it.

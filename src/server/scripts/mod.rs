@@ -16,11 +16,12 @@ pub(super) use thread::{ScriptCall, ScriptThread};
 
 use std::cell::{Cell, OnceCell, RefCell, RefMut};
 use std::iter::repeat_n;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_env::Clock;
-use annulus_kv::coordinator::{LookupCounts, TxnView};
+use annulus_kv::coordinator::{LookupCounts, MemoryUse, NoMemory, Reservation, TxnView};
 use annulus_kv::wire::{ErrorClass, ErrorKind, ErrorReply};
 use annulus_resp::{AuthState, Reply};
 use annulus_script::{Interpreter, Options, ScriptLimits, StopReason};
@@ -39,6 +40,9 @@ use crate::session::{CommandSource, Session, monitor_line};
 /// How long the top-level code of libraries may block the reactor, in addition to the time of the scripts. A call that
 /// needs longer moves to its own thread, where it can be killed.
 const LOAD_TIME: Duration = Duration::from_millis(20);
+
+/// Lua memory is reserved in steps of this size, so a script that uses less is never refused.
+const LUA_STEP_BYTES: usize = 1 << 20;
 
 pub(super) const NO_SCRIPT: CommandError = CommandError::text("NOSCRIPT No matching script. Please use EVAL.");
 
@@ -84,6 +88,19 @@ impl ScriptVm {
         let session = Session::new(services.registry.peer_client(), AuthState::Authenticated, services.levels);
         let (interpreter, clock) = (Interpreter::new(Arc::clone(clock), options), Arc::clone(clock));
         ScriptVm { interpreter, clock, session, generation }
+    }
+
+    /// Makes the interpreter reserve the memory that it uses, because the number of script threads has no limit. The
+    /// result gets the error if that stops a script.
+    fn reserve_memory(&self, services: &Services) -> Rc<Cell<Option<NoMemory>>> {
+        let mut reservation = Reservation::new(services.coordinator.client_memory(), MemoryUse::Txn);
+        let refusal = Rc::new(Cell::new(None));
+        let reported = Rc::clone(&refusal);
+        self.interpreter.set_memory_hook(Box::new(move |bytes| {
+            let reserved = reservation.try_grow(bytes / LUA_STEP_BYTES * LUA_STEP_BYTES);
+            reserved.inspect_err(|error| reported.set(Some(*error))).is_ok()
+        }));
+        refusal
     }
 
     /// Returns a number that changes when the interpreter for `part` has to drop what it has compiled.
@@ -206,7 +223,7 @@ impl ExecContext<'_> {
         context: &ScriptContext<'_>,
     ) -> Result<(), Abort> {
         let (scripting, seed) = (context.scripting, context.next_seed());
-        let vm = &mut *scripting.vm(part);
+        let mut vm = scripting.vm(part);
         let function = context.find_function(part);
         if let Some((library, _)) = &function
             && vm.interpreter.preload(&library.source, &context.load_time_left).is_err()
@@ -217,14 +234,25 @@ impl ExecContext<'_> {
         let begun = scripting.clock.monotonic();
         let limits = ScriptLimits { deadline: Some(begun + context.time_left.get()), running: None };
         let locks = ScriptLocks::locked(locked, context.speculates);
-        let evaluated = self.evaluate(vm, locks, (part, function), (limits, seed, begun));
+        let evaluated = self.evaluate(&mut vm, locks, (part, function), (limits, seed, begun));
+        drop(vm);
         // Excludes the wait for locks or for the disk.
         let spent = match &evaluated {
             Ok(elapsed) => *elapsed,
             Err(_) => scripting.clock.monotonic().saturating_sub(begun),
         };
         context.time_left.set(context.time_left.get().saturating_sub(spent));
-        evaluated.map(drop)
+        // What it retains is in no budget, so it must not stay until the next script.
+        scripting.vms[usize::from(part.is_function())].borrow_mut().take_if(|vm| vm.interpreter.needs_replacing());
+        evaluated.map(drop).inspect(|()| self.reserve_script_reply())
+    }
+
+    /// Aborts the attempt if there is no memory for the reply that a script has just written.
+    #[inline]
+    fn reserve_script_reply(&mut self) {
+        if let Err(error) = self.reserve_txn_memory() {
+            self.session.record_error(&error.0, true);
+        }
     }
 
     /// Runs a script under the locks in `locks` and writes its reply. Returns the time elapsed since `begun`.

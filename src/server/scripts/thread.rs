@@ -88,14 +88,14 @@ impl ScriptThread {
         let limits = ScriptLimits { deadline: None, running: Some(self.begin(command, call)) };
         let locks = turn.map_or(ScriptLocks::Exclusive, |turn| ScriptLocks::locked(turn, true));
         let begun = self.clock.monotonic();
-        let result = exec.evaluate(
-            &mut runtime.vm(command),
-            locks,
-            (command, call.function.clone()),
-            (limits, call.seed, begun),
-        );
+        let mut vm = runtime.vm(command);
+        let refusal = vm.reserve_memory(&self.services);
+        let result = exec.evaluate(&mut vm, locks, (command, call.function.clone()), (limits, call.seed, begun));
         self.end();
-        result.map(drop)
+        match refusal.get() {
+            Some(error) => Err(Abort::Refused(error.into())),
+            None => result.map(drop).inspect(|()| exec.reserve_script_reply()),
+        }
     }
 
     /// Awaits `thread`. Commands that wait for one of its scripts get `BUSY` once that has exceeded `busy-reply-threshold`.

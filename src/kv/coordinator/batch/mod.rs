@@ -9,10 +9,12 @@
 //! Operations are executed in order. Outcomes remain until [`Batch::clear`], so a command that plans more operations
 //! after seeing its first outcomes finds all of them.
 
+mod memory;
 mod plan;
 mod results;
 mod sharing;
 
+pub use memory::{BatchMark, BatchMemory};
 pub use plan::{BatchPlan, ConsistencyLevels, ExternalFuture, PhaseState};
 pub use results::{BatchResults, LookupCounts};
 
@@ -68,6 +70,7 @@ pub struct Batch {
     pub(super) piggybacks: Vec<(usize, PiggybackedRead)>,
     /// The receipt, if one was requested, and the index of the first operation that it covers.
     receipt: Option<(usize, Arc<Receipt>)>,
+    memory: BatchMemory,
 }
 
 /// The next request of a batch.
@@ -118,6 +121,7 @@ impl Batch {
         self.segment_limit = None;
         self.repropose = Repropose::IfNeeded;
         self.receipt = None;
+        self.memory = BatchMemory::default();
         self.piggybacks.clear();
         self.callers.clear();
         self.scratch.traces.clear();

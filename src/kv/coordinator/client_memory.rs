@@ -1,0 +1,316 @@
+//! The memory that a node spends on its clients. One limit (`connection-buffers-max`) bounds all uses:
+//!
+//! | use | admitted while | otherwise |
+//! | --- | --- | --- |
+//! | the buffers of connections | the server decides, and reports their size | the connection waits |
+//! | [`MemoryUse::Read`] | buffers and reads take less than three quarters of the limit | it waits, in order of arrival |
+//! | [`MemoryUse::Session`] | sessions and transactions fit into twice the limit | it is refused |
+//! | [`MemoryUse::Txn`] | the other sessions and transactions take less than three times the limit | it is refused |
+//!
+//! The last two may be held for long, so nobody waits for them. Uses of up to [`FREE_BYTES`] touch no shared state.
+//!
+//! Invariant: whoever has a reservation for reading never waits for another.
+//! Invariant: waiting reads cannot deadlock on their own connections' buffers, because one may go if no other has a
+//! reservation.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use tokio::sync::{Mutex, Notify};
+use tokio::time::{Instant, timeout_at};
+
+use crate::replica::Failure;
+
+/// Each use may take this much without being counted.
+pub const FREE_BYTES: usize = 32 << 10;
+/// Waiting reads fail once none has been admitted for this long.
+const MAX_STALL: Duration = Duration::from_secs(10);
+
+/// A request has got no memory, and has had no effect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("other requests use all memory for clients (connection-buffers-max); try again later")]
+pub struct NoMemory;
+
+impl From<NoMemory> for Failure {
+    fn from(error: NoMemory) -> Failure {
+        Failure::Refused(error.to_string().into())
+    }
+}
+
+/// What a [`Reservation`] is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MemoryUse {
+    /// The values that a read copies on their way to its reply.
+    Read,
+    /// What a connection keeps between its commands, such as its name and subscriptions.
+    Session,
+    /// The replies and messages of a transaction, or the Lua memory of a script.
+    Txn,
+}
+
+/// The figures of a [`ClientMemory`].
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ClientMemoryStats {
+    /// Bytes of sessions and transactions.
+    pub state_bytes: u64,
+    /// How often a read has waited.
+    pub waits: u64,
+    /// How often a request has got [`NoMemory`].
+    pub refusals: u64,
+}
+
+/// The memory budget of all clients of a node.
+#[derive(Debug, Default)]
+pub struct ClientMemory {
+    limit: usize,
+    buffer_bytes: AtomicUsize,
+    read_bytes: AtomicUsize,
+    state_bytes: AtomicUsize,
+    /// The number of reads that wait.
+    waiting: AtomicUsize,
+    /// Their queue. It contains the time at which the last one was admitted.
+    queue: Mutex<Option<Instant>>,
+    /// Wakes the first of them.
+    released: Notify,
+    waits: AtomicU64,
+    refusals: AtomicU64,
+}
+
+impl ClientMemory {
+    /// Creates a budget with the given limit.
+    #[must_use]
+    pub fn new(limit: usize) -> Arc<ClientMemory> {
+        Arc::new(ClientMemory { limit, ..ClientMemory::default() })
+    }
+
+    /// The limit in bytes.
+    #[inline]
+    #[must_use]
+    pub fn limit(&self) -> usize {
+        self.limit
+    }
+
+    /// The size of the buffers of all connections.
+    #[inline]
+    #[must_use]
+    pub fn buffer_bytes(&self) -> usize {
+        self.buffer_bytes.load(Ordering::SeqCst)
+    }
+
+    /// Whether buffers and reads take three quarters of the limit.
+    #[inline]
+    #[must_use]
+    pub fn is_scarce(&self) -> bool {
+        self.buffer_bytes() + self.read_bytes.load(Ordering::SeqCst) >= self.limit - self.limit / 4
+    }
+
+    /// Records that the buffers of a connection have changed their size.
+    #[inline]
+    pub fn resize_buffers(&self, before: usize, after: usize) {
+        if after > before {
+            self.buffer_bytes.fetch_add(after - before, Ordering::SeqCst);
+        } else if after < before {
+            self.release(&self.buffer_bytes, before - after);
+        }
+    }
+
+    /// Returns the current figures.
+    #[must_use]
+    pub fn stats(&self) -> ClientMemoryStats {
+        ClientMemoryStats {
+            state_bytes: self.state_bytes.load(Ordering::Relaxed) as u64,
+            waits: self.waits.load(Ordering::Relaxed),
+            refusals: self.refusals.load(Ordering::Relaxed),
+        }
+    }
+
+    fn release(&self, counter: &AtomicUsize, bytes: usize) {
+        counter.fetch_sub(bytes, Ordering::SeqCst);
+        if self.waiting.load(Ordering::SeqCst) > 0 {
+            self.released.notify_one();
+        }
+    }
+
+    fn has_room_to_read(&self) -> bool {
+        !self.is_scarce() || self.read_bytes.load(Ordering::SeqCst) == 0 && self.buffer_bytes() / 3 < self.limit
+    }
+
+    fn refuse(&self) -> NoMemory {
+        self.refusals.fetch_add(1, Ordering::Relaxed);
+        NoMemory
+    }
+
+    /// Waits for a reservation of `bytes` for reading, until `deadline` at most.
+    pub(super) async fn await_read(
+        self: &Arc<Self>,
+        bytes: usize,
+        deadline: Option<Instant>,
+    ) -> Result<Reservation, NoMemory> {
+        let mut reservation = Reservation::new(self, MemoryUse::Read);
+        if reservation.try_grow(bytes).is_ok() {
+            return Ok(reservation);
+        }
+        let (_waiter, arrived) = (Waiter::new(self), Instant::now());
+        let admission = async {
+            let mut last_admission = self.queue.lock().await;
+            let stalled_at = last_admission.map_or(arrived, |last| last.max(arrived)) + MAX_STALL;
+            while !self.has_room_to_read() {
+                timeout_at(stalled_at, self.released.notified()).await.ok()?;
+            }
+            *last_admission = Some(Instant::now());
+            reservation.grow(bytes);
+            Some(())
+        };
+        let admitted = match deadline {
+            Some(deadline) => timeout_at(deadline, admission).await.ok().flatten(),
+            None => admission.await,
+        };
+        admitted.map(|()| reservation).ok_or_else(|| self.refuse())
+    }
+}
+
+/// Counts a waiting read until it is dropped.
+struct Waiter<'a>(&'a ClientMemory);
+
+impl<'a> Waiter<'a> {
+    fn new(memory: &'a ClientMemory) -> Waiter<'a> {
+        memory.waits.fetch_add(1, Ordering::Relaxed);
+        memory.waiting.fetch_add(1, Ordering::SeqCst);
+        Waiter(memory)
+    }
+}
+
+impl Drop for Waiter<'_> {
+    fn drop(&mut self) {
+        self.0.waiting.fetch_sub(1, Ordering::SeqCst);
+    }
+}
+
+/// A part of a [`ClientMemory`], released on drop.
+#[derive(Debug)]
+pub struct Reservation {
+    memory: Arc<ClientMemory>,
+    purpose: MemoryUse,
+    bytes: usize,
+}
+
+impl Reservation {
+    /// Creates an empty reservation.
+    #[must_use]
+    pub fn new(memory: &Arc<ClientMemory>, purpose: MemoryUse) -> Reservation {
+        Reservation { memory: Arc::clone(memory), purpose, bytes: 0 }
+    }
+
+    /// Makes the reservation cover at least `bytes`.
+    ///
+    /// # Errors
+    /// There is no room now. The reservation is unchanged.
+    pub fn try_grow(&mut self, bytes: usize) -> Result<(), NoMemory> {
+        if bytes <= self.bytes.max(FREE_BYTES) {
+            return Ok(());
+        }
+        let memory = &*self.memory;
+        let others = || memory.state_bytes.load(Ordering::SeqCst) - self.bytes;
+        let is_next = || memory.waiting.load(Ordering::SeqCst) == 0 && memory.has_room_to_read();
+        match self.purpose {
+            MemoryUse::Read if self.is_empty() && !is_next() => return Err(NoMemory),
+            MemoryUse::Session if (others() + bytes).div_ceil(2) > memory.limit => return Err(memory.refuse()),
+            MemoryUse::Txn if others() / 3 >= memory.limit => return Err(memory.refuse()),
+            MemoryUse::Read | MemoryUse::Session | MemoryUse::Txn => self.grow(bytes),
+        }
+        Ok(())
+    }
+
+    /// Releases what the reservation has beyond `bytes`.
+    pub fn shrink_to(&mut self, bytes: usize) {
+        if bytes < self.bytes {
+            self.memory.release(self.counter(), self.bytes - bytes);
+            self.bytes = bytes;
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.bytes == 0
+    }
+
+    fn grow(&mut self, bytes: usize) {
+        self.counter().fetch_add(bytes - self.bytes, Ordering::SeqCst);
+        self.bytes = bytes;
+    }
+
+    fn counter(&self) -> &AtomicUsize {
+        match self.purpose {
+            MemoryUse::Read => &self.memory.read_bytes,
+            MemoryUse::Session | MemoryUse::Txn => &self.memory.state_bytes,
+        }
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.shrink_to(0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::sync::Arc;
+
+    use futures_util::FutureExt as _;
+    use tokio::time::Instant;
+
+    use super::{ClientMemory, FREE_BYTES, MAX_STALL, MemoryUse, NoMemory, Reservation};
+
+    const MB: usize = 1 << 20;
+
+    fn reserve(memory: &Arc<ClientMemory>, purpose: MemoryUse, bytes: usize) -> Result<Reservation, NoMemory> {
+        let mut reservation = Reservation::new(memory, purpose);
+        reservation.try_grow(bytes).map(|()| reservation)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn large_reads_wait_in_order_and_small_ones_do_not() {
+        let memory = ClientMemory::new(4 * MB);
+        let mut holder = reserve(&memory, MemoryUse::Read, 3 * MB).unwrap();
+        let (mut first, mut second) = (pin!(memory.await_read(3 * MB, None)), pin!(memory.await_read(MB, None)));
+        assert!(first.as_mut().now_or_never().is_none() && second.as_mut().now_or_never().is_none());
+        assert!(reserve(&memory, MemoryUse::Read, FREE_BYTES).is_ok() && holder.try_grow(5 * MB).is_ok());
+        drop(holder);
+        assert!(reserve(&memory, MemoryUse::Read, MB).is_err(), "a new read does not overtake");
+        assert!(second.as_mut().now_or_never().is_none());
+        let first = first.await.unwrap();
+        assert!(second.as_mut().now_or_never().is_none());
+        drop(first);
+        assert!(second.await.is_ok());
+        assert_eq!((memory.stats().waits, memory.stats().refusals), (2, 0));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn full_buffers_admit_one_read_at_a_time_and_a_stall_fails_all() {
+        let memory = ClientMemory::new(4 * MB);
+        memory.resize_buffers(0, 5 * MB);
+        let only = memory.await_read(MB, None).await.unwrap();
+        let begun = Instant::now();
+        assert!(memory.await_read(MB, Some(begun + MAX_STALL / 2)).await.is_err());
+        assert_eq!(begun.elapsed(), MAX_STALL / 2);
+        drop(only);
+        memory.resize_buffers(5 * MB, 12 * MB);
+        let (first, second) = tokio::join!(memory.await_read(MB, None), memory.await_read(MB, None));
+        assert!(first.is_err() && second.is_err());
+        assert_eq!((begun.elapsed(), memory.stats().refusals), (MAX_STALL / 2 + MAX_STALL, 3));
+    }
+
+    #[test]
+    fn sessions_leave_room_for_transactions_and_one_transaction_always_fits() {
+        let memory = ClientMemory::new(4 * MB);
+        let session = reserve(&memory, MemoryUse::Session, 8 * MB).unwrap();
+        assert!(reserve(&memory, MemoryUse::Session, MB).is_err());
+        let mut txn = reserve(&memory, MemoryUse::Txn, 4 * MB).unwrap();
+        assert!(reserve(&memory, MemoryUse::Txn, MB).is_err() && txn.try_grow(100 * MB).is_ok());
+        assert!(reserve(&memory, MemoryUse::Txn, FREE_BYTES).is_ok() && !memory.is_scarce());
+        drop((session, txn));
+        assert_eq!((memory.stats().state_bytes, memory.stats().refusals), (0, 2));
+    }
+}
