@@ -39,7 +39,7 @@
 //!
 //! # The path of a command
 //!
-//! 1. `server/connection.rs` reads bytes, `resp/scanner.rs` finds requests, and `server/pipeline` gathers a batch.
+//! 1. `server/input.rs` reads bytes, `resp/scanner.rs` finds requests, and `server/pipeline` gathers a batch.
 //! 2. `command/lookup.rs` finds the command, whose plan adds operations (see `command/strings/mod.rs`).
 //! 3. `kv/coordinator/local` runs them through `kv/replica/apply.rs` and `kv/replica/cell_op.rs`.
 //! 4. A GET reads the memtable and SSTables (`storage/engine/read.rs`) and picks the winning version (`model/causality/record.rs`).

@@ -3,8 +3,7 @@
 //!
 //! The budget covers requests, replies and the state of MULTI and WATCH. A connection is counted only once it uses more
 //! than [`FREE_BYTES`], so small requests touch no shared state. There are two thresholds. At
-//! [`BufferBudget::is_scarce`], connections read ahead only to the spill file, send replies in small parts, and spill
-//! those that wait for their client.
+//! [`BufferBudget::is_scarce`], connections send replies in small parts, and spill those that wait for their client.
 //! At [`BufferBudget::is_full`], connections with large buffers wait, and one that neither reads its replies nor
 //! completes its request is closed after [`BufferBudget::stall_timeout`] rather than after a minute.
 //!

@@ -245,6 +245,7 @@ impl Connection {
             // The box reuses the allocation that the previous connection just freed, so it is already in the CPU cache.
             let executed = Box::pin(self.execute_next(&mut work)).await?;
             self.session.client.end_execution();
+            self.session.release_unused_memory();
             if let Some(executed) = executed {
                 if work.output.len() > FREE_BYTES {
                     self.update_share(&work);

@@ -79,8 +79,10 @@ impl Connection {
     /// Whether more input may be read into memory before any is executed. A little always may, so that a disconnect right
     /// after a waiting request is noticed.
     fn has_input_room(&self, work: &BufferSet) -> bool {
+        // Such input may stay for long, so it must not make the budget scarce.
+        let is_half_free = self.reactor.buffers.used_bytes() < self.reactor.buffers.memory.limit() / 2;
         work.input.len().saturating_sub(self.scanner.consumed()) < READ_BYTES
-            || work.input.len() < self.reactor.limits.query_bytes && !self.reactor.buffers.is_scarce()
+            || work.input.len() < self.reactor.limits.query_bytes && is_half_free
     }
 
     /// Reads input while the connection waits for something else; is ready once no more can follow. After

@@ -10,6 +10,7 @@ mod pubsub;
 mod registry;
 mod remote_subscribers;
 mod state;
+mod state_memory;
 mod tracking;
 mod transaction;
 mod txn_subscriptions;
@@ -21,7 +22,7 @@ pub(crate) use levels::{CommandOrdering, DEFAULT_LEVEL, LevelChoice, SessionLeve
 pub(crate) use monitors::{CommandSource, Monitors, ScriptTrace, monitor_line};
 pub(crate) use pause::{PauseMode, PauseState};
 
-pub(crate) use pubsub::{Channels, OutputLimit, SubscriptionKind};
+pub(crate) use pubsub::{Channels, OutputLimit, SubscriptionKind, subscription_bytes};
 pub(crate) use registry::{Client, ClientEvent, ClientId, ClientRegistry, KillFilter, UnblockReason};
 pub(crate) use remote_subscribers::RemoteSubscribers;
 pub(crate) use state::{ReplyMode, Session, SessionSettings};

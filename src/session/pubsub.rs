@@ -66,6 +66,11 @@ pub(crate) struct Subscriptions {
 pub(super) const MAX_SUBSCRIPTION_BYTES: usize = 16 << 20;
 pub(super) const NAME_OVERHEAD_BYTES: usize = 64;
 
+/// Returns the most memory that subscribing to `names` can add to a connection.
+pub(crate) fn subscription_bytes<'a>(names: impl Iterator<Item = &'a [u8]>) -> usize {
+    names.map(|name| name.len() + NAME_OVERHEAD_BYTES).sum::<usize>().min(MAX_SUBSCRIPTION_BYTES)
+}
+
 /// The error for a connection that has reached its subscription limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("too many subscriptions on this connection: channel names are limited to 16 MB in total")]

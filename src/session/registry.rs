@@ -220,6 +220,12 @@ impl Client {
         self.names.lock().name.clone()
     }
 
+    /// Returns the size of its name and of those of its library.
+    pub(super) fn name_bytes(&self) -> usize {
+        let names = self.names.lock();
+        names.name.len() + names.library.len() + names.library_version.len()
+    }
+
     /// Sets or clears the name.
     pub(crate) fn set_name(&self, name: String) {
         self.names.lock().name = name;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use annulus_base::types::{Database, NodeNumber};
-use annulus_kv::coordinator::{ClientWrites, Receipt};
+use annulus_kv::coordinator::{ClientWrites, Receipt, Reservation};
 use annulus_kv::wire::{ErrorClass, ErrorReply};
 use annulus_model::quorum::ConsistencyLevel;
 use annulus_resp::AuthState;
@@ -154,6 +154,8 @@ pub(crate) struct Session {
     pub script_trace: Option<Box<crate::session::ScriptTrace>>,
     /// Set by `QUIT` and by errors after which the connection is closed once the reply is sent.
     pub closing: bool,
+    /// See [`Session::reserve_state`].
+    pub(super) state_memory: Option<Box<Reservation>>,
 }
 
 impl Session {
@@ -184,6 +186,7 @@ impl Session {
             flushes: Flushes::default(),
             script_trace: None,
             closing: false,
+            state_memory: None,
         }
     }
 

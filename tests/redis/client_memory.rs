@@ -160,3 +160,27 @@ fn scripts_and_transactions_share_one_budget() {
     assert!(read_in_txn(&mut client).starts_with("*1\r\n$98007\r\n"));
     wait_until("that all is released", || metric(&server, "annulus_client_state_bytes") == 0);
 }
+
+#[test]
+fn names_and_subscriptions_share_one_budget() {
+    let server = Server::with(&SMALL_BUFFERS);
+    let name = vec![b'n'; 250_000];
+    let mut named: Vec<Connection> = (0..16).map(|_| server.connect()).collect();
+    named.iter_mut().for_each(|client| assert_eq!(client.call(&[b"CLIENT", b"SETNAME", &name]), OK.as_bytes()));
+    let mut client = server.connect();
+    for words in [
+        &[&b"CLIENT"[..], b"SETNAME", &name][..],
+        &[b"CLIENT", b"SETINFO", b"LIB-NAME", &name],
+        &[b"CLIENT", b"TRACKING", b"ON", b"BCAST", b"PREFIX", &name],
+        &[b"HELLO", b"2", b"SETNAME", &name],
+        &[b"HELLO", b"2", b"FENCE", b"key", &name],
+        &[b"SUBSCRIBE", &name],
+    ] {
+        assert!(client.call(words).starts_with(NO_MEMORY.as_bytes()), "{:?}", String::from_utf8_lossy(words[0]));
+    }
+    client.check(&[("CLIENT SETNAME short", OK)]);
+    named[0].check(&[("CLIENT SETNAME ''", OK)]);
+    assert!(client.call(&[b"SUBSCRIBE", &name]).starts_with(b"*3\r\n"));
+    drop((named, client));
+    wait_until("that all is released", || metric(&server, "annulus_client_state_bytes") == 0);
+}

@@ -133,11 +133,13 @@ fn finish_getname(finishing: &mut FinishContext<'_>) -> FinishResult {
 }
 
 fn plan_setname(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
+    planning.session.reserve_state(planning.services.coordinator.client_memory(), args.get(2).len())?;
     planning.session.client.set_name(parse_client_name(args.get(2))?);
     Ok(())
 }
 
 fn plan_setinfo(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
+    planning.session.reserve_state(planning.services.coordinator.client_memory(), args.get(3).len())?;
     let client = &planning.session.client;
     let (option, value) = (args.get(2), args.get(3));
     let refused =

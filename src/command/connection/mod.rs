@@ -196,6 +196,7 @@ fn parse_protocol(args: Args<'_>) -> Result<Option<u8>> {
 /// Applies the options one by one, as Redis does: those before an invalid one take effect.
 fn apply_hello_options(finishing: &mut FinishContext<'_>) -> Result<()> {
     let args = finishing.args;
+    let memory = finishing.services.coordinator.client_memory();
     let mut index = 2;
     while index < args.count() {
         let (option, left) = (args.get(index), args.count() - index - 1);
@@ -203,12 +204,14 @@ fn apply_hello_options(finishing: &mut FinishContext<'_>) -> Result<()> {
             log_in(finishing, "hello", args.get(index + 1), args.get(index + 2))?;
             index += 3;
         } else if is_word(option, "SETNAME") && left >= 1 {
+            finishing.session.reserve_state(memory, args.get(index + 1).len())?;
             finishing.session.client.set_name(parse_client_name(args.get(index + 1))?);
             index += 2;
         } else if is_word(option, "FENCE") && left >= 2 && !finishing.session.in_exec {
             if !finishing.session.is_authenticated() {
                 return Err(HELLO_NEEDS_AUTH);
             }
+            finishing.session.reserve_state(memory, args.get(index + 1).len() + args.get(index + 2).len())?;
             finishing.session.fence = Some(Box::new(SessionFence {
                 database: finishing.session.database,
                 key: args.get(index + 1).to_vec(),

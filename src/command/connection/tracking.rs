@@ -137,6 +137,11 @@ pub(super) fn finish_tracking(finishing: &mut FinishContext<'_>) -> FinishResult
     let (services, session) = (finishing.services, &mut *finishing.session);
     match parse(services, session, finishing.args) {
         Ok(Some((target, options))) => {
+            let prefix_bytes = options.prefixes.iter().map(|prefix| prefix.len() as u32).sum::<u32>();
+            let added = prefix_bytes.saturating_sub(session.tracking.map_or(0, |tracking| tracking.prefix_bytes));
+            if let Err(error) = session.reserve_state(services.coordinator.client_memory(), added as usize) {
+                return finishing.fail(&error.into());
+            }
             // Earlier changes do not concern this connection.
             services.read_own_feed();
             services.tracking.enable(&session.client, target, &options);
@@ -145,7 +150,8 @@ pub(super) fn finish_tracking(finishing: &mut FinishContext<'_>) -> FinishResult
                 services.tracking.invalidate_all_of(session.client.id, services.push_limits());
             }
             let skips_own_writes = options.skips_own_writes;
-            session.tracking = Some(SessionTracking { mode: options.mode, has_caching_call: false, skips_own_writes });
+            session.tracking =
+                Some(SessionTracking { mode: options.mode, has_caching_call: false, skips_own_writes, prefix_bytes });
         }
         Ok(None) => services.stop_tracking(session),
         Err(error) => return finishing.fail(&error),

@@ -24,7 +24,7 @@ use crate::command::pubsub::cluster::{merge_names, sum_counts};
 use crate::command::role::CommandRole;
 use crate::command::sentinel::is_sentinel_channel;
 use crate::command::table::{Command, CommandFlags, CommandGroup, FinishFn, KeyRange};
-use crate::session::{Session, SubscriptionKind};
+use crate::session::{Session, SubscriptionKind, subscription_bytes};
 
 const SUBSCRIBES: CommandFlags = CommandFlags::PUBSUB
     .with(CommandFlags::ALLOW_SUBSCRIBED)
@@ -242,6 +242,10 @@ fn plan_publish(_: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
 
 fn finish_subscribe(finishing: &mut FinishContext<'_>) -> FinishResult {
     let (args, kind) = (finishing.args, subscription_kind(finishing.args.get(0)));
+    let memory = finishing.services.coordinator.client_memory();
+    if let Err(error) = finishing.session.reserve_state(memory, subscription_bytes(args.iter().skip(1))) {
+        return finishing.fail(&error.into());
+    }
     for name in args.iter().skip(1) {
         if let Err(error) = finishing.services.channels.subscribe(finishing.session, kind, name) {
             return finishing.fail(&CommandError::line(format!("ERR {error}")));

@@ -57,6 +57,8 @@ pub(crate) struct SessionTracking {
     pub has_caching_call: bool,
     /// `NOLOOP`.
     pub skips_own_writes: bool,
+    /// The total size of its prefixes.
+    pub prefix_bytes: u32,
 }
 
 impl SessionTracking {
