@@ -6,6 +6,13 @@ use annulus_kv::wire::ErrorKind;
 
 use crate::command::error::CommandError;
 
+/// The most that a command may add to a reply by repeating something, and that a transaction may publish.
+pub(super) const MAX_REPLY_BYTES: usize = 64 << 20;
+
+pub(super) const REPLY_TOO_LARGE: CommandError =
+    CommandError::new(ErrorKind::Limit, "ERR the reply of this command exceeds 64 MB; ask for less at a time");
+pub(super) const MESSAGES_TOO_LARGE: CommandError =
+    CommandError::new(ErrorKind::TxnLimit, "ERR the messages of this transaction exceed 64 MB");
 pub(super) const TOO_MANY_RANDOM: Answer =
     Answer::limit("ERR the requested random elements exceed 64 MB; use a smaller count");
 pub(super) const LOOKUPS_TOO_LARGE: Answer =

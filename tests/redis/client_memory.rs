@@ -184,3 +184,40 @@ fn names_and_subscriptions_share_one_budget() {
     drop((named, client));
     wait_until("that all is released", || metric(&server, "annulus_client_state_bytes") == 0);
 }
+
+#[test]
+fn commands_that_repeat_a_value_are_refused_without_effect() {
+    let server = Server::start();
+    let (mut client, value) = (server.connect(), vec![b'v'; 4 << 20]);
+    assert_eq!(client.call(&[b"HSET", b"hash", b"f", &value]), b":1\r\n");
+    assert_eq!(client.call(&[b"XADD", b"s", b"1-1", b"f", &value]), b"$3\r\n1-1\r\n");
+    client.check(&[("XGROUP CREATE s group 0", OK)]);
+    assert!(client.call(&[b"XREADGROUP", b"GROUP", b"group", b"first", b"STREAMS", b"s", b">"]).len() > value.len());
+    let streams = format!("STREAMS{}{}", " s".repeat(20), " 0".repeat(20));
+    for line in [
+        format!("HMGET hash{}", " f".repeat(20)),
+        format!("HGETEX hash EX 100 FIELDS 20{}", " f".repeat(20)),
+        format!("XREAD {streams}"),
+        format!("XREADGROUP GROUP group first {streams}"),
+        format!("XCLAIM s group second 0{}", " 1-1".repeat(20)),
+    ] {
+        let reply = client.line(&line);
+        assert!(reply.starts_with("-ERR") && reply.contains("64 MB"), "{line:.20}: {reply:.200}");
+    }
+    client.check(&[("HTTL hash FIELDS 1 f", "*1\r\n:-1\r\n")]);
+    let pending = client.line("XPENDING s group - + 1");
+    assert!(pending.contains("first") && pending.ends_with(":1\r\n"), "{pending}");
+}
+
+#[test]
+fn script_that_publishes_too_much_is_refused_without_effect() {
+    let script = b"redis.call('SET', KEYS[1], 1) for i = 1, 20000 do redis.call('PUBLISH', 'c' .. i, ARGV[1]) end";
+    let (single, cluster) = (Server::start(), start_cluster(&[]));
+    for server in [&single, &cluster[0]] {
+        wait_until("that writes succeed", || server.connect().line("SET up 1") == OK);
+        let mut client = server.connect();
+        let reply = client.call(&[b"EVAL", script, b"1", b"key", &value_of(1)]);
+        assert_eq!(String::from_utf8_lossy(&reply), "-ERR the messages of this transaction exceed 64 MB\r\n");
+        client.check(&[("EXISTS key", ":0\r\n")]);
+    }
+}

@@ -16,6 +16,7 @@ use crate::command::collections::{try_read, try_update};
 use crate::command::context::{FinishContext, FinishResult, PlanContext};
 use crate::command::error::{CommandError, Result};
 use crate::command::hashes::DELETE;
+use crate::command::limits::{MAX_REPLY_BYTES, REPLY_TOO_LARGE};
 use crate::command::map::{effect_after_removal, names, open};
 use crate::command::table::{Command, CommandFlags, CommandGroup, KeyRange, PlanFn};
 
@@ -178,6 +179,11 @@ pub(super) fn update_fields(
     for name in inputs.items().flatten() {
         if let Some(field) = wanted.index_of(name).and_then(|index| after.get_mut(index)) {
             visit(field, draft.arena);
+        }
+        if draft.arena.len() - start > MAX_REPLY_BYTES {
+            draft.arena.truncate(start);
+            draft.answer = REPLY_TOO_LARGE.to_answer(draft.arena);
+            return Ok(Effect::Keep);
         }
     }
     draft.answer = Answer::list_from(start, draft.arena);

@@ -17,6 +17,7 @@ use annulus_model::collection::{Element, ElementSet, HashCodec};
 use crate::command::collections::{try_read, try_update};
 use crate::command::context::{FinishContext, FinishResult, PlanContext};
 use crate::command::error::{CommandError, Result};
+use crate::command::limits::{MAX_REPLY_BYTES, REPLY_TOO_LARGE};
 use crate::command::map::{all_names, contains, count, delete, map_elements, names, open, plan_read, plan_update};
 use crate::command::table::{Command, CommandFlags, CommandGroup, KeyRange};
 
@@ -197,6 +198,10 @@ fn get_many(current: Option<Current<'_>>, inputs: &Inputs<'_>, arena: &mut Vec<u
             match wanted.index_of(name).and_then(|place| found.get(place).copied().flatten()) {
                 Some(field) => put_item(arena, field.value),
                 None => put_null(arena),
+            }
+            if arena.len() - start > MAX_REPLY_BYTES {
+                arena.truncate(start);
+                return Ok(REPLY_TOO_LARGE.to_answer(arena));
             }
         }
         Ok(Answer::list_from(start, arena))

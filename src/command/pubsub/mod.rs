@@ -20,6 +20,7 @@ use annulus_resp::Reply;
 use crate::command::context::{FinishContext, FinishResult, PlanContext, finish_ok, plan_nothing};
 use crate::command::error::{CommandError, Result};
 use crate::command::help::reply_help;
+use crate::command::limits::{MAX_REPLY_BYTES, MESSAGES_TOO_LARGE};
 use crate::command::pubsub::cluster::{merge_names, sum_counts};
 use crate::command::role::CommandRole;
 use crate::command::sentinel::is_sentinel_channel;
@@ -277,6 +278,9 @@ fn finish_publish(finishing: &mut FinishContext<'_>) -> FinishResult {
     let (args, services) = (finishing.args, finishing.services);
     let (kind, name, payload) = (subscription_kind(args.get(0)), args.get(1), args.get(2));
     if finishing.is_isolated || finishing.session.in_exec {
+        if finishing.is_isolated && finishing.batch.deferred_bytes() + name.len() + payload.len() > MAX_REPLY_BYTES {
+            return finishing.fail(&MESSAGES_TOO_LARGE);
+        }
         // Defer the message until the whole transaction has taken effect.
         finishing.batch.defer_message([args.get(0), name, payload]);
         // If the number is unknown, the transaction asks for it and runs again.

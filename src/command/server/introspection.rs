@@ -7,6 +7,7 @@ use crate::command::acl::categories::{ENTRIES, find_category, find_entry};
 use crate::command::context::{FinishContext, FinishResult, plan_nothing};
 use crate::command::error::{CommandError, Result};
 use crate::command::help::reply_help;
+use crate::command::limits::{MAX_REPLY_BYTES, REPLY_TOO_LARGE};
 use crate::command::lookup::{find, resolve};
 use crate::command::syntax::{self, parse};
 use crate::command::table::{Command, CommandFlags, CommandGroup, KeyRange, commands};
@@ -62,11 +63,16 @@ fn finish_info(finishing: &mut FinishContext<'_>) -> FinishResult {
     if finishing.args.count() == 2 {
         return finish_command(finishing);
     }
+    let start = finishing.reply.buffered_bytes();
     finishing.reply.array(finishing.args.count() - 2);
     for name in finishing.args.iter().skip(2) {
         match find_by_full_name(name) {
             Some((container, command)) => describe(&mut finishing.reply, container, command),
             None => finishing.reply.null(),
+        }
+        if finishing.reply.buffered_bytes() - start > MAX_REPLY_BYTES {
+            finishing.reply.truncate(start);
+            return finishing.fail(&REPLY_TOO_LARGE);
         }
     }
     FinishResult::Done
@@ -234,8 +240,15 @@ fn finish_docs(finishing: &mut FinishContext<'_>) -> FinishResult {
     } else {
         finishing.args.iter().skip(2).filter_map(find_by_full_name).collect()
     };
+    let start = finishing.reply.buffered_bytes();
     finishing.reply.map(wanted.len());
-    wanted.iter().for_each(|(container, command)| document(&mut finishing.reply, *container, command));
+    for (container, command) in wanted {
+        document(&mut finishing.reply, container, command);
+        if finishing.reply.buffered_bytes() - start > MAX_REPLY_BYTES {
+            finishing.reply.truncate(start);
+            return finishing.fail(&REPLY_TOO_LARGE);
+        }
+    }
     FinishResult::Done
 }
 

@@ -12,6 +12,7 @@ use annulus_resp::{Reply, parse_i64};
 use crate::command::arguments::is_word;
 use crate::command::context::PlanContext;
 use crate::command::error::{CommandError, Result};
+use crate::command::limits::{MAX_REPLY_BYTES, REPLY_TOO_LARGE};
 use crate::command::streams::read::no_group;
 use crate::command::streams::{
     WRITE, arg_words, finish, ids, operand_words, plan_update, reply_entry, sorted_ids, update_stream,
@@ -128,7 +129,13 @@ fn claim(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Draft<'_
             stream.touch_consumer((group, claimant), inputs.now_ms, changes)?;
         }
         reply.array(claimed.len());
-        claimed.iter().for_each(|entry| reply_claimed(reply, entry, claim.just_ids));
+        let start = reply.buffered_bytes();
+        for entry in &claimed {
+            reply_claimed(reply, entry, claim.just_ids);
+            if reply.buffered_bytes() - start > MAX_REPLY_BYTES {
+                return Err(REPLY_TOO_LARGE);
+            }
+        }
         Ok(Effect::Write)
     })
 }

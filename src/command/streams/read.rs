@@ -22,6 +22,7 @@ use annulus_resp::{Protocol, Reply, parse_i64};
 use crate::command::arguments::{integer, is_word};
 use crate::command::context::{FinishContext, FinishResult, PlanContext};
 use crate::command::error::{CommandError, Result, c_string};
+use crate::command::limits::{MAX_REPLY_BYTES, REPLY_TOO_LARGE};
 use crate::command::streams::groups::{format_flag, mark_seen};
 use crate::command::streams::{
     encoded_reply, entries_in, ids, operand_words, params, reply_entries, reply_entry, stream_of, update_stream,
@@ -159,6 +160,10 @@ fn plan_read(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
 
 /// Answers the entries after an ID or, if there are none, the ID from which to continue.
 fn read(current: Option<Current<'_>>, inputs: &Inputs<'_>, arena: &mut Vec<u8>) -> Answer {
+    // The arena has the entries of the command's earlier streams.
+    if arena.len() > MAX_REPLY_BYTES {
+        return REPLY_TOO_LARGE.to_answer(arena);
+    }
     let words = operand_words(inputs);
     let id = words.get(1).copied().unwrap_or_default();
     let found = || -> Result<(StreamId, Cow<'_, [u8]>)> {
@@ -300,6 +305,9 @@ fn finish_read_group(finishing: &mut FinishContext<'_>) -> FinishResult {
 fn read_group(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Draft<'_>) -> Effect {
     let mut wakes = Wakes::Nobody;
     let effect = update_stream((current, inputs), draft, |reply, stream, changes| {
+        if reply.buffered_bytes() > MAX_REPLY_BYTES {
+            return Err(REPLY_TOO_LARGE);
+        }
         let words = operand_words(inputs);
         let [_, id, name, consumer] = words[..] else { return Ok(Effect::Keep) };
         let [_, count, flags] = inputs.numbers;
