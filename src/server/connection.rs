@@ -280,7 +280,7 @@ impl Connection {
 
     /// Reports the connection's current memory use to the buffer budget.
     pub(super) fn update_share(&mut self, work: &BufferSet) {
-        let messages = self.session.client.outbox.pending_bytes();
+        let messages = self.session.client.outbox.used_bytes();
         let backlog = if self.backlog.is_some() { BLOCK_BYTES } else { 0 };
         self.share.set_bytes(work.used_bytes() + self.session.txn_bytes() + messages + backlog);
     }

@@ -1,11 +1,13 @@
 //! A connection's queue of push messages: pub/sub messages and other output that is not a reply.
 //!
 //! Other tasks append whole messages and wake the connection's task ([`crate::session::Client::push_message`]), which
-//! sends them between two replies.
+//! sends them between two replies. A large message with several receivers is copied only then, when its connection has
+//! been admitted to the buffer budget.
 //!
 //! Invariant: no wake-up is lost. The task checks the outbox after registering its waker, and sleeps only if it is
 //! empty then.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use annulus_resp::split_replies;
@@ -19,7 +21,36 @@ pub(crate) struct Outbox {
     /// When the pending output exceeded the soft limit, in milliseconds since the Unix epoch; 0 if it is within the
     /// limit.
     pub(super) over_soft_limit_since_ms: AtomicU64,
-    messages: Mutex<Vec<u8>>,
+    messages: Mutex<Messages>,
+}
+
+#[derive(Default)]
+struct Messages {
+    own: Vec<u8>,
+    /// Messages that other outboxes have too, each with the offset in `own` at which it belongs.
+    shared: Vec<(usize, Arc<[u8]>)>,
+    shared_bytes: usize,
+    /// This outbox's part of the memory of the shared messages.
+    counted_bytes: usize,
+}
+
+impl Messages {
+    /// Copies the shared messages into the result, which has all messages in order.
+    fn unshare(&mut self) -> &mut Vec<u8> {
+        if !self.shared.is_empty() {
+            let mut all = Vec::with_capacity(self.own.len() + std::mem::take(&mut self.shared_bytes));
+            let mut copied = 0;
+            for (offset, message) in std::mem::take(&mut self.shared) {
+                all.extend_from_slice(&self.own[copied..offset]);
+                all.extend_from_slice(&message);
+                copied = offset;
+            }
+            all.extend_from_slice(&self.own[copied..]);
+            self.own = all;
+            self.counted_bytes = 0;
+        }
+        &mut self.own
+    }
 }
 
 /// Capacity that an empty outbox keeps.
@@ -44,15 +75,42 @@ impl Outbox {
     /// Appends a message and returns the new pending size.
     pub(super) fn push(&self, message: &[u8]) -> usize {
         let mut messages = self.messages.lock();
-        messages.extend_from_slice(message);
-        self.pending.store(messages.len(), Ordering::Release);
-        messages.len()
+        messages.own.extend_from_slice(message);
+        self.record_size(&messages)
+    }
+
+    /// Like [`Outbox::push`], for a message that `receivers` outboxes share.
+    pub(super) fn push_shared(&self, message: &Arc<[u8]>, receivers: usize) -> usize {
+        let mut messages = self.messages.lock();
+        let offset = messages.own.len();
+        messages.shared.push((offset, Arc::clone(message)));
+        messages.shared_bytes += message.len();
+        messages.counted_bytes += message.len().div_ceil(receivers);
+        self.record_size(&messages)
+    }
+
+    fn record_size(&self, messages: &Messages) -> usize {
+        let bytes = messages.own.len() + messages.shared_bytes;
+        self.pending.store(bytes, Ordering::Release);
+        bytes
+    }
+
+    /// Returns the memory of the pending messages, with an equal part of each shared one.
+    #[inline]
+    #[must_use]
+    pub(crate) fn used_bytes(&self) -> usize {
+        if self.pending_bytes() == 0 {
+            return 0;
+        }
+        let messages = self.messages.lock();
+        messages.own.len() + messages.counted_bytes
     }
 
     /// Keeps the messages that `keep` accepts. It gets each without its type byte, which becomes that of `protocol`.
     pub(super) fn retain(&self, protocol: u8, mut keep: impl FnMut(&[u8]) -> bool) {
-        let mut messages = self.messages.lock();
-        let all = std::mem::take(&mut *messages);
+        let mut locked = self.messages.lock();
+        let messages = locked.unshare();
+        let all = std::mem::take(messages);
         for message in split_replies(&all).filter(|message| keep(&message[1..])) {
             let is_push = matches!(message[0], b'*' | b'>');
             let marker = if protocol == 3 { b'>' } else { b'*' };
@@ -64,12 +122,13 @@ impl Outbox {
 
     /// Moves all messages to the end of `output`.
     pub(crate) fn move_into(&self, output: &mut Vec<u8>) {
-        let mut messages = self.messages.lock();
+        let mut locked = self.messages.lock();
+        let messages = locked.unshare();
         self.pending.store(0, Ordering::Release);
         if output.is_empty() && messages.len() > RETAINED_CAPACITY {
-            std::mem::swap(output, &mut messages);
+            std::mem::swap(output, messages);
         } else {
-            output.append(&mut messages);
+            output.append(messages);
         }
         messages.shrink_to(RETAINED_CAPACITY);
     }
@@ -77,7 +136,20 @@ impl Outbox {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use super::{Outbox, RETAINED_CAPACITY};
+
+    #[test]
+    fn shared_messages_keep_their_place_and_are_copied_only_when_sent() {
+        let (outbox, mut output) = (Outbox::default(), Vec::new());
+        let shared: Arc<[u8]> = b"shared "[..].into();
+        assert_eq!([outbox.push_shared(&shared, 7), outbox.push(b"own "), outbox.push_shared(&shared, 7)], [7, 11, 18]);
+        assert_eq!((outbox.push(b"last"), outbox.used_bytes(), Arc::strong_count(&shared)), (22, 10, 3));
+        outbox.move_into(&mut output);
+        assert_eq!(output, b"shared own shared last");
+        assert_eq!((outbox.push(b"next"), Arc::strong_count(&shared)), (4, 1));
+    }
 
     #[test]
     fn messages_are_delivered_in_order_once() {

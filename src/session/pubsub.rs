@@ -1,6 +1,6 @@
 //! Pub/sub on this node: the subscriptions of each connection, and message delivery.
 //!
-//! A message is copied into the outbox of every subscriber, in that subscriber's protocol version, and is not stored. A
+//! A message is put into the outbox of every subscriber, in that subscriber's protocol version, and is not stored. A
 //! subscriber that does not read its messages is disconnected at a limit ([`OutputLimit`]).
 //!
 //! Invariant: a connection is in a name's subscriber list exactly while the name is in its [`Subscriptions`], or in the
@@ -275,10 +275,9 @@ impl Channels {
         let kind = topic.message_name();
         let mut sent = 0;
         let send = |subscribers: &Subscribers, words: &[&[u8]]| {
-            let mut encoded = EncodedMessage::new(words);
+            let mut encoded = EncodedMessage::new(words, subscribers.len());
             for client in subscribers.values().filter(|client| is_receiver(client)) {
-                let waiting = client.push_message(encoded.for_client(client))
-                    + client.reply_bytes.load(Ordering::Relaxed) as usize;
+                let waiting = encoded.push_to(client) + client.reply_bytes.load(Ordering::Relaxed) as usize;
                 if limit.is_exceeded(client, (waiting, now_ms)) {
                     client.kill_at_output_limit();
                 }
@@ -350,17 +349,24 @@ fn close_if_forbidden(client: &Client, topic: SubscriptionKind, name: &[u8]) {
 struct EncodedMessage<'a> {
     words: &'a [&'a [u8]],
     messages: [Vec<u8>; 2],
+    /// Their copies for all receivers, if they are shared.
+    shared: [Option<Arc<[u8]>>; 2],
+    receivers: usize,
 }
+
+/// A smaller message is copied for each receiver.
+const MIN_SHARED_BYTES: usize = 1 << 10;
 
 /// Maximum RESP framing bytes per element of a message.
 const WORD_OVERHEAD_BYTES: usize = 16;
 
 impl<'a> EncodedMessage<'a> {
-    fn new(words: &'a [&'a [u8]]) -> Self {
-        EncodedMessage { words, messages: Default::default() }
+    fn new(words: &'a [&'a [u8]], receivers: usize) -> Self {
+        EncodedMessage { words, messages: Default::default(), shared: Default::default(), receivers }
     }
 
-    fn for_client(&mut self, client: &Client) -> &[u8] {
+    /// Queues the message for `client`, and returns the size of all its pending messages.
+    fn push_to(&mut self, client: &Client) -> usize {
         let is_resp3 = client.protocol.load(Ordering::Relaxed) == 3;
         let message = &mut self.messages[usize::from(is_resp3)];
         if message.is_empty() {
@@ -370,7 +376,11 @@ impl<'a> EncodedMessage<'a> {
             reply.push(self.words.len());
             self.words.iter().for_each(|word| reply.bulk(word));
         }
-        message
+        if self.receivers == 1 || message.len() < MIN_SHARED_BYTES {
+            return client.push_message(message);
+        }
+        let shared = self.shared[usize::from(is_resp3)].get_or_insert_with(|| message[..].into());
+        client.push_shared_message(shared, self.receivers)
     }
 }
 

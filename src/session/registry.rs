@@ -323,7 +323,15 @@ impl Client {
 
     /// Queues a push message and returns the size of all pending messages.
     pub(crate) fn push_message(&self, message: &[u8]) -> usize {
-        let waiting = self.outbox.push(message);
+        self.wake_for_message(message, self.outbox.push(message))
+    }
+
+    /// Like [`Client::push_message`], without a copy.
+    pub(super) fn push_shared_message(&self, message: &Arc<[u8]>, receivers: usize) -> usize {
+        self.wake_for_message(message, self.outbox.push_shared(message, receivers))
+    }
+
+    fn wake_for_message(&self, message: &[u8], waiting: usize) -> usize {
         // If the outbox was not empty, the task has already been woken.
         if waiting == message.len() {
             self.task.wake();
