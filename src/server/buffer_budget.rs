@@ -81,7 +81,7 @@ impl BufferBudget {
 
     /// Whether three quarters of the budget are used. The rest is reserved for requests in progress and replies.
     pub(super) fn is_scarce(&self) -> bool {
-        self.memory.is_scarce()
+        self.used_bytes() >= self.memory.limit() - self.memory.limit() / 4
     }
 
     pub(super) fn is_full(&self) -> bool {

@@ -86,7 +86,8 @@ impl Connection {
         loop {
             self.update_share(work);
             self.check_output_limit(unsent_bytes)?;
-            let is_scarce = self.reactor.buffers.is_scarce();
+            // This includes reads, which wait for these replies to leave memory.
+            let is_scarce = self.reactor.buffers.memory.is_scarce();
             if is_scarce || unsent_bytes > MAX_OUTPUT_BYTES {
                 work.batch.shrink();
             }

@@ -133,6 +133,8 @@ fn concurrent_reads_of_a_large_value_take_turns() {
     let (single, cluster) = (Server::with(&flags), start_cluster(&flags));
     let value = value_of(1).repeat(40);
     for server in [&single, &cluster[0]] {
+        wait_until("that writes succeed", || server.connect().call(&[b"SET", b"page", &value]) == OK.as_bytes());
+        check_reads_take_turns(server, &[b"GET", b"page"], &bulk(&value));
         wait_until("that writes succeed", || server.connect().call(&[b"HSET", b"hash", b"field", &value])[0] == b':');
         check_reads_take_turns(
             server,
@@ -151,13 +153,19 @@ fn scripts_and_transactions_share_one_budget() {
         client.check(&[("MULTI", OK), ("GET row", "+QUEUED\r\n")]);
         client.line("EXEC")
     };
+    // One script alone cannot use up the budget.
+    let mut named: Vec<Connection> = (0..10).map(|_| server.connect()).collect();
+    for client in &mut named {
+        assert_eq!(client.call(&[b"CLIENT", b"SETNAME", &vec![b'n'; 250_000]]), OK.as_bytes());
+    }
     script.send(&[b"EVAL", b"local kept = ('x'):rep(8 * 2^20) while true do end", b"0"]);
-    wait_until("that the script has its memory", || metric(&server, "annulus_client_state_bytes") >= 8 << 20);
+    wait_until("that the script has its memory", || metric(&server, "annulus_client_state_bytes") >= 6 << 20);
     let refused = read_in_txn(&mut client);
     assert!(refused.contains(NO_MEMORY), "{refused:.200}");
     client.check(&[("STRLEN row", ":98007\r\n"), ("SCRIPT KILL", OK)]);
     assert!(script.reply().starts_with(b"-"));
     assert!(read_in_txn(&mut client).starts_with("*1\r\n$98007\r\n"));
+    drop(named);
     wait_until("that all is released", || metric(&server, "annulus_client_state_bytes") == 0);
 }
 

@@ -106,7 +106,7 @@ impl Connection {
         levels: ConsistencyLevels,
         reason: RerunReason,
     ) -> bool {
-        let reserved = self.reactor.services.coordinator.reserve_long_read(&mut work.batch).await;
+        self.reactor.services.coordinator.reserve_long_read(&mut work.batch);
         let has_receipt = work.batch.receipt().is_some() && last_keyed_command(work) == Some(index);
         if has_receipt {
             // The first attempt has had no effect.
@@ -129,10 +129,6 @@ impl Connection {
         let mut stage = ExecContext { session, services, batch: &mut batch, output, is_isolated, is_counted: true };
         let command = ParsedCommand { resolved, args };
         let has_replied = match reason {
-            _ if let Err(error) = reserved => {
-                stage.refuse(&command, &error.into());
-                true
-            }
             RerunReason::Long => {
                 Box::pin(reactor.run_long_command(&mut stage, &command, levels)).await;
                 true

@@ -565,5 +565,18 @@ impl Connection {
         self.exec_context(work).0.end(before, blamed);
         work.replies += usize::from(work.output.len() > before);
         self.session.replies.end_command();
+        if work.batch.has_read_memory() {
+            self.release_read_memory(work, index);
+        }
+    }
+
+    /// Releases the reservation for the values read so far, if they are all in replies that are not sent yet: the next
+    /// command may wait for a lock or for another node, whose reads may wait for this node in turn.
+    #[cold]
+    fn release_read_memory(&mut self, work: &mut BufferSet, index: usize) {
+        if work.batch.done() <= work.entries[index].operations.end && work.output.len() <= self.output_limit() {
+            self.update_share(work);
+            work.batch.release_read_memory();
+        }
     }
 }

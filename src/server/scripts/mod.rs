@@ -94,10 +94,12 @@ impl ScriptVm {
     /// result gets the error if that stops a script.
     fn reserve_memory(&self, services: &Services) -> Rc<Cell<Option<NoMemory>>> {
         let mut reservation = Reservation::new(services.coordinator.client_memory(), MemoryUse::Txn);
+        // With more, the script's own replies would find no room.
+        let max_bytes = services.coordinator.client_memory().limit().saturating_mul(2);
         let refusal = Rc::new(Cell::new(None));
         let reported = Rc::clone(&refusal);
         self.interpreter.set_memory_hook(Box::new(move |bytes| {
-            let reserved = reservation.try_grow(bytes / LUA_STEP_BYTES * LUA_STEP_BYTES);
+            let reserved = reservation.try_grow(max_bytes.min(bytes / LUA_STEP_BYTES * LUA_STEP_BYTES));
             reserved.inspect_err(|error| reported.set(Some(*error))).is_ok()
         }));
         refusal

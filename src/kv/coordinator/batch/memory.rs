@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use crate::coordinator::client_memory::{ClientMemory, FREE_BYTES, MemoryUse, NoMemory, Reservation};
 use crate::coordinator::{Batch, Cluster, Coordinator};
+use crate::thresholds::Threshold;
 
 /// How many copies of a value exist at once: in the record and the arena, and then in the arena and the reply.
 const COPIES: usize = 2;
@@ -25,6 +26,8 @@ pub struct BatchMemory {
     txn: Option<Reservation>,
     /// The size of the reservation that the next operation has to wait for, or zero.
     missing_bytes: usize,
+    /// Whether the caller waits for that, so that a read round may defer even its first read.
+    may_defer: bool,
 }
 
 impl BatchMemory {
@@ -62,6 +65,25 @@ impl Batch {
         self.arena_bytes() > mark.arena_bytes + FREE_BYTES
     }
 
+    /// Whether a segment's results since `mark` are large on average, or exceed a segment, which takes a large value.
+    fn has_large_value(&self, mark: BatchMark) -> bool {
+        let operations = self.done().saturating_sub(mark.done).max(1);
+        let small_bytes = (operations * FREE_BYTES).min(Threshold::SegmentReadBytes.get() + FREE_BYTES);
+        self.arena_bytes() > mark.arena_bytes + small_bytes
+    }
+
+    /// Whether the batch has a reservation for reading.
+    #[inline]
+    #[must_use]
+    pub fn has_read_memory(&self) -> bool {
+        self.memory.read.is_some()
+    }
+
+    /// Releases that reservation.
+    pub fn release_read_memory(&mut self) {
+        self.memory.release_read();
+    }
+
     /// Removes the reservations.
     #[inline]
     pub fn take_memory(&mut self) -> BatchMemory {
@@ -76,6 +98,13 @@ impl Batch {
         let reservation = self.memory.txn.get_or_insert_with(|| Reservation::new(memory, MemoryUse::Txn));
         // Rounded up, so that a long series of short replies rarely touches shared state.
         reservation.try_grow(bytes.next_multiple_of(FREE_BYTES))
+    }
+
+    /// Reserves memory for a record that a read round keeps. Returns `false` if the round has to defer its read.
+    #[inline]
+    pub(in crate::coordinator) fn reserve_record(&mut self, memory: &Arc<ClientMemory>, bytes: usize) -> bool {
+        let may_defer = || self.memory.may_defer && self.receipt.is_none() && !self.writes();
+        bytes <= FREE_BYTES || !may_defer() || self.reserve_for_read(memory, bytes)
     }
 
     /// Reserves memory for a value of `bytes`. Otherwise the caller must drop it, and the next operation waits.
@@ -119,15 +148,11 @@ impl Coordinator {
     }
 
     /// Prepares a command for running again as a transaction. If it has read large values, its reply may be far larger.
-    ///
-    /// # Errors
-    /// The command must not run.
-    pub async fn reserve_long_read(&self, batch: &mut Batch) -> Result<(), NoMemory> {
-        if batch.memory.read.take().is_some_and(|read| !read.is_empty()) {
-            let bytes = self.client_memory.limit() / LONG_READ_DIVISOR;
-            batch.memory.read = Some(self.client_memory.await_read(bytes, None).await?);
+    pub fn reserve_long_read(&self, batch: &mut Batch) {
+        if let Some(read) = batch.memory.read.as_mut().filter(|read| !read.is_empty()) {
+            // A reservation for reading that is not empty always grows.
+            _ = read.try_grow(self.client_memory.limit() / LONG_READ_DIVISOR);
         }
-        Ok(())
     }
 
     /// Implements [`ExecMode::Prefix`](crate::coordinator::ExecMode::Prefix) in a cluster.
@@ -140,8 +165,10 @@ impl Coordinator {
     ) {
         let mark = batch.mark();
         while batch.done() == mark.done {
+            batch.memory.may_defer = true;
             self.replicate_some(cluster, batch, input, until).await;
-            if batch.has_large_results(mark) {
+            batch.memory.may_defer = false;
+            if batch.has_large_value(mark) {
                 batch.reserve_or_undo(&self.client_memory, mark);
             }
             if batch.done() > mark.done || batch.memory.missing_bytes == 0 {

@@ -5,7 +5,8 @@
 //! looked up: the write covers the local record under the key's lock anyway.
 //!
 //! Invariant: the records of a round are bounded on every node: this node stops reading its own, and other replicas
-//! refuse the rest as busy. Later reads are deferred but never the first, so every round makes progress.
+//! refuse the rest as busy. Later reads are deferred, but the first only if it waits for memory
+//! (`batch/memory.rs`).
 
 use annulus_base::types::NodeNumber;
 use annulus_model::causality::{Context, Record, RecordView, Time};
@@ -342,6 +343,12 @@ impl ReadRound<'_, '_> {
     /// Answers a read from the local replica.
     async fn answer_locally(&mut self, job: usize) -> QuorumAction {
         let record = self.read_locally(job).await;
+        if let Ok(record) = &record
+            && !self.batch.reserve_record(self.coordinator.client_memory(), record.as_bytes().len())
+        {
+            self.defer_from(job);
+            return QuorumAction::Wait;
+        }
         let replica = &self.coordinator.replica;
         let partition = replica.partition_of_cell(&self.cell);
         if let Some(recorder) = &self.recorder {
