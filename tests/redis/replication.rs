@@ -288,6 +288,8 @@ fn wait_knows_at_once_what_the_write_level_guarantees() {
 fn concurrent_writes_become_siblings_that_a_client_resolves() {
     let nodes = cluster(&[]);
     let mut client = nodes[0].connect();
+    // The second VSET counts the siblings on its own node.
+    client.check(&[("CONSISTENCY NEXT WRITE ALL", "+OK\r\n")]);
     let first = client.line("VSET k '' one");
     assert!(first.contains(":1\r\n"), "{first}");
     // A second writer, also with an empty token.
