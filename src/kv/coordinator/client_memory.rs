@@ -9,7 +9,7 @@
 //!
 //! The last two may be held for long, so nobody waits for them. Uses of up to [`FREE_BYTES`] touch no shared state.
 //!
-//! Invariant: whoever has a reservation for reading never waits for another.
+//! Invariant: a request that holds a read reservation never waits for a second one.
 //! Invariant: waiting reads cannot deadlock on their own connections' buffers, because one may go if no other has a
 //! reservation.
 

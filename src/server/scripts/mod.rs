@@ -3,7 +3,7 @@
 //!
 //! 1. It runs on the reactor under the locks of KEYS.
 //! 2. If it needs a key that is not locked, it is restarted with it locked too, and the same random seed.
-//! 3. If it takes too long, or works on whole databases, it is restarted on its own thread: under the exclusive lock of a
+//! 3. If it takes too long, or works on whole databases, it is restarted on another thread: under the exclusive lock of a
 //!    standalone node, or on an executor's overlay in a cluster (see `server::txn`).
 //!
 //! Invariant: a discarded attempt has no effect on any key or on its connection.
