@@ -164,6 +164,8 @@ impl CommandFlags {
     pub(crate) const INDEPENDENT_KEYS: CommandFlags = CommandFlags(1 << 37);
     /// Never depends on the old value, so it needs no leader.
     pub(crate) const PLAIN_WRITE: CommandFlags = CommandFlags(1 << 38);
+    /// Rarely or never needs the old value of a string, so its transaction does not ask the replicas for that in advance.
+    pub(crate) const IGNORES_VALUES: CommandFlags = CommandFlags(1 << 39);
 
     /// Returns the union of both sets.
     #[must_use]

@@ -97,7 +97,7 @@ thresholds! {
     TxnBatchKeys: 1, 4096;
     /// Nor does it once it has this many bytes of records.
     TxnBatchRecordBytes: 64, 4 << 20;
-    /// A transaction that brings or writes more bytes is long, and leaves the log that others use.
+    /// A transaction that brings, fetches or writes more bytes is long, and leaves the log that others use.
     ShortTxnBytes: 64, 4 << 20;
     /// So is one that fetches more chunks.
     ShortTxnChunks: 1, 2048;
@@ -107,8 +107,12 @@ thresholds! {
     ShortTxnKeys: 1, 16_384;
     /// The keys that one message locks. They take a small part of a request timeout.
     LockedKeysPerMessage: 1, 32_768;
-    /// The size of the records in a lock round's answers above which repeating the round is expensive.
-    LargeLockRoundBytes: 16, 1 << 20;
+    /// The strings in one message of grants, or of those that they have omitted.
+    GrantBytes: 16, 4 << 20;
+    /// A grant omits no string up to this length.
+    GrantedStringBytes: 1, 128;
+    /// A replica that has read more bytes for a lock request defers the remaining keys.
+    GrantReadBytes: 16, 16 << 20;
     /// The bytes of sections in the head of a transaction log. The others are stored as pieces.
     LogHeadBytes: 16, 1 << 20;
     /// A release with more bytes of records is acknowledged at once, because the executor's next message would repeat them.

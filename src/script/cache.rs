@@ -61,6 +61,7 @@ pub struct RunningScript {
     /// The call, if it is a function.
     pub function: Option<CalledFunction>,
     is_killed: AtomicBool,
+    deadline: Mutex<Option<Duration>>,
 }
 
 /// A call of a function.
@@ -132,7 +133,8 @@ impl ScriptCache {
 
     /// Records that a script blocks writers, until [`ScriptCache::end_exclusive`].
     pub fn begin_exclusive(&self, since: Duration, function: Option<CalledFunction>) -> Arc<RunningScript> {
-        let running = Arc::new(RunningScript { since, function, is_killed: AtomicBool::new(false) });
+        let running =
+            Arc::new(RunningScript { since, function, is_killed: AtomicBool::new(false), deadline: Mutex::default() });
         self.running.lock().push(Arc::clone(&running));
         running
     }
@@ -191,6 +193,15 @@ impl RunningScript {
     /// Asks the script to stop.
     pub fn kill(&self) {
         self.is_killed.store(true, Ordering::Release);
+    }
+
+    /// Has the script time out at `deadline`, on the monotonic clock.
+    pub fn set_deadline(&self, deadline: Duration) {
+        *self.deadline.lock() = Some(deadline);
+    }
+
+    pub(crate) fn deadline(&self) -> Option<Duration> {
+        *self.deadline.lock()
     }
 
     /// Whether the script was asked to stop.

@@ -160,7 +160,8 @@ impl ScriptGuard {
         if limits.running.as_ref().is_some_and(|running| running.is_killed()) {
             return Err(self.stop(StopReason::Killed));
         }
-        if limits.deadline.is_some_and(|deadline| self.clock.monotonic() >= deadline) {
+        let deadline = limits.deadline.or_else(|| limits.running.as_ref()?.deadline());
+        if deadline.is_some_and(|deadline| self.clock.monotonic() >= deadline) {
             return Err(self.stop(StopReason::TimedOut));
         }
         Ok(())

@@ -157,19 +157,21 @@ fn forwarded_script_takes_more_arguments_than_a_multi() {
 }
 
 #[test]
-fn keys_that_are_too_large_to_lock() {
+fn only_the_values_that_a_transaction_reads_count_towards_its_limit() {
     let nodes = cluster(&[]);
     let mut client = nodes[0].connect();
     let keys = Vec::from_iter((0..6).map(|key| format!("{{t}}{key}")));
     let large = value(1);
     keys.iter().for_each(|key| expect(&mut client, &[b"SET", key.as_bytes(), &large], OK));
-    let script = format!("EVAL return(redis.call('del',unpack(KEYS))) 6 {}", keys.join(" "));
     let refused = "-ERR the keys are too large to process atomically\r\n";
-    assert_eq!(client.line(&script), refused);
-    assert_eq!(client.line(&format!("MSETNX {} x", keys.join(" x "))), refused);
+    let read = "for i = 1, 6 do redis.call('getrange', KEYS[i], 0, 0) end return redis.call('incr', 'n')";
+    let command =
+        Vec::from_iter(["EVAL", read, "6"].into_iter().chain(keys.iter().map(String::as_str)).map(str::as_bytes));
+    expect(&mut client, &command, refused);
+    client.check(&[("EXISTS n", ":0\r\n"), (&format!("MSETNX {} x", keys.join(" x ")), ":0\r\n"), ("MULTI", OK)]);
+    keys.iter().for_each(|key| client.check(&[(&format!("EXPIRE {key} 1000"), "+QUEUED\r\n")]));
+    client.check(&[("EXEC", &format!("*6\r\n{}", ":1\r\n".repeat(6))), ("PERSIST {t}0", ":1\r\n")]);
+    assert!(client.call(&[b"GET", b"{t}5"]).len() > large.len());
     client.check(&[("MULTI", OK), ("INCR n", "+QUEUED\r\n"), (&format!("DEL {}", keys.join(" ")), "+QUEUED\r\n")]);
-    client.check(&[("EXEC", &format!("*2\r\n{refused}{refused}")), ("EXISTS n", ":0\r\n"), ("EXISTS {t}0", ":1\r\n")]);
-    let delete = format!("DEL other {}", keys.join(" "));
-    client.check(&[(&delete, ":6\r\n"), ("EXISTS {t}0", ":0\r\n")]);
-    assert!(String::from_utf8_lossy(&client.call(&[b"INFO", b"stats"])).contains("commands_in_parts:1\r\n"));
+    client.check(&[("EXEC", "*2\r\n:1\r\n:6\r\n"), ("EXISTS {t}0", ":0\r\n")]);
 }

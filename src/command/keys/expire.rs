@@ -56,7 +56,7 @@ pub(in crate::command) static COMMANDS: &[Command] = &[
         .docs(CommandGroup::Generic, "2.2.0", "Removes the TTL of a key."),
 ];
 
-const SETS: CommandFlags = CommandFlags::WRITE.with(CommandFlags::FAST);
+const SETS: CommandFlags = CommandFlags::WRITE.with(CommandFlags::FAST).with(CommandFlags::IGNORES_VALUES);
 
 const fn setter(usage: &'static str, plan: PlanFn, since: &'static str, summary: &'static str) -> Command {
     Command::new(usage, -3, SETS, (plan, finish_answer)).keys(KeyRange::ONE).key_flags(&["RW update"]).docs(
@@ -72,7 +72,7 @@ const fn getter(
     since: &'static str,
     summary: &'static str,
 ) -> Command {
-    let flags = CommandFlags::READONLY.with(CommandFlags::FAST);
+    let flags = CommandFlags::READONLY.with(CommandFlags::FAST).with(CommandFlags::IGNORES_VALUES);
     Command::new(usage, 2, flags, (plan_lookup, finish)).keys(KeyRange::ONE).docs(CommandGroup::Generic, since, summary)
 }
 

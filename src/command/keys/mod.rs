@@ -25,8 +25,8 @@ use crate::command::error::Result;
 use crate::command::role::CommandRole;
 use crate::command::table::{Command, CommandFlags, CommandGroup, KeyRange, MAX_ATOMIC_KEYS};
 
-const READ: CommandFlags = CommandFlags::READONLY.with(CommandFlags::FAST);
-const DELETE: CommandFlags = CommandFlags::WRITE.with(CommandFlags::CHUNKED);
+const READ: CommandFlags = CommandFlags::READONLY.with(CommandFlags::FAST).with(CommandFlags::IGNORES_VALUES);
+const DELETE: CommandFlags = CommandFlags::WRITE.with(CommandFlags::CHUNKED).with(CommandFlags::IGNORES_VALUES);
 const LOOKUP: CommandFlags = READ.with(CommandFlags::CHUNKED);
 
 /// Number of keys in one part of a long list.

@@ -42,21 +42,23 @@ pub(super) static COMMANDS: &[Command] = &[
         WRITE,
         (plan_set, finish_set),
     )
+    .also(CommandFlags::IGNORES_VALUES)
     .role(CommandRole::Set)
     .keys(KeyRange::ONE)
     .key_flags(&["RW access update variable_flags"])
     .docs(CommandGroup::String, "1.0.0", "Sets the value of a key, optionally with conditions and an expiry."),
     Command::new("setnx key value", 3, FAST_WRITE, (plan_setnx, finish_setnx))
+        .also(CommandFlags::IGNORES_VALUES)
         .keys(KeyRange::ONE)
         .key_flags(&["OW insert"])
         .docs(CommandGroup::String, "1.0.0", "Sets the value of a key that does not exist yet."),
     Command::new("setex key seconds value", 4, WRITE, (plan_setex, finish_set))
-        .also(CommandFlags::PLAIN_WRITE)
+        .also(CommandFlags::PLAIN_WRITE.with(CommandFlags::IGNORES_VALUES))
         .keys(KeyRange::ONE)
         .key_flags(&["OW update"])
         .docs(CommandGroup::String, "2.0.0", "Sets the value of a key and its TTL in seconds."),
     Command::new("psetex key milliseconds value", 4, WRITE, (plan_psetex, finish_set))
-        .also(CommandFlags::PLAIN_WRITE)
+        .also(CommandFlags::PLAIN_WRITE.with(CommandFlags::IGNORES_VALUES))
         .keys(KeyRange::ONE)
         .key_flags(&["OW update"])
         .docs(CommandGroup::String, "2.6.0", "Sets the value of a key and its TTL in milliseconds."),

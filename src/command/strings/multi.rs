@@ -31,7 +31,7 @@ const PART_KEYS: usize = 64;
 /// No more values are copied into a part that has reached this size.
 const PART_BYTES: usize = 1 << 20;
 
-const WRITES: CommandFlags = CommandFlags::WRITE.with(CommandFlags::DENYOOM);
+const WRITES: CommandFlags = CommandFlags::WRITE.with(CommandFlags::DENYOOM).with(CommandFlags::IGNORES_VALUES);
 const ATOMIC_WRITE: CommandFlags = WRITES.with(CommandFlags::UNBATCHED).with(CommandFlags::ATOMIC);
 const PAIRS: KeyRange = KeyRange { first: 1, last: -1, step: 2 };
 

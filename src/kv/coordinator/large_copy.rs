@@ -18,11 +18,21 @@ pub(super) async fn yield_after_copy(bytes: usize) {
     }
 }
 
-/// Like [`yield_after_copy`] for the record at `index` of a request. Many small records pause too.
-#[inline]
-pub(super) async fn yield_after_record(index: usize, bytes: usize) {
-    if bytes > Threshold::LargeBodyBytes.get() || (index + 1).is_multiple_of(KEYS_PER_YIELD) {
-        tokio::task::yield_now().await;
+/// Like [`yield_after_copy`] for the records of a request, which add up.
+#[derive(Default)]
+pub(super) struct CopyPacer {
+    records: usize,
+    bytes: usize,
+}
+
+impl CopyPacer {
+    #[inline]
+    pub(super) async fn after_record(&mut self, bytes: usize) {
+        (self.records, self.bytes) = (self.records + 1, self.bytes + bytes);
+        if self.bytes > Threshold::LargeBodyBytes.get() || self.records >= KEYS_PER_YIELD {
+            *self = CopyPacer::default();
+            tokio::task::yield_now().await;
+        }
     }
 }
 

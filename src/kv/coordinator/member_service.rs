@@ -493,6 +493,11 @@ impl<'a> CellLoader<'a> {
         }
     }
 
+    /// Like [`CellLoader::read`], unless that would have to wait for the disk.
+    pub(super) fn try_read(&self, cell: &[u8], visit: &mut dyn FnMut(&RecordView<'_>)) -> Result<ReadResult, Failure> {
+        self.coordinator.replica().read_record(cell, &self.fetched, visit)
+    }
+
     /// Appends the answer to a read of `cell`. Returns the position that must be durable before it is sent.
     async fn answer(
         &mut self,

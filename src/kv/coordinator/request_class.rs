@@ -4,7 +4,7 @@ use annulus_base::types::Database;
 
 use crate::coordinator::MemberService;
 use crate::coordinator::leader::LeaderRequest;
-use crate::coordinator::locking::awaits_executor;
+use crate::coordinator::locking::txn_request_class;
 use crate::peer::RequestClass;
 use crate::wire::{Frame, MessageKind, first_database, is_shared_body, topic};
 
@@ -17,7 +17,7 @@ impl MemberService {
             (MessageKind::Forward, _) => RequestClass::Command,
             (MessageKind::Page | MessageKind::Count, _) => RequestClass::Listing,
             (MessageKind::Cold, [topic::LEADER, bytes @ ..]) => leader_request_class(bytes),
-            (MessageKind::Cold, [topic::TXN, bytes @ ..]) if awaits_executor(bytes) => RequestClass::Leader,
+            (MessageKind::Cold, [topic::TXN, bytes @ ..]) => txn_request_class(bytes),
             (MessageKind::Cold, [number, ..]) if topic::is_urgent(*number) => RequestClass::Urgent,
             (MessageKind::Read | MessageKind::Write, body) if is_shared_body(body) => RequestClass::Shared,
             (kind, body) if first_database(kind, body) == Some(Database::TXN_LOGS) => RequestClass::Urgent,

@@ -62,6 +62,8 @@ pub struct ClusterStats {
     pub txn_reruns: AtomicU64,
     /// Transactions that were sent to a log for long ones.
     pub txn_long: AtomicU64,
+    /// Transactions that waited outside a batch while the replicas read their keys.
+    pub txn_prefetches: AtomicU64,
     /// Forwarded transactions whose outcome had to be looked up.
     pub txn_lookups: AtomicU64,
     /// Replies that were found that way.
@@ -87,7 +89,7 @@ pub struct ClusterStats {
 impl ClusterStats {
     /// All counters, with their user-visible names.
     #[must_use]
-    pub fn named_counters(&self) -> [(&'static str, u64); 31] {
+    pub fn named_counters(&self) -> [(&'static str, u64); 32] {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         [
             ("reads", load(&self.reads)),
@@ -116,6 +118,7 @@ impl ClusterStats {
             ("txn_batches", load(&self.txn_batches)),
             ("txn_reruns", load(&self.txn_reruns)),
             ("txn_long", load(&self.txn_long)),
+            ("txn_prefetches", load(&self.txn_prefetches)),
             ("lock_waits", load(&self.lock_waits)),
             ("read_only_txns", load(&self.read_only_txns)),
             ("read_only_fallbacks", load(&self.read_only_fallbacks)),

@@ -91,6 +91,7 @@ pub(crate) use large::edit_log::EditStep;
 pub use large::edit_log::MAX_EDIT_LOG_BYTES;
 pub(crate) use large::merge::missing_versions;
 pub use large::offline::{affected_collections, amend_collections, inconsistent_collections};
+pub(crate) use large::omitted::{OmittedString, put_omitting};
 pub use large::snapshot::CollectionSnapshot;
 pub use large::sorted_reader::SortedSetReader;
 pub use large::strings::StringReader;
@@ -106,7 +107,7 @@ pub use operation::{
 };
 pub(crate) use overlay::{
     Attempt, BatchWrites, ChunkFetch, ChunkRequest, FirstMicro, KeyListing, LockedKey, MissingListing, Overlay,
-    ReadCoverage, large_versions_hash,
+    ReadCoverage, ValueFetches, large_versions_hash,
 };
 pub use quarantine::RepairProgress;
 pub(crate) use read::chunked_string_len;

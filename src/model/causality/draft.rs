@@ -106,8 +106,13 @@ impl<'a> RecordDraft<'a> {
 
     /// Makes the version `dot` a whole string.
     pub fn replace_with_string(&mut self, dot: Dot, payload: &'a [u8]) {
+        self.replace_value(dot, ValueKind::String, payload);
+    }
+
+    /// Gives the version `dot` another representation of its value.
+    pub fn replace_value(&mut self, dot: Dot, kind: ValueKind, payload: &'a [u8]) {
         if let Some(version) = self.versions.iter_mut().find(|version| version.dot == dot) {
-            *version = Version { kind: ValueKind::String, payload, ..*version };
+            *version = Version { kind, payload, ..*version };
         }
     }
 

@@ -70,6 +70,10 @@ impl ProtocolLevel {
     pub const ELEMENT_DIGESTS: ProtocolLevel = ProtocolLevel(3);
     /// An executor returns a long transaction to its origin, which sends it to a log of its own.
     pub const LONG_LOGS: ProtocolLevel = ProtocolLevel(3);
+    /// A replica defers the grant of a key that is slow to read, and prefetches it on request.
+    pub const DEFERRED_GRANTS: ProtocolLevel = ProtocolLevel(3);
+    /// A transaction that only changes the TTL of a long string commits a record without it.
+    pub const OMITTED_STRINGS: ProtocolLevel = ProtocolLevel(3);
 
     /// The level as gossip and the ledger store it.
     #[must_use]

@@ -7,10 +7,14 @@
 //!
 //! Invariant: an attempt that missed a key is discarded, however its script ends.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use annulus_base::types::{Args, Database, slot_of};
+use annulus_env::Clock;
 use annulus_kv::coordinator::{Batch, BatchProgress, LookupCounts, ScriptView, TxnView};
 use annulus_resp::{Protocol, Reply};
-use annulus_script::{CommandHost, Stopped};
+use annulus_script::{CommandHost, RunningScript, Stopped};
 use smallvec::SmallVec;
 
 use crate::command::{CommandError, CommandFlags, FinishResult, ResolvedCommand, Services, resolve};
@@ -20,6 +24,9 @@ use crate::session::{Denial, ScriptTrace, Session, User};
 
 /// Maximum number of calls on unlocked keys that one attempt continues past.
 const MAX_SPECULATIVE_CALLS: usize = 65_536;
+
+/// The least time for which a script on a thread may go on from a guess without calling a command.
+const MIN_GUESS_TIME: Duration = Duration::from_millis(100);
 
 /// Maximum number of denials that the scripts of one command or transaction add to ACL LOG.
 const MAX_DENIALS: usize = 128;
@@ -62,6 +69,8 @@ pub(super) struct ScriptHost<'a, 'l> {
     pub(super) services: &'a Services,
     pub(super) batch: &'a mut Batch,
     pub(super) locks: ScriptLocks<'l>,
+    /// Set if the script has a thread of its own, and so no deadline.
+    pub(super) running: Option<(Arc<RunningScript>, &'a dyn Clock)>,
     pub(super) is_read_only: bool,
     /// The client's user, unless it may do everything.
     pub(super) user: Option<&'a User>,
@@ -187,6 +196,11 @@ impl CommandHost for ScriptHost<'_, '_> {
         // The operations point into a buffer that the next command reuses.
         self.batch.drop_done(first);
         self.batch.truncate_arena(kept);
+        if let Some((script, clock)) = self.running.as_ref().filter(|_| self.locks.is_speculative()) {
+            // A wrong guess may also keep it in a loop that calls no command.
+            let now = clock.monotonic();
+            script.set_deadline(now + now.saturating_sub(script.since).max(MIN_GUESS_TIME));
+        }
         // The script must not catch the error. An attempt that lacks data goes on, to find out what else it needs.
         if self.session.txn_error.is_some() && self.missing.is_empty() && !self.locks.is_speculative() {
             return Err(Stopped);

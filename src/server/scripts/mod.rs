@@ -294,6 +294,7 @@ impl ExecContext<'_> {
             services: self.services,
             batch: self.batch,
             locks,
+            running: limits.running.clone().map(|script| (script, &**clock)),
             is_read_only,
             user: user.as_deref(),
             denials: &mut self.session.script_denials,

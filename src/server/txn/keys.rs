@@ -91,6 +91,11 @@ pub(in crate::server) fn is_multi_key_read_txn(command: &Command) -> bool {
     has(CommandFlags::READONLY) && has(CommandFlags::UNBATCHED) && has_keys && !has(CommandFlags::INDEPENDENT_KEYS)
 }
 
+/// Whether a command is likely to need the values of its keys.
+pub(super) fn reads_values(part: &ParsedCommand<'_>) -> bool {
+    !part.resolved.command.flags.has(CommandFlags::IGNORES_VALUES) && touches_keys(part)
+}
+
 /// A channel does not count as a key.
 pub(in crate::server) fn touches_keys(part: &ParsedCommand<'_>) -> bool {
     let command = part.resolved.command;

@@ -8,7 +8,7 @@ use annulus_kv::thresholds::Threshold;
 
 use crate::command::take_messages;
 use crate::server::pipeline::command::{ExecContext, ParsedCommand};
-use crate::server::txn::keys::txn_keys;
+use crate::server::txn::keys::{reads_values, txn_keys};
 use crate::server::txn::policy::MAX_TXN_REPLY_BYTES;
 use crate::server::txn::runner::{Abort, Txn, TxnOutcome, TxnScope};
 use crate::server::txn::script::describe_script;
@@ -39,6 +39,7 @@ pub(super) async fn attempt(
             state.role = txn.role;
             state.label = txn.label.clone();
             state.has_scripts = txn.commands.iter().any(ParsedCommand::is_script);
+            state.reads_values = txn.commands.iter().any(reads_values);
             state
         }
     };

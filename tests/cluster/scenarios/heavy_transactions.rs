@@ -8,8 +8,7 @@ use crate::scenarios::key_locks_cluster::{KEY_IN_FIRST_SLOT, MS, SECOND, find_ke
 use crate::scenarios::ordering::statistic;
 use crate::sim::cluster::{Cluster, Overrides};
 use crate::sim::cluster_shape::SETTLE_TIME;
-use crate::sim::faults::{Fault, node_name};
-use crate::sim::machine::CrashKind;
+use crate::sim::faults::node_name;
 
 const SLOW_SCRIPT: &str = "\"for i = 1, 400000 do end return redis.call('incr', KEYS[1])\"";
 
@@ -21,6 +20,19 @@ fn found(nodes: usize, overrides: Overrides) -> (Cluster, usize) {
     (cluster, executor)
 }
 
+/// Moves all keys to the disks. A node keeps its last memtable for reads, so that takes two flushes.
+pub(crate) fn make_cold(cluster: &mut Cluster) {
+    for _ in 0..2 {
+        (0..16).for_each(|filler| cluster.expect_ok(0, &format!("SET filler{filler} x")));
+        cluster.world.advance(300 * MS);
+        for node in cluster.nodes() {
+            cluster.world.machine(node_name(node)).disk().set_cached(Cached::Never);
+            cluster.world.run_in_node(node_name(node), |coordinator| drop(coordinator.replica().engine().freeze()));
+        }
+        cluster.world.advance(300 * MS);
+    }
+}
+
 /// A script that runs `statement` for each `i` from 1 to `count`.
 fn repeat(count: usize, statement: &str, keys: &[&str]) -> String {
     format!("EVAL \"for i = 1, {count} do {statement} end return 1\" {} {}", keys.len(), keys.join(" "))
@@ -29,25 +41,11 @@ fn repeat(count: usize, statement: &str, keys: &[&str]) -> String {
 #[test]
 fn replicas_apply_many_changes_of_a_cold_hash_in_one_pass() {
     const FIELDS: usize = 1500;
-    let (mut cluster, executor) = found(3, &[("memtable-bytes", "4MB"), ("max-pair-bytes", "1MB")]);
+    let (mut cluster, executor) = found(3, &[]);
     let fill = repeat(FIELDS, "redis.call('hset', KEYS[1], i, string.rep('x', 500))", &["users"]);
     assert_eq!(cluster.ask(executor, &fill), ":1\r\n");
-    // Only keys that two flushes have followed are read from disk.
-    for filler in 0..24 {
-        let command = format!("SET filler{filler} {}", "x".repeat(600_000));
-        let pending = cluster.send_long(executor, &command);
-        assert_eq!(cluster.await_reply(&pending).unwrap(), "+OK\r\n");
-        cluster.world.advance(100 * MS);
-    }
-    for node in cluster.nodes() {
-        cluster.inject(Fault::Die(node, CrashKind::Kill));
-        cluster.inject(Fault::Start(node));
-    }
-    cluster.world.advance(SETTLE_TIME + 5 * SECOND);
-    for node in cluster.nodes() {
-        cluster.world.machine(node_name(node)).disk().set_cached(Cached::Never);
-        cluster.world.slow_down(node_name(node), 5 * MS);
-    }
+    make_cold(&mut cluster);
+    cluster.nodes().into_iter().for_each(|node| cluster.world.slow_down(node_name(node), 5 * MS));
     let change = repeat(FIELDS, "redis.call('hset', KEYS[1], i, 'new')", &["users", "version"]);
     let begun = cluster.world.events.now();
     assert_eq!(cluster.ask(executor, &change), ":1\r\n");

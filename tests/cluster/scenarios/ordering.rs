@@ -119,7 +119,7 @@ fn long_command_is_a_transaction_or_runs_in_parts() {
 }
 
 #[test]
-fn commands_on_more_values_than_a_transaction_holds_run_in_parts() {
+fn commands_on_more_values_than_a_transaction_holds_are_atomic_if_they_read_none() {
     const KEYS: usize = 70;
     let mut cluster = found(3, &[]);
     let value = "x".repeat(1_000_000);
@@ -132,7 +132,7 @@ fn commands_on_more_values_than_a_transaction_holds_run_in_parts() {
     for command in ["EXISTS", "UNLINK"] {
         assert_eq!(ask(&mut cluster, format!("{command}{keys}")), format!(":{KEYS}\r\n"));
     }
-    assert_eq!(statistic(&mut cluster, 1, "commands_in_parts"), 2);
+    assert_eq!(statistic(&mut cluster, 1, "commands_in_parts"), 0);
     assert_eq!(cluster.ask(2, "DBSIZE"), ":0\r\n");
 }
 

@@ -4,7 +4,7 @@
 //! Invariant: a batch that only reads confirms its ballot afterwards. *Breaks otherwise:* the executor reads x and is deposed; its
 //! successor releases x; a client sets x, then y; the old executor reads y and replies.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -25,7 +25,7 @@ use crate::coordinator::leader::OwnedKey;
 use crate::coordinator::locking::completions::{AttemptId, Completion};
 use crate::coordinator::locking::delivery::LoggedRecord;
 use crate::coordinator::locking::executor::{Executor, ExecutorTask, RESEND_PAUSE, is_away};
-use crate::coordinator::locking::locker::BatchKeys;
+use crate::coordinator::locking::locker::{BatchKeys, StringNeed};
 use crate::coordinator::locking::log::Section;
 use crate::coordinator::locking::message::Blob;
 use crate::planted::Bug;
@@ -48,6 +48,8 @@ pub(super) enum Refusal {
     Conflict,
     /// Too few replicas have the current versions of these large collections.
     Lagging(Vec<OwnedKey>),
+    /// Reading a key would have delayed the batch.
+    Deferred,
     TooLarge,
     Failed(Failure),
 }
@@ -56,6 +58,11 @@ pub(super) enum Refusal {
 pub(super) struct TurnRequest {
     pub(super) cells: Vec<(PartitionId, Blob)>,
     pub(super) databases: DatabaseSet,
+    pub(super) strings: StringNeed,
+    /// The keys whose strings it needs in their grants.
+    pub(super) whole_cells: BTreeSet<Blob>,
+    /// Whether it leaves the batch if a key is slow to read.
+    pub(super) may_defer: bool,
     /// Set if another node has forwarded it.
     pub(super) id: Option<AttemptId>,
     /// Whether it has a script that has not run yet.
@@ -186,10 +193,12 @@ impl ExecutorTask {
         let Some(ballot) = self.state.term.as_ref().map(|term| term.ballot) else { return };
         self.state.counter += 1;
         let (sequence, log) = (Sequence { ballot, number: self.state.counter }, self.executor.log);
+        let mut overlay = Overlay::new(ballot);
+        overlay.may_commit_omitted = self.cluster.level() >= ProtocolLevel::OMITTED_STRINGS;
         let batch = Arc::new(OpenBatch {
             executor: Arc::clone(&self.executor),
             sequence,
-            overlay: Arc::new(Overlay::new(ballot).into()),
+            overlay: Arc::new(overlay.into()),
             turns: 0.into(),
             retries: Mutex::default(),
             messages: Mutex::default(),

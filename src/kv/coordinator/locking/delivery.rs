@@ -16,7 +16,7 @@ use smallvec::SmallVec;
 
 use crate::coordinator::locking::log::Section;
 use crate::coordinator::locking::message::Blob;
-use crate::replica::MAX_TXN_BYTES;
+use crate::replica::{MAX_TXN_BYTES, OmittedString};
 use crate::thresholds::Threshold;
 
 pub(super) type Nodes = SmallVec<[NodeNumber; 4]>;
@@ -39,9 +39,9 @@ impl LoggedRecord {
         self.cell.0.len() + self.record.0.len()
     }
 
-    /// The room that it takes in a message.
+    /// The room that it takes in a message. A replica has to store an omitted string again.
     fn cost(&self) -> usize {
-        self.bytes() + RECORD_OVERHEAD
+        self.bytes() + RECORD_OVERHEAD + OmittedString::in_record(&self.record.0).map_or(0, |omitted| omitted.len)
     }
 
     /// This record with only those lock holders that are among `nodes`, if there are any.

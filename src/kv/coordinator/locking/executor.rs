@@ -20,7 +20,7 @@ use crate::coordinator::locking::batch::TurnRequest;
 use crate::coordinator::locking::completions::{Acknowledgement, AttemptId, Lookup};
 use crate::coordinator::locking::delivery::{DeliveryResult, LoggedRecord, NextStep};
 use crate::coordinator::locking::holder::LastTurn;
-use crate::coordinator::locking::message::{Blob, KeyRequest, LockRequest, LockResponse, TxnRequest};
+use crate::coordinator::locking::message::{Blob, LockRequest, LockResponse, NodeKeys, TxnRequest};
 use crate::coordinator::locking::term::Term;
 use crate::coordinator::{Cluster, ClusterView, CommitQueue, Coordinator};
 use crate::replica::{DatabaseSet, Failure, Sequence, TxnHistory, decode_key, without_elements};
@@ -317,7 +317,7 @@ impl ExecutorTask {
         let stale: Vec<_> = queue.inquiries.stale.extract_if(.., |_, held| held.ballot <= batch.ballot).collect();
         drop(queue);
         let nodes: BTreeMap<_, _> =
-            stale.iter().filter(|(_, held)| *held != batch).map(|(node, _)| (*node, vec![])).collect();
+            stale.iter().filter(|(_, held)| *held != batch).map(|(node, _)| (*node, NodeKeys::default())).collect();
         if !nodes.is_empty() {
             self.send(&self.cluster.view(), Some(batch.number), (nodes, DatabaseSet::default()));
         }
@@ -328,7 +328,7 @@ impl ExecutorTask {
         &mut self,
         view: &ClusterView,
         batch: Option<u64>,
-        (mut keys, databases): (BTreeMap<NodeNumber, Vec<KeyRequest>>, DatabaseSet),
+        (mut keys, databases): (BTreeMap<NodeNumber, NodeKeys>, DatabaseSet),
     ) -> (u64, BTreeSet<NodeNumber>) {
         let cluster = Arc::clone(&self.cluster);
         self.give_up(|node| is_away(&cluster, node) || node != cluster.me() && cluster.has_slow_disk(node));
@@ -352,8 +352,8 @@ impl ExecutorTask {
         let (log, sequence) = (self.executor.log, Sequence { ballot: term.ballot, number: message });
         // This node comes last, so that the others work while it does.
         for node in nodes.iter().filter(|node| **node != cluster.me()).chain(nodes.get(&cluster.me())).copied() {
-            let keys = keys.remove(&node).unwrap_or_default();
-            let request = LockRequest { log, sequence, records: Vec::new(), batch, keys, databases };
+            let (keys, limits) = keys.remove(&node).unwrap_or_default();
+            let request = LockRequest { log, sequence, records: Vec::new(), batch, keys, databases, limits };
             self.dispatch(node, request, view.topology.epoch());
         }
         (message, nodes)
@@ -465,7 +465,8 @@ pub(super) fn is_away(cluster: &Cluster, node: NodeNumber) -> bool {
 /// A request that only delivers `records`. It is older than any other, so a replica of any release leaves its locks as they are.
 fn page_request(log: PartitionId, records: Vec<(Blob, Blob)>) -> LockRequest {
     let sequence = Sequence { ballot: Ballot::initial(Epoch(1)).expect("the epoch is not zero"), number: 0 };
-    LockRequest { log, sequence, records, batch: None, keys: Vec::new(), databases: DatabaseSet::default() }
+    let (keys, limits) = NodeKeys::default();
+    LockRequest { log, sequence, records, batch: None, keys, databases: DatabaseSet::default(), limits }
 }
 
 /// Records whose request timed out would be sent again. Grants still count only within one timeout, which `locker.rs` measures.

@@ -20,7 +20,7 @@ use crate::coordinator::leader::owned_key;
 use crate::coordinator::locking::batch::{Refusal, TurnRequest};
 use crate::coordinator::locking::delivery::Nodes;
 use crate::coordinator::locking::executor::{Answer, ExecutorTask, is_away};
-use crate::coordinator::locking::message::{Blob, KeyRequest, KeyResponse};
+use crate::coordinator::locking::message::{Blob, KeyRequest, KeyResponse, NodeKeys, ReadLimits};
 use crate::coordinator::locking::quorum::{NotLocked, Vote, count_votes};
 use crate::coordinator::locking::time::BatchTime;
 use crate::coordinator::replicated::add_majority_hint;
@@ -35,10 +35,22 @@ const LAGGING_AFTER: usize = 3;
 /// How often the replicas that have not answered are checked for signs of life.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
+/// Whether the grants of a key should carry a long string.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum StringNeed {
+    /// No. It is fetched if an operation needs it.
+    OnDemand,
+    /// Yes, if the message has room.
+    Likely,
+    Certain,
+}
+
 /// A key that is not locked yet.
 struct WantedKey {
     cell: Blob,
     partition: PartitionId,
+    strings: StringNeed,
+    may_defer: bool,
     votes: Vec<Vote>,
     /// The replicas that have answered that they cannot lead its partition now.
     declined: Nodes,
@@ -53,14 +65,14 @@ impl WantedKey {
         view.placement(self.partition).nodes().filter(|node| !is_read(*node)).collect()
     }
 
-    /// Whether the replicas that have answered are a majority only together with `silent`.
-    fn depends_on(&self, view: &ClusterView, silent: &[NodeNumber]) -> bool {
-        let requirement = view.read_requirement(ConsistencyLevel::Quorum, self.partition);
-        let is_quorum_with = |others: &[NodeNumber]| {
-            let nodes = self.votes.iter().map(|vote| vote.node).chain(others.iter().copied());
-            requirement.shortfall(QuorumOp::Write, requirement.set_of(nodes)).is_none()
+    /// `share` is the room for its string in an answer.
+    fn limits(&self, share: usize) -> ReadLimits {
+        let max_string_bytes = match self.strings {
+            StringNeed::OnDemand => Threshold::GrantedStringBytes.get() as u32,
+            StringNeed::Likely => share.max(Threshold::GrantedStringBytes.get()) as u32,
+            StringNeed::Certain => u32::MAX,
         };
-        !is_quorum_with(&[]) && is_quorum_with(silent)
+        ReadLimits { max_string_bytes, may_defer: self.may_defer }
     }
 }
 
@@ -137,7 +149,9 @@ impl BatchKeys {
             if !self.keys.contains_key(cell) {
                 self.keys.insert(cell.clone(), None);
                 let (result, votes, declined) = (Err(NotLocked::NoQuorum(None)), Vec::new(), Nodes::new());
-                self.wanted.push(WantedKey { cell: cell.clone(), partition: *partition, votes, declined, result });
+                let strings = if request.whole_cells.contains(cell) { StringNeed::Certain } else { request.strings };
+                let (cell, partition, may_defer) = (cell.clone(), *partition, request.may_defer);
+                self.wanted.push(WantedKey { cell, partition, strings, may_defer, votes, declined, result });
             }
         }
         if !self.databases.includes(request.databases) && self.database_refusal.is_none() {
@@ -174,18 +188,9 @@ impl BatchKeys {
     /// Whether an undecided round waits for `node`. Asking the others again, as during a takeover, beats waiting for a slow disk.
     fn awaits(&self, cluster: &Cluster, node: NodeNumber) -> bool {
         let is_needed = node == cluster.me() || self.has_quarantined_replica || self.required.nodes.contains(&node);
-        !is_away(cluster, node) && (is_needed || !cluster.has_slow_disk(node))
-    }
-
-    /// Whether to wait for the `silent` nodes although they miss pings. Sending large records causes that, and another round would
-    /// make them send those again. For a key whose size no answer has shown yet, only `just_stalled` nodes are waited for.
-    fn awaits_large_records(&self, view: &ClusterView, silent: &[NodeNumber], just_stalled: &[NodeNumber]) -> bool {
-        let unlocked = || self.wanted.iter().filter(|key| key.result.is_err());
-        let grants = unlocked().flat_map(|key| &key.votes).filter_map(Vote::grant);
-        if grants.map(|grant| grant.record.0.len()).sum::<usize>() > Threshold::LargeLockRoundBytes.get() {
-            return unlocked().all(|key| key.depends_on(view, silent));
-        }
-        unlocked().any(|key| key.votes.is_empty()) && unlocked().all(|key| key.depends_on(view, just_stalled))
+        // A large answer delays pings, and asking again would only queue another behind it.
+        let is_sending = || cluster.members().pace_if_reachable(node).is_some_and(|pace| pace.is_transferring());
+        (!is_away(cluster, node) || is_sending()) && (is_needed || !cluster.has_slow_disk(node))
     }
 
     /// Fails what too few replicas are reachable for.
@@ -209,15 +214,16 @@ impl BatchKeys {
     }
 
     /// The keys to ask each node for.
-    fn requests(&self, cluster: &Cluster, view: &ClusterView) -> BTreeMap<NodeNumber, Vec<KeyRequest>> {
-        let mut requests = BTreeMap::<_, Vec<_>>::new();
+    fn requests(&self, cluster: &Cluster, view: &ClusterView) -> BTreeMap<NodeNumber, NodeKeys> {
+        let mut requests = BTreeMap::<_, NodeKeys>::new();
         if !self.wanted_databases.is_empty() {
-            requests.extend(view.topology.members().iter().map(|member| (member.number, Vec::new())));
+            requests.extend(view.topology.members().iter().map(|member| (member.number, NodeKeys::default())));
         }
         let coordinates_all = cluster.coordinates_all(view);
         // Whether this node coordinates is all that can differ between partitions with the same list.
         let mut candidates = BTreeMap::new();
-        for WantedKey { cell, partition, declined, result, .. } in &self.wanted {
+        let share = Threshold::GrantBytes.get() / self.wanted.len().max(1);
+        for key @ WantedKey { cell, partition, declined, result, .. } in &self.wanted {
             let placement = view.placement(*partition);
             let list: Nodes = placement.nodes().filter(|node| !placement.is_pending(*node)).collect();
             let ranked = candidates.entry((list, coordinates_all || cluster.coordinates(placement)));
@@ -226,8 +232,9 @@ impl BatchKeys {
             let greatest = if let Err(NotLocked::NoQuorum(greatest)) = result { *greatest } else { None };
             let promise = greatest.filter(|ballot: &Ballot| ballot.epoch() == placement.changed);
             for node in placement.nodes() {
-                let request = KeyRequest { cell: cell.clone(), is_leader: Some(node) == leader, promise };
-                requests.entry(node).or_default().push(request);
+                let (keys, limits) = requests.entry(node).or_default();
+                keys.push(KeyRequest { cell: cell.clone(), is_leader: Some(node) == leader, promise });
+                limits.push(key.limits(share));
             }
         }
         requests
@@ -289,13 +296,15 @@ impl BatchKeys {
         if is_last && !std::mem::take(&mut self.wanted_databases).is_empty() {
             self.database_refusal = Some(Refusal::Later);
         }
-        for WantedKey { cell, partition, declined, result, .. } in std::mem::take(&mut self.wanted) {
+        for WantedKey { cell, partition, strings, may_defer, declined, result, .. } in std::mem::take(&mut self.wanted)
+        {
             let refusal = match result {
                 Ok(key) => {
                     locked.push((cell, key));
                     continue;
                 }
                 Err(NotLocked::Conflict) if !is_global => Refusal::Conflict,
+                Err(NotLocked::Deferred) => Refusal::Deferred,
                 Err(NotLocked::TooLarge) => Refusal::TooLarge,
                 Err(NotLocked::Failed(failure)) => Refusal::Failed(failure),
                 Err(NotLocked::Lagging) if round >= LAGGING_AFTER || is_last => {
@@ -303,7 +312,12 @@ impl BatchKeys {
                 }
                 Err(_) if is_last => Refusal::Later,
                 result @ Err(_) => {
-                    self.wanted.push(WantedKey { cell, partition, votes: Vec::new(), declined, result });
+                    let is_certain =
+                        strings == StringNeed::Certain || matches!(result, Err(NotLocked::NeedsWholeRecord));
+                    // A replica that is slow to answer would otherwise send the string once for each round.
+                    let strings = if is_certain { StringNeed::Certain } else { StringNeed::OnDemand };
+                    let votes = Vec::new();
+                    self.wanted.push(WantedKey { cell, partition, strings, may_defer, votes, declined, result });
                     continue;
                 }
             };
@@ -389,20 +403,7 @@ impl ExecutorTask {
             }
             let round_end = if keys.required.nodes.is_empty() { deadline } else { required_until };
             let (message, mut silent) = self.send(&view, Some(keys.batch.number), requests);
-            let responsive: Nodes = silent.iter().copied().filter(|node| !is_away(&self.cluster, *node)).collect();
-            while !keys.is_decided() {
-                let awaits_large_records = || {
-                    let silent: Nodes = silent.iter().copied().filter(|it| self.cluster.is_reachable(*it)).collect();
-                    // Hung replicas of a small key must not make the batch's other transactions time out.
-                    let mut just_stalled = silent.clone();
-                    just_stalled.retain(|node| responsive.contains(node) && Instant::now() < required_until);
-                    keys.awaits_large_records(&view, &silent, &just_stalled)
-                };
-                let waits = silent.iter().any(|node| keys.awaits(&self.cluster, *node))
-                    || self.is_leading() && awaits_large_records();
-                if !waits {
-                    break;
-                }
+            while !keys.is_decided() && silent.iter().any(|node| keys.awaits(&self.cluster, *node)) {
                 self.note_catch_ups(silent.iter().copied().filter(|node| keys.awaits(&self.cluster, *node)));
                 let answer = self.next_event(round_end.min(Instant::now() + CHECK_INTERVAL)).await;
                 if Instant::now() >= round_end {

@@ -31,7 +31,7 @@ pub enum LogRole {
 
 /// The long transactions of this node's executors, and those that wait for them, in the order of their arrival.
 #[derive(Default)]
-pub(super) struct Reservations {
+pub(super) struct KeyReservations {
     entries: Mutex<Vec<Entry>>,
     /// Lets other transactions skip the lock.
     count: AtomicUsize,
@@ -64,12 +64,12 @@ pub(super) struct LockedSet<'a> {
 }
 
 /// A transaction's entry, which is removed on drop.
-pub(super) struct Reservation {
-    all: Arc<Reservations>,
+pub(super) struct KeyReservation {
+    all: Arc<KeyReservations>,
     id: Arc<CancellationToken>,
 }
 
-impl Drop for Reservation {
+impl Drop for KeyReservation {
     fn drop(&mut self) {
         let mut entries = self.all.entries.lock();
         entries.retain(|entry| !Arc::ptr_eq(&entry.id, &self.id));
@@ -79,12 +79,12 @@ impl Drop for Reservation {
     }
 }
 
-impl Reservations {
+impl KeyReservations {
     /// Returns a token for the end of a transaction that has to go first, if there is one. Adds `wanted` to the entry `own`, which
     /// is created for a transaction that is long or has to wait.
     pub(super) fn reserve(
         self: &Arc<Self>,
-        own: &mut Option<Reservation>,
+        own: &mut Option<KeyReservation>,
         wanted: &LockedSet<'_>,
     ) -> Option<CancellationToken> {
         if !wanted.is_long && self.count.load(Ordering::Relaxed) == 0 {
@@ -113,7 +113,7 @@ impl Reservations {
         }
         let position = position.unwrap_or_else(|| {
             let id = Arc::new(CancellationToken::new());
-            *own = Some(Reservation { all: Arc::clone(self), id: Arc::clone(&id) });
+            *own = Some(KeyReservation { all: Arc::clone(self), id: Arc::clone(&id) });
             entries.push(Entry {
                 id,
                 log: wanted.log,
@@ -140,12 +140,12 @@ mod tests {
 
     use annulus_base::types::PartitionId;
 
-    use super::{LockedSet, Reservations};
+    use super::{KeyReservations, LockedSet};
     use crate::replica::GLOBAL_LOG;
 
     #[test]
     fn transactions_on_a_reserved_key_keep_their_order() {
-        let all = Arc::new(Reservations::default());
+        let all = Arc::new(KeyReservations::default());
         let waits = |own: &mut _, is_long, key: &[u8]| {
             let cells = &[(PartitionId(1), key.into())];
             all.reserve(own, &LockedSet { log: GLOBAL_LOG, is_long, cells, has_databases: false })

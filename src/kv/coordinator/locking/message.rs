@@ -16,8 +16,9 @@ use crate::coordinator::locking::completions::{Acknowledgement, AttemptId};
 use crate::coordinator::locking::holder::HolderQuery;
 use crate::coordinator::locking::snapshot::OpenRequest;
 use crate::coordinator::locking::store::StoreRequest;
+use crate::coordinator::locking::values::ValueRequest;
 use crate::coordinator::{Cluster, Coordinator};
-use crate::peer::CallContext;
+use crate::peer::{CallContext, RequestClass};
 use crate::replica::{ChunkRequest, DatabaseSet, GLOBAL_LOG, Sequence, is_global_log};
 use crate::wire::{PeerMessage, PeerResponse, RefusalReason, topic};
 
@@ -82,12 +83,37 @@ pub(super) enum TxnRequest {
     NumberedFlush { database: Option<Database>, time: u64, header: Vec<u8> },
     /// From a coordinator after a timeout. The answer describes an old lock, if there is one.
     Holder(HolderQuery),
+    /// To a replica whose grants have omitted these strings. The answer has each, unless its version is gone.
+    Values(Vec<ValueRequest>),
+    /// Read these keys from disk. The answer is the size of their values. It needs protocol level 3.
+    Prefetch(Vec<Blob>),
+}
+
+/// The variants of [`TxnRequest`] in the same order, to decode only the start of a request.
+#[derive(Deserialize)]
+enum TxnRequestKind {
+    Lock,
+    Resolve,
+    History,
+    Chunks,
+    Flush,
+    Snapshot,
+    OpenView,
+    Store,
+    LookUp,
+    Acknowledge,
+    NumberedFlush,
+    Holder,
+    Values,
+    Prefetch,
 }
 
 impl TxnRequest {
     pub(super) fn to_message(&self) -> PeerMessage {
         let put = |body| postcard::to_extend(self, body).expect("encoding into memory cannot fail");
-        PeerMessage::cold_with(topic::TXN, put).unordered()
+        let message = PeerMessage::cold_with(topic::TXN, put).unordered();
+        let has_large_answer = matches!(self, TxnRequest::Chunks(_) | TxnRequest::Values(_));
+        if has_large_answer { message.timed_by_progress() } else { message }
     }
 
     /// The log whose leader has to serve it, if any.
@@ -103,21 +129,28 @@ impl TxnRequest {
             | TxnRequest::Chunks(_)
             | TxnRequest::OpenView(_)
             | TxnRequest::Store(..)
-            | TxnRequest::Holder(_) => None,
+            | TxnRequest::Holder(_)
+            | TxnRequest::Values(_)
+            | TxnRequest::Prefetch(_) => None,
         }
     }
 }
 
 /// Whether the body of a cold message is a [`LockRequest`] of a log that cannot lock databases. Decodes only its start.
 pub(in crate::coordinator) fn is_partition_lock_request(body: &[u8]) -> bool {
-    const LOCK_VARIANT: u8 = 0;
-    let [topic::TXN, LOCK_VARIANT, request @ ..] = body else { return false };
-    postcard::take_from_bytes::<PartitionId>(request).is_ok_and(|(log, _)| !is_global_log(log))
+    let [topic::TXN, request @ ..] = body else { return false };
+    matches!(postcard::from_bytes(request), Ok((TxnRequestKind::Lock, log)) if !is_global_log(log))
 }
 
-/// Whether an encoded request waits for a log's executor: `History`, `Flush`, `Snapshot`, `LookUp` or `NumberedFlush`.
-pub(in crate::coordinator) fn awaits_executor(request: &[u8]) -> bool {
-    matches!(request, [2 | 4 | 5 | 8 | 10, ..])
+/// The class of an encoded request, by what it may wait for.
+pub(in crate::coordinator) fn txn_request_class(request: &[u8]) -> RequestClass {
+    use TxnRequestKind::{Flush, History, LookUp, NumberedFlush, Prefetch, Snapshot};
+    match postcard::from_bytes(request) {
+        Ok(History | Flush | Snapshot | LookUp | NumberedFlush) => RequestClass::Leader,
+        // There is one for each cold transaction, and no batch waits for it.
+        Ok(Prefetch) => RequestClass::Replica,
+        _ => RequestClass::Urgent,
+    }
 }
 
 /// The state of a log as it concerns one replica. It may be repeated.
@@ -133,7 +166,26 @@ pub(super) struct LockRequest {
     /// Keys to lock and read, in addition to those that the batch has locked.
     pub(super) keys: Vec<KeyRequest>,
     pub(super) databases: DatabaseSet,
+    /// One for each of `keys`. Release 0.3.0 neither sends nor reads this last field.
+    #[serde(deserialize_with = "default_if_absent")]
+    pub(super) limits: Vec<ReadLimits>,
 }
+
+/// What a replica may leave out of its answer for a key.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(super) struct ReadLimits {
+    /// A longer string is omitted.
+    pub(super) max_string_bytes: u32,
+    /// Whether it answers [`KeyResponse::Deferred`] if the key would delay the others. That needs protocol level 3.
+    pub(super) may_defer: bool,
+}
+
+impl ReadLimits {
+    pub(super) const NONE: ReadLimits = ReadLimits { max_string_bytes: u32::MAX, may_defer: false };
+}
+
+/// The keys that one node is asked for, each with its limits.
+pub(super) type NodeKeys = (Vec<KeyRequest>, Vec<ReadLimits>);
 
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct KeyRequest {
@@ -159,12 +211,12 @@ pub(super) struct LockResponse {
     pub(super) disk_full: Option<String>,
     /// The time up to which tombstone collection may reject records of the keys in spite of their locks. Release 0.2.0
     /// neither sends nor reads this last field.
-    #[serde(deserialize_with = "zero_if_absent")]
+    #[serde(deserialize_with = "default_if_absent")]
     pub(super) closed_until: u64,
 }
 
-fn zero_if_absent<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
-    Ok(u64::deserialize(deserializer).unwrap_or_default())
+fn default_if_absent<'de, T: Deserialize<'de> + Default, D: Deserializer<'de>>(deserializer: D) -> Result<T, D::Error> {
+    Ok(T::deserialize(deserializer).unwrap_or_default())
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -176,6 +228,8 @@ pub(super) enum KeyResponse {
     TooLarge,
     /// The record cannot be read.
     Failed(String),
+    /// The record is on disk, or the replica has read too much for this request.
+    Deferred,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -188,7 +242,7 @@ pub(super) struct Grant {
     /// Whether writers of the key have to wait for a copy that it is sending.
     pub(super) is_copy_outpaced: bool,
     pub(super) floor: u64,
-    /// The record as stored, without flushed versions. Empty if there is none.
+    /// The record as stored, without flushed versions. It may omit a long string, and is empty if there is none.
     pub(super) record: Blob,
 }
 
@@ -289,5 +343,43 @@ impl Cluster {
     /// Owned references for a task, unless the node is shutting down.
     pub(super) fn owned(&self) -> Option<(Arc<Coordinator>, Arc<Cluster>)> {
         self.executors().coordinator.get()?.upgrade().zip(self.weak_self())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde::de::{Deserialize, Deserializer, Error as _, Visitor, value};
+
+    use super::{TxnRequest, TxnRequestKind};
+
+    /// Fails with the names of an enum's variants.
+    struct VariantNames;
+
+    impl<'de> Deserializer<'de> for VariantNames {
+        type Error = value::Error;
+
+        fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, value::Error> {
+            unreachable!("only enums are decoded")
+        }
+
+        fn deserialize_enum<V: Visitor<'de>>(
+            self,
+            _: &'static str,
+            variants: &'static [&'static str],
+            _: V,
+        ) -> Result<V::Value, value::Error> {
+            Err(value::Error::custom(variants.join(" ")))
+        }
+
+        serde::forward_to_deserialize_any! {
+            bool i8 i16 i32 i64 u8 u16 u32 u64 f32 f64 char str string bytes byte_buf option unit unit_struct newtype_struct seq
+            tuple tuple_struct map struct identifier ignored_any
+        }
+    }
+
+    #[test]
+    fn kinds_of_requests_have_the_positions_of_their_variants() {
+        let kinds = TxnRequestKind::deserialize(VariantNames).err();
+        assert!(kinds.is_some() && kinds == TxnRequest::deserialize(VariantNames).err(), "{kinds:?}");
     }
 }

@@ -12,9 +12,9 @@
 //! release   send the records to the replicas, which then unlock                    delivery.rs
 //! ```
 //!
-//! `executor.rs` has the task that drives these steps, `serve.rs` the replica's side, and `wait.rs` what other commands do
+//! `executor.rs` has the task that drives these steps, `serve.rs` and `grant.rs` the replica's side, and `wait.rs` what other commands do
 //! at a locked key. `time.rs` chooses the time at which transactions run, and `choice.rs` and `spread.rs` their log.
-//! `long.rs` keeps long ones from holding up others.
+//! `long.rs` and `prefetch.rs` keep long and cold ones from holding up others. `values.rs` fetches what grants omit.
 //! `origin.rs` and `completions.rs` let a forwarded transaction run exactly once. `holder.rs` explains timeouts.
 //!
 //! Invariant: a replica never has to learn whether a batch has committed. Any later message of the log carries the
@@ -26,6 +26,7 @@ mod completions;
 mod delivery;
 mod executor;
 mod flush;
+mod grant;
 mod holder;
 mod locker;
 mod log;
@@ -33,6 +34,7 @@ mod long;
 mod message;
 mod origin;
 mod outcome;
+mod prefetch;
 mod quorum;
 mod serve;
 mod snapshot;
@@ -44,6 +46,7 @@ mod tests;
 mod time;
 mod turn;
 mod txn;
+mod values;
 mod wait;
 mod writer;
 
@@ -51,7 +54,7 @@ pub use completions::AttemptId;
 pub(super) use holder::HolderQuery;
 pub use holder::TxnLabel;
 pub use long::LogRole;
-pub(super) use message::{Blob, awaits_executor, is_partition_lock_request};
+pub(super) use message::{Blob, is_partition_lock_request, txn_request_class};
 pub use origin::{AcceptedAttempt, AttemptOutcome, ForwardedAttempt};
 pub(super) use quorum::merge_records;
 pub use spread::SpreadTxn;
@@ -68,7 +71,7 @@ use crate::coordinator::Coordinator;
 use crate::coordinator::locking::choice::LogChoice;
 use crate::coordinator::locking::completions::Acknowledgement;
 use crate::coordinator::locking::executor::Executor;
-use crate::coordinator::locking::long::Reservations;
+use crate::coordinator::locking::long::KeyReservations;
 use crate::coordinator::locking::origin::OwnAttempts;
 use crate::coordinator::locking::spread::Spreading;
 use crate::coordinator::locking::store::LogStores;
@@ -82,7 +85,7 @@ pub(super) struct Executors {
     stores: LogStores,
     choice: LogChoice,
     spreading: Spreading,
-    reservations: Arc<Reservations>,
+    reservations: Arc<KeyReservations>,
     attempts: OwnAttempts,
 }
 

@@ -12,7 +12,7 @@ use annulus_model::quorum::{QuorumOp, QuorumRequirement};
 
 use crate::coordinator::locking::delivery::Nodes;
 use crate::coordinator::locking::message::{Blob, Grant, KeyResponse};
-use crate::replica::{Failure, LockedKey, large_versions_hash};
+use crate::replica::{Failure, LockedKey, OmittedString, large_versions_hash};
 
 /// One replica's response about one key.
 pub(super) struct Vote {
@@ -37,6 +37,10 @@ pub(super) enum NotLocked {
     /// No majority has the current version of a large collection. A delta could not be applied on the others, and the
     /// only replica that has the version may die.
     Lagging,
+    /// The merged record has siblings, of which a grant has omitted one.
+    NeedsWholeRecord,
+    /// A replica has deferred it.
+    Deferred,
     TooLarge,
     Failed(Failure),
 }
@@ -76,10 +80,15 @@ pub(super) fn count_votes(
     if let Some(source) = newest.greatest().and_then(|greatest| greatest.derivation).filter(|it| it.ballot > ballot) {
         return Err(NotLocked::NoQuorum(Some(source.ballot)));
     }
+    let omitted = OmittedString::in_record(&merged);
+    if omitted.is_some() && newest.versions().count() > 1 {
+        return Err(NotLocked::NeedsWholeRecord);
+    }
     let has_all = |grant: &Grant| {
         let record = view(grant);
         newest.entries().all(|dot| dot.time <= floor || record.covers(dot))
             && newest.values().all(|version| record.covers(version.dot))
+            && omitted.is_none_or(|omitted| record.values().any(|version| version.dot == omitted.dot))
     };
     let in_sync: Nodes =
         agreeing().filter(|(_, grant)| common.is_some() || has_all(grant)).map(|(node, _)| node).collect();
@@ -96,11 +105,16 @@ pub(super) fn count_votes(
         source = if holders.contains(&me) { me } else { leader };
         record = grants().find(|(node, _)| *node == source).map(|(_, grant)| Arc::clone(&grant.record.0));
     }
+    if omitted.is_some() {
+        // A replica that has omitted nothing may be of release 0.3.0, which cannot be asked for the string.
+        let omitting = grants().filter(|(_, grant)| OmittedString::in_record(&grant.record.0) == omitted);
+        source = omitting.map(|(node, _)| node).max_by_key(|node| (*node == me, *node == leader)).unwrap_or(leader);
+    }
     let full = || votes.iter().filter(|vote| holders.contains(&vote.node) && vote.disk_full.is_some());
     let is_full = 2 * full().count() > holders.len() || full().any(|vote| vote.node == leader);
     let disk_full = full().find_map(|vote| vote.disk_full.clone()).filter(|_| is_full);
     let (source, record) = (Some(source).filter(|node| *node != me), record.unwrap_or(merged));
-    Ok(LockedKey { ballot, floor, holders, is_in_sync, source, disk_full, record })
+    Ok(LockedKey { ballot, floor, holders, is_in_sync, omitted, source, disk_full, record })
 }
 
 /// Merges replicas' records of one key. An empty one stands for none.
@@ -129,6 +143,7 @@ fn explain(votes: &[Vote]) -> NotLocked {
     let reason = |vote: &Vote| match &vote.response {
         KeyResponse::Granted(_) => None,
         KeyResponse::Conflict => Some(NotLocked::Conflict),
+        KeyResponse::Deferred => Some(NotLocked::Deferred),
         KeyResponse::TooLarge => Some(NotLocked::TooLarge),
         KeyResponse::Failed(text) => Some(NotLocked::Failed(Failure::Storage(text.as_str().into()))),
     };

@@ -1,4 +1,4 @@
-//! The replica's side of transactions: merges committed records, releases and grants locks, and reads the locked keys.
+//! The replica's side of transactions: merges committed records, and releases and grants locks.
 //!
 //! Invariant: nothing is unlocked unless all records of the same message were merged.
 //! Invariant: the response is sent only once the records, the locks and everything that it shows are durable.
@@ -7,19 +7,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_base::types::{Epoch, PartitionId};
-use annulus_model::causality::{RecordDraft, RecordView, Time};
+use annulus_model::causality::{RecordView, Time};
 use annulus_storage::Update;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::coordinator::large_copy::{pause_after_keys, yield_after_copy, yield_after_record};
+use crate::coordinator::large_copy::{CopyPacer, pause_after_keys, yield_after_copy};
 use crate::coordinator::leader::encode;
-use crate::coordinator::locking::message::{
-    Blob, Grant, KeyRequest, KeyResponse, LockRequest, LockResponse, TxnRequest,
-};
+use crate::coordinator::locking::message::{Blob, KeyRequest, LockRequest, LockResponse, TxnRequest};
 use crate::coordinator::member_service::{CellLoader, refusal_for, refusal_message};
 use crate::coordinator::{Cluster, CommitQueue, Coordinator, FETCH_KEYS, StallTimer};
 use crate::replica::{
-    Acquired, Committed, Failure, LOOK_AHEAD, MAX_TXN_BYTES, MergeResult, RecordOrigin, Replica, Sequence,
+    Acquired, Committed, Failure, LOOK_AHEAD, MergeResult, OmittedString, RecordOrigin, Replica, Sequence,
     is_global_log, is_valid_key,
 };
 use crate::thresholds::Threshold;
@@ -88,6 +86,8 @@ impl Coordinator {
                 Ok(Vec::new())
             }
             Ok(TxnRequest::Holder(query)) => Ok(encode(&self.local_holder(cluster, &query))),
+            Ok(TxnRequest::Values(requests)) => self.read_values(&requests).await.map(|values| encode(&values)),
+            Ok(TxnRequest::Prefetch(cells)) => self.prefetch_locally(&cells).await.map(|bytes| encode(&bytes)),
             Err(_) => return refusal_message(RefusalReason::Malformed, "invalid transaction message"),
         };
         match answer {
@@ -141,7 +141,7 @@ impl Coordinator {
                 self.report_write_refusal(cluster);
             }
             self.prepare_ballots(cluster, &request.keys, (queue, deadline)).await?;
-            keys = self.read_locked_keys(cluster, &request.keys, &acquired.cells).await;
+            keys = self.read_locked_keys(cluster, request, &acquired.cells).await;
             databases = acquired.databases.then(|| self.replica.max_dot_time().0);
         }
         if !keys.is_empty() && self.replica.has_flushed_after(epoch) {
@@ -181,7 +181,7 @@ impl Coordinator {
     }
 
     async fn merge_committed(&self, request: &LockRequest) -> Result<(), Failure> {
-        let mut loader = CellLoader::new(self);
+        let (mut loader, mut pacer) = (CellLoader::new(self), CopyPacer::default());
         // Only the log's own requests change its locks, and they are applied one at a time.
         let are_locked =
             self.replica.locks().are_locked_by(request.log, request.records.iter().map(|(cell, _)| &*cell.0));
@@ -189,6 +189,7 @@ impl Coordinator {
             if index.is_multiple_of(LOOK_AHEAD) {
                 self.replica.prefetch_cells(request.records[index..].iter().map(|(cell, _)| &*cell.0));
             }
+            pacer.after_record(OmittedString::in_record(record).map_or(record.len(), |omitted| omitted.len)).await;
             let record = RecordView::decode(record).map_err(|error| Failure::Refused(error.to_string().into()))?;
             let is_locked = are_locked[index];
             // A lock has kept tombstone collection away from the key, however old the record is.
@@ -202,7 +203,6 @@ impl Coordinator {
             };
             let upcoming =
                 || request.records[index + 1..].iter().take(FETCH_KEYS).map(|(cell, _)| cell.0.to_vec()).collect();
-            yield_after_record(index, request.records[index].1.0.len()).await;
             match loader.merge(cell, &upcoming, (&record, origin)).await {
                 Ok(MergeResult::Busy | MergeResult::Cold | MergeResult::TooFarAhead) => {
                     return Err(Failure::Busy { waited_ms: 0 });
@@ -301,46 +301,5 @@ impl Coordinator {
     /// Whether this node leads `partition` and may compute from its keys.
     pub(super) fn is_ready_leader(&self, cluster: &Cluster, partition: PartitionId) -> bool {
         self.ballot(cluster, partition).is_some_and(|ballot| cluster.txn_logs().is_recovered(partition, ballot))
-    }
-
-    async fn read_locked_keys(&self, cluster: &Cluster, keys: &[KeyRequest], granted: &[bool]) -> Vec<KeyResponse> {
-        let (replica, mut loader) = (&self.replica, CellLoader::new(self));
-        let (mut responses, mut bytes) = (Vec::with_capacity(keys.len()), 0);
-        let mut record = Vec::new();
-        for (index, (KeyRequest { cell: Blob(cell), .. }, is_granted)) in keys.iter().zip(granted).enumerate() {
-            if index.is_multiple_of(LOOK_AHEAD) {
-                replica.prefetch_cells(keys[index..].iter().map(|key| &*key.cell.0));
-            }
-            if !is_granted || bytes > MAX_TXN_BYTES {
-                responses.push(if *is_granted { KeyResponse::TooLarge } else { KeyResponse::Conflict });
-                continue;
-            }
-            // Read before the record, so that no result of a lower ballot arrives unseen.
-            let partition = replica.partition_of_cell(cell);
-            let (promised, floor) = (replica.leadership().promised(partition), replica.gc().floor(partition).0);
-            record.clear();
-            let upcoming = || keys[index + 1..].iter().take(FETCH_KEYS).map(|key| key.cell.0.to_vec()).collect();
-            let visit = &mut |found: &RecordView<'_>| {
-                if found.entries().len() > 0 {
-                    RecordDraft::from_record(found).encode(&mut record);
-                }
-            };
-            responses.push(match loader.read(cell, &upcoming, visit).await {
-                Ok(_) => {
-                    bytes += record.len();
-                    let is_leader = promised.is_some_and(|ballot| {
-                        ballot.node() == cluster.me()
-                            && self.ballot(cluster, partition) == promised
-                            && cluster.txn_logs().is_recovered(partition, ballot)
-                    });
-                    let may_lead = is_leader || self.may_lead(partition);
-                    let (is_copy_outpaced, record) = (replica.is_copy_outpaced(cell), record[..].into());
-                    KeyResponse::Granted(Grant { promised, is_leader, may_lead, is_copy_outpaced, floor, record })
-                }
-                Err(failure) => KeyResponse::Failed(failure.to_string()),
-            });
-            yield_after_record(index, record.len()).await;
-        }
-        responses
     }
 }

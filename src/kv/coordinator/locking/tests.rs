@@ -19,7 +19,15 @@ const FLUSH: TopologyChange = TopologyChange::Flush(Database(0), 1);
 fn release(log: PartitionId, number: u64) -> LockRequest {
     let ballot = Ballot::after(None, Epoch(1), NodeNumber(1)).expect("a first ballot");
     let sequence = Sequence { ballot, number };
-    LockRequest { log, sequence, records: Vec::new(), batch: None, keys: Vec::new(), databases: DatabaseSet::default() }
+    LockRequest {
+        log,
+        sequence,
+        records: Vec::new(),
+        batch: None,
+        keys: Vec::new(),
+        databases: DatabaseSet::default(),
+        limits: Vec::new(),
+    }
 }
 
 #[test]

@@ -16,6 +16,7 @@ use annulus_model::causality::{Actor, Dot, RecordDraft, RecordView, Time, Versio
 use annulus_model::collection::{DELTA_PREFIX, Unreadable, has_chunks, large_bytes, large_count};
 use smallvec::SmallVec;
 
+use crate::replica::large::omitted::OmittedString;
 use crate::thresholds::Threshold;
 
 const BASE_VERSION: u8 = 0;
@@ -69,7 +70,7 @@ impl<'a> Delta<'a> {
         Delta { count, bytes: large_bytes(version.kind, version.payload), base, edits }
     }
 
-    fn encode(&self) -> Vec<u8> {
+    pub(super) fn encode(&self) -> Vec<u8> {
         let all = if let DeltaBase::Full(value) = self.base { value.len() } else { 0 };
         let mut out = Vec::with_capacity(DELTA_PREFIX.len() + 50 + all + self.edits.len());
         out.extend_from_slice(&DELTA_PREFIX);
@@ -288,7 +289,8 @@ pub(crate) fn coalesce(last: &[u8], next: &[u8]) -> Coalesced {
         return Coalesced::Replace;
     };
     let mut made = Payloads::new();
-    for version in next_record.versions().filter(is_delta) {
+    // The base of an omitted string is the version that was granted, never the queued one.
+    for version in next_record.versions().filter(|it| is_delta(it) && OmittedString::of_version(it).is_none()) {
         let Some(Ok(delta)) = Delta::parse(version.kind, version.payload) else { return Coalesced::Append };
         let DeltaBase::Version(base) = delta.base else { continue };
         let is_base = |known: &Version<'_>| known.dot == base && known.kind == version.kind;

@@ -15,6 +15,7 @@ use crate::replica::key::key_head;
 use crate::replica::large::chunk_store::ChunkStore;
 use crate::replica::large::delta::{Delta, DeltaBase, is_delta, is_large};
 use crate::replica::large::edit_log::EditStep;
+use crate::replica::large::omitted::OmittedString;
 use crate::replica::large::replicate::ChunkSupply;
 use crate::replica::large::value::{EMPTY_VALUE, ElementQuery, LargeValue};
 use crate::replica::large::write::{ChunkCell, chunk_cells};
@@ -69,6 +70,17 @@ impl Replica {
             // A flushed or overwritten version needs no elements. It stays in the record, so that its ballot is checked.
             if theirs.after_flush(flushed).versions().all(|left| left.dot != version.dot) {
                 plan.mark_deleted(version.dot);
+                continue;
+            }
+            if let Some(omitted) = OmittedString::of_version(&version) {
+                let own = OmittedString { dot: version.dot, ..omitted };
+                match own.find_in(&mine).or_else(|| omitted.find_in(&mine)) {
+                    Some(value) => plan.replace_with_string(version.dot, value),
+                    None if mine.covers(version.dot) || is_overwritten(&version, [&mine, theirs]) => {
+                        plan.mark_deleted(version.dot);
+                    }
+                    None => return Ok(Localized::MissingBase),
+                }
                 continue;
             }
             let incoming = IncomingVersion { version, delta: delta?, mine: &mine };

@@ -30,6 +30,7 @@ mod long_merge;
 pub(super) mod merge;
 mod missing;
 pub(super) mod offline;
+pub(super) mod omitted;
 pub(super) mod replicate;
 pub(super) mod rewrite;
 pub(super) mod snapshot;

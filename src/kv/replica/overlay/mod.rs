@@ -20,11 +20,13 @@ mod fetch;
 mod listing;
 mod micros;
 mod unit;
+mod values;
 
 pub(crate) use cells::{ChunkRequest, large_versions_hash};
 pub(crate) use fetch::ChunkFetch;
 pub(crate) use listing::{KeyListing, MissingListing};
 pub(crate) use micros::FirstMicro;
+pub(crate) use values::ValueFetches;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -40,6 +42,7 @@ use crate::replica::cell_op::{CellOp, raw_view};
 use crate::replica::key::{is_chunk_key, key_head};
 use crate::replica::large::LargeError;
 use crate::replica::large::delta::{DeltaChain, ElementChange, put_replicated};
+use crate::replica::large::omitted::OmittedString;
 use crate::replica::large::replicate::key_state;
 use crate::replica::leader::has_unconfirmed_expiry;
 use crate::replica::overlay::cells::OverlayCells;
@@ -63,7 +66,9 @@ pub(crate) struct LockedKey {
     pub holders: SmallVec<[NodeNumber; 4]>,
     /// Whether all of those store the whole record.
     pub is_in_sync: bool,
-    /// The replica whose chunks the record refers to, or `None` for the local one.
+    /// The string that the record omits.
+    pub omitted: Option<OmittedString>,
+    /// The replica whose chunks or omitted string the record refers to, or `None` for the local one.
     pub source: Option<NodeNumber>,
     /// The error for writes that need space, if the replicas have none.
     pub disk_full: Option<Arc<str>>,
@@ -106,6 +111,8 @@ pub(crate) struct Attempt {
     pub is_speculative: bool,
     /// The chunks of locked keys that have to be fetched.
     pub missing_chunks: BTreeSet<Vec<u8>>,
+    /// The engine keys whose omitted strings have to be fetched.
+    pub missing_values: BTreeSet<Vec<u8>>,
     /// The keys of a database that have to be listed or counted.
     pub missing_listing: Option<MissingListing>,
     /// Why it cannot commit.
@@ -128,7 +135,7 @@ impl Attempt {
 
     /// Whether an operation could not run for lack of data.
     pub(crate) fn has_missing_data(&self) -> bool {
-        !self.missing_chunks.is_empty() || self.missing_listing.is_some()
+        !self.missing_chunks.is_empty() || !self.missing_values.is_empty() || self.missing_listing.is_some()
     }
 
     /// Whether it may depend on what `database` contained before its first flush, which is still to come.
@@ -176,7 +183,15 @@ pub(crate) struct Overlay {
     /// The time up to which the replicas' fences may reject records.
     closed_until: Time,
     keys: HashMap<Arc<[u8]>, LockedKey, RandomState>,
-    /// The same keys, as of the last listing.
+    /// How many of them omit a string.
+    omitted_keys: usize,
+    /// Bytes of omitted strings that were added, or are being fetched.
+    pub(crate) value_bytes: usize,
+    /// Whether all replicas can apply a record that omits its string.
+    pub(crate) may_commit_omitted: bool,
+    /// Bytes of omitted strings that replicas store again for the finished transactions.
+    finished_rewrites: usize,
+    /// The locked keys in order, as of the last listing.
     sorted_keys: BTreeSet<Vec<u8>>,
     databases: DatabaseSet,
     /// Its cells are chunks only, and its size includes `keys` and `changed`.
@@ -216,6 +231,10 @@ impl Overlay {
             coverage: ReadCoverage::Majority,
             closed_until: Time::ZERO,
             keys,
+            omitted_keys: 0,
+            value_bytes: 0,
+            may_commit_omitted: false,
+            finished_rewrites: 0,
             sorted_keys: BTreeSet::new(),
             databases,
             batch,
@@ -238,6 +257,7 @@ impl Overlay {
         self.changed.reserve(keys.len());
         for (cell, key) in keys {
             self.batch.bytes += key.record.len();
+            self.omitted_keys += usize::from(key.omitted.is_some());
             self.keys.insert(cell, key);
         }
     }
@@ -271,7 +291,8 @@ impl Overlay {
 
     /// Whether it takes milliseconds to process or to free, and its records to apply.
     pub(crate) fn is_large(&self) -> bool {
-        self.bytes() > Threshold::LargeOverlayBytes.get() || self.keys.len() > Threshold::ShortTxnKeys.get()
+        self.bytes() + self.finished_rewrites > Threshold::LargeOverlayBytes.get()
+            || self.keys.len() > Threshold::ShortTxnKeys.get()
     }
 
     /// Bytes of the records to commit.
@@ -338,6 +359,9 @@ impl Replica {
         );
         let cell = Replica::cell(operation.database, operand_bytes(operation.key, input, arena));
         let (leader, last_user) = self.use_key(overlay, &cell);
+        if operation.action.needs_string() {
+            self.supply_value(overlay, &cell);
+        }
         let base = overlay.attempt.unit.base_rule(&cell, last_user, &operation.action);
         let leader = Some(LeaderContext { base, ..leader });
         let former_base =
@@ -349,6 +373,7 @@ impl Replica {
         let work = Workspace { input, arena: &mut *arena, scratch: &mut *scratch, fetched, now, replication, leader };
         let mut applied = self.apply_at_key((&mut *cells, &cell), operation, work);
         if needs_chunks(&applied) {
+            self.supply_value(cells.overlay, &cell);
             let work = Workspace { input, arena, scratch: &mut *scratch, fetched, now, replication: None, leader };
             applied = self.apply_large_locked((&mut *cells, &cell), operation, work);
         }
@@ -410,11 +435,15 @@ impl Replica {
     }
 
     /// Makes the attempt's writes part of the batch and returns the attempt. Returns `None`, with the attempt still
-    /// open, if chunks have to be fetched first.
+    /// open, if chunks or strings have to be fetched first.
     ///
     /// # Errors
     /// Fails if a record cannot be encoded, or is too large for the replicas to apply.
     pub(crate) fn finish_attempt(&self, overlay: &mut Overlay) -> Result<Option<Attempt>, Failure> {
+        if overlay.request_values_to_commit() {
+            return Ok(None);
+        }
+        let rewritten = overlay.rewritten_bytes();
         let written = std::mem::take(&mut overlay.attempt.written);
         let mut records = Vec::with_capacity(written.len());
         for (cell, chain) in &written {
@@ -437,6 +466,7 @@ impl Replica {
             "a flush removes no acknowledged write that its transaction has missed"
         );
         overlay.finished += 1;
+        overlay.finished_rewrites += rewritten;
         Ok(Some(attempt))
     }
 

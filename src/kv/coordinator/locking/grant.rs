@@ -1,0 +1,122 @@
+//! The replica's answers for the keys that it has locked. Their size, and the time that they take, are limited as the executor asks.
+
+use std::time::Duration;
+
+use annulus_base::types::PartitionId;
+use annulus_model::causality::{Ballot, RecordView};
+use tokio::time::{Instant, timeout_at};
+
+use crate::coordinator::large_copy::CopyPacer;
+use crate::coordinator::locking::message::{Blob, Grant, KeyRequest, KeyResponse, LockRequest, ReadLimits};
+use crate::coordinator::member_service::CellLoader;
+use crate::coordinator::{Cluster, Coordinator, FETCH_KEYS};
+use crate::replica::{Failure, LOOK_AHEAD, MAX_TXN_BYTES, ReadResult, put_omitting};
+use crate::thresholds::Threshold;
+
+/// How long a request waits for the disk before it defers keys. The fsync of its locks runs meanwhile.
+const DISK_WAIT: Duration = Duration::from_millis(2);
+
+/// Reads the keys of one request.
+struct GrantReader<'a> {
+    request: &'a LockRequest,
+    loader: CellLoader<'a>,
+    /// When the wait for keys that may be deferred ends.
+    deadline: Option<Instant>,
+    /// The bytes of values that were read for such keys.
+    deferrable_bytes: usize,
+    pacer: CopyPacer,
+}
+
+impl GrantReader<'_> {
+    fn limits(&self, index: usize) -> ReadLimits {
+        self.request.limits.get(index).copied().unwrap_or(ReadLimits::NONE)
+    }
+
+    /// Replaces `record` with that of the key at `index`. Returns `false` if the key is deferred.
+    async fn read(&mut self, index: usize, record: &mut Vec<u8>) -> Result<bool, Failure> {
+        let (request, limits) = (self.request, self.limits(index));
+        if limits.may_defer && self.deferrable_bytes > Threshold::GrantReadBytes.get() {
+            return Ok(false);
+        }
+        let (Blob(cell), mut bytes) = (&request.keys[index].cell, 0);
+        record.clear();
+        let visit = &mut |found: &RecordView<'_>| {
+            if found.entries().len() > 0 {
+                bytes = found.versions().map(|version| version.payload.len()).sum();
+                put_omitting(found, limits.max_string_bytes as usize, record);
+            }
+        };
+        // A key that has to be read must not wait for those that need not.
+        let upcoming = || {
+            let has_same_limit =
+                |at: &usize| request.limits.get(*at).is_some_and(|it| it.may_defer) == limits.may_defer;
+            let later = (index + 1..request.keys.len()).take(FETCH_KEYS).filter(has_same_limit);
+            later.map(|at| request.keys[at].cell.0.to_vec()).collect()
+        };
+        if !limits.may_defer {
+            self.loader.read(cell, &upcoming, visit).await?;
+        } else if self.loader.try_read(cell, visit)? == ReadResult::Cold {
+            let deadline = *self.deadline.get_or_insert_with(|| Instant::now() + DISK_WAIT);
+            if Instant::now() >= deadline {
+                return Ok(false);
+            }
+            let read = Box::pin(timeout_at(deadline, self.loader.read(cell, &upcoming, visit)));
+            let Ok(result) = read.await else { return Ok(false) };
+            result?;
+        }
+        self.deferrable_bytes += if limits.may_defer { bytes } else { 0 };
+        self.pacer.after_record(bytes).await;
+        Ok(true)
+    }
+}
+
+impl Coordinator {
+    /// Answers for each key of `request`, given whether it is `granted`.
+    pub(super) async fn read_locked_keys(
+        &self,
+        cluster: &Cluster,
+        request: &LockRequest,
+        granted: &[bool],
+    ) -> Vec<KeyResponse> {
+        let (replica, keys) = (&self.replica, &request.keys);
+        let mut reader = GrantReader {
+            request,
+            loader: CellLoader::new(self),
+            deadline: None,
+            deferrable_bytes: 0,
+            pacer: CopyPacer::default(),
+        };
+        let (mut responses, mut bytes) = (Vec::with_capacity(keys.len()), 0);
+        let mut record = Vec::new();
+        for (index, (KeyRequest { cell: Blob(cell), .. }, is_granted)) in keys.iter().zip(granted).enumerate() {
+            if index.is_multiple_of(LOOK_AHEAD) {
+                replica.prefetch_cells(keys[index..].iter().map(|key| &*key.cell.0));
+            }
+            if !is_granted || bytes > MAX_TXN_BYTES {
+                responses.push(if *is_granted { KeyResponse::TooLarge } else { KeyResponse::Conflict });
+                continue;
+            }
+            // Read before the record, so that no result of a lower ballot arrives unseen.
+            let partition = replica.partition_of_cell(cell);
+            let (promised, floor) = (replica.leadership().promised(partition), replica.gc().floor(partition).0);
+            responses.push(match reader.read(index, &mut record).await {
+                Ok(true) => {
+                    bytes += record.len();
+                    let is_leader = promised.is_some_and(|ballot| self.leads_under(cluster, partition, ballot));
+                    let may_lead = is_leader || self.may_lead(partition);
+                    let (is_copy_outpaced, record) = (replica.is_copy_outpaced(cell), record[..].into());
+                    KeyResponse::Granted(Grant { promised, is_leader, may_lead, is_copy_outpaced, floor, record })
+                }
+                Ok(false) => KeyResponse::Deferred,
+                Err(failure) => KeyResponse::Failed(failure.to_string()),
+            });
+        }
+        responses
+    }
+
+    fn leads_under(&self, cluster: &Cluster, partition: PartitionId, ballot: Ballot) -> bool {
+        ballot.node() == cluster.me()
+            && self.ballot(cluster, partition) == Some(ballot)
+            && cluster.txn_logs().is_recovered(partition, ballot)
+    }
+}
