@@ -146,6 +146,20 @@ fn long_script_delays_only_transactions_on_its_keys() {
 }
 
 #[test]
+fn long_script_leaves_the_log_of_a_partition_that_shares_none() {
+    for nodes in [3, 9] {
+        let (mut cluster, executor) = found(nodes, &[]);
+        cluster.world.machine(node_name(executor)).cpu().set_script_time(3 * SECOND);
+        let [a, b, c] = ["a", "b", "c"].map(|key| format!("{{{KEY_IN_FIRST_SLOT}}}{key}"));
+        let script = cluster.send(executor, &format!("EVAL {SLOW_SCRIPT} 1 {a}"));
+        cluster.world.advance(200 * MS);
+        let longest = longest_wait(&mut cluster, &format!("MSET {b} 1 {c} 1\nMSET c 1 d 1"), SECOND);
+        assert!(longest < 100 * MS && !script.is_finished(), "{longest:?} on {nodes} nodes");
+        assert_eq!(cluster.await_reply(&script).unwrap(), ":1\r\n");
+    }
+}
+
+#[test]
 fn long_script_on_a_hot_key_delays_no_other_key() {
     let (mut cluster, executor) = found(3, &[]);
     cluster.world.machine(node_name(executor)).cpu().set_script_time(2 * SECOND);

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::coordinator::locking::delivery::Nodes;
-use crate::coordinator::locking::store::voter_log_candidates;
+use crate::coordinator::locking::store::{rotated_logs, voter_log_candidates};
 use crate::coordinator::{Cluster, Coordinator};
 use crate::replica::{GLOBAL_LOG, LEVEL_1_GLOBAL_LOG, is_voter_log, voter_logs};
 
@@ -85,20 +85,16 @@ impl Coordinator {
         choices.logs_in(&view.topology).get(usize::from(partition.0)).copied()
     }
 
-    /// The log for the long transactions of `log`. It has the same leader and is stored on the same nodes, but no other transaction
-    /// chooses it. Returns `None` if there is no such log.
+    /// The log for the long transactions of `log`, which no other transaction chooses. It has the same leader and is stored on the
+    /// same nodes, or else it is that of the global log. Returns `None` below protocol level 3.
     #[must_use]
     pub fn long_log_for(&self, log: PartitionId) -> Option<PartitionId> {
         let cluster = self.cluster().filter(|cluster| cluster.level() >= ProtocolLevel::LONG_LOGS)?;
         let view = cluster.view();
-        if is_voter_log(log) {
-            // The candidates of the auxiliary logs rotate, and spreading uses only the first turn.
-            let candidates = voter_log_candidates(&view.topology, GLOBAL_LOG).len();
-            return voter_logs().nth(candidates);
-        }
-        let mut choices = cluster.executors().choice.0.lock();
-        let last = choices.logs_in(&view.topology).iter().rposition(|shared| *shared == log)?;
-        Some(PartitionId(last as u16)).filter(|last| *last != log)
+        let last =
+            cluster.executors().choice.0.lock().logs_in(&view.topology).iter().rposition(|shared| *shared == log);
+        let spare = last.map(|last| PartitionId(last as u16)).filter(|last| *last != log);
+        spare.or_else(|| voter_logs().nth(rotated_logs(&voter_log_candidates(&view.topology, GLOBAL_LOG))))
     }
 
     /// The inverse of [`Coordinator::long_log_for`].

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::coordinator::locking::executor::is_away;
-use crate::coordinator::locking::store::voter_log_candidates;
+use crate::coordinator::locking::store::{rotated_logs, voter_log_candidates};
 use crate::coordinator::{Cluster, Coordinator};
 use crate::planted::is_spreading_forced;
 use crate::replica::{GLOBAL_LOG, voter_logs};
@@ -101,7 +101,8 @@ fn choose_logs(topology: &Topology, me: NodeNumber) -> Option<Vec<(PartitionId, 
         topology.member(node).is_some_and(|it| it.dc == global.dc && it.weight > 0 && !it.is_leaving)
     };
     let members = || topology.members().iter().map(|member| member.number);
-    let mut logs: Vec<_> = voter_logs().zip(candidates).skip(1).filter(|(_, leader)| is_suitable(*leader)).collect();
+    let rotated = voter_logs().take(rotated_logs(&candidates));
+    let mut logs: Vec<_> = rotated.zip(candidates).skip(1).filter(|(_, leader)| is_suitable(*leader)).collect();
     logs.truncate(executor_count(members().filter(|node| is_suitable(*node)).count()));
     let count = Some(logs.len()).filter(|count| *count > 1)?;
     let leaders: Vec<NodeNumber> = logs.iter().map(|(_, leader)| *leader).collect();

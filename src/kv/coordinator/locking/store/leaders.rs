@@ -6,7 +6,7 @@ use annulus_model::ring::Topology;
 
 use crate::coordinator::locking::store::votes::NodeList;
 use crate::coordinator::{Cluster, Coordinator};
-use crate::replica::{GLOBAL_LOG, LEVEL_1_GLOBAL_LOG, is_voter_log, voter_log_index};
+use crate::replica::{GLOBAL_LOG, LEVEL_1_GLOBAL_LOG, VOTER_LOGS, is_voter_log, voter_log_index};
 
 impl Coordinator {
     /// The reachable members that may lead `log`, in order of preference.
@@ -63,15 +63,20 @@ impl Coordinator {
 }
 
 /// The replicas of partition 0 come first, so that the executor stays where it is when the protocol level rises.
-/// Each auxiliary log starts one candidate later.
+/// Each auxiliary log starts one candidate later, until [`rotated_logs`].
 pub(in crate::coordinator::locking) fn voter_log_candidates(topology: &Topology, log: PartitionId) -> NodeList {
     let replicas = &topology.partition(LEVEL_1_GLOBAL_LOG).replicas;
     let mut candidates: NodeList = replicas.iter().map(|replica| replica.node).collect();
     let voters = topology.voters().iter().copied();
     candidates.extend(voters.filter(|voter| replicas.iter().all(|replica| replica.node != *voter)));
-    let first = usize::from(voter_log_index(log)) % candidates.len();
+    let first = usize::from(voter_log_index(log)) % rotated_logs(&candidates);
     candidates.rotate_left(first);
     candidates
+}
+
+/// How many of the voters' logs have different first `candidates`. The next one has those of the global log again.
+pub(in crate::coordinator::locking) fn rotated_logs(candidates: &[NodeNumber]) -> usize {
+    candidates.len().min(usize::from(VOTER_LOGS) - 1)
 }
 
 /// An executor needs its own replica's locks, so a quarantined node is the last resort.

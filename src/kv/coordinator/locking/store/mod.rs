@@ -21,7 +21,7 @@ mod round;
 mod tests;
 mod votes;
 
-pub(super) use leaders::voter_log_candidates;
+pub(super) use leaders::{rotated_logs, voter_log_candidates};
 pub(super) use message::StoreRequest;
 pub(in crate::coordinator) use partition::is_lock_log;
 
