@@ -201,7 +201,8 @@
 //! | a record stays in the log, and in every message to a lock holder, until that holder has it | `lock_holder_gets_its_record_from_the_next_executor`, `a_record_stays_until_every_lock_holder_has_it` |
 //! | records that do not fit into a lock request go ahead of it, once and in order | `large_transaction_crosses_a_slow_link_once`, `delivery_continues_where_its_connection_broke`, `pages_follow_each_other_and_only_a_failed_one_is_repeated` |
 //! | a page unlocks nothing, and a new executor's transactions wait for the pages | `next_executor_delivers_a_large_transaction_over_a_slow_link` |
-//! | logs and releases time out only without progress | `record_that_outlasts_the_timeout_is_sent_once` |
+//! | logs and releases time out only without progress | `record_that_outlasts_the_timeout_is_sent_once`, `leader_reads_a_log_that_it_has_missed_over_a_slow_link` |
+//! | a transfer excuses no request that its receiver has had for a whole timeout | `log_on_a_hung_disk_times_out_although_its_link_is_busy` |
 //! | a replica accepts a committed record whatever it has promised since | `committed_record_is_accepted_after_a_change_of_leader` |
 //! | a sync first waits, on both sides, for the locks in its partition | `partition_is_not_purged_while_a_replica_has_a_lock_in_it` |
 //! | the fence of tombstone collection applies to committed records | `recovery_does_not_bring_back_a_purged_key` |

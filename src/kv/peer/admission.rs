@@ -5,6 +5,7 @@
 //! wait behind them.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use tokio::time::Instant;
 
@@ -20,6 +21,11 @@ pub(super) struct Arrival {
 }
 
 impl Arrival {
+    /// When its timeout ends, counted from its arrival.
+    pub(super) fn deadline(&self) -> Instant {
+        self.time + Duration::from_millis(u64::from(self.frame.header.time_left_ms))
+    }
+
     fn size(&self) -> usize {
         self.frame.body.len() + size_of::<Arrival>()
     }
@@ -28,7 +34,7 @@ impl Arrival {
 /// What a request in progress takes from the limits of its class.
 #[derive(Clone, Copy)]
 pub(super) struct Permit {
-    class: RequestClass,
+    pub(super) class: RequestClass,
     bytes: usize,
 }
 
@@ -81,6 +87,11 @@ impl Admission {
         let state = &mut self.classes[arrival.class as usize];
         state.backlog_bytes += arrival.size();
         state.backlog.push_back(arrival);
+    }
+
+    /// The requests of `class` that wait to start.
+    pub(super) fn waiting(&self, class: RequestClass) -> impl Iterator<Item = &Arrival> {
+        self.classes[class as usize].backlog.iter()
     }
 
     fn next_class(&self) -> Option<usize> {

@@ -19,9 +19,11 @@ use crate::peer::admission::{Admission, Arrival, Permit};
 use crate::peer::error::LinkError;
 use crate::peer::large_frames::{LargeFrames, resume_later};
 use crate::peer::outbound::{MAX_IDLE_BUFFER_BYTES, READ_BYTES, flush};
-use crate::peer::progress::{InputProgress, PROGRESS_ID};
+use crate::peer::progress::{INTERVAL, InputProgress, OVERDUE_ID, PROGRESS_ID};
 use crate::peer::stats::Stats;
-use crate::peer::{IncomingRequest, LocalIdentity, Options, PeerService, RemoteNode, ResponseFuture, ServiceResponse};
+use crate::peer::{
+    IncomingRequest, LocalIdentity, Options, PeerService, RemoteNode, RequestClass, ResponseFuture, ServiceResponse,
+};
 use crate::wire::{
     BODY_LIMIT, Frame, FrameDecoder, FrameHeader, MessageBuilder, MessageKind, PeerMessage, Refusal, RefusalReason,
     RefusedFrame, WireError, put_frame,
@@ -47,6 +49,8 @@ pub(super) struct InboundLink<'a> {
     is_superseded: bool,
     frames: FrameDecoder,
     progress: InputProgress,
+    /// The requests with a deadline up to this time have been reported.
+    overdue_until: Instant,
     /// Decoded requests that have not started, in reverse order.
     arrived: Vec<Frame>,
     serving: FuturesUnordered<Serving<'a>>,
@@ -61,6 +65,7 @@ pub(super) struct InboundLink<'a> {
 struct Serving<'a> {
     kind: MessageKind,
     request: u64,
+    deadline: Instant,
     permit: Permit,
     future: ResponseFuture<'a>,
 }
@@ -108,6 +113,7 @@ impl<'a> InboundLink<'a> {
             is_superseded: false,
             frames: FrameDecoder::new(frame_bytes),
             progress: InputProgress::default(),
+            overdue_until: now,
             arrived: Vec::new(),
             serving: FuturesUnordered::new(),
             output: Vec::new(),
@@ -141,6 +147,9 @@ impl<'a> InboundLink<'a> {
             }
             let has_stopped_reading = !self.may_read();
             self.queue_finished(context);
+            if self.last_received >= self.overdue_until + INTERVAL {
+                self.report_overdue();
+            }
             if let Err(error) = self.send(context) {
                 return Poll::Ready(error.into());
             }
@@ -235,6 +244,20 @@ impl<'a> InboundLink<'a> {
         put_frame(&mut self.output, &header, &[]);
     }
 
+    /// Reports the requests that have been here for their whole timeout. Only urgent ones are timed by progress. No timer is needed,
+    /// because a connection on which nothing arrives soon has no transfer either.
+    fn report_overdue(&mut self) {
+        let since = std::mem::replace(&mut self.overdue_until, self.last_received);
+        let running = self.serving.iter().filter(|it| it.permit.class == RequestClass::Urgent);
+        let waiting = self.admission.waiting(RequestClass::Urgent).map(|it| (it.frame.header.request, it.deadline()));
+        let requests = running.map(|it| (it.request, it.deadline)).chain(waiting);
+        let overdue =
+            Vec::from_iter(requests.filter(|(_, deadline)| since < *deadline && *deadline <= self.overdue_until));
+        for (request, _) in overdue {
+            self.put_pong(OVERDUE_ID, Epoch(request), Time::ZERO);
+        }
+    }
+
     fn start_waiting(&mut self, context: &mut Context<'_>) {
         while self.may_read()
             && let Some(arrival) = self.admission.next_waiting()
@@ -243,9 +266,10 @@ impl<'a> InboundLink<'a> {
         }
     }
 
-    fn start_request(&mut self, Arrival { frame, class, time }: Arrival, context: &mut Context<'_>) {
-        let FrameHeader { kind, request, time_left_ms, .. } = frame.header;
-        let deadline = time + Duration::from_millis(u64::from(time_left_ms));
+    fn start_request(&mut self, arrival: Arrival, context: &mut Context<'_>) {
+        let deadline = arrival.deadline();
+        let Arrival { frame, class, .. } = arrival;
+        let FrameHeader { kind, request, .. } = frame.header;
         let bytes = frame.body.len();
         let mut future = self.service.serve(IncomingRequest { from: self.from, deadline, frame });
         // Most reads complete at once and need no tracking.
@@ -255,7 +279,7 @@ impl<'a> InboundLink<'a> {
             return self.queue_response(kind, request, response);
         }
         let permit = self.admission.acquire(class, bytes);
-        self.serving.push(Serving { kind, request, permit, future });
+        self.serving.push(Serving { kind, request, deadline, permit, future });
     }
 
     /// Queues the responses that are ready.

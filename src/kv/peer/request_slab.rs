@@ -168,6 +168,16 @@ impl RequestSlab {
         }
     }
 
+    /// Makes `request` time out at `now`, if it is in flight and timed by progress. Returns whether it is.
+    pub(super) fn end_extensions(&mut self, request: u64, now: Instant) -> bool {
+        let Some(Slot { state: SlotState::Waiting { waiting, .. }, .. }) = self.find(request) else { return false };
+        let is_extended = waiting.progress_timeout.take().is_some();
+        if is_extended {
+            waiting.deadline = now;
+        }
+        is_extended
+    }
+
     /// Returns the earliest deadline of a request in flight.
     pub(super) fn earliest_deadline(&self) -> Option<Instant> {
         let deadlines = self.slots.iter().filter_map(|slot| match &slot.state {

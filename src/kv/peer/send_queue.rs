@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::peer::large_frames::LargeFrames;
-use crate::peer::progress::PROGRESS_ID;
+use crate::peer::progress::{OVERDUE_ID, PROGRESS_ID};
 use crate::peer::request_slab::{InFlightRequest, RequestSlab};
 use crate::peer::{CallError, LatencyHistogram, LocalIdentity, Options, RequestClass, Responsiveness, Stats};
 use crate::thresholds::Threshold;
@@ -260,6 +260,8 @@ impl SendQueue {
             is_valid &= frame.header.kind.is_answer();
             if request == PROGRESS_ID {
                 state.last_progress = Some(now);
+            } else if request == OVERDUE_ID && state.slots.end_extensions(frame.header.epoch.0, now) {
+                state.earliest = Some(now);
             }
             if let Some(waiting) = state.slots.get(request) {
                 is_valid &= waiting.kind.is_answered_by(frame.header.kind);

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::scenarios::anti_entropy::coordinator_counter;
 use crate::scenarios::key_locks_cluster::{KEY_IN_FIRST_SLOT, MS, SECOND, find_key, incr_both, preference_list};
 use crate::sim::client::PendingReply;
 use crate::sim::cluster::Cluster;
@@ -133,4 +134,58 @@ fn next_executor_delivers_a_large_transaction_over_a_slow_link() {
     test.cluster.inject(Fault::Start(test.executor));
     test.cluster.world.advance(3 * SECOND);
     test.assert_delivered(KEYS, MB, (3 * KEYS + 1) * MB);
+}
+
+/// The head of the log takes longer than the request timeout to read.
+#[test]
+fn leader_reads_a_log_that_it_has_missed_over_a_slow_link() {
+    let mut test = SlowLink::found(false, 100 * MB);
+    let (executor, holder) = (test.executor, test.holder);
+    let third = 3 - executor - holder;
+    test.cluster.inject(Fault::Start(third));
+    test.cluster.world.advance(10 * SECOND);
+    test.cluster.inject(Fault::Die(executor, CrashKind::Kill));
+    test.cluster.world.advance(2 * SECOND);
+    test.cluster.world.network.limit_bandwidth(4 * MB as u32);
+    (test.executor, test.sent_before) = (holder, test.cluster.world.network.sent_bytes());
+    test.send_large(1, MB * 9 / 10);
+    // The log has the record on both nodes, and the release is on its way.
+    test.wait_until(|test| test.sent_bytes() > MB * 6 / 5);
+    test.cluster.inject(Fault::Die(holder, CrashKind::Kill));
+    test.cluster.world.network.limit_bandwidth(MB as u32 / 4);
+    test.cluster.inject(Fault::Start(executor));
+    test.cluster.world.advance(SECOND);
+    // Only this transaction has the log recovered, and it may give up before that is done.
+    test.executor = executor;
+    let first = test.ask_small();
+    test.cluster.world.advance(30 * SECOND);
+    assert!(coordinator_counter(&mut test.cluster, executor, "completed") > 0, "nothing was recovered: {first}");
+    assert_eq!(test.cluster.ask(third, &format!("STRLEN {}", test.key(0))), format!(":{}\r\n", MB * 9 / 10));
+}
+
+/// Writes at `ONE` keep the link to it busy.
+#[test]
+fn log_on_a_hung_disk_times_out_although_its_link_is_busy() {
+    for is_global in [true, false] {
+        let mut test = SlowLink::found(is_global, MB);
+        let [first, second] = test.tags.clone();
+        let (executor, holder) = (test.executor, test.holder);
+        test.cluster.world.with_coordinator(node_name(holder), |coordinator| async move {
+            coordinator.cluster().unwrap().suppress_health_report();
+        });
+        // The locks are granted before the disk hangs.
+        test.cluster.world.machine(node_name(executor)).cpu().set_script_time(SECOND);
+        let source = "for i = 1, 400000 do end return redis.call('incr', KEYS[1])";
+        let txn = test.cluster.send(executor, &format!("EVAL \"{source}\" 2 {first}a {second}b"));
+        test.cluster.world.advance(700 * MS);
+        test.cluster.world.slow_down(node_name(holder), 60 * SECOND);
+        let end = test.cluster.world.elapsed() + 10 * SECOND;
+        while !txn.is_finished() {
+            assert!(test.cluster.world.elapsed() < end, "it never times out; is_global: {is_global}");
+            test.cluster.send_at_level(executor, "ONE", &format!("SET filler {}", "x".repeat(MB * 11 / 200)));
+            test.cluster.world.advance(50 * MS);
+        }
+        let reply = test.reply(&txn);
+        assert!(reply.starts_with("-TIMEOUT"), "{reply}");
+    }
 }

@@ -362,12 +362,13 @@ impl ExecutorTask {
     /// Whether `node` is being sent records that its next answer depends on, and that makes progress.
     pub(super) fn is_catching_up(&self, node: NodeNumber) -> bool {
         let Some(term) = &self.state.term else { return false };
-        let is_deferred = term.deferred.contains_key(&node) && !term.log.deliveries.has_failed(node);
         let is_transferring = || {
             term.log.deliveries.held_bytes(node) > Threshold::RepeatedReleaseBytes.get()
                 && self.cluster.members().pace(node).is_transferring()
         };
-        (is_deferred || is_transferring()) && !is_away(&self.cluster, node)
+        (term.deferred.contains_key(&node) || is_transferring())
+            && !term.log.deliveries.has_failed(node)
+            && !is_away(&self.cluster, node)
     }
 
     /// Keeps transactions from timing out while a round of locking waits only for nodes that are catching up.

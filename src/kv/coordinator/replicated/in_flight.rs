@@ -238,10 +238,9 @@ fn encode_messages(
 fn finish_message(builder: MessageBuilder) -> (usize, PeerMessage) {
     let count = builder.count();
     let message = builder.finish();
-    // A write of a log that timed out would be repeated by the next executor, and take as long.
-    let writes_log = message.kind() == MessageKind::Write
-        && first_database(message.kind(), message.body()) == Some(Database::TXN_LOGS);
-    (count, if writes_log { message.timed_by_progress() } else { message })
+    // A read or write of a log that timed out would be repeated by the next executor, and take as long.
+    let is_for_log = first_database(message.kind(), message.body()) == Some(Database::TXN_LOGS);
+    (count, if is_for_log { message.timed_by_progress() } else { message })
 }
 
 impl ReplicaRequest {

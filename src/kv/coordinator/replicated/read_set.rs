@@ -86,7 +86,10 @@ impl Coordinator {
             run.collections = collections;
             let segment = run.prepare(run.batch.done()..end).await;
             collections = std::mem::take(&mut run.collections);
-            if segment.is_late || run.is_past_deadline() {
+            // The answers for a log do not become outdated: only leaders write it, and they come with a promise.
+            let has_read_logs =
+                !segment.reads.is_empty() && segment.reads.iter().all(|it| it.database == Database::TXN_LOGS);
+            if !has_read_logs && (segment.is_late || run.is_past_deadline()) {
                 return Err(run.deadline_error());
             }
             for plan in &segment.plans {

@@ -124,7 +124,6 @@ impl<'a> LogAccess<'a> {
     async fn read_piece(self, ballot: Ballot, stored: &[StoredPart]) -> Result<Blob, Failure> {
         let layout = self.coordinator.replica.layout();
         let mut parts = Vec::new();
-        // One at a time, because a read has one request timeout however slow the link is.
         for part in stored {
             let found = self.read_in_term(ballot, part_key(layout, self.log, part.cell).to_vec()).await?;
             if xxh3_64(value_of(&found)) != part.checksum {

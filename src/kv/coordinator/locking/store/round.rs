@@ -10,7 +10,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::coordinator::cluster::ClusterStats;
-use crate::coordinator::locking::message::{Blob, TxnRequest};
+use crate::coordinator::locking::message::{Blob, NoAnswer, TxnRequest};
 use crate::coordinator::locking::store::message::{PartId, StoreRequest, StoreResponse};
 use crate::coordinator::locking::store::votes::{NodeList, Quorum, Votes};
 use crate::coordinator::locking::store::{LogAccess, PARALLEL_PARTS};
@@ -205,7 +205,11 @@ impl<'a> LogAccess<'a> {
             } else if self.cluster.is_reachable(node) {
                 let (coordinator, cluster) = self.cluster.owned()?;
                 let epoch = coordinator.epoch();
-                coordinator.call_txn::<StoreResponse>(&cluster, (node, epoch, limit), &call.message).await.ok()
+                match coordinator.call_txn::<StoreResponse>(&cluster, (node, epoch, limit), &call.message).await {
+                    // Its connection is open, so it has timed out, whatever else is being transferred.
+                    Err(NoAnswer::Unknown) if cluster.is_reachable(node) => return None,
+                    answer => answer.ok(),
+                }
             } else if begun.elapsed() < RECONNECT_WINDOW {
                 None
             } else {
