@@ -62,6 +62,7 @@ pub(crate) use cluster::HintSink;
 pub use commit_queue::{CommitQueue, DurabilityError};
 pub use eviction::{EVICTED_EVENT, Evictor};
 pub use field_expiry::{DELETED_EVENT, FIELDS_EXPIRED_EVENT};
+pub use forward::progress::CommandProgress;
 pub use forward::{ForwardReplies, ForwardRetry, ForwardTarget, ForwardedReply, OutboundCommand, TIMEOUT_MARGIN};
 pub use local::ScriptView;
 pub use locking::{

@@ -64,6 +64,8 @@ impl ProtocolLevel {
     pub const EXECUTION_UNITS: ProtocolLevel = ProtocolLevel(3);
     /// A message can carry the commands of several clients, and then none of them waits for a lock.
     pub const SHARED_MESSAGES: ProtocolLevel = ProtocolLevel(3);
+    /// The receiver of a forwarded command times it out, and the sender waits while the receiver shows signs of life.
+    pub const FORWARD_PROGRESS: ProtocolLevel = ProtocolLevel(3);
     /// No member forwards a lone `DEL` as an update.
     pub const DELETES_IN_TXNS: ProtocolLevel = ProtocolLevel(3);
     /// Replicas compare digests of the elements of large collections.

@@ -28,7 +28,7 @@ use std::time::Duration;
 
 use annulus_base::types::Args;
 use annulus_kv::coordinator::{
-    Coordinator, ForwardReplies, ForwardRetry, ForwardTarget, ForwardedReply, OutboundCommand, Receipt,
+    CommandProgress, Coordinator, ForwardReplies, ForwardRetry, ForwardTarget, ForwardedReply, OutboundCommand, Receipt,
 };
 use annulus_kv::replica::{Failure, LOOK_AHEAD};
 use annulus_kv::wire;
@@ -172,7 +172,7 @@ impl Reactor {
         let Reactor { services, clock, commit, .. } = self;
         let service = ForwardedService::new(Arc::clone(services), Arc::clone(clock), Arc::clone(commit));
         let commands: Vec<_> = commands.iter().map(OutboundCommand::to_wire).collect();
-        let response = service.execute(&commands, self.forward_deadline(), None).await;
+        let response = service.execute(&commands, self.forward_deadline(), None, Some(CommandProgress::start())).await;
         services.coordinator.parse_local_replies(&response, commands.len(), receipt)
     }
 

@@ -3,15 +3,16 @@
 //! The commands of one message run like a pipeline: in shared quorum rounds, with one wait for durability.
 //!
 //! Invariant: the commands that run are a prefix of the message. It ends when the replies reach [`Threshold::FrameBytes`],
-//! and the sender sends the rest again; or at the sender's deadline, because the client has then been given a timeout.
+//! or after a request timeout, and the sender sends the rest again if it is still waiting. Nothing runs if the message is that late.
 
 use std::ops::Range;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_base::types::{Args, Lsn, NodeNumber, Span};
 use annulus_env::Clock;
-use annulus_kv::coordinator::{Batch, CommitQueue, ExecMode, Receipt, TIMEOUT_MARGIN};
+use annulus_kv::coordinator::{Batch, CommandProgress, CommitQueue, ExecMode, Receipt, TIMEOUT_MARGIN};
 use annulus_kv::peer::IncomingRequest;
 use annulus_kv::replica::{Failure, Fingerprint};
 use annulus_kv::thresholds::Threshold;
@@ -86,8 +87,10 @@ pub(super) struct ForwardSender {
 /// The response to a message, while it is built.
 struct Response {
     items: Items,
-    /// When the sender stops waiting.
+    /// No command starts after this time.
     deadline: Instant,
+    /// Set if the sender waits for as long as the commands make progress.
+    progress: Option<CommandProgress>,
     sender: Option<ForwardSender>,
     /// The user that came with the message. Its reply then starts with the denials.
     user: Option<Arc<User>>,
@@ -106,10 +109,8 @@ impl Response {
 
     /// The reason to start no further command, if there is one.
     fn stop_reason(&self) -> Option<RefusalReason> {
-        match self.items.body_bytes() >= Threshold::FrameBytes.get() {
-            true => Some(RefusalReason::Busy),
-            false => (Instant::now() >= self.deadline).then_some(RefusalReason::Late),
-        }
+        let stops = self.items.body_bytes() >= Threshold::FrameBytes.get() || Instant::now() >= self.deadline;
+        stops.then(|| if self.items.count() > 0 { RefusalReason::Busy } else { RefusalReason::Late })
     }
 }
 
@@ -175,7 +176,28 @@ impl ForwardedService {
             }
         });
         let forwarded: Vec<OutgoingCommand<'_>> = forwarded.collect();
-        Some(self.execute(&forwarded, self.deadline(request), self.sender(request, is_shared)).await)
+        Some(self.execute_request(request, &forwarded, is_shared).await)
+    }
+
+    /// Runs the `commands` of `request`, and gives up on them if its sender would wait for ever.
+    async fn execute_request(
+        &self,
+        request: &IncomingRequest,
+        commands: &[OutgoingCommand<'_>],
+        is_shared: bool,
+    ) -> PeerMessage {
+        let progress = CommandProgress::start_if_awaited(&request.frame.header);
+        let sender = self.sender(request, is_shared);
+        let execution = pin!(self.execute(commands, self.deadline(request), sender, progress.clone()));
+        // A transaction may take any time, and its sender looks out for a hung disk.
+        let watched = progress.filter(|_| !is_txn(commands)).zip(self.services.coordinator.cluster());
+        let Some((progress, cluster)) = watched else { return execution.await };
+        progress.watch(cluster.options().timeout, execution).await.unwrap_or_else(|| {
+            let mut items = Items::new(MessageKind::ForwardAnswer);
+            let text = "the key's coordinator did not answer in time";
+            refuse_rest(&mut items, commands.len(), Refusal { reason: RefusalReason::Failed, text });
+            items.finish()
+        })
     }
 
     fn sender(&self, request: &IncomingRequest, is_shared: bool) -> Option<ForwardSender> {
@@ -197,10 +219,19 @@ impl ForwardedService {
         commands: &[OutgoingCommand<'_>],
         deadline: Instant,
         sender: Option<ForwardSender>,
+        progress: Option<CommandProgress>,
     ) -> PeerMessage {
         let items = Items::new(MessageKind::ForwardAnswer);
-        let mut response =
-            Response { items, deadline, sender, user: None, is_traced: false, position: Lsn(0), writes: false };
+        let mut response = Response {
+            items,
+            deadline,
+            progress,
+            sender,
+            user: None,
+            is_traced: false,
+            position: Lsn(0),
+            writes: false,
+        };
         // A command with a user or a trace is always sent alone. Among others it is an unknown command.
         let without_header;
         let commands = match commands {
@@ -244,7 +275,7 @@ impl ForwardedService {
     /// subtracted, unless clock skew could explain the age.
     fn deadline(&self, request: &IncomingRequest) -> Instant {
         let Some(cluster) = self.services.coordinator.cluster() else { return request.deadline };
-        // The sender of a transaction waits for much longer, but only once it has begun.
+        // A sender may wait for much longer, but only for what has begun.
         let deadline = request.deadline.min(Instant::now() + cluster.options().timeout + TIMEOUT_MARGIN);
         let sent = request.frame.header.time;
         if sent == Time::ZERO || !cluster.trusts_clock() {
@@ -262,7 +293,7 @@ impl ForwardedService {
     async fn execute_group(&self, commands: &[OutgoingCommand<'_>], response: &mut Response) -> Option<RefusalReason> {
         let first = commands.first()?;
         let (mut session, body) = (self.session(first, response), first.arguments.buffer());
-        let (mut batch, mut output) = (self.new_batch(first.watched), Vec::new());
+        let (mut batch, mut output) = (self.new_batch(first.watched, response), Vec::new());
         let (services, session, batch, output) = (&*self.services, &mut session, &mut batch, &mut output);
         let mut stage = ExecContext { session, services, batch, output, is_isolated: false, is_counted: false };
         let dispositions = plan_group(&mut stage, commands, response.sender);
@@ -344,12 +375,12 @@ impl ForwardedService {
     }
 
     /// Creates a batch. With `expected`, its command runs only if the key still has that fingerprint.
-    fn new_batch(&self, expected: Option<WatchedFingerprint>) -> Batch {
+    fn new_batch(&self, expected: Option<WatchedFingerprint>, response: &Response) -> Batch {
         let mut batch = Batch::default();
         batch.clear(self.services.coordinator.replica().clock().now_at(self.clock.monotonic()));
         batch.set_commit_queue(&self.commit);
         batch.allow_rerouting();
-        batch.mark_forwarded();
+        batch.mark_forwarded(response.progress.clone());
         if let Some(WatchedFingerprint { hash, newest }) = expected {
             batch.expect_unchanged(Fingerprint { hash, newest });
         }
@@ -460,6 +491,11 @@ fn plan_group(
         }
     }
     planned
+}
+
+fn is_txn(commands: &[OutgoingCommand<'_>]) -> bool {
+    let [only] = commands else { return false };
+    matches!(Envelope::decode(only.arguments.from(header_length(only.arguments))), Some(Envelope::Txn { .. }))
 }
 
 fn are_all_planned(dispositions: &[(usize, Disposition)]) -> bool {

@@ -64,8 +64,6 @@ fn batching_continues_during_and_after_a_slow_command() {
     let slow = trio.send(0, &format!("INCR {tag}"));
     for (expected, is_over) in [(":1\r\n", false), (":2\r\n", true)] {
         trio.world.advance(if is_over { SECOND } else { SECOND * 3 / 10 });
-        // A batch is only sent to a leader that has just been heard from.
-        trio.ask(0, &format!("INCR {tag}other"));
         let (answers, batched) = ask_concurrently(&mut trio, count);
         assert!(answers == vec![expected; CLIENTS] && batched > CLIENTS as u64 / 4, "{batched} {answers:?}");
         assert_eq!(slow.is_finished(), is_over);
@@ -84,7 +82,29 @@ fn batching_pauses_after_a_process_pause() {
     trio.world.advance(SECOND);
     assert_eq!(ask_concurrently(&mut trio, count), (vec![":1\r\n".to_owned(); CLIENTS], 0));
     trio.world.advance(11 * SECOND);
-    // A batch is only sent to a leader that has just been heard from.
-    trio.ask(0, &format!("INCR {tag}"));
     assert!(ask_concurrently(&mut trio, count).1 > 0);
+}
+
+/// A busy node is often silent for a moment. Without batches, it would then get many times the messages.
+#[test]
+fn commands_for_a_leader_that_has_been_silent_are_batched() {
+    let (mut trio, tag) = found(635);
+    trio.inject(Fault::Delay(0, 1, 15));
+    for round in 1..=5 {
+        trio.world.advance(SECOND * 3 / 7);
+        let (answers, batched) = ask_concurrently(&mut trio, |client| format!("INCR {tag}{client}"));
+        assert_eq!(answers, vec![format!(":{round}\r\n"); CLIENTS]);
+        assert!(batched > CLIENTS as u64 * 3 / 4, "{batched} in round {round}");
+    }
+}
+
+#[test]
+fn command_that_is_forwarded_to_a_hung_disk_times_out() {
+    let (mut trio, tag) = found(636);
+    trio.suppress_health_reports();
+    trio.world.slow_down(NAMES[1], 60 * SECOND);
+    trio.world.advance(SECOND / 10);
+    let (begun, reply) = (trio.world.elapsed(), trio.ask(0, &format!("INCR {tag}")));
+    assert!(reply.starts_with("-TIMEOUT") && reply.contains("may still take effect"), "{reply}");
+    assert!(trio.world.elapsed() - begun < SECOND * 5 / 2);
 }

@@ -80,7 +80,6 @@ fn locked_key_fails_no_other_command_of_its_forward_batch() {
         cluster.world.machine(node_name(executor)).cpu().set_script_time(4 * SECOND);
         let script = cluster.send(origin, &format!("EVAL {LONG_SCRIPT} 1 k"));
         cluster.world.advance(100 * MS);
-        // A batch is only sent to a leader that has just been heard from.
         assert_eq!(cluster.ask(origin, &format!("INCR {other}")), ":1\r\n");
 
         let keys = Vec::from_iter((0..100).map(|client| if client % 10 == 0 { "k" } else { other.as_str() }));

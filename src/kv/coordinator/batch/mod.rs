@@ -28,7 +28,7 @@ use crate::coordinator::forward::piggyback::PiggybackedRead;
 use crate::coordinator::large_transfer::OnTransfer;
 use crate::coordinator::receipt::Receipt;
 use crate::coordinator::request::{BatchRequest, cell_operations};
-use crate::coordinator::{CommitQueue, TxnView};
+use crate::coordinator::{CommandProgress, CommitQueue, TxnView};
 use crate::planted::Bug;
 use crate::replica::{
     Action, CollectionSnapshot, ExclusiveTxn, KeySet, Moment, Replica, Repropose, Scratch, Workspace, WriteTraces,
@@ -64,6 +64,8 @@ pub struct Batch {
     pub(super) prefers_leaders: bool,
     /// See [`Batch::mark_forwarded`].
     is_forwarded: bool,
+    /// Set if the caller waits for as long as the operations make progress, and has to be told of that.
+    pub(super) progress: Option<CommandProgress>,
     /// See [`Batch::take_read_by_key`].
     pub(super) has_read_by_key: bool,
     /// Reads piggybacked on forwarded commands, by operation index.
@@ -127,6 +129,7 @@ impl Batch {
         self.scratch.traces.clear();
         self.prefers_leaders = false;
         self.is_forwarded = false;
+        self.progress = None;
         self.on_transfer = OnTransfer::Wait;
         self.limit_work(false);
     }
@@ -206,9 +209,11 @@ impl Batch {
         self.on_transfer = OnTransfer::Reroute;
     }
 
-    /// Marks the batch as that of another node's request, which is cancelled if its connection closes.
-    pub fn mark_forwarded(&mut self) {
+    /// Marks the batch as that of another node's request, which is cancelled if its connection closes. Without `progress`, that
+    /// node gives up at a fixed deadline.
+    pub fn mark_forwarded(&mut self, progress: Option<CommandProgress>) {
         self.is_forwarded = true;
+        self.progress = progress;
     }
 
     /// Whether [`Batch::mark_forwarded`] has been called.

@@ -8,6 +8,7 @@
 //! wakes up, after later writes. A read is retried as soon as the member hangs.
 
 pub(crate) mod piggyback;
+pub(super) mod progress;
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -15,6 +16,7 @@ use std::time::Duration;
 
 use annulus_base::types::{Args, Database, Epoch, NodeNumber, PartitionId, slot_of};
 use annulus_model::causality::{Ballot, Time};
+use annulus_model::membership::ProtocolLevel;
 use annulus_model::quorum::ConsistencyLevel;
 use annulus_model::ring::PartitionPlacement;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
@@ -34,10 +36,10 @@ use crate::wire::{
 /// Extra time that the forwarding node waits, so that the coordinator's own timeout error can arrive.
 pub const TIMEOUT_MARGIN: Duration = Duration::from_millis(250);
 
-/// The longest that a transaction's reply is awaited.
-const LONGEST_WAIT: Duration = Duration::from_secs(24 * 3600);
+/// The longest that the reply of a member with signs of life is awaited.
+pub(super) const LONGEST_WAIT: Duration = Duration::from_secs(24 * 3600);
 
-/// How often the member that runs a long transaction is checked.
+/// How often the member whose reply takes long is checked.
 const LIVENESS_POLL: Duration = Duration::from_millis(50);
 
 /// Pause before retrying members that did not execute the command.
@@ -48,16 +50,16 @@ const RETRY_PAUSE: Duration = Duration::from_millis(5);
 pub enum ForwardRetry {
     /// Only if none of its bytes were sent. Used for writes.
     IfUnsent,
-    /// Like `IfUnsent`, but the reply is awaited for as long as the member shows signs of life. Used for transactions,
-    /// whose scripts may run for any time. With `hang_timeout`, the wait also ends once the member or its disk has hung for that long.
+    /// Like `IfUnsent`, but at any protocol level the reply is awaited for as long as the member shows signs of life. Used for
+    /// transactions, whose scripts may run for any time. With `hang_timeout`, the wait also ends once the member or its disk has hung for that long.
     IfUnsentWhileAlive {
         /// Set if the sender can find out afterwards what has happened.
         hang_timeout: Option<Duration>,
     },
     /// Also if the member hangs. Used for reads.
     IfSlow,
-    /// Never: a forward batch, which has commands of several connections. It is sent once, and only to a node that was heard from
-    /// just now. Commands that did not run get no reply, and each connection retries its own.
+    /// Never: a forward batch, which has commands of several connections. Commands that did not run get no reply, and each
+    /// connection retries its own.
     Never,
 }
 
@@ -179,6 +181,32 @@ impl ForwardCall<'_> {
         };
         CallContext { epoch, ..*self.terms }
     }
+
+    fn is_for_txn(&self) -> bool {
+        matches!(self.retry, ForwardRetry::IfUnsentWhileAlive { .. })
+    }
+
+    /// Sends the message to `node`, and returns a future for the answer.
+    fn send<'c>(
+        &self,
+        cluster: &'c Cluster,
+        node: NodeNumber,
+        terms: CallContext,
+    ) -> Result<impl Future<Output = Result<Frame, CallError>> + use<'c>, CallError> {
+        let waits_while_alive = self.is_for_txn() || cluster.level() >= ProtocolLevel::FORWARD_PROGRESS;
+        let deadline = if waits_while_alive { terms.now + LONGEST_WAIT } else { terms.deadline };
+        let answering = cluster.members().request(node, self.message, &CallContext { deadline, ..terms })?;
+        let hang_timeout = match self.retry {
+            ForwardRetry::IfUnsentWhileAlive { hang_timeout } => hang_timeout,
+            ForwardRetry::IfUnsent | ForwardRetry::IfSlow | ForwardRetry::Never => None,
+        };
+        Ok(async move {
+            match waits_while_alive {
+                true => await_while_alive(cluster, node, &terms, hang_timeout, answering).await,
+                false => answering.await,
+            }
+        })
+    }
 }
 
 /// The number of replies to expect, and the receipt to fill in, if any.
@@ -279,9 +307,6 @@ impl Coordinator {
         let ForwardTarget { members, retry: repeat, receipt, as_of } = target;
         let Some(cluster) = self.cluster() else { return Some(fail_all(commands.len(), &no_member_error())) };
         let is_batch = repeat == ForwardRetry::Never;
-        if is_batch && !members.iter().all(|node| cluster.members().pace(*node).is_active()) {
-            return Some(Vec::new());
-        }
         let (message, count) = encode_commands(commands.iter().map(OutboundCommand::to_wire), is_batch);
         if !is_batch {
             ClusterStats::add(&cluster.stats().forwarded, count as u64);
@@ -367,18 +392,17 @@ impl Coordinator {
                 continue;
             }
             let terms = call.terms_to_send(cluster);
-            let waits_while_alive = matches!(call.retry, ForwardRetry::IfUnsentWhileAlive { .. });
-            let deadline = if waits_while_alive { terms.now + LONGEST_WAIT } else { terms.deadline };
-            let answer = match cluster.members().request(*node, call.message, &CallContext { deadline, ..terms }) {
-                Ok(answering) if let ForwardRetry::IfUnsentWhileAlive { hang_timeout } = call.retry => {
-                    await_while_alive(cluster, *node, &terms, hang_timeout, answering).await
-                }
+            let answer = match call.send(cluster, *node, terms) {
                 Ok(answering) => answering.await,
                 Err(error) => Err(error),
             };
             match answer {
                 Ok(frame) => match self.parse_replies(cluster, (*node, &frame), call.expected) {
                     Some(replies) => return ForwardAttempt::Done(replies),
+                    // They have waited there for so long that the members have to be chosen again.
+                    None if !call.is_for_txn() && Instant::now() >= terms.deadline => {
+                        return ForwardAttempt::Done(fail_all(call.expected.count, &Failure::NotFirst));
+                    }
                     // The member uses the same topology but cannot validate the older epoch. That is no reason to fail
                     // over.
                     None if terms.epoch < frame.header.epoch && frame.header.epoch == call.terms.epoch => {
@@ -409,7 +433,7 @@ impl Coordinator {
         let (mut reported, mut epoch_mismatch) = (ForwardAttempt::Unreachable, false);
         for (index, node) in members.iter().enumerate() {
             let terms = call.terms_to_send(cluster);
-            let answering = match cluster.members().request(*node, call.message, &terms) {
+            let answering = match call.send(cluster, *node, terms) {
                 Ok(answering) => answering,
                 Err(CallError::Overloaded) => {
                     reported = ForwardAttempt::RetryLater;
@@ -422,11 +446,7 @@ impl Coordinator {
             loop {
                 let pace = cluster.members().pace(*node);
                 // A member that is briefly on another topology can be retried soon.
-                let limit = if is_last && !epoch_mismatch {
-                    call.terms.deadline - call.terms.now
-                } else {
-                    pace.stall_timeout()
-                };
+                let limit = if is_last && !epoch_mismatch { LONGEST_WAIT } else { pace.stall_timeout() };
                 match timeout(limit, asked.next()).await {
                     Ok(Some((from, sent_epoch, Ok(frame)))) => {
                         match self.parse_replies(cluster, (from, &frame), call.expected) {
@@ -577,6 +597,9 @@ pub(super) async fn probe_liveness(cluster: &Cluster, node: NodeNumber, terms: &
     if pace.is_active() {
         return true;
     }
+    if pace.is_unresponsive() {
+        return false;
+    }
     let now = Instant::now();
     let terms = CallContext { now, deadline: terms.deadline.min(now + pace.liveness_timeout()), ..*terms };
     match cluster.members().request(node, &PeerMessage::ping(), &terms) {
@@ -604,7 +627,7 @@ async fn await_while_alive(
             Some(hang_timeout) => {
                 pace.is_unresponsive() && pace.ping_overdue >= hang_timeout || cluster.has_slow_disk(node)
             }
-            // A short stall must not end the wait for a transaction that has already run for long.
+            // A short stall must not end the wait for a command that has already run for long.
             None => pace.ping_overdue >= cluster.options().timeout / 2,
         };
         if hangs {

@@ -124,6 +124,9 @@ impl Coordinator {
         input: &[u8],
         end: usize,
     ) {
+        if let Some(progress) = &batch.progress {
+            progress.record(Instant::now());
+        }
         SegmentRun::new(self, cluster, batch, input).run(end).await;
     }
 }

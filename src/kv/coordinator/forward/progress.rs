@@ -1,0 +1,51 @@
+//! Times out forwarded commands at their receiver, which alone knows whether they make progress. From
+//! [`ProtocolLevel::FORWARD_PROGRESS`](annulus_model::membership::ProtocolLevel::FORWARD_PROGRESS) on, the sender waits for as long
+//! as the receiver shows signs of life.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::{Instant, timeout_at};
+
+use crate::coordinator::cluster::MAX_REQUEST_TIMEOUT;
+use crate::coordinator::forward::TIMEOUT_MARGIN;
+use crate::wire::FrameHeader;
+
+/// When the commands of one message, or the work that they wait for, last made progress.
+#[derive(Clone, Debug)]
+pub struct CommandProgress(Arc<Mutex<Instant>>);
+
+impl CommandProgress {
+    /// For commands that start now.
+    #[must_use]
+    pub fn start() -> CommandProgress {
+        CommandProgress(Arc::new(Mutex::new(Instant::now())))
+    }
+
+    /// Like [`CommandProgress::start`], unless the sender of the message with `header` gives up at a fixed deadline.
+    #[must_use]
+    pub fn start_if_awaited(header: &FrameHeader) -> Option<CommandProgress> {
+        let time_left = Duration::from_millis(header.time_left_ms.into());
+        (time_left > MAX_REQUEST_TIMEOUT + TIMEOUT_MARGIN).then(CommandProgress::start)
+    }
+
+    /// Records progress at `time`.
+    pub fn record(&self, time: Instant) {
+        let mut last = self.0.lock();
+        *last = time.max(*last);
+    }
+
+    /// Awaits `work`. Returns `None` if it has made no progress for `timeout` and has not failed by itself, as on a hung disk.
+    pub async fn watch<T>(&self, timeout: Duration, mut work: Pin<&mut impl Future<Output = T>>) -> Option<T> {
+        let deadline = || *self.0.lock() + timeout + TIMEOUT_MARGIN;
+        loop {
+            match timeout_at(deadline(), &mut work).await {
+                Ok(result) => return Some(result),
+                Err(_) if Instant::now() >= deadline() => return None,
+                Err(_) => {}
+            }
+        }
+    }
+}
