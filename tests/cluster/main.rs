@@ -213,6 +213,7 @@
 //! | of nodes that find damage together, only one forgets | `replicas_that_are_damaged_together_keep_the_collection` |
 //! | replicas compare the elements of collections at a common version | `stale_chunks_are_outvoted_and_restored`, `busy_collections_are_compared_without_false_alarms` |
 //! | quarantined replicas make up no quorum without the intact ones | `restored_replica_does_not_count_in_a_minority`, `restored_majority_waits_for_the_intact_replica` |
+//! | commands wait behind a lock for as long as its batch makes progress, and no longer | `commands_wait_for_a_transaction_that_makes_progress`, `updates_of_a_hot_key_outlast_a_long_transaction_and_run_once`, `stored_write_waits_for_a_long_transaction_and_stays_one_version`, `commands_time_out_and_name_the_script_once_no_progress_is_known` |
 //! | grants count only within one request timeout, and a restored replica waits that long before it syncs | `grant_after_the_request_timeout_does_not_count`, `restored_replica_waits_for_the_highest_request_timeout_before_it_syncs` |
 //! | a flush locks whole databases until its time is in the topology | `flush_removes_all_of_a_transaction_or_nothing` |
 //! | the listing of a transaction compares tombstones | `listing_of_a_transaction_completes_a_partial_delete` |

@@ -159,6 +159,11 @@ impl Failure {
         Failure::TimedOut(Timeout { text: text.into(), has_no_effect: true })
     }
 
+    /// Whether replicas or locks have taken too long.
+    pub(crate) fn is_timeout(&self) -> bool {
+        matches!(self, Failure::TimedOut(_) | Failure::Locked)
+    }
+
     /// Whether the command has to run on another thread.
     #[must_use]
     pub fn is_long(&self) -> bool {

@@ -47,7 +47,7 @@ use crate::coordinator::leader::flow_control::FlowControl;
 use crate::coordinator::leader::health::HealthState;
 use crate::coordinator::leader::in_flight::InFlightWork;
 use crate::coordinator::leader::step_down::TakeoverDelays;
-use crate::coordinator::{Batch, ConsistencyLevels, Coordinator};
+use crate::coordinator::{Batch, CommandProgress, ConsistencyLevels, Coordinator};
 use crate::peer::CallContext;
 use crate::replica::{
     Action, Change, Current, Draft, Effect, Failure, Inputs, Params, Repropose, TxnHistory, decode_key,
@@ -469,10 +469,12 @@ impl Coordinator {
         keys: Vec<OwnedKey>,
         how: (Repropose, ConsistencyLevel),
         refused: u8,
+        progress: Option<CommandProgress>,
     ) -> Pin<Box<dyn Future<Output = Result<(), Failure>> + Send + 'a>> {
         Box::pin(async move {
             let mut batch = self.repropose_batch(&keys, how);
             batch.refusals = refused;
+            batch.progress = progress;
             self.run_reproposal(cluster, &mut batch).await
         })
     }

@@ -94,7 +94,7 @@ impl Coordinator {
         let last =
             cluster.executors().choice.0.lock().logs_in(&view.topology).iter().rposition(|shared| *shared == log);
         let spare = last.map(|last| PartitionId(last as u16)).filter(|last| *last != log);
-        spare.or_else(|| voter_logs().nth(rotated_logs(&voter_log_candidates(&view.topology, GLOBAL_LOG))))
+        spare.or_else(|| voter_logs().nth(rotated_logs(&voter_log_candidates(&view.topology))))
     }
 
     /// The inverse of [`Coordinator::long_log_for`].

@@ -14,6 +14,7 @@ use annulus_model::quorum::ConsistencyLevel;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::coordinator::cluster::UNSEEN_WRITE_WAIT;
+use crate::coordinator::forward::LONGEST_WAIT;
 use crate::coordinator::locking::executor::ExecutorTask;
 use crate::coordinator::locking::locker::BatchKeys;
 use crate::coordinator::locking::message::{FlushResponse, NoAnswer, TxnRequest};
@@ -78,14 +79,15 @@ impl Coordinator {
         if asked == Some(cluster.me()) {
             return None;
         }
-        // The leader needs up to one timeout each to lock, to commit and to change the topology.
-        let target = (log, 3 * cluster.options().timeout);
         let attempt = if log == GLOBAL_LOG { self.begin_attempt(log, NO_CLIENT) } else { None };
         let Some(attempt) = attempt else {
+            // The leader needs up to one timeout each to lock, to commit and to change the topology.
+            let target = (log, 3 * cluster.options().timeout);
             return self.ask_leader(cluster, target, &TxnRequest::Flush(database, time.0)).await;
         };
         let request = TxnRequest::NumberedFlush { database, time: time.0, header: attempt.header() };
-        let mut answer = pin!(self.ask_leader::<FlushResponse>(cluster, target, &request));
+        // The leader times it out, unless it waits for a long transaction.
+        let mut answer = pin!(self.ask_leader::<FlushResponse>(cluster, (log, LONGEST_WAIT), &request));
         let response = loop {
             match timeout(LEADER_POLL, &mut answer).await {
                 Ok(response) => break response?,

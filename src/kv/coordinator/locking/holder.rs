@@ -1,11 +1,13 @@
-//! Names the transaction behind whose lock a command has timed out, or reports `BUSY` if that is an overdue script.
+//! Finds out what a command has timed out behind. If that work makes progress, the command starts again. Otherwise its error
+//! names the transaction that holds the lock, or is `BUSY` if that is an overdue script.
 //!
-//! A replica learns what a batch runs when it asks the executor about an old lock. A coordinator asks the replicas only after a
-//! timeout.
+//! A replica learns what a batch runs, and whether it makes progress, when it asks the executor about an old lock. A coordinator
+//! asks the replicas only after a timeout.
 //!
 //! Invariant: the text has no key, argument, user or address, because any client may get it.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -13,13 +15,14 @@ use annulus_base::types::{NodeNumber, PartitionId};
 use annulus_model::membership::ProtocolLevel;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use tokio::time::{Instant, timeout_at};
 
+use crate::coordinator::cluster::ClusterStats;
 use crate::coordinator::locking::executor::{Executor, is_away};
 use crate::coordinator::locking::message::{Blob, TxnRequest};
 use crate::coordinator::{Batch, Cluster, Coordinator};
-use crate::replica::{Blockers, Failure, LockHolder, Replica, Sequence, Timeout, split_cause};
+use crate::replica::{BatchLocks, Blockers, Failure, LockHolder, Replica, Sequence, Timeout, split_cause};
 use crate::wire::ErrorEffect;
 
 /// How long an error waits for the replicas. It has to fit into the margin of a forwarded command's timeout.
@@ -56,17 +59,44 @@ impl Executor {
     }
 }
 
-impl Coordinator {
-    /// Says what `batch` runs, if it is the last one of this node's executor of `log`.
-    pub(super) fn describe_batch(&self, cluster: &Cluster, log: PartitionId, batch: Sequence) -> Option<LockHolder> {
-        let executor = cluster.executors().get(log)?;
-        let overdue = self.overdue_script().filter(|_| executor.is_running_turns.load(Ordering::Relaxed));
-        let last = executor.last_turn.lock();
-        let LastTurn { label, is_shared, .. } = last.as_ref().filter(|last| last.batch == batch)?;
+impl LastTurn {
+    fn describe(&self, cluster: &Cluster) -> String {
+        let LastTurn { label, is_shared, .. } = self;
         let script = label.script.as_ref().map(|script| format!(" with {script}")).unwrap_or_default();
         let client = label.client.map(|(node, id)| format!(" from client id={id} on {}", cluster.node_name(node)));
         let others = if *is_shared { " among others" } else { "" };
-        Some(LockHolder { text: format!("{}{script}{}{others}", label.name, client.unwrap_or_default()), overdue })
+        format!("{}{script}{}{others}", label.name, client.unwrap_or_default())
+    }
+}
+
+/// What a node knows about the work that commands wait for.
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct HolderReport {
+    pub(super) holder: Option<LockHolder>,
+    /// The time since it has last made progress, if it has. Release 0.3.0 neither sends nor reads this last field.
+    #[serde(deserialize_with = "none_if_absent")]
+    pub(super) idle: Option<Duration>,
+}
+
+fn none_if_absent<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, D::Error> {
+    Ok(Option::deserialize(deserializer).unwrap_or_default())
+}
+
+impl Coordinator {
+    /// Says what `batch` runs, if it is the last one of this node's executor of `log`, and whether that works on it.
+    pub(super) fn describe_batch(&self, cluster: &Cluster, log: PartitionId, batch: Sequence) -> HolderReport {
+        let Some(executor) = cluster.executors().get(log) else { return HolderReport::default() };
+        let is_running = executor.is_running_turns.load(Ordering::Relaxed);
+        let overdue = self.overdue_script().filter(|_| is_running);
+        let has_good_disk = !cluster.has_bad_disk(cluster.me());
+        let last = executor.last_turn.lock();
+        // It may still be locking its keys, or be a recovered batch whose records are being delivered.
+        let is_working = is_running && has_good_disk && last.as_ref().is_none_or(|last| last.batch <= batch);
+        let text = last.as_ref().filter(|last| last.batch == batch).map(|last| last.describe(cluster));
+        HolderReport {
+            holder: text.map(|text| LockHolder { text, overdue }),
+            idle: is_working.then_some(Duration::ZERO),
+        }
     }
 }
 
@@ -93,10 +123,6 @@ impl HolderQuery {
     }
 }
 
-fn is_timeout(failure: &Failure) -> bool {
-    matches!(failure, Failure::TimedOut(_) | Failure::Locked)
-}
-
 /// Replaces the cause in a timeout's text, and keeps what it says about the command's effect.
 fn blame(holder: &LockHolder, failure: &Failure, may_write: bool) -> Failure {
     let has_no_effect = failure.class().effect == ErrorEffect::None;
@@ -110,25 +136,53 @@ fn blame(holder: &LockHolder, failure: &Failure, may_write: bool) -> Failure {
     Failure::TimedOut(Timeout { text, has_no_effect })
 }
 
+/// Describes `locks`, if they are old enough to explain a timeout.
+fn describe_locks(cluster: &Cluster, locks: &BatchLocks) -> Option<LockHolder> {
+    let age = Some(locks.since.elapsed()).filter(|age| *age >= cluster.options().timeout / MIN_AGE_DIVISOR)?;
+    let described = locks.description.lock().clone();
+    let running = described.as_ref().map(|it| format!(", running {}", it.text)).unwrap_or_default();
+    let text = format!("{} ms, executor {}{running}", age.as_millis(), cluster.node_name(locks.batch.ballot.node()));
+    Some(LockHolder { text, overdue: described.and_then(|it| it.overdue) })
+}
+
+impl HolderReport {
+    /// When the work has last made progress, if that was after `since` and within the request timeout.
+    fn progress_since(&self, cluster: &Cluster, since: Instant) -> Option<Instant> {
+        let idle = self.idle.filter(|idle| *idle < cluster.options().timeout)?;
+        Instant::now().checked_sub(idle).filter(|progress| *progress > since && !cluster.is_stopping())
+    }
+}
+
 impl Coordinator {
-    /// Describes the oldest of the locks on this node, if it is old enough to explain a timeout.
-    pub(super) fn local_holder(&self, cluster: &Cluster, query: &HolderQuery) -> Option<LockHolder> {
+    /// Describes the oldest of the locks on this node, and says when work on the keys has last made progress here.
+    pub(super) fn local_holder(&self, cluster: &Cluster, query: &HolderQuery) -> HolderReport {
         let locks = self.replica.locks();
-        let blockers: Blockers = match &query.cells {
+        let mut blockers: Blockers = match &query.cells {
             Some(cells) => cells.iter().filter_map(|cell| locks.blockers(&cell.0, true)).flatten().collect(),
             None => locks.all(),
         };
-        let oldest = blockers.iter().filter(|it| Some(it.log) != query.own_log).min_by_key(|it| it.since)?;
-        let age = Some(oldest.since.elapsed()).filter(|age| *age >= cluster.options().timeout / MIN_AGE_DIVISOR)?;
-        let described = oldest.description.lock().clone();
-        let running = described.as_ref().map(|it| format!(", running {}", it.text)).unwrap_or_default();
-        let text =
-            format!("{} ms, executor {}{running}", age.as_millis(), cluster.node_name(oldest.batch.ballot.node()));
-        Some(LockHolder { text, overdue: described.and_then(|it| it.overdue) })
+        blockers.retain(|it| Some(it.log) != query.own_log);
+        let holder = blockers.iter().min_by_key(|it| it.since).and_then(|oldest| describe_locks(cluster, oldest));
+        let is_overdue = |it: &Arc<BatchLocks>| it.description.lock().as_ref().is_some_and(|it| it.overdue.is_some());
+        if blockers.iter().any(is_overdue) {
+            return HolderReport { holder, idle: None };
+        }
+        let finished = match &query.cells {
+            Some(cells) => cells.iter().filter_map(|cell| locks.last_release(Some(&cell.0), query.own_log)).max(),
+            None => locks.last_release(None, query.own_log),
+        };
+        let progress = blockers.iter().filter_map(|it| *it.progress.lock()).chain(finished).max();
+        HolderReport { holder, idle: progress.map(|progress| progress.elapsed()) }
     }
 
-    async fn find_holder(&self, cluster: &Cluster, query: HolderQuery) -> Option<LockHolder> {
-        let local = self.local_holder(cluster, &query);
+    /// Returns the first report that `is_wanted`, starting with this node's.
+    async fn find_report(
+        &self,
+        cluster: &Cluster,
+        query: HolderQuery,
+        is_wanted: impl Fn(&HolderReport) -> bool,
+    ) -> Option<HolderReport> {
+        let local = Some(self.local_holder(cluster, &query)).filter(&is_wanted);
         if local.is_some() || cluster.level() < ProtocolLevel::DIAGNOSTICS {
             return local;
         }
@@ -137,13 +191,30 @@ impl Coordinator {
         let (request, deadline) = (TxnRequest::Holder(query), Instant::now() + QUERY_TIMEOUT);
         let mut calls = FuturesUnordered::new();
         for node in nodes {
-            calls.push(self.ask_txn::<Option<LockHolder>>(cluster, (node, QUERY_TIMEOUT), &request));
+            calls.push(self.ask_txn::<HolderReport>(cluster, (node, QUERY_TIMEOUT), &request));
         }
         loop {
-            if let Ok(Some(holder)) = timeout_at(deadline, calls.next()).await.ok()?? {
-                return Some(holder);
+            if let Some(report) = timeout_at(deadline, calls.next()).await.ok()??.ok().filter(&is_wanted) {
+                return Some(report);
             }
         }
+    }
+
+    async fn find_holder(&self, cluster: &Cluster, query: HolderQuery) -> Option<LockHolder> {
+        self.find_report(cluster, query, |report| report.holder.is_some()).await?.holder
+    }
+
+    /// When the work that `query` asks about has last made progress, if that was after `since`.
+    pub(in crate::coordinator) fn find_progress<'a>(
+        &'a self,
+        cluster: &'a Cluster,
+        query: HolderQuery,
+        since: Instant,
+    ) -> BoxFuture<'a, Option<Instant>> {
+        Box::pin(async move {
+            let is_wanted = |it: &HolderReport| it.holder.is_some() || it.progress_since(cluster, since).is_some();
+            self.find_report(cluster, query, is_wanted).await?.progress_since(cluster, since)
+        })
     }
 
     fn replicas_for(&self, cluster: &Cluster, query: &HolderQuery) -> BTreeSet<NodeNumber> {
@@ -154,20 +225,33 @@ impl Coordinator {
         cells.iter().flat_map(|cell| view.placement(self.replica.partition_of_cell(&cell.0)).nodes()).collect()
     }
 
-    /// If `failure` is a timeout and `query` finds an old lock, blames its transaction. The command must have had no effect.
-    pub(in crate::coordinator) fn explain_timeout<'a>(
+    /// Decides whether a command that has `begun` then, and has had no effect, starts again after `failure`. Returns the time from
+    /// which its new timeout counts.
+    ///
+    /// # Errors
+    /// The failure. If that is a timeout and `query` finds an old lock, it blames that transaction.
+    pub(in crate::coordinator) fn check_progress<'a>(
         &'a self,
         cluster: &'a Cluster,
         query: HolderQuery,
+        begun: Instant,
         failure: Failure,
-    ) -> BoxFuture<'a, Failure> {
+    ) -> BoxFuture<'a, Result<Instant, Failure>> {
         Box::pin(async move {
-            let holder = if is_timeout(&failure) { self.find_holder(cluster, query).await } else { None };
-            holder.map(|holder| blame(&holder, &failure, false)).unwrap_or(failure)
+            if !failure.is_timeout() {
+                return Err(failure);
+            }
+            let is_wanted = |it: &HolderReport| it.holder.is_some() || it.progress_since(cluster, begun).is_some();
+            let report = self.find_report(cluster, query, is_wanted).await.unwrap_or_default();
+            report.progress_since(cluster, begun).ok_or_else(|| {
+                ClusterStats::add(&cluster.stats().timeouts, 1);
+                report.holder.map(|holder| blame(&holder, &failure, false)).unwrap_or(failure)
+            })
         })
     }
 
-    /// Likewise for the executed operations from `first` on. They have shared their messages, so one lock has held up all.
+    /// Counts the timeouts of the executed operations from `first` on, and blames an old lock for them. They have shared their
+    /// messages, so one lock has held up all.
     pub(in crate::coordinator) async fn explain_timeouts(
         &self,
         cluster: &Cluster,
@@ -177,13 +261,14 @@ impl Coordinator {
     ) {
         let (mut failures, mut cells) = (Vec::new(), Vec::new());
         for index in first..batch.done() {
-            if let Some(failure) = batch.failure(index, index + 1).filter(|failure| is_timeout(failure))
+            if let Some(failure) = batch.failure(index, index + 1).filter(|failure| failure.is_timeout())
                 && let Some(operation) = batch.cell(index)
             {
                 failures.push((index, failure.clone(), operation.action.is_write()));
                 cells.push(Replica::cell(operation.database, batch.operand(operation.key, input)));
             }
         }
+        ClusterStats::add(&cluster.stats().timeouts, failures.len() as u64);
         if let Some(holder) = self.find_holder(cluster, HolderQuery::of_cells(cells.into_iter())).await {
             for (index, failure, may_write) in failures {
                 batch.set_outcome(index, Err(blame(&holder, &failure, may_write)));
@@ -194,10 +279,23 @@ impl Coordinator {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use annulus_base::types::ScriptKind;
 
-    use super::blame;
+    use super::{HolderReport, blame};
+    use crate::coordinator::leader::encode;
     use crate::replica::{Failure, LockHolder};
+
+    #[test]
+    fn report_is_compatible_with_the_previous_release() {
+        let holder = Some(LockHolder { text: "a flush".into(), overdue: None });
+        let old: HolderReport = postcard::from_bytes(&encode(&holder)).expect("a report");
+        assert!(old.holder.is_some() && old.idle.is_none());
+        let new = encode(&HolderReport { holder, idle: Some(Duration::from_millis(7)) });
+        assert_eq!(postcard::from_bytes::<HolderReport>(&new).expect("a report").idle, Some(Duration::from_millis(7)));
+        assert!(postcard::from_bytes::<Option<LockHolder>>(&new).is_ok_and(|holder| holder.is_some()));
+    }
 
     #[test]
     fn write_that_may_take_effect_never_gets_busy() {

@@ -15,7 +15,7 @@
 //! `executor.rs` has the task that drives these steps, `serve.rs` and `grant.rs` the replica's side, and `wait.rs` what other commands do
 //! at a locked key. `time.rs` chooses the time at which transactions run, and `choice.rs` and `spread.rs` their log.
 //! `long.rs` and `prefetch.rs` keep long and cold ones from holding up others. `values.rs` fetches what grants omit.
-//! `origin.rs` and `completions.rs` let a forwarded transaction run exactly once. `holder.rs` explains timeouts.
+//! `origin.rs` and `completions.rs` let a forwarded transaction run exactly once. `holder.rs` decides what follows a timeout.
 //!
 //! Invariant: a replica never has to learn whether a batch has committed. Any later message of the log carries the
 //! records that it needs, and releases it.

@@ -15,7 +15,7 @@ use crate::coordinator::locking::executor::is_away;
 use crate::coordinator::locking::store::{rotated_logs, voter_log_candidates};
 use crate::coordinator::{Cluster, Coordinator};
 use crate::planted::is_spreading_forced;
-use crate::replica::{GLOBAL_LOG, voter_logs};
+use crate::replica::voter_logs;
 
 const NODES_PER_EXECUTOR: usize = 3;
 /// A transaction on more keys is almost certain to meet a lock.
@@ -95,7 +95,7 @@ fn executor_count(nodes: usize) -> usize {
 /// Logs with different leaders, starting with that of `me`. Their leaders are in the data centre of the global log's, so that no
 /// transaction travels further. That one is left out, because it runs the contended transactions.
 fn choose_logs(topology: &Topology, me: NodeNumber) -> Option<Vec<(PartitionId, NodeNumber)>> {
-    let candidates = voter_log_candidates(topology, GLOBAL_LOG);
+    let candidates = voter_log_candidates(topology);
     let global = topology.member(*candidates.first()?)?;
     let is_suitable = |node: NodeNumber| {
         topology.member(node).is_some_and(|it| it.dc == global.dc && it.weight > 0 && !it.is_leaving)

@@ -8,6 +8,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::coordinator::cluster::ClusterStats;
 use crate::coordinator::leader::FlagGuard;
+use crate::coordinator::locking::holder::HolderReport;
 use crate::coordinator::locking::message::TxnRequest;
 use crate::coordinator::{Cluster, Coordinator};
 use crate::planted::Bug;
@@ -17,6 +18,8 @@ use crate::replica::{BatchLocks, Blockers, Failure, LockHolder, LockWaiter};
 const RESOLVE_AFTER: Duration = Duration::from_millis(50);
 /// How many calls of [`Coordinator::resolve_old_locks`] a lock lasts before the leader is asked without a waiter.
 const OLD_LOCK_PERIODS: u32 = 2;
+/// A batch is long once its locks have lasted for this part of the request timeout. A shorter one explains no timeout.
+const LONG_BATCH_DIVISOR: u32 = 4;
 
 impl Coordinator {
     /// Waits for the batch that has locked `cell`, if one has. The caller has to check again, and keeps the result until
@@ -130,19 +133,34 @@ impl Coordinator {
     fn resolve_locks(&self, cluster: &Cluster, locks: &Arc<BatchLocks>) {
         let Some((coordinator, owned)) = cluster.owned() else { return };
         let (log, node, batch) = (locks.log, cluster.me(), locks.batch);
+        let is_merging_release = self.replica.locks().applied(log).is_some_and(|applied| applied.try_lock().is_err());
+        if is_merging_release {
+            record_progress(cluster, locks);
+        }
         let locks = Arc::clone(locks);
         cluster.background().spawn(async move {
             let (target, request) = ((log, owned.options().timeout), TxnRequest::Resolve { log, node, batch });
-            let description = match coordinator.ask_leader::<Option<LockHolder>>(&owned, target, &request).await {
-                Some(answer) => answer.ok().flatten(),
+            let report = match coordinator.ask_leader::<HolderReport>(&owned, target, &request).await {
+                Some(answer) => answer.unwrap_or_default(),
                 None => {
                     coordinator.resend_state(&owned, log, (node, batch), None);
                     coordinator.describe_batch(&owned, log, batch)
                 }
             };
+            if report.idle.is_some() {
+                record_progress(&owned, &locks);
+            }
             // The script of an executor that does not answer cannot be killed.
             let mut known = locks.description.lock();
-            *known = description.or_else(|| known.take().map(|holder| LockHolder { overdue: None, ..holder }));
+            *known = report.holder.or_else(|| known.take().map(|holder| LockHolder { overdue: None, ..holder }));
         });
+    }
+}
+
+/// Records that the batch of `locks` makes progress, unless this node's disk may keep it from releasing them.
+fn record_progress(cluster: &Cluster, locks: &BatchLocks) {
+    let is_long = locks.since.elapsed() >= cluster.options().timeout / LONG_BATCH_DIVISOR;
+    if is_long && !cluster.has_bad_disk(cluster.me()) {
+        *locks.progress.lock() = Some(Instant::now());
     }
 }

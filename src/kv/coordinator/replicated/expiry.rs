@@ -13,7 +13,7 @@ use annulus_model::membership::ProtocolLevel;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::coordinator::cluster::{Cluster, ClusterStats};
+use crate::coordinator::cluster::Cluster;
 use crate::coordinator::leader::{LeaderRequest, NOOP_UPDATE, OwnedKey};
 use crate::coordinator::replicated::quorum_read::{CellRead, QuorumResult};
 use crate::coordinator::replicated::segment::BatchSegment;
@@ -64,7 +64,6 @@ impl SegmentRun<'_> {
     #[cold]
     pub(super) fn fail_unconfirmed(&self, segment: &mut BatchSegment<'_>) {
         for read in segment.reads.iter_mut().filter(|read| read.confirms_expiry && self.is_unconfirmed(read)) {
-            ClusterStats::add(&self.cluster.stats().timeouts, 1);
             read.reject(Failure::TimedOut("the key's leader could not confirm that the key has expired".into()));
         }
     }

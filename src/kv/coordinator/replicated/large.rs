@@ -21,7 +21,6 @@ use annulus_storage::Fetched;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::coordinator::catch_up::catch_up_as_leader;
-use crate::coordinator::cluster::ClusterStats;
 use crate::coordinator::large_transfer::{OnTransfer, WriteBlocking};
 use crate::coordinator::leader::OwnedKey;
 use crate::coordinator::replicated::quorum_read::CellRead;
@@ -179,7 +178,6 @@ impl<'a> SegmentRun<'a> {
         };
         self.has_repaired |= is_follower;
         if timeout_at(self.deadline(), stage.cancelled()).await.is_err() || self.is_past_deadline() {
-            ClusterStats::add(&self.cluster.stats().timeouts, 1);
             return Err(Failure::not_executed(IN_TRANSFER));
         }
         Ok(())
@@ -190,10 +188,7 @@ impl<'a> SegmentRun<'a> {
     pub(super) async fn await_list_scan(&self, cold: Vec<Vec<u8>>) -> Result<Vec<Fetched>, Failure> {
         match timeout_at(self.deadline(), self.coordinator.fetch_first(cold)).await {
             Ok(fetched) if !self.is_past_deadline() => fetched,
-            _ => {
-                ClusterStats::add(&self.cluster.stats().timeouts, 1);
-                Err(Failure::not_executed(STILL_SEARCHING))
-            }
+            _ => Err(Failure::not_executed(STILL_SEARCHING)),
         }
     }
 

@@ -17,7 +17,8 @@
 //! Operations of several callers may share a segment (`coordinator/replicated/shared`).
 //!
 //! Writes that had no effect because the cluster changed meanwhile, and only those, are planned again
-//! (`coordinator/replicated/replan.rs`).
+//! (`coordinator/replicated/replan.rs`). Operations that time out behind work that makes progress start again
+//! (`coordinator/replicated/restart.rs`).
 //!
 //! A read-modify-write merges the majority's record with the local one and computes its result under the key's lock, so
 //! updates on one coordinator never lose each other's effect.
@@ -39,6 +40,7 @@ mod receipt_recorder;
 mod relay;
 mod remote_writes;
 mod replan;
+mod restart;
 mod segment;
 mod shared;
 mod strings;
@@ -144,6 +146,8 @@ struct SegmentRun<'a> {
     tentative_read: Option<large::TentativeRead>,
     /// Large collections that this run has fetched itself.
     collections: Vec<(OwnedKey, TransferPermit)>,
+    /// Whether a timeout has turned out to be final.
+    has_given_up: bool,
     /// Whether it has waited for followers to catch up.
     has_repaired: bool,
     /// Whether an operation on a locked key ends the segment instead of waiting, because earlier writes are not sent yet.
@@ -179,6 +183,7 @@ impl<'a> SegmentRun<'a> {
             begun_ms,
             tentative_read: None,
             collections,
+            has_given_up: false,
             has_repaired: false,
             stops_at_lock: false,
             is_shared: false,
@@ -192,7 +197,7 @@ impl<'a> SegmentRun<'a> {
     async fn run(&mut self, end: usize) {
         let first = self.batch.done();
         while let Some(epoch) = self.run_in_epoch(end).await.filter(|_| self.batch.done() == first) {
-            if self.is_past_deadline() {
+            if self.is_past_deadline() && !Box::pin(self.restart(first..end)).await {
                 let failure = self.deadline_error();
                 self.batch.push_outcome(Err(failure));
                 break;
@@ -221,8 +226,8 @@ impl<'a> SegmentRun<'a> {
         }
     }
 
-    /// Executes the operations before `end`. If a partition's placement changes meanwhile, returns the epoch that they
-    /// were planned in; the rest must then be planned again.
+    /// Executes the operations before `end`. If a partition's placement changes meanwhile, or they start again, returns the epoch
+    /// that they were planned in; the rest must then be planned again.
     async fn run_in_epoch(&mut self, end: usize) -> Option<Epoch> {
         let mut segment = self.prepare(self.batch.done()..end).await;
         let mut moved = None;
@@ -272,8 +277,10 @@ impl<'a> SegmentRun<'a> {
                 Err(Failure::Locked) if self.stops_at_lock => break,
                 outcome => outcome,
             };
+            let has_waited = outcome.as_ref().is_err_and(Failure::is_timeout) && !writes.is_shared;
+            let is_outdated = matches!(outcome, Err(Failure::Moved | Failure::Deposed)) && !segment.is_late;
             // This operation and the following ones are planned again with the current placement and ballot.
-            if matches!(outcome, Err(Failure::Moved | Failure::Deposed)) && !segment.is_late {
+            if is_outdated || has_waited && Box::pin(self.restart(index..end)).await {
                 moved = Some(segment.terms.epoch);
                 break;
             }
@@ -495,7 +502,6 @@ impl<'a> SegmentRun<'a> {
     /// The error for an operation that was not executed because its deadline had passed.
     #[cold]
     fn deadline_error(&self) -> Failure {
-        ClusterStats::add(&self.cluster.stats().timeouts, 1);
         let waited = self.begun.elapsed().max(self.wall_elapsed()).as_millis();
         Failure::not_executed(format!("the command could not start within {waited} ms; it was not executed"))
     }
@@ -513,10 +519,13 @@ impl<'a> SegmentRun<'a> {
             commit.start_commit(self.batch.position());
         }
         let as_of = writes.epoch();
-        let (unfinished, passed) = match elsewhere.is_empty() {
+        let (mut unfinished, passed) = match elsewhere.is_empty() {
             true => (writes.finish().await, Vec::new()),
             false => Box::pin(join(writes.finish(), self.forward_writes(elsewhere, as_of))).await,
         };
+        if unfinished.late.is_some() {
+            Box::pin(self.resend_late_writes(&mut unfinished)).await;
+        }
         if let Some(mut locked) = unfinished.locked {
             locked.update_guard.clone_from(&update_guard);
             self.locked_writes = Some(locked);
@@ -527,10 +536,11 @@ impl<'a> SegmentRun<'a> {
         }
         for DeposedWrite { indexes, key, source, level } in unfinished.deposed {
             let (settling, refused) = ((Repropose::IfStill(source), level), self.batch.refusals + 1);
+            let progress = self.nested_progress();
             // A repair continues with the replicas that refused, and must not wait for itself.
             if refused > MAX_REFUSALS
                 || self.batch.on_transfer == OnTransfer::Fetch
-                || self.coordinator.retry_repropose(self.cluster, vec![key], settling, refused).await.is_err()
+                || self.coordinator.retry_repropose(self.cluster, vec![key], settling, refused, progress).await.is_err()
             {
                 let failure = Failure::TimedOut(DEPOSED_MESSAGE.into());
                 indexes.iter().for_each(|index| self.batch.set_outcome(*index, Err(failure.clone())));

@@ -270,7 +270,7 @@ impl ReadRound<'_, '_> {
                         match released {
                             Ok(()) => actions.push(action),
                             Err(Failure::Retry(Retry::Alone)) => return self.reads[job].end(Err(ALONE)),
-                            Err(failure) => self.give_up(job, failure),
+                            Err(failure) => self.reads[job].end(Err(failure)),
                         }
                     }
                 }
@@ -280,7 +280,7 @@ impl ReadRound<'_, '_> {
                         (self.terms.now.elapsed().as_millis() as u64, self.reads[job].local_error.take());
                     let failure = local_error
                         .unwrap_or_else(|| self.reads[job].timeout_error(waited, &self.view.quorum_topology));
-                    self.give_up(job, failure);
+                    self.reads[job].end(Err(failure));
                 }
                 QuorumAction::Fail(error) => self.reads[job].end(Err(error.into())),
             }
@@ -602,14 +602,9 @@ impl ReadRound<'_, '_> {
         for job in 0..self.active {
             if !self.reads[job].has_ended() {
                 let failure = self.reads[job].timeout_error(waited, &self.view.quorum_topology);
-                self.give_up(job, failure);
+                self.reads[job].end(Err(failure));
             }
         }
-    }
-
-    fn give_up(&mut self, job: usize, failure: Failure) {
-        ClusterStats::add(&self.cluster.stats().timeouts, 1);
-        self.reads[job].end(Err(failure));
     }
 }
 

@@ -116,6 +116,8 @@ pub(super) struct UnfinishedWrites {
     /// Computed under a superseded ballot.
     pub(super) deposed: Vec<DeposedWrite>,
     pub(super) locked: Option<Box<LockedWrites>>,
+    /// The failed ones that may have waited for a lock until the deadline.
+    pub(super) late: Option<Box<LockedWrites>>,
 }
 
 /// A write whose ballot was superseded before a majority stored it.
@@ -259,6 +261,8 @@ fn source_of(record: &[u8]) -> Option<Derivation> {
 pub(super) struct WriteRound<'a> {
     cluster: &'a Cluster,
     terms: CallContext,
+    /// The start of the first round that has sent the writes.
+    begun: Instant,
     /// Whether the writes belong to several callers, so that none waits for a lock.
     pub(super) is_shared: bool,
     writes: PendingWrites,
@@ -275,6 +279,7 @@ impl<'a> WriteRound<'a> {
         WriteRound {
             cluster,
             terms,
+            begun: terms.now,
             is_shared: false,
             writes: PendingWrites::default(),
             stale_bytes: 0,
@@ -284,8 +289,9 @@ impl<'a> WriteRound<'a> {
     }
 
     /// Continues `writes` of another round, which are sent to all their replicas again.
-    pub(super) fn resume(cluster: &'a Cluster, terms: CallContext, writes: PendingWrites) -> Self {
+    pub(super) fn resume(cluster: &'a Cluster, terms: CallContext, begun: Instant, writes: PendingWrites) -> Self {
         let mut round = WriteRound::new(cluster, terms);
+        round.begun = begun;
         round.writes = writes;
         for write in &mut round.writes.all {
             let members = NodeOrder::from_slice(write.quorum.members());
@@ -441,6 +447,7 @@ impl<'a> WriteRound<'a> {
             flushed: flushed.copied().collect(),
             locked: self.take_locked(),
             deposed: self.take_deposed(),
+            late: self.late_writes(),
             failed: self.failures(),
         };
         self.finish_in_background(flight.into_sent());
@@ -499,7 +506,7 @@ impl<'a> WriteRound<'a> {
             let record = RecordView::decode(slice_of(&self.writes.bytes, &write.record));
             write.quorum.status() != QuorumStatus::Met && record.is_ok_and(|record| record.newest_time() <= flushed)
         };
-        self.terms.now.elapsed() >= UNSEEN_WRITE_WAIT && self.writes.all.iter().any(is_flushed)
+        self.begun.elapsed() >= UNSEEN_WRITE_WAIT && self.writes.all.iter().any(is_flushed)
     }
 
     /// Resends records to replicas that used another topology. If this node has since adopted a newer one, sends them
@@ -546,7 +553,9 @@ impl<'a> WriteRound<'a> {
         for write in
             all.iter_mut().filter(|it| it.is_locked && !it.is_flushed && it.quorum.status() != QuorumStatus::Met)
         {
-            locked.get_or_insert_with(|| Box::new(LockedWrites::new(self.terms))).push(write.clone(), bytes);
+            locked
+                .get_or_insert_with(|| Box::new(LockedWrites::new(self.terms, self.begun)))
+                .push(write.clone(), bytes);
             write.indexes.clear();
             write.is_deposed = false;
         }
@@ -565,11 +574,25 @@ impl<'a> WriteRound<'a> {
         deposed.collect()
     }
 
+    /// Copies the writes for which an operation has waited until the deadline.
+    fn late_writes(&self) -> Option<Box<LockedWrites>> {
+        let is_late =
+            |it: &&PendingWrite| it.quorum.status() != QuorumStatus::Met && !it.is_flushed && !it.indexes.is_empty();
+        let mut writes = self.writes.all.iter().filter(is_late).peekable();
+        writes.peek()?;
+        if self.is_shared || Instant::now() < self.terms.deadline || self.is_flushed_too_late(&self.cluster.view()) {
+            return None;
+        }
+        let mut late = Box::new(LockedWrites::new(self.terms, self.begun));
+        writes.for_each(|write| late.push(write.clone(), &self.writes.bytes));
+        Some(late)
+    }
+
     fn failures(&self) -> Vec<(usize, Failure)> {
         if self.writes.all.iter().all(|write| write.quorum.status() == QuorumStatus::Met) {
             return Vec::new();
         }
-        let waited = self.terms.now.elapsed().as_millis() as u64;
+        let waited = self.begun.elapsed().as_millis() as u64;
         let view = self.cluster.view();
         let is_undecided = |write: &&PendingWrite| !write.is_flushed && write.quorum.status() != QuorumStatus::Met;
         let failed = self.writes.all.iter().filter(is_undecided).flat_map(|write| {
@@ -581,9 +604,7 @@ impl<'a> WriteRound<'a> {
             };
             write.indexes.iter().map(move |index| (*index, failure.clone()))
         });
-        let failed: Vec<_> = failed.collect();
-        ClusterStats::add(&self.cluster.stats().timeouts, failed.len() as u64);
-        failed
+        failed.collect()
     }
 
     /// Waits for outstanding requests in the background, then stores hints.

@@ -10,7 +10,6 @@ use annulus_model::quorum::{ConsistencyLevel, MemberSet, QuorumOp, QuorumUnavail
 use annulus_model::ring::PartitionPlacement;
 
 use crate::coordinator::forward::coordinates;
-use crate::coordinator::locking::HolderQuery;
 use crate::coordinator::scan::round::ScanRound;
 use crate::coordinator::{Batch, Cluster, ClusterView, Coordinator};
 use crate::replica::{Failure, Outcome};
@@ -18,11 +17,16 @@ use crate::wire::{KeyCountRequest, PeerResponse, SlotSet};
 
 impl Coordinator {
     /// Counts the keys of a database in `slots`, as the next operation of `batch`.
-    pub(super) async fn count(&self, cluster: &Cluster, batch: &mut Batch, database: Database, slots: Range<u16>) {
-        match self.count_range(cluster, database, slots).await {
-            Ok(count) => batch.finish_operation(Outcome::Count(count), self.replica.visible_lsn()),
-            Err(failure) => batch.fail_operation(self.explain_timeout(cluster, HolderQuery::default(), failure).await),
-        }
+    pub(super) async fn count(
+        &self,
+        cluster: &Cluster,
+        batch: &mut Batch,
+        database: Database,
+        slots: Range<u16>,
+    ) -> Result<(), Failure> {
+        let count = self.count_range(cluster, database, slots).await?;
+        batch.finish_operation(Outcome::Count(count), self.replica.visible_lsn());
+        Ok(())
     }
 
     pub(in crate::coordinator) async fn count_cluster_keys(

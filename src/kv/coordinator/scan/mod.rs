@@ -28,6 +28,7 @@ use std::sync::Arc;
 use annulus_base::types::{Database, Lsn, SLOTS, Slot};
 use annulus_model::membership::ProtocolLevel;
 use annulus_model::quorum::ConsistencyLevel;
+use tokio::time::Instant;
 
 use crate::coordinator::locking::HolderQuery;
 use crate::coordinator::scan::merge::{KeyList, MergedPage, merge_pages};
@@ -109,24 +110,42 @@ impl Coordinator {
         input: &[u8],
         (database, global): (Database, GlobalRequest),
     ) {
-        let found = match global {
+        loop {
+            let begun = Instant::now();
+            let Err(failure) = self.try_cluster_global(cluster, batch, input, database, global).await else { return };
+            if let Err(failure) = self.check_progress(cluster, HolderQuery::default(), begun, failure).await {
+                return batch.fail_operation(failure);
+            }
+            batch.refresh_time(&self.replica);
+        }
+    }
+
+    /// Makes one attempt at such a request. If it returns an error, the request has no outcome yet.
+    async fn try_cluster_global(
+        &self,
+        cluster: &Cluster,
+        batch: &mut Batch,
+        input: &[u8],
+        database: Database,
+        global: GlobalRequest,
+    ) -> Result<(), Failure> {
+        let (page, position) = match global {
             GlobalRequest::Page(request) if !matches!(request.limit, PageLimit::First(_)) => {
                 let pattern = request.pattern.map(|pattern| batch.operand(pattern, input).to_vec());
-                ClusterScan::new(self, cluster, (&*batch, database), pattern).page(request).await
+                ClusterScan::new(self, cluster, (&*batch, database), pattern).page(request).await?
             }
-            GlobalRequest::RandomKey => ClusterScan::new(self, cluster, (&*batch, database), None).random_key().await,
+            GlobalRequest::RandomKey => ClusterScan::new(self, cluster, (&*batch, database), None).random_key().await?,
             GlobalRequest::Count => return self.count(cluster, batch, database, 0..SLOTS).await,
             GlobalRequest::CountRange { first, end } => return self.count(cluster, batch, database, first..end).await,
             // These concern only this node's share, or go through the agreed topology.
-            _ => return self.run_global(batch, input, (database, global)).await,
-        };
-        match found {
-            Ok((page, position)) => {
-                let outcome = batch.store_page(&page);
-                batch.finish_operation(outcome, position);
+            _ => {
+                self.run_global(batch, input, (database, global)).await;
+                return Ok(());
             }
-            Err(failure) => batch.fail_operation(self.explain_timeout(cluster, HolderQuery::default(), failure).await),
-        }
+        };
+        let outcome = batch.store_page(&page);
+        batch.finish_operation(outcome, position);
+        Ok(())
     }
 }
 

@@ -204,7 +204,6 @@ impl<'a> ScanRound<'a> {
     }
 
     fn timeout_error(&self) -> Failure {
-        ClusterStats::add(&self.cluster.stats().timeouts, 1);
         let names: Vec<String> = self.failed.iter().map(|node| self.cluster.node_name(*node)).collect();
         let silent = if names.is_empty() { String::new() } else { format!(" from {}", names.join(", ")) };
         let waited = self.begun.elapsed().as_millis();

@@ -9,7 +9,7 @@
 
 mod store;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -38,6 +38,8 @@ pub(crate) const VOTER_LOGS: u16 = 7;
 
 /// The table keeps room for this many keys after a larger batch.
 const KEPT_CAPACITY: usize = 8192;
+/// For how long the keys of a long batch are remembered: the highest request timeout.
+const RELEASED_TTL: Duration = Duration::from_secs(5);
 
 /// Whether `log` may lock databases, and queues behind other logs.
 pub(crate) fn is_global_log(log: PartitionId) -> bool {
@@ -113,6 +115,8 @@ pub(crate) struct BatchLocks {
     pub since: Instant,
     /// What the batch runs, once its executor has been asked about the locks.
     pub description: Mutex<Option<LockHolder>>,
+    /// When the batch was last known to make progress. Set only if it is long.
+    pub progress: Mutex<Option<Instant>>,
     /// Cancelled when the locks are gone.
     pub released: CancellationToken,
     /// Whether a waiter is already asking the log's leader about these locks.
@@ -132,6 +136,7 @@ impl BatchLocks {
             batch,
             since: Instant::now(),
             description: Mutex::default(),
+            progress: Mutex::default(),
             released,
             is_resolving,
             has_databases,
@@ -189,6 +194,14 @@ struct Held {
     is_stored: bool,
 }
 
+/// What a long batch had locked. A command that has waited for it may have too little time left.
+struct Released {
+    log: PartitionId,
+    at: Instant,
+    cells: HashSet<Arc<[u8]>, RandomState>,
+    databases: DatabaseSet,
+}
+
 /// The result of [`KeyLocks::acquire`].
 pub(crate) struct Acquired {
     /// For each key, whether no other log has locked it.
@@ -204,6 +217,8 @@ struct LockTable {
     logs_by_cell: HashMap<Arc<[u8]>, Logs, RandomState>,
     /// The batches that this node's executors are running.
     executing: BTreeMap<PartitionId, Sequence>,
+    /// Oldest first.
+    released: Vec<Released>,
 }
 
 type Logs = SmallVec<[PartitionId; 4]>;
@@ -297,7 +312,14 @@ impl KeyLocks {
 
     /// Counts one more period for all locks, and returns those that have lasted `periods` or more.
     pub(crate) fn age(&self, periods: u32) -> Blockers {
+        self.table.lock().released.retain(|released| released.at.elapsed() < RELEASED_TTL);
         self.all().into_iter().filter(|locks| locks.age.fetch_add(1, Ordering::Relaxed) >= periods).collect()
+    }
+
+    /// When a long batch of another log than `own_log` has last released `cell`, or any key, if that was recently.
+    pub(crate) fn last_release(&self, cell: Option<&[u8]>, own_log: Option<PartitionId>) -> Option<Instant> {
+        let had_cell = |it: &Released| cell.is_none_or(|cell| it.cells.contains(cell) || it.databases.has_cell(cell));
+        self.table.lock().released.iter().rfind(|it| Some(it.log) != own_log && had_cell(it)).map(|it| it.at)
     }
 
     /// Whether all locks of `log` are in the WAL.
@@ -319,6 +341,10 @@ impl KeyLocks {
         let mut table = self.table.lock();
         table.held.get(&log).filter(|held| Some(held.locks.batch) != keep)?;
         let held = table.held.remove(&log)?;
+        if held.locks.progress.lock().is_some() {
+            let cells = held.cells.iter().cloned().collect();
+            table.released.push(Released { log, at: Instant::now(), cells, databases: held.databases });
+        }
         for cell in held.cells {
             if let Some(mut logs) = table.logs_by_cell.remove(&cell).filter(|logs| logs.len() > 1) {
                 logs.retain(|other| *other != log);

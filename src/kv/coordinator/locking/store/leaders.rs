@@ -2,11 +2,12 @@
 
 use annulus_base::types::{NodeNumber, PartitionId};
 use annulus_model::causality::Ballot;
+use annulus_model::membership::ProtocolLevel;
 use annulus_model::ring::Topology;
 
 use crate::coordinator::locking::store::votes::NodeList;
 use crate::coordinator::{Cluster, Coordinator};
-use crate::replica::{GLOBAL_LOG, LEVEL_1_GLOBAL_LOG, VOTER_LOGS, is_voter_log, voter_log_index};
+use crate::replica::{LEVEL_1_GLOBAL_LOG, VOTER_LOGS, is_voter_log, voter_log_index};
 
 impl Coordinator {
     /// The reachable members that may lead `log`, in order of preference.
@@ -14,7 +15,11 @@ impl Coordinator {
     pub fn log_leaders(&self, log: PartitionId) -> Vec<NodeNumber> {
         match self.cluster() {
             Some(cluster) if is_voter_log(log) => {
-                let mut candidates = voter_log_candidates(&cluster.view().topology, log);
+                let mut candidates = voter_log_candidates(&cluster.view().topology);
+                // Each auxiliary log starts one candidate later.
+                let has_long_log = cluster.level() >= ProtocolLevel::LONG_LOGS;
+                let period = if has_long_log { rotated_logs(&candidates) } else { candidates.len() };
+                candidates.rotate_left(usize::from(voter_log_index(log)) % period);
                 candidates.retain(|node| *node != cluster.me() || may_lead_voter_logs(cluster));
                 cluster.rank_leaders(candidates.into_iter()).into_vec()
             }
@@ -63,14 +68,11 @@ impl Coordinator {
 }
 
 /// The replicas of partition 0 come first, so that the executor stays where it is when the protocol level rises.
-/// Each auxiliary log starts one candidate later, until [`rotated_logs`].
-pub(in crate::coordinator::locking) fn voter_log_candidates(topology: &Topology, log: PartitionId) -> NodeList {
+pub(in crate::coordinator::locking) fn voter_log_candidates(topology: &Topology) -> NodeList {
     let replicas = &topology.partition(LEVEL_1_GLOBAL_LOG).replicas;
     let mut candidates: NodeList = replicas.iter().map(|replica| replica.node).collect();
     let voters = topology.voters().iter().copied();
     candidates.extend(voters.filter(|voter| replicas.iter().all(|replica| replica.node != *voter)));
-    let first = usize::from(voter_log_index(log)) % rotated_logs(&candidates);
-    candidates.rotate_left(first);
     candidates
 }
 
@@ -81,7 +83,7 @@ pub(in crate::coordinator::locking) fn rotated_logs(candidates: &[NodeNumber]) -
 
 /// An executor needs its own replica's locks, so a quarantined node is the last resort.
 fn may_lead_voter_logs(cluster: &Cluster) -> bool {
-    let candidates = voter_log_candidates(&cluster.view().topology, GLOBAL_LOG);
+    let candidates = voter_log_candidates(&cluster.view().topology);
     let is_intact =
         |node: &NodeNumber| cluster.is_responsive(*node) && !cluster.quarantine().suspects.contains_key(node);
     cluster.is_ready()

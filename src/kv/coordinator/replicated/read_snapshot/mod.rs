@@ -186,10 +186,26 @@ impl<'a> ReadSnapshot<'a> {
     /// # Errors
     /// Fails if the keys keep changing, are too large or cannot be read.
     pub async fn read(&mut self, batch: &mut Batch) -> Result<(), ReadSnapshotError> {
-        let result = self.read_until_valid(batch).await;
-        let Err(ReadSnapshotError::Failed(failure)) = result else { return result };
-        let query = HolderQuery::of_cells(self.keys.iter().map(|key| key.cell.of(&self.cells)));
-        Err(self.coordinator.explain_timeout(self.cluster, query, failure).await.into())
+        loop {
+            let result = self.read_until_valid(batch).await;
+            let Err(ReadSnapshotError::Failed(failure)) = result else { return result };
+            let query = HolderQuery::of_cells(self.keys.iter().map(|key| key.cell.of(&self.cells)));
+            self.coordinator.check_progress(self.cluster, query, self.begun, failure).await?;
+            self.restart();
+        }
+    }
+
+    /// Forgets all reads, and starts a new request timeout.
+    fn restart(&mut self) {
+        self.time = self.coordinator.replica.clock().txn_time();
+        self.begun = Instant::now();
+        self.begun_ms = self.time.own_ms();
+        self.records.clear();
+        for key in &mut self.keys {
+            key.state = KeyState::Unread;
+            key.record = Span::default();
+            key.digest = CellDigest::default();
+        }
     }
 
     async fn read_until_valid(&mut self, batch: &mut Batch) -> Result<(), ReadSnapshotError> {

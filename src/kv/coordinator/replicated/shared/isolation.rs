@@ -3,7 +3,10 @@
 //! Such a segment waits for no lock, here or on a replica. An operation whose read would have to wait fails with [`ALONE`], and its
 //! caller runs it again. A write that is already stored is left to its caller, which sends the same record again.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
+
+use tokio::time::Instant;
 
 use crate::coordinator::cluster::Cluster;
 use crate::coordinator::replicated::SegmentRun;
@@ -17,14 +20,21 @@ pub(in crate::coordinator::replicated) const ALONE: Failure = Failure::Retry(Ret
 /// Writes that are stored, but lack the acknowledgements of replicas on which their keys are locked.
 pub(in crate::coordinator::replicated) struct LockedWrites {
     writes: PendingWrites,
-    terms: CallContext,
+    pub(in crate::coordinator::replicated) terms: CallContext,
+    /// The start of the first round that has sent them.
+    begun: Instant,
     /// Makes a leader that steps down wait for the results among them.
     pub(in crate::coordinator::replicated) update_guard: Option<Arc<()>>,
 }
 
 impl LockedWrites {
-    pub(in crate::coordinator::replicated) fn new(terms: CallContext) -> LockedWrites {
-        LockedWrites { writes: PendingWrites::default(), terms, update_guard: None }
+    pub(in crate::coordinator::replicated) fn new(terms: CallContext, begun: Instant) -> LockedWrites {
+        LockedWrites { writes: PendingWrites::default(), terms, begun, update_guard: None }
+    }
+
+    /// The operations that wait for them.
+    pub(in crate::coordinator::replicated) fn indexes(&self) -> BTreeSet<usize> {
+        self.writes.all.iter().flat_map(|write| &write.indexes).copied().collect()
     }
 
     /// Adds `write`, whose key and record lie in `bytes`.
@@ -39,7 +49,7 @@ impl LockedWrites {
 
     /// Copies the writes of the `count` operations from `first` on, and numbers those from zero.
     pub(super) fn select(&self, first: usize, count: usize) -> Option<Box<LockedWrites>> {
-        let mut selected = LockedWrites::new(self.terms);
+        let mut selected = LockedWrites::new(self.terms, self.begun);
         selected.update_guard.clone_from(&self.update_guard);
         for write in &self.writes.all {
             let indexes = write.indexes.iter().filter_map(|index| index.checked_sub(first));
@@ -51,8 +61,8 @@ impl LockedWrites {
         (!selected.writes.all.is_empty()).then(|| Box::new(selected))
     }
 
-    fn into_round(self, cluster: &Cluster) -> WriteRound<'_> {
-        WriteRound::resume(cluster, self.terms, self.writes)
+    pub(in crate::coordinator::replicated) fn into_round(self, cluster: &Cluster) -> WriteRound<'_> {
+        WriteRound::resume(cluster, self.terms, self.begun, self.writes)
     }
 }
 

@@ -1,0 +1,81 @@
+//! Lets a segment wait for as long as the work that it waits for makes progress.
+//!
+//! No round is extended, because its answers count only within one request timeout. Instead, an operation that has timed out
+//! without effect starts again, and a write that is stored is sent again.
+//!
+//! Invariant: the new timeout counts from the last progress, so a command fails one request timeout after that.
+//! Invariant: nothing starts again after a pause of this node, because its client may have given up.
+
+use tokio::time::Instant;
+
+use crate::coordinator::locking::HolderQuery;
+use crate::coordinator::replicated::SegmentRun;
+use crate::coordinator::replicated::write_round::UnfinishedWrites;
+use crate::coordinator::{CommandProgress, TIMEOUT_MARGIN};
+use crate::replica::Replica;
+
+impl SegmentRun<'_> {
+    /// Whether a client waits for this run without a deadline. A shared round leaves that to its callers.
+    fn may_restart(&self) -> bool {
+        let is_for_own_client = !self.batch.is_forwarded() && self.batch.commit_queue().is_some();
+        (is_for_own_client || self.batch.progress.is_some()) && !self.is_shared && !self.has_given_up
+    }
+
+    /// What a batch that this run waits for needs in order to start again too.
+    pub(super) fn nested_progress(&self) -> Option<CommandProgress> {
+        self.may_restart().then(|| self.batch.progress.clone().unwrap_or_else(CommandProgress::start))
+    }
+
+    /// Starts a new request timeout if the work that `operations` have waited for has made progress, and returns whether it did.
+    pub(super) async fn restart(&mut self, operations: impl Iterator<Item = usize>) -> bool {
+        let Some(progress) = self.last_progress(operations).await else {
+            self.has_given_up = true;
+            return false;
+        };
+        let replica = &self.coordinator.replica;
+        self.begun = progress;
+        self.begun_ms = replica.clock().system_time_ms().saturating_sub(progress.elapsed().as_millis() as u64);
+        if let Some(reported) = &self.batch.progress {
+            reported.record(progress);
+        }
+        self.batch.piggybacks.clear();
+        // Earlier operations may still be forwarded or planned again.
+        self.batch.refresh_time_from(replica, 0);
+        true
+    }
+
+    async fn last_progress(&mut self, operations: impl Iterator<Item = usize>) -> Option<Instant> {
+        let (options, waited) = (self.cluster.options(), self.begun.elapsed());
+        let was_suspended = self.wall_elapsed() > waited + options.max_skew + TIMEOUT_MARGIN;
+        if !self.may_restart() || was_suspended {
+            return None;
+        }
+        // The process has been paused.
+        if waited >= options.timeout * 3 / 2 {
+            return None;
+        }
+        let operations = operations.filter_map(|index| self.batch.cell(index));
+        let cells = operations.map(|it| Replica::cell(it.database, self.batch.operand(it.key, self.input)));
+        let query = HolderQuery::of_cells(cells);
+        self.coordinator.find_progress(self.cluster, query, self.begun).await
+    }
+
+    /// Sends the writes that have timed out again, for as long as the holder of their locks makes progress.
+    pub(super) async fn resend_late_writes(&mut self, unfinished: &mut UnfinishedWrites) {
+        while let Some(mut late) = unfinished.late.take() {
+            let indexes = late.indexes();
+            if !self.restart(indexes.clone().into_iter()).await {
+                return;
+            }
+            late.terms.time = self.coordinator.replica.clock().hlc_now();
+            late.terms.now = Instant::now();
+            late.terms.deadline = self.deadline();
+            let next = late.into_round(self.cluster).finish().await;
+            unfinished.failed.retain(|(index, _)| !indexes.contains(index));
+            unfinished.failed.extend(next.failed);
+            unfinished.flushed.extend(next.flushed);
+            unfinished.deposed.extend(next.deposed);
+            unfinished.late = next.late;
+        }
+    }
+}
