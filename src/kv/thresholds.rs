@@ -141,6 +141,8 @@ thresholds! {
     CoalescedAnswerBytes: 16, 32 << 10;
     /// One update searches about this much of a large hash for expired fields.
     FieldExpiryBytes: 64, 64 << 10;
+    /// The scan of a list returns the pool's thread after this many bytes. The retried search orders the rest.
+    ListScanBytes: 64 << 10, 128 << 20;
     /// A page of a streamed reply ends at this size.
     ReplyPageBytes: 16, 128 << 10;
 

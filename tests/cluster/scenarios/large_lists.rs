@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use annulus_kv::thresholds::Threshold;
+
 use crate::scenarios::key_locks_cluster::preference_list;
 use crate::scenarios::random_registers::env_number;
 use crate::sim::cluster::{Cluster, Overrides};
@@ -162,23 +164,46 @@ fn removal_writes_little_of_the_list() {
     assert!(list.bytes_of_a_removal() < 10_000);
 }
 
+/// Returns a cluster with a list of 750 KB whose leader needs `delay` for each step of a scan, another node, and an element near the end.
+fn list_with_slow_scans(nodes: usize, delay: Duration) -> (Cluster, [usize; 2], String) {
+    let mut cluster = Cluster::with_nodes(nodes, 3903, &[("collection-inline-max", "256")]);
+    cluster.world.advance(10 * SECOND);
+    cluster.suppress_health_reports();
+    let [leader, origin, _] = preference_list(&mut cluster, "list");
+    let elements: Vec<String> = (0..1500).map(|number| format!("{number:0500}")).collect();
+    for some in elements.chunks(50) {
+        assert!(cluster.ask(leader, &format!("RPUSH list {}", some.join(" "))).starts_with(':'));
+    }
+    cluster.world.advance(SECOND / 10);
+    cluster.world.slow_down(node_name(leader), delay);
+    cluster.world.advance(SECOND / 100);
+    (cluster, [leader, origin], elements[1450].clone())
+}
+
 #[test]
-fn search_that_outlasts_the_request_timeout_is_refused_without_effect() {
+fn search_outlasts_the_request_timeout_while_it_makes_progress() {
+    Threshold::ListScanBytes.set(Threshold::ListScanBytes.least());
+    let mut results = Vec::new();
     for nodes in [3, 5] {
-        let mut cluster = Cluster::with_nodes(nodes, 3903, &[("collection-inline-max", "256")]);
-        cluster.world.advance(10 * SECOND);
-        cluster.suppress_health_reports();
-        let [leader, origin, _] = preference_list(&mut cluster, "list");
-        let elements: Vec<String> = (0..1000).map(|number| format!("{number:0500}")).collect();
-        for some in elements.chunks(50) {
-            assert!(cluster.ask(leader, &format!("RPUSH list {}", some.join(" "))).starts_with(':'));
+        let (mut cluster, [leader, origin], element) = list_with_slow_scans(nodes, SECOND / 2);
+        for (node, command) in [(leader, format!("LPOS list {element}x")), (origin, format!("LREM list 1 {element}"))] {
+            let begun = cluster.world.elapsed();
+            results.push((cluster.ask(node, &command), cluster.world.elapsed() - begun));
         }
-        cluster.world.advance(SECOND / 10);
-        cluster.world.slow_down(node_name(leader), 3 * SECOND);
-        cluster.world.advance(SECOND / 100);
-        let remove = format!("LREM list 1 {}", elements[950]);
+    }
+    Threshold::ListScanBytes.set(Threshold::ListScanBytes.production());
+    for ((reply, time), expected) in results.iter().zip(["$-1\r\n", ":1\r\n"].iter().cycle()) {
+        assert!(reply == expected && *time > 3 * SECOND, "{results:?}");
+    }
+}
+
+#[test]
+fn search_without_progress_is_refused_without_effect() {
+    for nodes in [3, 5] {
+        let (mut cluster, [leader, origin], element) = list_with_slow_scans(nodes, 3 * SECOND);
+        let remove = format!("LREM list 1 {element}");
         let reply = cluster.ask(origin, &remove);
-        assert!(reply.starts_with("-TIMEOUT the list is still being searched"), "{reply}");
+        assert!(reply.starts_with("-TIMEOUT the search of the list has made no progress"), "{reply}");
         cluster.world.slow_down(node_name(leader), SECOND / 1000);
         cluster.world.advance(2 * SECOND);
         assert_eq!(cluster.ask(origin, &remove), ":1\r\n");

@@ -11,6 +11,7 @@
 //! Invariant: an answer comes from a version between two that a majority stored during the read, all three computed under
 //! one ballot from one base. Such versions derive from each other, so it was the value at some moment in between.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ use annulus_base::types::NodeNumber;
 use annulus_model::causality::{Dot, RecordView};
 use annulus_model::quorum::LiveDot;
 use annulus_storage::Fetched;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::coordinator::catch_up::catch_up_as_leader;
 use crate::coordinator::large_transfer::{OnTransfer, WriteBlocking};
@@ -31,13 +32,16 @@ use crate::replica::{Action, Applied, Failure, Outcome, ReadResult, Replica, Rep
 const IN_TRANSFER: &str =
     "the collection is being copied to a replica that has missed changes; the command was not executed";
 
-const STILL_SEARCHING: &str = "the list is still being searched; the command was not executed, repeat it to continue";
+const SEARCH_STALLED: &str = "the search of the list has made no progress; the command was not executed";
 
 /// Fetches per key after which a batch gives up: the version that it needs keeps changing.
 const MAX_FETCHES: usize = 3;
 
 /// Pause between two checks whether a copy has made progress.
 const THROTTLE_PAUSE: Duration = Duration::from_millis(2);
+
+/// How often the progress of a list scan is checked.
+const SCAN_POLL: Duration = Duration::from_millis(50);
 
 /// Which replica an update has to wait for.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -183,12 +187,27 @@ impl<'a> SegmentRun<'a> {
         Ok(())
     }
 
-    /// Fetches the `cold` chunks, with which a list scan begins. The scan goes on after the deadline, but the refusal cannot
-    /// wait for it: a node that has forwarded the command would report an unknown outcome.
-    pub(super) async fn await_list_scan(&self, cold: Vec<Vec<u8>>) -> Result<Vec<Fetched>, Failure> {
-        match timeout_at(self.deadline(), self.coordinator.fetch_first(cold)).await {
-            Ok(fetched) if !self.is_past_deadline() => fetched,
-            _ => Err(Failure::not_executed(STILL_SEARCHING)),
+    /// Fetches the `cold` chunks, with which a list scan begins, for as long as the scans make progress.
+    pub(super) async fn await_list_scan(&mut self, cold: Vec<Vec<u8>>) -> Result<Vec<Fetched>, Failure> {
+        // The segment's earlier writes would wait for the scan, and time out.
+        if self.stops_at_lock {
+            return Err(Failure::Locked);
+        }
+        let coordinator = self.coordinator;
+        let mut scanned = coordinator.replica.large_store().scanned_list_chunks();
+        let mut fetch = pin!(coordinator.fetch_first(cold));
+        loop {
+            let fetched = timeout(SCAN_POLL, &mut fetch).await;
+            if Instant::now() >= self.scan_progress.unwrap_or(self.begun) + self.cluster.options().timeout {
+                return Err(Failure::not_executed(SEARCH_STALLED));
+            }
+            let before = std::mem::replace(&mut scanned, coordinator.replica.large_store().scanned_list_chunks());
+            if scanned > before {
+                self.record_scan_progress();
+            }
+            if let Ok(fetched) = fetched {
+                return fetched;
+            }
         }
     }
 

@@ -146,11 +146,13 @@ struct SegmentRun<'a> {
     tentative_read: Option<large::TentativeRead>,
     /// Large collections that this run has fetched itself.
     collections: Vec<(OwnedKey, TransferPermit)>,
+    /// When a list scan that it has waited for last made progress, if that was after `begun`.
+    scan_progress: Option<Instant>,
     /// Whether a timeout has turned out to be final.
     has_given_up: bool,
     /// Whether it has waited for followers to catch up.
     has_repaired: bool,
-    /// Whether an operation on a locked key ends the segment instead of waiting, because earlier writes are not sent yet.
+    /// Whether an operation that needs a locked key or a list scan ends the segment instead of waiting, because earlier writes are not sent yet.
     stops_at_lock: bool,
     /// Whether this is a shared round, whose callers finish what it leaves.
     is_shared: bool,
@@ -183,6 +185,7 @@ impl<'a> SegmentRun<'a> {
             begun_ms,
             tentative_read: None,
             collections,
+            scan_progress: None,
             has_given_up: false,
             has_repaired: false,
             stops_at_lock: false,

@@ -26,6 +26,15 @@ impl SegmentRun<'_> {
         self.may_restart().then(|| self.batch.progress.clone().unwrap_or_else(CommandProgress::start))
     }
 
+    /// Records that the list scan which this run waits for has made progress.
+    pub(super) fn record_scan_progress(&mut self) {
+        if self.may_restart() {
+            let now = Instant::now();
+            self.scan_progress = Some(now);
+            self.batch.progress.iter().for_each(|reported| reported.record(now));
+        }
+    }
+
     /// Starts a new request timeout if the work that `operations` have waited for has made progress, and returns whether it did.
     pub(super) async fn restart(&mut self, operations: impl Iterator<Item = usize>) -> bool {
         let Some(progress) = self.last_progress(operations).await else {
@@ -49,6 +58,9 @@ impl SegmentRun<'_> {
         let was_suspended = self.wall_elapsed() > waited + options.max_skew + TIMEOUT_MARGIN;
         if !self.may_restart() || was_suspended {
             return None;
+        }
+        if let Some(progress) = self.scan_progress.take().filter(|progress| progress.elapsed() < options.timeout) {
+            return Some(progress);
         }
         // The process has been paused.
         if waited >= options.timeout * 3 / 2 {

@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use annulus_model::collection::list::ListEnd;
 use annulus_model::collection::list::large::count_in_chunk;
@@ -21,6 +21,7 @@ use crate::replica::key::{chunk_number, parse_chunk_key, renumber};
 use crate::replica::large::blocking::BlockingCells;
 use crate::replica::large::write::ChunkCell;
 use crate::replica::{LargeStore, Replica};
+use crate::thresholds::Threshold;
 
 /// The most scans at a time, and the most bytes in their elements.
 const MAX_SCANS: usize = 64;
@@ -29,8 +30,6 @@ const MAX_ELEMENT_BYTES: usize = 64 << 20;
 const TTL_MS: u64 = 10_000;
 /// Beyond this many changed chunks, a scan is abandoned. The scans of one list share them.
 const MAX_MARKS: usize = 1 << 18;
-/// A scan returns the pool's thread after this many bytes. The retried search orders the rest.
-const BYTES_PER_ORDER: usize = 128 << 20;
 /// The most bytes of chunks with matches that are found, or fetched, in one go.
 pub(super) const MATCH_BYTES: usize = 16 << 20;
 
@@ -99,6 +98,7 @@ pub(in crate::replica) struct ListScans {
     all: Mutex<Vec<Arc<Scan>>>,
     /// Lets writers and searches skip the lock.
     has_any: AtomicBool,
+    examined_chunks: AtomicU64,
     /// The chunk sets and numbers of the chunks that were staged under the exclusive lock since its last commit.
     staged: Mutex<BTreeSet<(u64, i64)>>,
 }
@@ -197,6 +197,11 @@ impl LargeStore {
         own_ms.max(self.hlc.last().wall_ms())
     }
 
+    /// The number of chunks that all scans have examined. They share the pool, so each of them waits for the others.
+    pub(crate) fn scanned_list_chunks(&self) -> u64 {
+        self.list_scans.examined_chunks.load(Ordering::Relaxed)
+    }
+
     /// Whether a scan begins with one of the chunks `cells`. Only [`Replica::fetch_batch`] runs it, and its search repeats
     /// until then.
     pub(crate) fn has_list_scan_for(&self, cells: &[Vec<u8>]) -> bool {
@@ -226,6 +231,7 @@ impl Replica {
                 let chunk =
                     BlockingCells(&self.engine).get(&cell).ok().and_then(|(chunk, _)| chunk).unwrap_or_default();
                 let counts = count_in_chunk(&chunk, &scan.element).ok();
+                self.large_store.list_scans.examined_chunks.fetch_add(1, Ordering::Relaxed);
                 let mut state = scan.state.lock();
                 state.findings.add_examined(number);
                 if counts.is_none_or(|(found, _)| found > 0) {
@@ -236,7 +242,11 @@ impl Replica {
                 let (found, count) = counts.unwrap_or_default();
                 (matches, elements) = (matches.saturating_sub(found), elements.saturating_sub(count));
                 bytes += cell.len() + chunk.len();
-                if matches == 0 || elements == 0 || bytes >= BYTES_PER_ORDER || match_bytes >= MATCH_BYTES {
+                if matches == 0
+                    || elements == 0
+                    || bytes >= Threshold::ListScanBytes.get()
+                    || match_bytes >= MATCH_BYTES
+                {
                     return;
                 }
             }
