@@ -178,6 +178,7 @@
 //! | the sender of a copy keeps its last page | `a_copy_resumes_after_its_connection_was_lost`, `a_lost_last_page_does_not_restart_a_copy` |
 //! | compaction spares the chunks of a copy | `compaction_spares_a_copy_until_it_is_stored_or_abandoned` |
 //! | a long copy delays no other replica's catch-up, and no write that a majority can acknowledge | `a_long_copy_does_not_hold_up_the_catch_up_of_another_replica`, `a_write_that_needs_all_replicas_does_not_hold_up_other_writes` |
+//! | commands wait for a catch-up for as long as it makes progress | `writes_wait_for_a_copy_that_their_majority_needs`, `a_returning_leader_fails_no_command_on_a_busy_collection` |
 //! | a replica yields the partition during a long catch-up, unless its sender is dead or catching up too | `a_leader_that_needs_a_copy_yields_until_it_has_caught_up`, `a_replica_does_not_yield_to_a_dead_sender`, `two_replicas_that_copy_from_each_other_do_not_both_yield` |
 //! | a reproposal that has timed out is not passed to the next replica | `after_a_fault_commands_recover_and_no_other_follower_needs_a_copy` |
 //! | a search skips no chunk that has changed since a scan examined it | `random_list_commands_survive_the_absence_of_each_replica` |

@@ -35,7 +35,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use crate::coordinator::catch_up::Goal;
-use crate::coordinator::leader::{LeaderRequest, OwnedKey};
+use crate::coordinator::leader::{LeaderRequest, OwnedKey, owned_key};
 use crate::coordinator::member_service::{CellLoader, POLLS_PER_KEY};
 use crate::coordinator::{Cluster, Coordinator};
 use crate::replica::{Failure, MergeResult, RecordOrigin, Replica, Repropose, has_delta, missing_versions, put_record};
@@ -83,7 +83,7 @@ pub(super) type TransferPermit = Arc<OwnedSemaphorePermit>;
 /// What a batch does with an update of a collection that has to be transferred first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum OnTransfer {
-    /// It waits for the repair, until its deadline.
+    /// It waits for the repair, for as long as that makes progress.
     #[default]
     Wait,
     /// It fails with [`Failure::NotFirst`], so that its sender retries it unbatched: other clients' commands share the
@@ -158,6 +158,11 @@ impl Transfers {
     /// Whether any repair is running.
     pub(super) fn has_repairs(&self) -> bool {
         self.running.load(Ordering::Relaxed) > 0
+    }
+
+    /// Whether a repair of the engine key `cell` is running.
+    pub(super) fn is_repairing(&self, cell: &[u8]) -> bool {
+        self.has_repairs() && owned_key(cell).is_some_and(|key| self.repairs.lock().contains_key(&key))
     }
 
     /// Whether writes of `key` have to wait for its repair.
@@ -319,7 +324,7 @@ impl Coordinator {
         }
         let request = LeaderRequest::CatchUp { key: key.clone(), leader: cluster.me(), header };
         let asked = self.followers(cluster, key).0.into_iter();
-        let ask = |node| self.call_with_timeout(cluster, (node, FETCH_TIMEOUT), &request).map(move |it| (node, it));
+        let ask = |node| self.call_unless_hung(cluster, node, &request, FETCH_TIMEOUT).map(move |it| (node, it));
         let mut answers: FuturesUnordered<_> = asked.map(ask).collect();
         // While the partition moves, this is a majority of both preference lists.
         let quorum = cluster.view().requirement(ConsistencyLevel::Quorum, self.replica.partition_of_cell(&cell));

@@ -307,6 +307,68 @@ fn a_copy_that_a_transaction_waits_for_runs_at_full_speed() {
     }
 }
 
+fn wait_for_a_copy(commands: &[&str]) {
+    let (mut trio, [leader, second, third]) = found(765);
+    fill(&mut trio, leader, "RPUSH {t} NEW", (200, MB / 50));
+    miss_for_long(&mut trio, third, "RPUSH {t} missed");
+    trio.world.network.limit_bandwidth(950 << 10);
+    start(&mut trio, third);
+    run_until(&mut trio, &mut [], |trio| is_copying(trio, third));
+    trio.inject(Fault::Die(second, CrashKind::Kill));
+    trio.world.advance(SECOND / 10);
+    let mut clients = Vec::from_iter(commands.iter().flat_map(|it| [leader, third].map(|node| Client::new(node, it))));
+    let begun = trio.world.elapsed();
+    run(&mut trio, &mut clients, SECOND / 20);
+    let waited = trio.world.elapsed() - begun;
+    let answers = Vec::from_iter(clients.iter().flat_map(|client| &client.answers));
+    assert!(!answers.iter().any(|answer| is_error(answer)) && waited > SECOND * 5 / 2, "{waited:?}: {answers:?}");
+    assert_eq!(trio.ask(third, "LLEN {t}"), format!(":{}\r\n", 201 + clients.len()));
+}
+
+#[test]
+fn writes_wait_for_a_copy_that_their_majority_needs() {
+    wait_for_a_copy(&["RPUSH {t} NEW"]);
+}
+
+/// The transactions keep locking the key meanwhile, without progress of their own.
+#[test]
+fn writes_and_transactions_wait_for_a_copy_together() {
+    wait_for_a_copy(&["RPUSH {t} NEW", "MULTI\nRPUSH {t} NEW\nINCR count\nEXEC"]);
+}
+
+/// Takes the leader of five collections away and back while the other nodes serve writers and readers, and returns their errors.
+fn errors_after_a_leader_returns(seed: u64) -> Vec<String> {
+    let (mut trio, [leader, second, third]) = found(seed);
+    let adds = keyed(TYPES.map(|kind| kind.add));
+    adds.iter().for_each(|add| fill(&mut trio, leader, add, (100, 1000)));
+    let commands = [adds, keyed(TYPES.map(|kind| kind.read))].concat();
+    let commands = commands.iter().map(String::as_str).chain(["MULTI\nRPUSH {t}0 NEW\nSADD {t}1 NEW\nEXEC"]);
+    let mut clients = Vec::from_iter(commands.flat_map(|it| [second, third].map(|node| Client::new(node, it))));
+    for node in [leader, second, third] {
+        trio.inject(Fault::Delay(node, (node + 1) % 3, [1, 10, 30][seed as usize % 3]));
+    }
+    let is_paused = seed.is_multiple_of(2);
+    trio.inject(if is_paused { Fault::Pause(leader, PauseKind::Process) } else { Fault::Die(leader, CrashKind::Kill) });
+    trio.world.advance(2 * SECOND);
+    let (back, end) = (trio.world.elapsed() + 2 * SECOND, trio.world.elapsed() + 7 * SECOND);
+    while trio.world.elapsed() < back {
+        step(&mut trio, &mut clients, end);
+    }
+    trio.inject(if is_paused { Fault::GoOn(leader) } else { Fault::Start(leader) });
+    run(&mut trio, &mut clients, 5 * SECOND);
+    assert_replicas_equal(&mut trio, &[leader, second, third], "LRANGE {t}0 0 -1");
+    let errors = clients.iter().flat_map(|client| &client.answers).filter(|answer| is_error(answer));
+    errors.map(|error| format!("seed {seed}: {error}")).collect()
+}
+
+#[test]
+fn a_returning_leader_fails_no_command_on_a_busy_collection() {
+    let first = env_number("ANNULUS_CLUSTER_SEED", 770);
+    let errors =
+        Vec::from_iter((first..first + env_number("ANNULUS_CLUSTER_SEEDS", 2)).flat_map(errors_after_a_leader_returns));
+    assert!(errors.is_empty(), "{errors:#?}");
+}
+
 #[test]
 fn a_long_copy_does_not_hold_up_the_catch_up_of_another_replica() {
     let (mut trio, [leader, second, third]) = found(756);
@@ -317,7 +379,9 @@ fn a_long_copy_does_not_hold_up_the_catch_up_of_another_replica() {
     let mut clients = [Client::new(leader, "RPUSH {t} NEW")];
     run_until(&mut trio, &mut clients, |trio| is_copying(trio, third));
     trio.inject(Fault::Die(second, CrashKind::Kill));
-    assert!(is_error(&trio.ask(leader, "RPUSH {t} unacknowledged")));
+    let waiting = trio.send(leader, "RPUSH {t} unacknowledged");
+    trio.world.advance(2 * SECOND);
+    assert!(!waiting.is_finished() || is_error(&trio.await_reply(&waiting).unwrap()));
     start(&mut trio, second);
     run(&mut trio, &mut clients, 3 * SECOND);
     assert!(!is_error(clients[0].answers.last().unwrap()), "{:?}", clients[0].answers);

@@ -36,6 +36,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::coordinator::catch_up::message::{SenderState, dot_of, put_chunks, put_edits};
 use crate::coordinator::catch_up::task::CatchUpTask;
+use crate::coordinator::cluster::MAX_REQUEST_TIMEOUT;
 use crate::coordinator::large_transfer::{Permits, QUEUED_FETCHES, too_many_transfers};
 use crate::coordinator::leader::OwnedKey;
 use crate::coordinator::{Cluster, Coordinator};
@@ -104,6 +105,16 @@ pub(super) struct CatchUps {
     copy_permits: Permits<COPY_PERMITS>,
     /// The time until which the bandwidth for copies is used up.
     paced_until: Mutex<Option<Instant>>,
+    progress: Mutex<Progress>,
+}
+
+/// When the catch-ups that this node runs, or sends copies to, have last made progress. A pause for bandwidth counts until its end.
+#[derive(Default)]
+struct Progress {
+    any: Option<Instant>,
+    /// By engine key. An entry outlives its catch-up, because a command that has waited for that may have too little time left.
+    by_cell: BTreeMap<Vec<u8>, Instant>,
+    pruned_at: Option<Instant>,
 }
 
 impl CatchUps {
@@ -117,6 +128,17 @@ impl CatchUps {
         let mut running = self.running.lock();
         change(&mut running);
         self.is_yielding.store(running.values().any(CatchUp::is_yielding), Ordering::Relaxed);
+    }
+
+    fn record_progress(&self, cell: &[u8], until: Instant) {
+        let mut progress = self.progress.lock();
+        progress.any = progress.any.max(Some(until));
+        let now = Instant::now();
+        if progress.pruned_at.is_none_or(|pruned_at| now >= pruned_at + MAX_REQUEST_TIMEOUT) {
+            progress.by_cell.retain(|_, last| now < *last + MAX_REQUEST_TIMEOUT);
+            progress.pruned_at = Some(now);
+        }
+        progress.by_cell.insert(cell.to_vec(), until);
     }
 
     /// Returns when the next page may be requested, after one of `bytes`. Up to a second of unused bandwidth is saved.
@@ -152,6 +174,13 @@ impl Cluster {
     /// Whether a catch-up of the engine key `cell` is running.
     pub(super) fn is_catching_up(&self, cell: &[u8]) -> bool {
         self.catch_ups().running.lock().contains_key(cell)
+    }
+
+    /// When the catch-up of the engine key `cell` has last made progress, or one behind which it may be queued.
+    pub(super) fn catch_up_progress(&self, cell: &[u8]) -> Option<Instant> {
+        let is_pending = self.is_catching_up(cell) || self.transfers().is_repairing(cell);
+        let progress = self.catch_ups().progress.lock();
+        if is_pending { progress.any } else { progress.by_cell.get(cell).copied() }
     }
 
     /// Starts to catch up with `key`, unless a catch-up of that key is running. `sources` are
@@ -240,6 +269,8 @@ impl CatchUpRequest {
             }
             CatchUpRequest::Chunks { id, chunk_set, page } => {
                 state.is_urgent |= replica.large_store().sources.is_urgent(id);
+                // The copy may keep the link so busy that its receiver cannot be asked in time.
+                cluster.catch_ups().record_progress(&cell, Instant::now());
                 let read = move || {
                     let (page, mut answer) = (replica.chunk_page((&cell, chunk_set), (id, page))?, state.encode());
                     answer.reserve(Threshold::CatchUpPageBytes.get());

@@ -134,6 +134,9 @@ impl CatchUpTask {
             match self.use_edits(if copies == 0 { self.goal } else { Goal::AtLeast(wanted) }).await? {
                 EditResult::Done(versions) => {
                     ClusterStats::add(&stats.from_edits, u64::from(copies == 0 && versions > 0));
+                    if versions > 0 {
+                        self.cluster.catch_ups().record_progress(&self.cell, Instant::now());
+                    }
                     return Ok(());
                 }
                 EditResult::Copy(..) if copies == MAX_COPIES => break,
@@ -230,6 +233,7 @@ impl CatchUpTask {
             let (state, answer) =
                 self.ask(node, CatchUpRequest::Chunks { id, chunk_set, page: number }, retry_time).await?;
             let page = Arc::new(read_chunks(&answer).map_err(|_| self.unanswered(node))?);
+            catch_ups.record_progress(&self.cell, Instant::now());
             let mut stall_timer = StallTimer::default();
             let position = loop {
                 let (replica, copy, page) = (Arc::clone(replica), Arc::clone(&copy), Arc::clone(&page));
@@ -254,6 +258,7 @@ impl CatchUpTask {
     /// Waits for the bandwidth of a page of `bytes`, and for compaction: a write stall would affect all keys.
     async fn pause_after(&self, bytes: usize) {
         let latest = Instant::now() + MAX_PACE_PAUSE;
+        self.cluster.catch_ups().record_progress(&self.cell, latest);
         if let Some(sync) = self.sync() {
             _ = timeout_at(latest, sync.await_bandwidth()).await;
         } else {
@@ -271,10 +276,15 @@ impl CatchUpTask {
         request: CatchUpRequest,
         retry_time: Duration,
     ) -> Result<(SenderState, Vec<u8>), Failure> {
+        // Any replica may have the edits, but a copy cannot change its sender.
+        let has_other_source = matches!(request, CatchUpRequest::Edits(_)) && self.sources.last() != Some(&node);
         let (cluster, request) = (&*self.cluster, LeaderRequest::Missed(self.key.clone(), request));
         let mut give_up_at = None;
         loop {
-            let answer = self.coordinator.call_with_timeout(cluster, (node, PAGE_TIMEOUT), &request).await;
+            let answer = match has_other_source {
+                true => self.coordinator.call_unless_hung(cluster, node, &request, PAGE_TIMEOUT).await,
+                false => self.coordinator.call_with_timeout(cluster, (node, PAGE_TIMEOUT), &request).await,
+            };
             if let Some((state, rest)) = answer.as_deref().and_then(SenderState::decode) {
                 self.update(|it| (it.substitute, it.bytes) = ((!state.is_busy).then_some(node), it.bytes + rest.len()));
                 ClusterStats::add(&cluster.stats().catch_ups.received_bytes, rest.len() as u64);

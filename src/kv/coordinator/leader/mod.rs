@@ -270,7 +270,7 @@ impl Coordinator {
     }
 
     /// Like [`Coordinator::call_with_timeout`], but gives up as soon as `node` hangs.
-    async fn call_unless_hung(
+    pub(super) async fn call_unless_hung(
         &self,
         cluster: &Cluster,
         node: NodeNumber,

@@ -154,7 +154,7 @@ impl HolderReport {
 }
 
 impl Coordinator {
-    /// Describes the oldest of the locks on this node, and says when work on the keys has last made progress here.
+    /// Describes the oldest of the locks on this node, and says when a batch or a catch-up has last made progress on the keys.
     pub(super) fn local_holder(&self, cluster: &Cluster, query: &HolderQuery) -> HolderReport {
         let locks = self.replica.locks();
         let mut blockers: Blockers = match &query.cells {
@@ -167,11 +167,13 @@ impl Coordinator {
         if blockers.iter().any(is_overdue) {
             return HolderReport { holder, idle: None };
         }
-        let finished = match &query.cells {
-            Some(cells) => cells.iter().filter_map(|cell| locks.last_release(Some(&cell.0), query.own_log)).max(),
+        let of_cell =
+            |cell: &Blob| locks.last_release(Some(&cell.0), query.own_log).max(cluster.catch_up_progress(&cell.0));
+        let other_work = match &query.cells {
+            Some(cells) => cells.iter().filter_map(of_cell).max(),
             None => locks.last_release(None, query.own_log),
         };
-        let progress = blockers.iter().filter_map(|it| *it.progress.lock()).chain(finished).max();
+        let progress = blockers.iter().filter_map(|it| *it.progress.lock()).chain(other_work).max();
         HolderReport { holder, idle: progress.map(|progress| progress.elapsed()) }
     }
 
@@ -212,7 +214,10 @@ impl Coordinator {
         since: Instant,
     ) -> BoxFuture<'a, Option<Instant>> {
         Box::pin(async move {
-            let is_wanted = |it: &HolderReport| it.holder.is_some() || it.progress_since(cluster, since).is_some();
+            let is_wanted = |it: &HolderReport| {
+                it.holder.as_ref().is_some_and(|holder| holder.overdue.is_some())
+                    || it.progress_since(cluster, since).is_some()
+            };
             self.find_report(cluster, query, is_wanted).await?.progress_since(cluster, since)
         })
     }
@@ -241,12 +246,12 @@ impl Coordinator {
             if !failure.is_timeout() {
                 return Err(failure);
             }
-            let is_wanted = |it: &HolderReport| it.holder.is_some() || it.progress_since(cluster, begun).is_some();
-            let report = self.find_report(cluster, query, is_wanted).await.unwrap_or_default();
-            report.progress_since(cluster, begun).ok_or_else(|| {
-                ClusterStats::add(&cluster.stats().timeouts, 1);
-                report.holder.map(|holder| blame(&holder, &failure, false)).unwrap_or(failure)
-            })
+            if let Some(progress) = self.find_progress(cluster, query.clone(), begun).await {
+                return Ok(progress);
+            }
+            ClusterStats::add(&cluster.stats().timeouts, 1);
+            let holder = self.find_holder(cluster, query).await;
+            Err(holder.map(|holder| blame(&holder, &failure, false)).unwrap_or(failure))
         })
     }
 
