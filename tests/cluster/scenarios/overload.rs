@@ -1,8 +1,10 @@
-//! Tests of peer connections that have more requests than they serve at a time.
+//! Tests of peer connections and executors that have more requests than they serve at a time.
 
 use annulus_kv::thresholds::Threshold;
 
-use crate::scenarios::key_locks_cluster::{SECOND, find_key};
+use crate::scenarios::anti_entropy::coordinator_counter;
+use crate::scenarios::key_locks_cluster::{KEY_IN_FIRST_SLOT, MS, SECOND, find_key, preference_list};
+use crate::scenarios::large_transfers::is_error;
 use crate::sim::faults::Fault;
 use crate::sim::machine::CrashKind;
 use crate::sim::trio::Trio;
@@ -27,4 +29,33 @@ fn commands_that_two_nodes_forward_to_each_other_do_not_block_their_writes() {
     drop(trio);
     Threshold::ServedBytes.set(Threshold::ServedBytes.production());
     assert_eq!(replies, [":1\r\n"; 56]);
+}
+
+/// Small batches and slow links leave the executor time for about 30 transactions a second.
+#[test]
+fn transactions_that_queue_for_longer_than_the_timeout_all_run_once() {
+    let small = [Threshold::TxnBatchKeys, Threshold::ServedRequests];
+    Threshold::TxnBatchKeys.set(4);
+    Threshold::ServedRequests.set(Threshold::ServedRequests.least());
+    let mut trio = Trio::found(6803);
+    trio.world.advance(10 * SECOND);
+    let [executor, origin, _] = preference_list(&mut trio, KEY_IN_FIRST_SLOT);
+    let txn = |client: usize| format!("MULTI\nINCR a{client}\nINCR b{client}\nEXEC");
+    (0..20).for_each(|client| drop(trio.ask(origin, &txn(1000 + client))));
+    (0..3).for_each(|node| trio.inject(Fault::Delay(node, (node + 1) % 3, 10)));
+    trio.world.advance(100 * MS);
+    let begun = trio.world.elapsed();
+    let pending = Vec::from_iter((0..130).map(|client| trio.send([executor, origin][client % 2], &txn(client))));
+    let replies = Vec::from_iter(pending.iter().map(|pending| trio.await_reply(pending).unwrap_or_default()));
+    let (time, timeouts) = (trio.world.elapsed() - begun, coordinator_counter(&mut trio, executor, "timeouts"));
+    drop(trio);
+    small.iter().for_each(|threshold| threshold.set(threshold.production()));
+    let failed = Vec::from_iter(replies.iter().filter(|reply| is_error(reply) || !reply.ends_with(":1\r\n:1\r\n")));
+    assert!(
+        failed.is_empty() && timeouts == 0,
+        "{} failed in {time:?}, {timeouts} timeouts: {:?}",
+        failed.len(),
+        failed.first()
+    );
+    assert!(time > 3 * SECOND, "the queue was short: {time:?}");
 }

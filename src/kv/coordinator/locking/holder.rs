@@ -46,6 +46,7 @@ pub struct TxnLabel {
 /// The transaction that has had the last turn on an executor.
 pub(super) struct LastTurn {
     batch: Sequence,
+    time: Instant,
     label: TxnLabel,
     /// Whether the batch has others.
     is_shared: bool,
@@ -55,7 +56,11 @@ impl Executor {
     pub(super) fn record_turn(&self, batch: Sequence, label: &TxnLabel) {
         let mut last = self.last_turn.lock();
         let is_shared = last.as_ref().is_some_and(|it| it.batch == batch && (it.is_shared || it.label != *label));
-        *last = Some(LastTurn { batch, label: label.clone(), is_shared });
+        *last = Some(LastTurn { batch, time: Instant::now(), label: label.clone(), is_shared });
+    }
+
+    pub(super) fn last_turn_time(&self) -> Option<Instant> {
+        self.last_turn.lock().as_ref().map(|last| last.time)
     }
 }
 
