@@ -9,15 +9,12 @@ use crate::config::Settings;
 use crate::server::SpillOptions;
 use crate::status::MemoryBudget;
 
-/// The free space that the spill file leaves to the store, in memtables: a little more than its disk reserve.
-const STORE_RESERVE_MEMTABLES: u64 = 8;
-
 /// Returns the options of the spill file, which shares the disk with `store`.
 pub(super) fn spill_options(settings: &Settings, store: &Options) -> SpillOptions {
     SpillOptions {
         dir: settings.text("data").into(),
         max_bytes: settings.bytes("connection-spill-max"),
-        reserve_bytes: STORE_RESERVE_MEMTABLES * store.memtable_bytes.max(store.table_bytes),
+        reserve_bytes: store.reserved_disk_bytes(),
     }
 }
 

@@ -61,6 +61,15 @@ pub(crate) fn resume_free_bytes(unit_bytes: u64) -> u64 {
     unit_bytes.saturating_mul(RESERVE_MEMTABLES) / 4 * 5
 }
 
+impl Options {
+    /// The free space that other files on the store's disk should leave: its reserve, and the margin with which it admits
+    /// values again.
+    #[must_use]
+    pub fn reserved_disk_bytes(&self) -> u64 {
+        resume_free_bytes(self.unit_bytes())
+    }
+}
+
 /// Tracks free disk space and owns the placeholder file.
 pub(crate) struct DiskReserve {
     disk: Arc<dyn Disk>,
