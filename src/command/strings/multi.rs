@@ -111,12 +111,15 @@ fn finish_mget(finishing: &mut FinishContext<'_>) -> FinishResult {
     if finishing.phase == 0 {
         finishing.reply.array(args.count() - 1);
     }
-    let mut replied = finishing.batch.phase_state().number;
+    let replied_before = finishing.batch.phase_state().number;
+    let mut replied = replied_before;
     let mut used = None;
+    let mut bytes = 0;
     for index in end - finishing.batch.phase_state().planned..end {
         match finishing.batch.outcome(index) {
             Outcome::Examined(Answer::Bytes(span), _) => {
                 used = used.or(Some(span.start as usize));
+                bytes += span.len as usize;
                 finishing.reply.bulk(finishing.batch.bytes(span));
             }
             Outcome::Examined(Answer::Integer(_), _) | Outcome::Pending => {
@@ -135,7 +138,9 @@ fn finish_mget(finishing: &mut FinishContext<'_>) -> FinishResult {
     if replied == args.count() - 1 {
         return FinishResult::Done;
     }
-    plan_part(finishing.batch, args, (finishing.session.database, PART_KEYS));
+    // In a cluster, the values that do not fit into a part are fetched from their replicas in vain.
+    let fitting = (replied - replied_before).saturating_mul(PART_BYTES) / bytes.max(1);
+    plan_part(finishing.batch, args, (finishing.session.database, fitting.clamp(1, PART_KEYS)));
     FinishResult::More
 }
 
