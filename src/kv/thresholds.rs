@@ -92,6 +92,12 @@ thresholds! {
     /// The keys that a new leader reproposes per message.
     ReproposedKeys: 1, 512;
 
+    // Memory for reads.
+    /// A read that copies no more than this needs no reservation.
+    FreeReadBytes: 16, 32 << 10;
+    /// A read gets a larger reservation only from its queue, and so starts again even if there is room.
+    UnqueuedReadBytes: 64, 256 << 20;
+
     // Transactions.
     /// A batch admits no further transaction once it has this many keys.
     TxnBatchKeys: 1, 4096;

@@ -3,15 +3,19 @@
 //! | use | admitted while | otherwise |
 //! | --- | --- | --- |
 //! | the buffers of connections | the server decides, and reports their size | the connection waits |
-//! | [`MemoryUse::Read`] | buffers and reads take less than three quarters of the limit | it waits, in order of arrival |
+//! | [`ReadClass::Long`] | buffers and such reads take less than three quarters of the limit | it waits, in order of arrival |
+//! | [`ReadClass::Short`] | such reads take less than half of the limit, and buffers less than all | likewise |
+//! | [`ReadClass::Forwarded`] | such reads take less than half of the limit | likewise |
 //! | [`MemoryUse::Session`] | sessions and transactions fit into twice the limit | it is refused |
 //! | [`MemoryUse::Txn`] | the other sessions and transactions take less than three times the limit | it is refused |
 //!
 //! The last two may be held for long, so nobody waits for them. Uses of up to [`FREE_BYTES`] touch no shared state.
 //!
-//! Invariant: a request that holds a read reservation never waits for a second one.
-//! Invariant: waiting reads cannot deadlock on their own connections' buffers, because one may go if no other has a
-//! reservation.
+//! Invariant: a request releases its read reservation before it waits for a larger one.
+//! Invariant: waiting reads cannot deadlock on their own connections' buffers, because one may go if no other of its class
+//! has a reservation.
+//! Invariant: nodes cannot deadlock on each other's reservations. A client's request may wait for a forwarded command, which
+//! has its own class and is not forwarded again. Replicas and executors wait for none.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -21,6 +25,7 @@ use tokio::sync::{Mutex, Notify};
 use tokio::time::{Instant, timeout_at};
 
 use crate::replica::Failure;
+use crate::thresholds::Threshold;
 
 /// Each use may take this much without being counted.
 pub const FREE_BYTES: usize = 32 << 10;
@@ -38,11 +43,22 @@ impl From<NoMemory> for Failure {
     }
 }
 
+/// The reads that share a queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReadClass {
+    /// Those of this node's clients that need a small part of the limit.
+    Short,
+    /// The others of this node's clients.
+    Long,
+    /// Those of commands that other nodes have forwarded.
+    Forwarded,
+}
+
 /// What a [`Reservation`] is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemoryUse {
-    /// The values that a read copies on their way to its reply.
-    Read,
+    /// The records and values that a read or an update copies on their way to its reply.
+    Read(ReadClass),
     /// What a connection keeps between its commands, such as its name and subscriptions.
     Session,
     /// The replies and messages of a transaction, or the Lua memory of a script.
@@ -65,16 +81,39 @@ pub struct ClientMemoryStats {
 pub struct ClientMemory {
     limit: usize,
     buffer_bytes: AtomicUsize,
-    read_bytes: AtomicUsize,
+    reads: [ReadQueue; 3],
     state_bytes: AtomicUsize,
-    /// The number of reads that wait.
-    waiting: AtomicUsize,
-    /// Their queue. It contains the time at which the last one was admitted.
-    queue: Mutex<Option<Instant>>,
-    /// Wakes the first of them.
-    released: Notify,
     waits: AtomicU64,
     refusals: AtomicU64,
+}
+
+/// The reads of one class.
+#[derive(Debug, Default)]
+struct ReadQueue {
+    /// The sum of their reservations.
+    bytes: AtomicUsize,
+    /// The number of those that wait.
+    waiting: AtomicUsize,
+    /// They wait for this lock, in order of arrival.
+    last_admission: Mutex<Option<Instant>>,
+    /// Wakes the first of them.
+    released: Notify,
+}
+
+impl ReadQueue {
+    fn bytes(&self) -> usize {
+        self.bytes.load(Ordering::SeqCst)
+    }
+
+    fn has_waiters(&self) -> bool {
+        self.waiting.load(Ordering::SeqCst) > 0
+    }
+
+    fn wake(&self) {
+        if self.has_waiters() {
+            self.released.notify_one();
+        }
+    }
 }
 
 impl ClientMemory {
@@ -98,11 +137,12 @@ impl ClientMemory {
         self.buffer_bytes.load(Ordering::SeqCst)
     }
 
-    /// Whether buffers and reads take three quarters of the limit.
+    /// Whether buffers and the reads of this node's clients take three quarters of the limit.
     #[inline]
     #[must_use]
     pub fn is_scarce(&self) -> bool {
-        self.buffer_bytes() + self.read_bytes.load(Ordering::SeqCst) >= self.limit - self.limit / 4
+        let read_bytes = self.queue(ReadClass::Short).bytes() + self.queue(ReadClass::Long).bytes();
+        self.buffer_bytes() + read_bytes >= self.limit - self.limit / 4
     }
 
     /// Records that the buffers of a connection have changed their size.
@@ -111,7 +151,9 @@ impl ClientMemory {
         if after > before {
             self.buffer_bytes.fetch_add(after - before, Ordering::SeqCst);
         } else if after < before {
-            self.release(&self.buffer_bytes, before - after);
+            self.buffer_bytes.fetch_sub(before - after, Ordering::SeqCst);
+            self.queue(ReadClass::Short).wake();
+            self.queue(ReadClass::Long).wake();
         }
     }
 
@@ -125,15 +167,21 @@ impl ClientMemory {
         }
     }
 
-    fn release(&self, counter: &AtomicUsize, bytes: usize) {
-        counter.fetch_sub(bytes, Ordering::SeqCst);
-        if self.waiting.load(Ordering::SeqCst) > 0 {
-            self.released.notify_one();
-        }
+    #[inline]
+    fn queue(&self, class: ReadClass) -> &ReadQueue {
+        &self.reads[class as usize]
     }
 
-    fn has_room_to_read(&self) -> bool {
-        !self.is_scarce() || self.read_bytes.load(Ordering::SeqCst) == 0 && self.buffer_bytes() / 3 < self.limit
+    /// Whether a read that has reserved `own_bytes` may take more.
+    fn has_room_to_read(&self, class: ReadClass, own_bytes: usize) -> bool {
+        let others = self.queue(class).bytes() - own_bytes;
+        let buffers = self.buffer_bytes();
+        let is_only_one = others == 0 && buffers / 3 < self.limit;
+        match class {
+            ReadClass::Short => others < self.limit / 2 && buffers < self.limit || is_only_one,
+            ReadClass::Long => others + buffers < self.limit - self.limit / 4 || is_only_one,
+            ReadClass::Forwarded => others < self.limit / 2,
+        }
     }
 
     fn refuse(&self) -> NoMemory {
@@ -144,19 +192,23 @@ impl ClientMemory {
     /// Waits for a reservation of `bytes` for reading, until `deadline` at most.
     pub(super) async fn await_read(
         self: &Arc<Self>,
+        class: ReadClass,
         bytes: usize,
         deadline: Option<Instant>,
     ) -> Result<Reservation, NoMemory> {
-        let mut reservation = Reservation::new(self, MemoryUse::Read);
+        let mut reservation = Reservation::new(self, MemoryUse::Read(class));
         if reservation.try_grow(bytes).is_ok() {
             return Ok(reservation);
         }
-        let (_waiter, arrived) = (Waiter::new(self), Instant::now());
+        self.waits.fetch_add(1, Ordering::Relaxed);
+        let queue = self.queue(class);
+        let _waiter = Waiter::new(queue);
+        let arrived = Instant::now();
         let admission = async {
-            let mut last_admission = self.queue.lock().await;
+            let mut last_admission = queue.last_admission.lock().await;
             let stalled_at = last_admission.map_or(arrived, |last| last.max(arrived)) + MAX_STALL;
-            while !self.has_room_to_read() {
-                timeout_at(stalled_at, self.released.notified()).await.ok()?;
+            while !self.has_room_to_read(class, 0) {
+                timeout_at(stalled_at, queue.released.notified()).await.ok()?;
             }
             *last_admission = Some(Instant::now());
             reservation.grow(bytes);
@@ -171,13 +223,12 @@ impl ClientMemory {
 }
 
 /// Counts a waiting read until it is dropped.
-struct Waiter<'a>(&'a ClientMemory);
+struct Waiter<'a>(&'a ReadQueue);
 
 impl<'a> Waiter<'a> {
-    fn new(memory: &'a ClientMemory) -> Waiter<'a> {
-        memory.waits.fetch_add(1, Ordering::Relaxed);
-        memory.waiting.fetch_add(1, Ordering::SeqCst);
-        Waiter(memory)
+    fn new(queue: &'a ReadQueue) -> Waiter<'a> {
+        queue.waiting.fetch_add(1, Ordering::SeqCst);
+        Waiter(queue)
     }
 }
 
@@ -207,41 +258,56 @@ impl Reservation {
     /// # Errors
     /// There is no room now. The reservation is unchanged.
     pub fn try_grow(&mut self, bytes: usize) -> Result<(), NoMemory> {
-        if bytes <= self.bytes.max(FREE_BYTES) {
+        let free_bytes = if matches!(self.purpose, MemoryUse::Read(_)) { 0 } else { FREE_BYTES };
+        if bytes <= self.bytes.max(free_bytes) {
             return Ok(());
         }
         let memory = &*self.memory;
         let others = || memory.state_bytes.load(Ordering::SeqCst) - self.bytes;
-        let is_next = || memory.waiting.load(Ordering::SeqCst) == 0 && memory.has_room_to_read();
         match self.purpose {
-            MemoryUse::Read if self.is_empty() && !is_next() => return Err(NoMemory),
+            MemoryUse::Read(class) if !self.may_read_now(class, bytes) => return Err(NoMemory),
             MemoryUse::Session if (others() + bytes).div_ceil(2) > memory.limit => return Err(memory.refuse()),
             MemoryUse::Txn if others() / 3 >= memory.limit => return Err(memory.refuse()),
-            MemoryUse::Read | MemoryUse::Session | MemoryUse::Txn => self.grow(bytes),
+            MemoryUse::Read(_) | MemoryUse::Session | MemoryUse::Txn => self.grow(bytes),
         }
         Ok(())
+    }
+
+    fn may_read_now(&self, class: ReadClass, bytes: usize) -> bool {
+        let is_next = self.bytes > 0 || !self.memory.queue(class).has_waiters();
+        is_next && bytes <= Threshold::UnqueuedReadBytes.get() && self.memory.has_room_to_read(class, self.bytes)
     }
 
     /// Releases what the reservation has beyond `bytes`.
     pub fn shrink_to(&mut self, bytes: usize) {
         if bytes < self.bytes {
-            self.memory.release(self.counter(), self.bytes - bytes);
+            self.counter().fetch_sub(self.bytes - bytes, Ordering::SeqCst);
+            self.bytes = bytes;
+            if let MemoryUse::Read(class) = self.purpose {
+                self.memory.queue(class).wake();
+            }
+        }
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(super) fn purpose(&self) -> MemoryUse {
+        self.purpose
+    }
+
+    /// Makes the reservation cover at least `bytes`, even if there is no room.
+    pub(super) fn grow(&mut self, bytes: usize) {
+        if bytes > self.bytes {
+            self.counter().fetch_add(bytes - self.bytes, Ordering::SeqCst);
             self.bytes = bytes;
         }
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.bytes == 0
-    }
-
-    fn grow(&mut self, bytes: usize) {
-        self.counter().fetch_add(bytes - self.bytes, Ordering::SeqCst);
-        self.bytes = bytes;
-    }
-
     fn counter(&self) -> &AtomicUsize {
         match self.purpose {
-            MemoryUse::Read => &self.memory.read_bytes,
+            MemoryUse::Read(class) => &self.memory.queue(class).bytes,
             MemoryUse::Session | MemoryUse::Txn => &self.memory.state_bytes,
         }
     }
@@ -261,6 +327,7 @@ mod tests {
     use futures_util::FutureExt as _;
     use tokio::time::Instant;
 
+    use super::ReadClass::{Forwarded, Long, Short};
     use super::{ClientMemory, FREE_BYTES, MAX_STALL, MemoryUse, NoMemory, Reservation};
 
     const MB: usize = 1 << 20;
@@ -271,14 +338,15 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn large_reads_wait_in_order_and_small_ones_do_not() {
+    async fn long_reads_wait_in_order_and_short_ones_do_not_wait_for_them() {
         let memory = ClientMemory::new(4 * MB);
-        let mut holder = reserve(&memory, MemoryUse::Read, 3 * MB).unwrap();
-        let (mut first, mut second) = (pin!(memory.await_read(3 * MB, None)), pin!(memory.await_read(MB, None)));
+        let mut holder = reserve(&memory, MemoryUse::Read(Long), 3 * MB).unwrap();
+        let (mut first, mut second) =
+            (pin!(memory.await_read(Long, 3 * MB, None)), pin!(memory.await_read(Long, MB, None)));
         assert!(first.as_mut().now_or_never().is_none() && second.as_mut().now_or_never().is_none());
-        assert!(reserve(&memory, MemoryUse::Read, FREE_BYTES).is_ok() && holder.try_grow(5 * MB).is_ok());
+        assert!(reserve(&memory, MemoryUse::Read(Short), FREE_BYTES).is_ok() && holder.try_grow(5 * MB).is_ok());
         drop(holder);
-        assert!(reserve(&memory, MemoryUse::Read, MB).is_err(), "a new read does not overtake");
+        assert!(reserve(&memory, MemoryUse::Read(Long), MB).is_err(), "a new read does not overtake");
         assert!(second.as_mut().now_or_never().is_none());
         let first = first.await.unwrap();
         assert!(second.as_mut().now_or_never().is_none());
@@ -291,15 +359,33 @@ mod tests {
     async fn full_buffers_admit_one_read_at_a_time_and_a_stall_fails_all() {
         let memory = ClientMemory::new(4 * MB);
         memory.resize_buffers(0, 5 * MB);
-        let only = memory.await_read(MB, None).await.unwrap();
+        let only = memory.await_read(Long, MB, None).await.unwrap();
         let begun = Instant::now();
-        assert!(memory.await_read(MB, Some(begun + MAX_STALL / 2)).await.is_err());
+        assert!(memory.await_read(Long, MB, Some(begun + MAX_STALL / 2)).await.is_err());
         assert_eq!(begun.elapsed(), MAX_STALL / 2);
         drop(only);
         memory.resize_buffers(5 * MB, 12 * MB);
-        let (first, second) = tokio::join!(memory.await_read(MB, None), memory.await_read(MB, None));
+        let (first, second) = tokio::join!(memory.await_read(Long, MB, None), memory.await_read(Long, MB, None));
         assert!(first.is_err() && second.is_err());
         assert_eq!((begun.elapsed(), memory.stats().refusals), (MAX_STALL / 2 + MAX_STALL, 3));
+    }
+
+    #[test]
+    fn read_grows_only_while_the_others_leave_room() {
+        let memory = ClientMemory::new(4 * MB);
+        let [mut first, mut second] = [(); 2].map(|()| reserve(&memory, MemoryUse::Read(Long), MB).unwrap());
+        assert!(first.try_grow(10 * MB).is_ok() && second.try_grow(2 * MB).is_err());
+        drop(first);
+        assert!(second.try_grow(10 * MB).is_ok());
+    }
+
+    #[test]
+    fn forwarded_reads_wait_only_for_each_other() {
+        let memory = ClientMemory::new(4 * MB);
+        let _of_clients = [Short, Long].map(|class| reserve(&memory, MemoryUse::Read(class), 4 * MB).unwrap());
+        memory.resize_buffers(0, 20 * MB);
+        let _first = reserve(&memory, MemoryUse::Read(Forwarded), 2 * MB).unwrap();
+        assert!(reserve(&memory, MemoryUse::Read(Forwarded), MB).is_err());
     }
 
     #[test]

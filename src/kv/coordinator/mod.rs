@@ -54,7 +54,7 @@ pub use batch::{
 };
 pub use broadcast::TxnMessages;
 pub use catch_up::CatchUpStats;
-pub use client_memory::{ClientMemory, ClientMemoryStats, FREE_BYTES, MemoryUse, NoMemory, Reservation};
+pub use client_memory::{ClientMemory, ClientMemoryStats, FREE_BYTES, MemoryUse, NoMemory, ReadClass, Reservation};
 pub use cluster::{Cluster, ClusterOptions, ClusterParts, ClusterStats, ClusterView, Members, PendingResponse};
 
 #[cfg(test)]

@@ -25,6 +25,26 @@ impl Body {
     pub(super) fn with_order(self, order: Order) -> Body {
         if let Body::Large(bytes, _) = self { Body::Large(bytes, order) } else { self }
     }
+
+    /// Makes it a large body that keeps `guard`, unless it fits into a fragment.
+    pub(super) fn with_guard(self, guard: impl Send + 'static) -> Body {
+        if self.len() <= Threshold::FragmentBytes.get() {
+            return self;
+        }
+        Body::Large(Bytes::from_owner(GuardedBody { body: self, _guard: guard }), Order::Any)
+    }
+}
+
+/// A body, and something that is dropped together with it.
+struct GuardedBody<T> {
+    body: Body,
+    _guard: T,
+}
+
+impl<T> AsRef<[u8]> for GuardedBody<T> {
+    fn as_ref(&self) -> &[u8] {
+        &self.body
+    }
 }
 
 impl From<Vec<u8>> for Body {

@@ -66,6 +66,12 @@ impl PeerMessage {
         PeerMessage { body: self.body.with_order(Order::Any), ..self }
     }
 
+    /// Keeps `guard` until the last fragment of this response is sent. A response that fits into one drops it at once.
+    #[must_use]
+    pub fn with_guard(self, guard: impl Send + 'static) -> Self {
+        PeerMessage { body: self.body.with_guard(guard), ..self }
+    }
+
     /// Creates a cold response with a payload in the encoding of `topic`.
     #[must_use]
     pub fn cold_answer(topic: u8, bytes: &[u8]) -> Self {

@@ -4,14 +4,17 @@
 //! Invariant: commands on one key take effect in order.
 //!
 //! Invariant: each target gets one message, which bounds the replies buffered here. Commands left without a reply, because it did not
-//! fit or because an earlier command was redirected, run later in pipeline order.
+//! fit, because there is no memory for it or because an earlier command was redirected, run later in pipeline order.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use annulus_base::types::{Args, Slot, slot_of};
-use annulus_kv::coordinator::ExecMode;
+use annulus_kv::coordinator::{
+    ClientMemory, ExecMode, FREE_BYTES, ForwardReplies, ForwardRetry, MemoryUse, Reservation,
+};
 use foldhash::fast::FixedState;
 use futures_util::future::{join, join_all};
 use tokio::time::Instant;
@@ -84,6 +87,19 @@ impl ParallelGroup {
     }
 }
 
+impl RemoteShare {
+    /// Reserves memory for `replies` while they wait for those of other targets. If there is none, drops those of reads.
+    fn reserve(&self, memory: &Arc<ClientMemory>, replies: &mut ForwardReplies) -> Option<Reservation> {
+        let bytes: usize = replies.iter().flatten().map(|reply| reply.bytes.len()).sum();
+        // The local commands may have to wait for a read reservation, so this must not be one.
+        let mut reservation = (bytes > FREE_BYTES).then(|| Reservation::new(memory, MemoryUse::Session))?;
+        if reservation.try_grow(bytes).is_err() && self.target.repeat == ForwardRetry::IfSlow {
+            replies.clear();
+        }
+        Some(reservation)
+    }
+}
+
 impl Connection {
     /// Runs all commands of `group` and writes their replies in pipeline order.
     pub(super) async fn run_parallel(
@@ -98,11 +114,13 @@ impl Connection {
         let (reactor, planned, sent) = (Rc::clone(&self.reactor), work.batch.arena_bytes(), Instant::now());
         let BufferSet { input, spans, entries, batch, .. } = &mut *work;
         let (input, session) = (&**input, &self.session);
-        let remote = remote.iter().map(async |RemoteShare { target, commands }| {
+        let remote = remote.iter().map(async |share| {
+            let RemoteShare { target, commands } = share;
             let args = commands.iter().map(|index| Args::new(input, &spans[entries[*index].spans.clone()]));
             let mut outbound: Vec<_> = args.map(|args| target.command(session, args)).collect();
-            let replies = reactor.forward(target.destination(None), &mut outbound).await;
-            commands.iter().copied().zip(replies)
+            let mut replies = reactor.forward(target.destination(None), &mut outbound).await;
+            let reservation = share.reserve(reactor.services.coordinator.client_memory(), &mut replies);
+            (commands.iter().copied().zip(replies), reservation)
         });
         let local = async {
             if let Some(until) = local_end.filter(|until| batch.done() < *until) {
@@ -110,6 +128,7 @@ impl Connection {
             }
         };
         let (replies, ()) = join(join_all(remote), local).await;
+        let (replies, _reservations): (Vec<_>, Vec<_>) = replies.into_iter().unzip();
         let mut replies: BTreeMap<usize, _> = replies.into_iter().flatten().collect();
         let (mut next, mut window) = (commands.start, usize::MAX);
         while next < commands.end {

@@ -5,6 +5,7 @@
 //! Invariant: the commands that run are a prefix of the message. It ends when the replies reach [`Threshold::FrameBytes`],
 //! or after a request timeout, and the sender sends the rest again if it is still waiting. Nothing runs if the message is that late.
 
+use std::mem::take;
 use std::ops::Range;
 use std::pin::pin;
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use std::time::Duration;
 
 use annulus_base::types::{Args, Lsn, NodeNumber, Span};
 use annulus_env::Clock;
-use annulus_kv::coordinator::{Batch, CommandProgress, CommitQueue, ExecMode, Receipt, TIMEOUT_MARGIN};
+use annulus_kv::coordinator::{Batch, BatchMemory, CommandProgress, CommitQueue, ExecMode, Receipt, TIMEOUT_MARGIN};
 use annulus_kv::peer::IncomingRequest;
 use annulus_kv::replica::{Failure, Fingerprint};
 use annulus_kv::thresholds::Threshold;
@@ -99,6 +100,8 @@ struct Response {
     /// The WAL position that must be durable before the response is sent.
     position: Lsn,
     writes: bool,
+    /// The reservations for the replies, which last until the response is sent.
+    memory: BatchMemory,
 }
 
 impl Response {
@@ -232,6 +235,7 @@ impl ForwardedService {
             is_traced: false,
             position: Lsn(0),
             writes: false,
+            memory: BatchMemory::default(),
         };
         // A command with a user or a trace is always sent alone. Among others it is an unknown command.
         let without_header;
@@ -256,7 +260,7 @@ impl ForwardedService {
         if let Some(reason) = stopped {
             refuse_rest(&mut response.items, commands.len(), Refusal::bare(reason));
         }
-        let Response { mut items, position, writes, .. } = response;
+        let Response { mut items, position, writes, memory, .. } = response;
         if writes && !self.commit.is_durable(position) {
             self.commit.throttle().await;
         }
@@ -268,7 +272,7 @@ impl ForwardedService {
         if writes && backpressure::is_needed(&self.services.coordinator) {
             Box::pin(backpressure::delay_forwarded(&self.services.coordinator, deadline)).await;
         }
-        items.finish()
+        if memory.is_empty() { items.finish() } else { items.finish().with_guard(memory) }
     }
 
     /// When the sender gives up. The message carries the time that was left when it was sent, but that is counted from when it is
@@ -368,7 +372,7 @@ impl ForwardedService {
         stopped
     }
 
-    /// Publishes the messages of a finished batch, and adds its writes to `response`.
+    /// Publishes the messages of a finished batch, and adds its writes and reservations to `response`.
     async fn end_group(&self, batch: &mut Batch, response: &mut Response) {
         // A failure is detected again before the response is sent.
         if batch.has_messages() && self.commit.wait(batch.position()).await.is_ok() {
@@ -376,6 +380,7 @@ impl ForwardedService {
         }
         response.position = response.position.max(batch.position());
         response.writes |= batch.writes();
+        response.memory = batch.take_memory();
     }
 
     /// Whether the sender takes a long command back. It does for those of a client's pipeline, which ask for no verdict.
@@ -384,12 +389,13 @@ impl ForwardedService {
     }
 
     /// Creates a batch. With `expected`, its command runs only if the key still has that fingerprint.
-    fn new_batch(&self, expected: Option<WatchedFingerprint>, response: &Response) -> Batch {
+    fn new_batch(&self, expected: Option<WatchedFingerprint>, response: &mut Response) -> Batch {
         let mut batch = Batch::default();
         batch.clear(self.services.coordinator.replica().clock().now_at(self.clock.monotonic()));
         batch.set_commit_queue(&self.commit);
         batch.allow_rerouting();
         batch.mark_forwarded(response.progress.clone());
+        batch.set_memory(take(&mut response.memory));
         if let Some(WatchedFingerprint { hash, newest }) = expected {
             batch.expect_unchanged(Fingerprint { hash, newest });
         }

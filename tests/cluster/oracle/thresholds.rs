@@ -6,13 +6,14 @@ use crate::oracle::mix::{Feature, Mix};
 use crate::sim::faults::Rng;
 
 /// With these, a command may take a round trip for each of its keys.
-const ROUND_TRIP_THRESHOLDS: [Threshold; 6] = [
+const ROUND_TRIP_THRESHOLDS: [Threshold; 7] = [
     Threshold::GrantBytes,
     Threshold::ReleaseBytes,
     Threshold::SegmentOperations,
     Threshold::SegmentReadBytes,
     Threshold::SegmentWrittenBytes,
     Threshold::FlowWindowBytes,
+    Threshold::UnqueuedReadBytes,
 ];
 
 /// The thresholds that a seed has shrunk on this thread. Dropping it restores them.

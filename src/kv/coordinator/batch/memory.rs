@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use crate::coordinator::client_memory::{ClientMemory, FREE_BYTES, MemoryUse, NoMemory, Reservation};
+use crate::coordinator::client_memory::{ClientMemory, FREE_BYTES, MemoryUse, NoMemory, ReadClass, Reservation};
 use crate::coordinator::{Batch, Cluster, Coordinator};
 use crate::thresholds::Threshold;
 
@@ -18,6 +18,8 @@ use crate::thresholds::Threshold;
 const COPIES: usize = 2;
 /// A read whose reply may have any size reserves this fraction of the limit.
 const LONG_READ_DIVISOR: usize = 8;
+/// A reservation of up to this fraction of the limit does not wait behind larger ones.
+const SHORT_READ_DIVISOR: usize = 64;
 
 /// The reservations of a batch, which last until its replies have left memory.
 #[derive(Default)]
@@ -35,6 +37,13 @@ impl BatchMemory {
     /// reservation only keeps a waiting read from going ahead as if it were the only one.
     pub fn shrink_read(&mut self) {
         self.read.iter_mut().for_each(|read| read.shrink_to(1));
+    }
+
+    /// Whether there is no reservation.
+    #[inline]
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.read.is_none() && self.txn.is_none()
     }
 
     /// Lets waiting reads go ahead.
@@ -62,13 +71,14 @@ impl Batch {
     #[inline]
     #[must_use]
     pub fn has_large_results(&self, mark: BatchMark) -> bool {
-        self.arena_bytes() > mark.arena_bytes + FREE_BYTES
+        self.arena_bytes() > mark.arena_bytes + Threshold::FreeReadBytes.get()
     }
 
     /// Whether a segment's results since `mark` are large on average, or exceed a segment, which takes a large value.
     fn has_large_value(&self, mark: BatchMark) -> bool {
         let operations = self.done().saturating_sub(mark.done).max(1);
-        let small_bytes = (operations * FREE_BYTES).min(Threshold::SegmentReadBytes.get() + FREE_BYTES);
+        let free_bytes = Threshold::FreeReadBytes.get();
+        let small_bytes = (operations * free_bytes).min(Threshold::SegmentReadBytes.get() + free_bytes);
         self.arena_bytes() > mark.arena_bytes + small_bytes
     }
 
@@ -90,6 +100,12 @@ impl Batch {
         take(&mut self.memory)
     }
 
+    /// Takes over the reservations of an earlier batch of the same request.
+    #[inline]
+    pub fn set_memory(&mut self, memory: BatchMemory) {
+        self.memory = memory;
+    }
+
     /// Reserves `bytes` in total for the replies and messages of the running transaction.
     ///
     /// # Errors
@@ -109,10 +125,31 @@ impl Batch {
 
     /// Reserves memory for a value of `bytes`. Otherwise the caller must drop it, and the next operation waits.
     fn reserve_for_read(&mut self, memory: &Arc<ClientMemory>, bytes: usize) -> bool {
-        let reservation = self.memory.read.get_or_insert_with(|| Reservation::new(memory, MemoryUse::Read));
-        let is_reserved = reservation.try_grow(COPIES * bytes).is_ok();
+        let is_reserved = self.try_reserve(memory, COPIES * bytes).is_ok();
         self.memory.missing_bytes = if is_reserved { 0 } else { COPIES * bytes };
         is_reserved
+    }
+
+    fn try_reserve(&mut self, memory: &Arc<ClientMemory>, bytes: usize) -> Result<(), NoMemory> {
+        let purpose = MemoryUse::Read(self.read_class(memory, bytes));
+        if let Some(read) = self.memory.read.as_mut().filter(|read| read.purpose() == purpose || read.bytes() >= bytes)
+        {
+            return read.try_grow(bytes);
+        }
+        let mut read = Reservation::new(memory, purpose);
+        read.try_grow(bytes)?;
+        self.memory.read = Some(read);
+        Ok(())
+    }
+
+    fn read_class(&self, memory: &ClientMemory, bytes: usize) -> ReadClass {
+        if self.is_forwarded {
+            ReadClass::Forwarded
+        } else if bytes <= memory.limit() / SHORT_READ_DIVISOR {
+            ReadClass::Short
+        } else {
+            ReadClass::Long
+        }
     }
 
     /// Reserves memory for the results since `mark`, or undoes them. Results that cannot be undone stay without one.
@@ -149,9 +186,8 @@ impl Coordinator {
 
     /// Prepares a command for running again as a transaction. If it has read large values, its reply may be far larger.
     pub fn reserve_long_read(&self, batch: &mut Batch) {
-        if let Some(read) = batch.memory.read.as_mut().filter(|read| !read.is_empty()) {
-            // A reservation for reading that is not empty always grows.
-            _ = read.try_grow(self.client_memory.limit() / LONG_READ_DIVISOR);
+        if let Some(read) = &mut batch.memory.read {
+            read.grow(self.client_memory.limit() / LONG_READ_DIVISOR);
         }
     }
 
@@ -186,7 +222,10 @@ impl Coordinator {
         // The answer has to reach the sender of a forwarded command before that gives up.
         let cluster = self.cluster().filter(|_| batch.is_forwarded);
         let deadline = cluster.map(|cluster| Instant::now() + cluster.options().timeout * 3 / 4);
-        match self.client_memory.await_read(take(&mut batch.memory.missing_bytes), deadline).await {
+        // Doubling bounds how often a read of values that keep growing starts again.
+        let held_bytes = batch.memory.read.take().map_or(0, |read| read.bytes());
+        let bytes = take(&mut batch.memory.missing_bytes).max(2 * held_bytes);
+        match self.client_memory.await_read(batch.read_class(&self.client_memory, bytes), bytes, deadline).await {
             Ok(reservation) => batch.memory.read = Some(reservation),
             Err(error) => {
                 let end = batch.reads_end(batch.done(), until);
