@@ -97,6 +97,12 @@ thresholds! {
     FreeReadBytes: 16, 32 << 10;
     /// A read gets a larger reservation only from its queue, and so starts again even if there is room.
     UnqueuedReadBytes: 64, 256 << 20;
+    /// A replica sends no larger value, and ends its answer at this size, unless the coordinator has reserved more.
+    UnreservedAnswerBytes: 16, 128 << 10;
+    /// A larger value is left out for a read that does not need it.
+    UnneededValueBytes: 0, 256;
+    /// A round or an answer ends once it has left out this many bytes of values, which may have come from disk.
+    OutlinedBytes: 16, 32 << 20;
 
     // Transactions.
     /// A batch admits no further transaction once it has this many keys.

@@ -122,6 +122,7 @@ impl BufferSet {
     #[inline]
     pub(super) fn begin(&mut self, now: Moment) {
         self.batch.clear(now);
+        self.batch.use_client_memory();
         self.entries.clear();
         self.slow.clear();
         (self.replies, self.batch_bytes) = (0, None);

@@ -113,6 +113,8 @@
 //! | older log: nothing is purged past a logged record | `round_does_not_close_past_the_txn_log` |
 //! | **4 Reads** | |
 //! | a value is stored on R replicas before it is returned | `value_once_read_survives_its_writer`, `read_value_is_never_lost_by_later_reads`, `quorum_reads_are_monotonic` |
+//! | a record without its value is never merged or written back | `outline_is_the_result_only_of_equal_responses_to_a_read_that_needs_no_value`, `read_that_needs_no_value_repairs_with_the_whole_value` |
+//! | forwarded commands do not wait for the memory of a node's own clients | `nodes_that_forward_to_each_other_do_not_wait_for_each_others_memory` |
 //! | an "ignored" answer does not count as stored | `ignored_write_back_goes_to_another_member` |
 //! | expiry is evaluated by the greatest clock, and the greatest version wins, expired or not | `winner_expired_by_the_latest_clock_hides_its_sibling`, `replaced_value_stays_hidden_after_expiry` |
 //! | GET, SET and DEL at QUORUM are linearizable | `registers_are_linearizable_under_faults` |

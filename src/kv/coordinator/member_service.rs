@@ -6,7 +6,8 @@
 //! Invariant: a key that a transaction has locked is read only after the release. A write of it is stored at once, but
 //! acknowledged only after the release. In a shared message, both are refused as locked instead.
 //! Invariant: an answer exceeds [`Threshold::FrameBytes`] by at most one record; further records are refused as busy and
-//! requested again.
+//! requested again. For a [limited](ReadExtent::Limited) read, the answer ends at that limit already. A replica thus needs
+//! no reservation: it buffers little, or what the coordinator has reserved.
 //!
 //! Requests from an epoch other than [`MemberService::epoch`] are not refused here: the message dispatcher does that
 //! for all kinds.
@@ -25,7 +26,7 @@ use crate::coordinator::replicated::RelayedWrites;
 use crate::coordinator::{Cluster, CommitQueue, Coordinator, FETCH_KEYS, StallTimer};
 use crate::peer::CallContext;
 use crate::planted::Bug;
-use crate::replica::{Blockers, Failure, MergeResult, ReadResult, RecordOrigin, Replica, has_delta, put_record};
+use crate::replica::{Blockers, Failure, MergeResult, ReadResult, RecordOrigin, Replica, has_delta, put_limited};
 use crate::thresholds::Threshold;
 use crate::wire::WriteOrigin::{Fresh, Hint, HintRelay, ReadRepair, Relay};
 use crate::wire::{
@@ -245,9 +246,7 @@ impl MemberService {
                 }
                 has_promised = true;
             }
-            if matches!(item.extent, ReadExtent::Record | ReadExtent::Header)
-                && batch.body_bytes() >= Threshold::FrameBytes.get()
-            {
+            if loader.is_answer_full(item.extent, batch.body_bytes()) {
                 batch.push(&ReadAnswer::Refused(Refusal::bare(RefusalReason::Busy)));
                 continue;
             }
@@ -259,6 +258,7 @@ impl MemberService {
                     batch.push(&LOCKED_READ);
                     continue;
                 }
+                loader.drop_large_fetch();
                 let Ok(waited) = Box::pin(self.coordinator.await_readable(&cell, deadline_of(frame))).await else {
                     batch.push(&ReadAnswer::Refused(Refusal::bare(RefusalReason::Busy)));
                     continue;
@@ -293,6 +293,7 @@ impl MemberService {
                 return refusal_message(RefusalReason::Busy, &failure.to_string());
             }
         }
+        drop(loader);
         // An empty read asks only for the time.
         if !cell.is_empty() && replica.has_flushed_after(frame.header.epoch) {
             return refusal_message(RefusalReason::OtherEpoch, "this node has applied a later flush");
@@ -374,7 +375,7 @@ impl MemberService {
                 Err(failure) => batch.push(&WriteAnswer::Refused(refusal_for(&failure, &failure.to_string()))),
             }
         }
-        drop(stalled_message);
+        drop((stalled_message, loader));
         relayed.send(&self.cluster, || self.relay_context());
         if !self.commit.is_durable(written) {
             self.commit.throttle().await;
@@ -470,11 +471,32 @@ pub(super) struct CellLoader<'a> {
     fetched: Vec<Fetched>,
     /// Remaining polls for overtaken deltas. Limited because other items wait for the same answer.
     polls_left: usize,
+    /// The size of the values that its answers have left out.
+    outlined_bytes: usize,
 }
 
 impl<'a> CellLoader<'a> {
     pub(super) fn new(coordinator: &'a Coordinator) -> Self {
-        CellLoader { coordinator, fetched: Vec::new(), polls_left: POLLS_PER_MESSAGE }
+        CellLoader { coordinator, fetched: Vec::new(), polls_left: POLLS_PER_MESSAGE, outlined_bytes: 0 }
+    }
+
+    /// Frees the records from disk unless they are small. Call it before a wait, because nobody has reserved memory for them.
+    pub(super) fn drop_large_fetch(&mut self) {
+        if self.fetched.iter().map(Fetched::value_bytes).sum::<usize>() > Threshold::FreeReadBytes.get() {
+            self.fetched = Vec::new();
+        }
+    }
+
+    /// Whether an answer of `bytes` takes no further item of this extent.
+    fn is_answer_full(&self, extent: ReadExtent, bytes: usize) -> bool {
+        match extent {
+            ReadExtent::Context | ReadExtent::RecordDigest => false,
+            ReadExtent::Record | ReadExtent::Header => bytes >= Threshold::FrameBytes.get(),
+            ReadExtent::Limited(limit) => {
+                bytes >= limit.max(Threshold::UnreservedAnswerBytes.get()).min(Threshold::FrameBytes.get())
+                    || self.outlined_bytes >= Threshold::OutlinedBytes.get()
+            }
+        }
     }
 
     /// Passes the record of `cell` to the callback. Returns the position that must be durable before the record is
@@ -508,18 +530,25 @@ impl<'a> CellLoader<'a> {
     ) -> Result<Lsn, Failure> {
         let replica = self.coordinator.replica();
         let (floor, mut record) = (replica.gc().floor(partition), Vec::new());
+        let mut value_bytes = 0;
         let position;
         match extent {
             ReadExtent::Record => (record, position) = self.read_with_elements(cell, upcoming).await?,
-            ReadExtent::Header => {
-                position = self.read(cell, upcoming, &mut |found| put_record(found, &mut record)).await?
+            ReadExtent::Header | ReadExtent::Limited(_) => {
+                let limit = if let ReadExtent::Limited(limit) = extent { limit } else { usize::MAX };
+                let put = &mut |found: &RecordView<'_>| value_bytes = put_limited(found, limit, &mut record);
+                position = self.read(cell, upcoming, put).await?;
             }
-            _ => {
+            ReadExtent::Context | ReadExtent::RecordDigest => {
                 let emit = &mut |record: &RecordView<'_>| batch.push(&DigestEncoder { record: *record, floor, extent });
                 return self.read(cell, upcoming, emit).await;
             }
         }
-        batch.push(&ReadAnswer::Record { floor, fence: replica.advertised_fence(partition), record: &record });
+        self.outlined_bytes += value_bytes;
+        batch.push(&match value_bytes {
+            0 => ReadAnswer::Record { floor, fence: replica.advertised_fence(partition), record: &record },
+            _ => ReadAnswer::Outline { floor, value_bytes, record: &record },
+        });
         Ok(position)
     }
 

@@ -38,6 +38,7 @@ mod locked;
 mod locks;
 mod newest;
 mod operation;
+mod outline;
 mod overlay;
 mod ownership;
 mod quarantine;
@@ -105,6 +106,7 @@ pub use operation::{
     Action, Answer, AnswerError, Change, Current, Draft, Effect, Examine, Existed, Fingerprint, Found, Inputs, Operand,
     Operation, Outcome, PageLimit, PageRequest, Params, Reach, StringView,
 };
+pub(crate) use outline::put_limited;
 pub(crate) use overlay::{
     Attempt, BatchWrites, ChunkFetch, ChunkRequest, FirstMicro, KeyListing, LockedKey, MissingListing, Overlay,
     ReadCoverage, ValueFetches, large_versions_hash,

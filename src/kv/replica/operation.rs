@@ -110,6 +110,15 @@ pub enum Action {
     Change(Change, Params),
 }
 
+impl Action {
+    /// Whether the action may use the stored value, and not only its versions, type, size and expiry.
+    #[inline]
+    #[must_use]
+    pub fn needs_value(&self) -> bool {
+        !matches!(self, Action::Stat | Action::Fingerprint)
+    }
+}
+
 /// Computes a new value from the current one, under the key's lock.
 pub type Change = fn(Option<Current<'_>>, &Inputs<'_>, &mut Draft<'_>) -> Effect;
 

@@ -2,10 +2,10 @@
 //! and digests or records for its reads.
 //!
 //! ```text
-//! item    +-----------------------------+-------------+-------------+---------------+
-//!         | extent, bits 0-3; BALLOT 16 | database u8 | [ballot 16] | key, prefixed |
-//!         +-----------------------------+-------------+-------------+---------------+
-//!                                                       if BALLOT: the ballot to promise
+//! item    +-----------------------------+-------------+-------------+-----------------+---------------+
+//!         | extent, bits 0-3; BALLOT 16 | database u8 | [ballot 16] | [limit, varint] | key, prefixed |
+//!         +-----------------------------+-------------+-------------+-----------------+---------------+
+//!                                                       if BALLOT     if extent 8
 //! answer  +----+
 //!         | 0  |                                                       there is no record
 //!         +----+-----------+---------------+--------------------------+
@@ -20,7 +20,9 @@
 //!         | 5  | as 2, but count x (actor, time, expiry, source)      |   a version was computed; zeros where one was not
 //!         +----+-----------+------------------------------------------+
 //!         | 6  | ballot 16, the greater one already promised; no data |
-//!         +----+------------------------------------------------------+
+//!         +----+-----------+---------------+--------------------------+
+//!         | 8  | floor u64 | size, varint  | outline, prefixed        |   values of that size are left out
+//!         +----+-----------+---------------+--------------------------+
 //! source  time and actor of the base, ballot
 //! ballot  two u64
 //! expiry  milliseconds since the Unix epoch, all ones if the version has none
@@ -51,22 +53,25 @@ const REFUSED: u8 = 4;
 const SOURCED: u8 = 5;
 const DEPOSED: u8 = 6;
 const HEADER: u8 = 7;
+const LIMITED: u8 = 8;
 
 /// Flag next to the extent: a ballot follows.
 const BALLOT: u8 = 16;
 
 /// How much of a record is requested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[repr(u8)]
 pub enum ReadExtent {
     /// Only the causal context, for a write that will supersede it.
-    Context = CONTEXT,
+    Context,
     /// The context and the dots and expiries of the versions, for comparing replicas and for DEL.
-    RecordDigest = DIGEST,
+    RecordDigest,
     /// The whole record.
-    Record = RECORD,
+    Record,
     /// The record without the elements of large collections.
-    Header = HEADER,
+    Header,
+    /// Like `Header`, but an outline if the record has a value of more than this many bytes. Needs
+    /// [`LIMITED_READS`](annulus_model::membership::ProtocolLevel::LIMITED_READS).
+    Limited(usize),
 }
 
 /// A read of one cell.
@@ -87,10 +92,20 @@ impl EncodeItem for ReadItem<'_> {
 
     #[inline]
     fn put(&self, out: &mut Vec<u8>) {
-        out.push(self.extent as u8 | if self.ballot.is_some() { BALLOT } else { 0 });
+        let extent = match self.extent {
+            ReadExtent::Context => CONTEXT,
+            ReadExtent::RecordDigest => DIGEST,
+            ReadExtent::Record => RECORD,
+            ReadExtent::Header => HEADER,
+            ReadExtent::Limited(_) => LIMITED,
+        };
+        out.push(extent | if self.ballot.is_some() { BALLOT } else { 0 });
         out.push(self.database.0);
         if let Some(ballot) = self.ballot {
             put_ballot(out, Some(ballot));
+        }
+        if let ReadExtent::Limited(bytes) = self.extent {
+            put_varint(out, bytes as u64);
         }
         put_bytes(out, self.key);
     }
@@ -100,15 +115,16 @@ impl<'a> DecodeItem<'a> for ReadItem<'a> {
     #[inline]
     fn take(reader: &mut Reader<'a>) -> Result<Self, WireError> {
         let first = reader.u8()?;
+        let database = read_stored_database(reader)?;
+        let ballot = if first & BALLOT != 0 { Some(read_ballot(reader)?) } else { None };
         let extent = match first & !BALLOT {
             CONTEXT => ReadExtent::Context,
             DIGEST => ReadExtent::RecordDigest,
             RECORD => ReadExtent::Record,
             HEADER => ReadExtent::Header,
+            LIMITED => ReadExtent::Limited(read_size(reader)?),
             _ => return Err(WireError::value("extent of a read", first)),
         };
-        let database = read_stored_database(reader)?;
-        let ballot = if first & BALLOT != 0 { Some(read_ballot(reader)?) } else { None };
         Ok(ReadItem { extent, database, key: reader.prefixed()?, ballot })
     }
 }
@@ -129,6 +145,15 @@ pub enum ReadAnswer<'a> {
         /// The encoded record.
         record: &'a [u8],
     },
+    /// The record without the values that exceed the limit of the read.
+    Outline {
+        /// The purge floor.
+        floor: Time,
+        /// The size of those values.
+        value_bytes: usize,
+        /// The encoded outline.
+        record: &'a [u8],
+    },
     /// The read was refused.
     Refused(Refusal<'a>),
     /// The read was refused, because the replica has promised this greater ballot.
@@ -147,6 +172,12 @@ impl EncodeItem for ReadAnswer<'_> {
                 out.push(RECORD);
                 put_u64(out, floor.0);
                 put_u64(out, fence.0);
+                put_bytes(out, record);
+            }
+            ReadAnswer::Outline { floor, value_bytes, record } => {
+                out.push(LIMITED);
+                put_u64(out, floor.0);
+                put_varint(out, *value_bytes as u64);
                 put_bytes(out, record);
             }
             ReadAnswer::Refused(refusal) => {
@@ -184,6 +215,11 @@ impl<'a> DecodeItem<'a> for ReadAnswer<'a> {
                 let (floor, fence) = (read_time(reader)?, read_time(reader)?);
                 ReadAnswer::Record { floor, fence, record: reader.prefixed()? }
             }
+            LIMITED => ReadAnswer::Outline {
+                floor: read_time(reader)?,
+                value_bytes: read_size(reader)?,
+                record: reader.prefixed()?,
+            },
             REFUSED => ReadAnswer::Refused(Refusal::take(reader)?),
             DEPOSED => ReadAnswer::Deposed(read_ballot(reader)?),
             other => return Err(WireError::value("read response", other)),
@@ -303,6 +339,11 @@ impl EncodeItem for DigestEncoder<'_> {
             }
         }
     }
+}
+
+/// Reads a number of bytes. No record is longer than `u32::MAX`.
+fn read_size(reader: &mut Reader<'_>) -> Result<usize, WireError> {
+    Ok(reader.varint()?.min(u32::MAX.into()) as usize)
 }
 
 fn put_dot(out: &mut Vec<u8>, dot: Dot) {

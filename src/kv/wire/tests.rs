@@ -364,6 +364,21 @@ fn requests_round_trip() {
 }
 
 #[test]
+fn limited_reads_match_their_bytes_and_round_trip() {
+    let item = ReadItem { extent: ReadExtent::Limited(300), database: Database(2), key: b"k", ballot: None };
+    let frame = received(&batch(MessageKind::Read, |out| out.push(&item)));
+    assert_eq!(frame.body[2..], [8, 2, 0xac, 2, 1, b'k']);
+    let Ok(PeerRequest::Read(items)) = PeerRequest::decode(&frame) else { panic!("no read") };
+    assert_eq!(Vec::from_iter(items), [item]);
+
+    let outline = ReadAnswer::Outline { floor: Time(5), value_bytes: 301, record: b"r" };
+    let frame = received(&batch(MessageKind::ReadAnswer, |out| out.push(&outline)));
+    assert_eq!(frame.body[2..], [8, 5, 0, 0, 0, 0, 0, 0, 0, 0xad, 2, 1, b'r']);
+    let Ok(PeerResponse::Read(items)) = PeerResponse::decode(&frame) else { panic!("no answer") };
+    assert_eq!(Vec::from_iter(items), [outline]);
+}
+
+#[test]
 fn responses_round_trip() {
     let of = |name: &str| received(&answers().into_iter().find(|(known, _)| *known == name).expect("known").1);
     let frame = of("read-answer");

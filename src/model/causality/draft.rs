@@ -116,6 +116,13 @@ impl<'a> RecordDraft<'a> {
         }
     }
 
+    /// Replaces the version that has the dot of `replacement`.
+    pub fn replace_version(&mut self, replacement: Version<'a>) {
+        if let Some(version) = self.versions.iter_mut().find(|version| version.dot == replacement.dot) {
+            *version = replacement;
+        }
+    }
+
     /// Turns the version `dot` into a delete marker, because all its contents have expired on every replica.
     pub fn mark_deleted(&mut self, dot: Dot) {
         if let Some(version) = self.versions.iter_mut().find(|version| version.dot == dot) {

@@ -66,6 +66,8 @@ impl ProtocolLevel {
     pub const SHARED_MESSAGES: ProtocolLevel = ProtocolLevel(3);
     /// The receiver of a forwarded command times it out, and the sender waits while the receiver shows signs of life.
     pub const FORWARD_PROGRESS: ProtocolLevel = ProtocolLevel(3);
+    /// A read can limit the size of the values that a replica sends.
+    pub const LIMITED_READS: ProtocolLevel = ProtocolLevel(3);
     /// No member forwards a lone `DEL` as an update.
     pub const DELETES_IN_TXNS: ProtocolLevel = ProtocolLevel(3);
     /// Replicas compare digests of the elements of large collections.

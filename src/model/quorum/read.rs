@@ -8,6 +8,10 @@
 //! done      repair the remaining stale members, and late responders, in the background
 //! ```
 //!
+//! A member may answer with an *outline*: its record without the large values. That counts as a digest. It is the result only
+//! if the read needs no value and all responses are equal; otherwise the member is asked again.
+//!
+//! Invariant: an outline is never merged or written back.
 //! Invariant: the result is durably stored by as many members of each list as the level requires. A member that ignored
 //! the write does not count.
 //!
@@ -49,6 +53,7 @@ enum ReadPhase {
 struct MemberResponse {
     digest: Option<CellDigest>,
     record: Option<Record>,
+    outline: Option<Record>,
 }
 
 /// The state machine of one quorum read.
@@ -74,6 +79,8 @@ pub struct ReadQuorum {
     sent: MemberSet,
     /// Whether the read only merges, without read repair.
     skips_repair: bool,
+    /// Whether an outline may be the result.
+    accepts_outline: bool,
 }
 
 impl ReadQuorum {
@@ -96,6 +103,7 @@ impl ReadQuorum {
             up_to_date: none,
             sent: none,
             skips_repair: false,
+            accepts_outline: false,
         }
     }
 
@@ -103,6 +111,11 @@ impl ReadQuorum {
     #[must_use]
     pub fn without_repair(self) -> Self {
         ReadQuorum { skips_repair: true, ..self }
+    }
+
+    /// Lets an outline be the result, for a read that needs no value.
+    pub fn accept_outline(&mut self) {
+        self.accepts_outline = true;
     }
 
     /// Whether all members of the quorum store the merged record.
@@ -150,6 +163,15 @@ impl ReadQuorum {
         self.add_response(index, digest, Some(response_in.record))
     }
 
+    /// Handles a member's outline, sent in `epoch` instead of its record. Later requests for a record need the whole one.
+    pub fn on_outline(&mut self, from: NodeNumber, epoch: Epoch, response: RecordResponse) -> QuorumAction {
+        let is_new = |index: &usize| epoch == self.epoch && self.responses[*index].record.is_none();
+        let Some(index) = self.requirement.index_of(from).filter(is_new) else { return QuorumAction::Wait };
+        let digest = CellDigest::from_record(&response.record.view(), response.floor, response.hlc);
+        self.responses[index].outline = Some(response.record);
+        self.add_response(index, digest, None)
+    }
+
     /// Offers a newer record of a member of the quorum. If it includes all responses, it replaces that member's
     /// response and nothing more is fetched. Otherwise returns `None`.
     pub fn refresh_record(&mut self, from: NodeNumber, response_in: RecordResponse) -> Option<QuorumAction> {
@@ -160,7 +182,8 @@ impl ReadQuorum {
         {
             return None;
         }
-        self.responses[index] = MemberResponse { digest: Some(digest), record: Some(response_in.record) };
+        self.responses[index] =
+            MemberResponse { digest: Some(digest), record: Some(response_in.record), outline: None };
         self.fetching = MemberSet::EMPTY;
         Some(self.compare())
     }
@@ -354,7 +377,7 @@ impl ReadQuorum {
     }
 
     fn request(&mut self, node: NodeNumber) -> QuorumRequest {
-        let has_record = self.responses.iter().any(|response| response.record.is_some());
+        let has_record = self.responses.iter().any(|response| response.record.is_some() || response.outline.is_some());
         let form = if has_record || !self.fetching.is_empty() { ResponseForm::Digest } else { ResponseForm::Record };
         if let Some(index) = self.requirement.index_of(node) {
             self.asked.insert(index);
@@ -376,8 +399,19 @@ impl ReadQuorum {
         for class in &needed {
             if let Some(index) = class.iter().find(|index| self.responses[*index].record.is_some()) {
                 records.push(index);
-            } else if class.intersection(self.fetching).is_empty() {
-                asks.extend(class.iter().next().and_then(|index| self.requirement.nodes().get(index).copied()));
+                continue;
+            }
+            let outlined = class.iter().find(|index| self.responses[*index].outline.is_some());
+            let is_enough = self.accepts_outline && *class == self.responders;
+            if let Some(outline) = outlined.filter(|_| is_enough).and_then(|index| self.responses[index].outline.take())
+            {
+                self.skips_repair = true;
+                return self.finish_merge(outline);
+            }
+            if class.intersection(self.fetching).is_empty() {
+                // The sender of an outline was chosen as the nearest.
+                let source = outlined.or_else(|| class.iter().next());
+                asks.extend(source.and_then(|index| self.requirement.nodes().get(index).copied()));
             }
         }
         if records.len() < needed.len() {
@@ -420,7 +454,7 @@ impl ReadQuorum {
         members.iter().filter_map(|index| Some((index, self.responses.get(index)?.digest.as_ref()?)))
     }
 
-    fn merge(&self, records: &[usize]) -> Result<(Record, CellDigest), DraftError> {
+    fn merge(&self, records: &[usize]) -> Result<Record, DraftError> {
         let mut merged: Option<Record> = None;
         for record in records.iter().filter_map(|index| self.responses.get(*index)?.record.as_ref()) {
             merged = Some(match merged {
@@ -429,18 +463,17 @@ impl ReadQuorum {
                 Some(merged) => merge(&merged.view(), &record.view(), PurgeBounds::default())?.plan.to_record(),
             });
         }
-        let record = merged.expect("a level is met by at least one answer");
-        let floor = self.digests(self.responders).map(|(_, digest)| digest.floor).max().unwrap_or_default();
-        let digest = CellDigest::from_record(&record.view(), floor, Time::ZERO);
-        Ok((record, digest))
+        Ok(merged.expect("a level is met by at least one answer"))
     }
 
-    fn finish_merge(&mut self, merged: (Record, CellDigest)) -> QuorumAction {
+    fn finish_merge(&mut self, record: Record) -> QuorumAction {
+        let floor = self.digests(self.responders).map(|(_, digest)| digest.floor).max().unwrap_or_default();
+        let merged = CellDigest::from_record(&record.view(), floor, Time::ZERO);
         let everyone = self.requirement.all_members();
-        let holding = self.digests(everyone).filter(|(_, digest)| digest.includes(&merged.1));
+        let holding = self.digests(everyone).filter(|(_, digest)| digest.includes(&merged));
         let up_to_date = holding.fold(MemberSet::EMPTY, |set, (index, _)| set.union(MemberSet::single(index)));
         self.up_to_date = up_to_date;
-        self.merged = Some(merged);
+        self.merged = Some((record, merged));
         if self.skips_repair {
             self.phase = ReadPhase::Done;
             return QuorumAction::Done(NodeList::new());

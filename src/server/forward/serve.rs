@@ -395,6 +395,7 @@ impl ForwardedService {
         batch.set_commit_queue(&self.commit);
         batch.allow_rerouting();
         batch.mark_forwarded(response.progress.clone());
+        batch.use_client_memory();
         batch.set_memory(take(&mut response.memory));
         if let Some(WatchedFingerprint { hash, newest }) = expected {
             batch.expect_unchanged(Fingerprint { hash, newest });

@@ -322,6 +322,7 @@ impl Reactor {
         let mut batch = Box::<Batch>::default();
         batch.clear(coordinator.replica().clock().now_at(self.clock.monotonic()));
         batch.set_commit_queue(&self.commit);
+        batch.use_client_memory();
         batch.set_levels(ConsistencyLevels { read: level, write: level });
         for command in commands.iter().filter(|command| !command.resolved.command.flags.has(CommandFlags::PUBSUB)) {
             for index in command.resolved.command.key_indexes(command.args) {

@@ -10,10 +10,10 @@ use tokio::task::yield_now;
 use tokio::time::Instant;
 
 use crate::command::{CommandFlags, CommandRole};
-use crate::server::pipeline::command::ExecContext;
+use crate::server::pipeline::command::{ExecContext, ParsedCommand};
 use crate::server::scripts::ScriptRuntime;
 use crate::server::txn::cause::{FailureCause, OnFailure};
-use crate::server::txn::keys::{txn_keys, uses_databases};
+use crate::server::txn::keys::{command_keys, selected_database, touches_keys, uses_databases};
 use crate::server::txn::policy::COMMAND_TOO_LARGE;
 use crate::server::txn::route::ClusterTxn;
 use crate::server::txn::runner::{Abort, Txn, TxnOutcome};
@@ -37,20 +37,22 @@ pub(super) fn is_read_only(txn: ClusterTxn<'_>) -> bool {
     })
 }
 
-impl ExecContext<'_> {
+impl<'a> ExecContext<'a> {
     /// Runs a read-only transaction without locks. Returns `None`, with nothing done, if an executor has to run it.
     pub(super) async fn run_read_only(&mut self, txn: ClusterTxn<'_>, scripting: &ScriptRuntime) -> Option<TxnOutcome> {
-        let services = self.services;
         let database = self.session.database;
-        let keys = txn_keys(database, txn.commands, txn.watched);
         let mut reader = ReadOnlyTxn {
-            snapshot: ReadSnapshot::new(&services.coordinator, txn.levels.read, &keys)?,
+            snapshot: self.snapshot_for(txn)?,
             txn: txn.begin(scripting),
             counted_until: 0,
             lookups: LookupCounts::default(),
             errors: Vec::new(),
         };
-        let outcome = match reader.run(self).await {
+        let result = reader.run(self).await;
+        if result.is_err() {
+            self.batch.release_read_memory();
+        }
+        let outcome = match result {
             Ok(outcome) => {
                 reader.snapshot.count_success();
                 // The caller repeats each SELECT for the connection.
@@ -69,6 +71,46 @@ impl ExecContext<'_> {
         };
         self.session.levels.end_next();
         Some(outcome)
+    }
+
+    /// Returns a snapshot of the declared and the watched keys of `txn`.
+    fn snapshot_for(&mut self, txn: ClusterTxn<'_>) -> Option<ReadSnapshot<'a>> {
+        let mut with_values = Vec::with_capacity(txn.commands.len());
+        let mut without_values = Vec::from_iter(txn.watched.iter().map(|watched| (watched.database, &*watched.key)));
+        let mut database = self.session.database;
+        let mut previous = None;
+        for command in txn.commands {
+            database = selected_database(command).unwrap_or(database);
+            if !touches_keys(command) {
+                continue;
+            }
+            // A wrong guess only costs another attempt, and pipelines mostly repeat one command.
+            let needs_values = match previous {
+                Some((index, needs_values)) if index == command.resolved.index => needs_values,
+                _ => self.needs_values(command),
+            };
+            previous = Some((command.resolved.index, needs_values));
+            let keys = if needs_values { &mut with_values } else { &mut without_values };
+            keys.extend(command_keys(database, command.resolved.command, command.args));
+        }
+        let services = self.services;
+        let mut snapshot = ReadSnapshot::new(&services.coordinator, txn.levels.read, &with_values)?;
+        snapshot.add_without_values(&without_values);
+        Some(snapshot)
+    }
+
+    /// Whether the first operations of `command` need the values of their keys.
+    fn needs_values(&mut self, command: &ParsedCommand<'_>) -> bool {
+        if command.is_script() {
+            return true;
+        }
+        let start = Savepoint::new(self);
+        let was_isolated = std::mem::replace(&mut self.is_isolated, true);
+        let mut operations = self.plan(command.resolved, command.args).unwrap_or_default();
+        self.is_isolated = was_isolated;
+        let needs_values = operations.any(|index| self.batch.cell(index).is_some_and(|it| it.action.needs_value()));
+        start.roll_back(self);
+        needs_values
     }
 }
 

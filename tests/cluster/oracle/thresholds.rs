@@ -6,7 +6,7 @@ use crate::oracle::mix::{Feature, Mix};
 use crate::sim::faults::Rng;
 
 /// With these, a command may take a round trip for each of its keys.
-const ROUND_TRIP_THRESHOLDS: [Threshold; 7] = [
+const ROUND_TRIP_THRESHOLDS: [Threshold; 9] = [
     Threshold::GrantBytes,
     Threshold::ReleaseBytes,
     Threshold::SegmentOperations,
@@ -14,6 +14,8 @@ const ROUND_TRIP_THRESHOLDS: [Threshold; 7] = [
     Threshold::SegmentWrittenBytes,
     Threshold::FlowWindowBytes,
     Threshold::UnqueuedReadBytes,
+    Threshold::UnreservedAnswerBytes,
+    Threshold::OutlinedBytes,
 ];
 
 /// The thresholds that a seed has shrunk on this thread. Dropping it restores them.

@@ -42,6 +42,7 @@ pub(crate) mod large_clusters;
 pub(crate) mod large_collections;
 mod large_lists;
 mod large_locks;
+mod large_reads;
 mod large_releases;
 mod large_strings;
 pub(crate) mod large_transfers;

@@ -3,11 +3,15 @@
 //! The size of a value is known only once it has been read. A read that gets no reservation for it is therefore undone,
 //! waits without its value, and runs again. So each reactor has at most one unreserved value at a time.
 //!
-//! Invariant: only reads are undone or wait, and only between segments, when the batch has no lock.
+//! In a cluster, a read round also reserves memory for the records that it collects. It leaves the operations that get none,
+//! updates too, to a later segment (`replicated/read_round`).
+//!
+//! Invariant: only reads are undone. An operation waits only between segments, when the batch has no lock.
 
 use std::mem::take;
 use std::sync::Arc;
 
+use annulus_storage::Fetched;
 use tokio::time::Instant;
 
 use crate::coordinator::client_memory::{ClientMemory, FREE_BYTES, MemoryUse, NoMemory, ReadClass, Reservation};
@@ -28,8 +32,6 @@ pub struct BatchMemory {
     txn: Option<Reservation>,
     /// The size of the reservation that the next operation has to wait for, or zero.
     missing_bytes: usize,
-    /// Whether the caller waits for that, so that a read round may defer even its first read.
-    may_defer: bool,
 }
 
 impl BatchMemory {
@@ -60,6 +62,13 @@ pub struct BatchMark {
 }
 
 impl Batch {
+    /// Makes the read rounds of a client's batch reserve memory. The node's own work does not, because those who hold
+    /// reservations may be waiting for it.
+    #[inline]
+    pub fn use_client_memory(&mut self) {
+        self.uses_client_memory = true;
+    }
+
     /// Marks the position before the next operation.
     #[inline]
     #[must_use]
@@ -116,18 +125,44 @@ impl Batch {
         reservation.try_grow(bytes.next_multiple_of(FREE_BYTES))
     }
 
-    /// Reserves memory for a record that a read round keeps. Returns `false` if the round has to defer its read.
+    /// Reserves memory for values of `bytes` in total. Returns `false` if the caller must drop them.
     #[inline]
-    pub(in crate::coordinator) fn reserve_record(&mut self, memory: &Arc<ClientMemory>, bytes: usize) -> bool {
-        let may_defer = || self.memory.may_defer && self.receipt.is_none() && !self.writes();
-        bytes <= FREE_BYTES || !may_defer() || self.reserve_for_read(memory, bytes)
+    pub(in crate::coordinator) fn reserve_values(&mut self, memory: &Arc<ClientMemory>, bytes: usize) -> bool {
+        self.kept_value_bytes + bytes <= Threshold::FreeReadBytes.get()
+            || self.try_reserve(memory, self.reservation_for(bytes)).is_ok()
     }
 
-    /// Reserves memory for a value of `bytes`. Otherwise the caller must drop it, and the next operation waits.
-    fn reserve_for_read(&mut self, memory: &Arc<ClientMemory>, bytes: usize) -> bool {
-        let is_reserved = self.try_reserve(memory, COPIES * bytes).is_ok();
-        self.memory.missing_bytes = if is_reserved { 0 } else { COPIES * bytes };
-        is_reserved
+    /// The size of the values for which the batch has a reservation.
+    pub(in crate::coordinator) fn reserved_value_bytes(&self) -> usize {
+        self.memory.read.as_ref().map_or(0, |read| read.bytes() / COPIES).saturating_sub(self.kept_value_bytes)
+    }
+
+    /// Makes the next operation wait for a reservation for values of this size, or for none.
+    #[inline]
+    pub(in crate::coordinator) fn set_missing_values(&mut self, bytes: Option<usize>) {
+        self.memory.missing_bytes = bytes.map_or(0, |bytes| self.reservation_for(bytes));
+    }
+
+    /// The size of the values for whose reservation the next operation has to wait.
+    #[inline]
+    pub(in crate::coordinator) fn missing_values(&self) -> Option<usize> {
+        (self.memory.missing_bytes > 0).then_some(self.memory.missing_bytes / COPIES)
+    }
+
+    /// Frees the records from disk before a wait, unless later operations may use them and there is memory for them.
+    pub(in crate::coordinator) fn drop_unreserved_fetch(&mut self, memory: &Arc<ClientMemory>) {
+        if self.uses_client_memory && !self.fetched.is_empty() {
+            let bytes = self.fetched.iter().map(Fetched::value_bytes).sum();
+            let is_needless = self.done() == self.len() && bytes > Threshold::FreeReadBytes.get();
+            if is_needless || !self.reserve_values(memory, bytes) {
+                self.fetched.clear();
+            }
+        }
+    }
+
+    /// Rounds up, so that a long series of short values rarely touches shared state.
+    fn reservation_for(&self, value_bytes: usize) -> usize {
+        COPIES * (self.kept_value_bytes + value_bytes).next_multiple_of(Threshold::FreeReadBytes.get())
     }
 
     fn try_reserve(&mut self, memory: &Arc<ClientMemory>, bytes: usize) -> Result<(), NoMemory> {
@@ -154,13 +189,15 @@ impl Batch {
 
     /// Reserves memory for the results since `mark`, or undoes them. Results that cannot be undone stay without one.
     fn reserve_or_undo(&mut self, memory: &Arc<ClientMemory>, mark: BatchMark) {
-        if self.reserve_for_read(memory, self.arena_bytes() - mark.arena_bytes) {
+        let bytes = self.arena_bytes() - mark.arena_bytes;
+        if self.reserve_values(memory, bytes)
+            || self.reads_end(mark.done, self.done()) < self.done()
+            || self.has_long_operation()
+            || self.receipt.is_some()
+        {
             return;
         }
-        if self.reads_end(mark.done, self.done()) < self.done() || self.has_long_operation() || self.receipt.is_some() {
-            self.memory.missing_bytes = 0;
-            return;
-        }
+        self.set_missing_values(Some(bytes));
         self.roll_back(mark.done, mark.arena_bytes);
         self.has_read_by_key = false;
     }
@@ -176,8 +213,9 @@ impl Coordinator {
     /// Reserves memory for the large results since `mark`, which end at `until`. Returns `false` if they were undone
     /// instead; the operations have then waited, and have to be executed again.
     pub async fn reserve_results(&self, batch: &mut Batch, mark: BatchMark, until: usize) -> bool {
+        let done = batch.done();
         batch.reserve_or_undo(&self.client_memory, mark);
-        let is_kept = batch.memory.missing_bytes == 0;
+        let is_kept = batch.done() == done;
         if !is_kept {
             self.await_memory(batch, until).await;
         }
@@ -200,38 +238,37 @@ impl Coordinator {
         until: usize,
     ) {
         let mark = batch.mark();
-        while batch.done() == mark.done {
-            batch.memory.may_defer = true;
+        while batch.done() == mark.done && mark.done < until {
             self.replicate_some(cluster, batch, input, until).await;
-            batch.memory.may_defer = false;
             if batch.has_large_value(mark) {
                 batch.reserve_or_undo(&self.client_memory, mark);
             }
-            if batch.done() > mark.done || batch.memory.missing_bytes == 0 {
-                break;
-            }
-            Box::pin(self.await_memory(batch, until)).await;
-            // The caller first checks whether later writes are still wanted.
-            batch.segment_limit = Some(1);
         }
     }
 
-    /// Waits for the reservation that the next read is missing. If there is none, fails the next reads before `until`.
-    async fn await_memory(&self, batch: &mut Batch, until: usize) {
+    /// Waits for the reservation that the next operation is missing. If there is none, fails it, or the next reads before
+    /// `until`.
+    pub(in crate::coordinator) async fn await_memory(&self, batch: &mut Batch, until: usize) {
+        if let Err(error) = self.await_reservation(batch).await {
+            let end = batch.reads_end(batch.done(), until).max(batch.done() + 1);
+            batch.fail_until(end, error.into());
+        }
+        batch.refresh_time(&self.replica);
+    }
+
+    /// Replaces the batch's reservation for reading with the one that it is missing.
+    pub(in crate::coordinator) async fn await_reservation(&self, batch: &mut Batch) -> Result<(), NoMemory> {
         batch.shrink();
-        // The answer has to reach the sender of a forwarded command before that gives up.
-        let cluster = self.cluster().filter(|_| batch.is_forwarded);
+        // The answer has to reach the sender of a forwarded command before that gives up, and an update must not take
+        // effect long after its client has.
+        let is_update = batch.cell(batch.done()).is_some_and(|operation| operation.action.is_write());
+        let cluster = self.cluster().filter(|_| batch.is_forwarded || is_update);
         let deadline = cluster.map(|cluster| Instant::now() + cluster.options().timeout * 3 / 4);
         // Doubling bounds how often a read of values that keep growing starts again.
         let held_bytes = batch.memory.read.take().map_or(0, |read| read.bytes());
         let bytes = take(&mut batch.memory.missing_bytes).max(2 * held_bytes);
-        match self.client_memory.await_read(batch.read_class(&self.client_memory, bytes), bytes, deadline).await {
-            Ok(reservation) => batch.memory.read = Some(reservation),
-            Err(error) => {
-                let end = batch.reads_end(batch.done(), until);
-                batch.fail_until(end, error.into());
-            }
-        }
-        batch.refresh_time(&self.replica);
+        let class = batch.read_class(&self.client_memory, bytes);
+        batch.memory.read = Some(self.client_memory.await_read(class, bytes, deadline).await?);
+        Ok(())
     }
 }

@@ -66,6 +66,10 @@ pub struct Batch {
     is_forwarded: bool,
     /// Set if the caller waits for as long as the operations make progress, and has to be told of that.
     pub(super) progress: Option<CommandProgress>,
+    /// See [`Batch::use_client_memory`].
+    pub(super) uses_client_memory: bool,
+    /// The bytes of values that its caller keeps from earlier batches, and that its reservation has to cover too.
+    pub(super) kept_value_bytes: usize,
     /// See [`Batch::take_read_by_key`].
     pub(super) has_read_by_key: bool,
     /// Reads piggybacked on forwarded commands, by operation index.
@@ -130,6 +134,8 @@ impl Batch {
         self.prefers_leaders = false;
         self.is_forwarded = false;
         self.progress = None;
+        self.uses_client_memory = false;
+        self.kept_value_bytes = 0;
         self.on_transfer = OnTransfer::Wait;
         self.limit_work(false);
     }

@@ -29,6 +29,7 @@ impl Batch {
         shared.set_levels(self.levels(0));
         shared.allow_rerouting();
         shared.mark_shared();
+        shared.use_client_memory();
         shared.limit_work(true);
         shared.commit_queue.clone_from(&self.commit_queue);
         shared

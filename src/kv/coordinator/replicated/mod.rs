@@ -109,16 +109,24 @@ impl Coordinator {
         if let Some(BatchRequest::GlobalRequest(database, global)) = batch.requests.get(batch.done()).copied() {
             return Box::pin(self.run_cluster_global(cluster, batch, input, (database, global))).await;
         }
-        let limit = batch.segment_limit.unwrap_or(Threshold::SegmentOperations.get());
-        let end = segment_end(batch, input, until.min(batch.done() + limit));
         let begun = batch.done();
+        if batch.missing_values().is_some() {
+            Box::pin(self.await_memory(batch, until)).await;
+            if batch.done() > begun {
+                return;
+            }
+            // The caller first checks whether later writes are still wanted.
+            batch.segment_limit = Some(1);
+        }
+        let limit = batch.segment_limit.unwrap_or(Threshold::SegmentOperations.get());
+        let end = segment_end(batch, input, until.min(begun + limit));
         self.replicate_segment(cluster, batch, input, end).await;
         // Without this limit, all remaining operations would be planned again for each large value.
         let fitting = if batch.done() < end { batch.done() - begun } else { limit };
         batch.segment_limit = Some((2 * fitting).clamp(1, Threshold::SegmentOperations.get()));
     }
 
-    /// Executes at least one of the operations before `end`, and all of them unless their values are too large.
+    /// Executes the operations before `end` until their values are too large: at least one, unless that has to wait for memory.
     pub(in crate::coordinator) async fn replicate_segment(
         &self,
         cluster: &Cluster,
@@ -196,7 +204,7 @@ impl<'a> SegmentRun<'a> {
         }
     }
 
-    /// Executes the operations before `end`: at least one, if there is any.
+    /// Executes the operations before `end`: at least one, unless that has to wait for memory.
     async fn run(&mut self, end: usize) {
         let first = self.batch.done();
         while let Some(epoch) = self.run_in_epoch(end).await.filter(|_| self.batch.done() == first) {
@@ -517,6 +525,7 @@ impl<'a> SegmentRun<'a> {
         if writes.is_empty() && elsewhere.is_empty() {
             return Vec::new();
         }
+        self.batch.drop_unreserved_fetch(self.coordinator.client_memory());
         yield_after_copy(writes.records().len()).await;
         if let Some(commit) = self.batch.commit_queue() {
             commit.start_commit(self.batch.position());

@@ -22,6 +22,12 @@ pub(super) struct CellRead {
     /// The smallest fence among the replicas that sent records. A replica that has purged further may have to reject
     /// the merged record.
     fence: Option<Time>,
+    /// Whether any of its operations needs the value. Otherwise the result may be an outline.
+    pub(super) needs_value: bool,
+    /// The size of the values that an outline has left out, once a replica has sent one.
+    pub(super) outlined_bytes: Option<usize>,
+    /// The size of the largest record for which its round has reserved memory.
+    pub(super) reserved_bytes: usize,
     /// Whether the merged record must be stored locally before the operation runs.
     pub(super) merges: bool,
     /// The ballot under which the result will be updated, if any.
@@ -66,6 +72,9 @@ impl CellRead {
             confirms_expiry: false,
             end: None,
             fence: None,
+            needs_value: false,
+            outlined_bytes: None,
+            reserved_bytes: 0,
             merges: false,
             ballot: None,
             needs_reproposal: false,
@@ -215,6 +224,22 @@ impl CellRead {
             ),
             ReadProtocol::Read(read) => read.on_record(node, epoch, reading),
         }
+    }
+
+    /// Handles a replica's outline, which leaves out `value_bytes`.
+    pub(super) fn on_outline(
+        &mut self,
+        node: NodeNumber,
+        epoch: Epoch,
+        response: RecordResponse,
+        value_bytes: usize,
+    ) -> QuorumAction {
+        let ReadProtocol::Read(read) = &mut self.protocol else { return self.on_failure(node) };
+        self.outlined_bytes = self.outlined_bytes.max(Some(value_bytes));
+        if !self.needs_value {
+            read.accept_outline();
+        }
+        read.on_outline(node, epoch, response)
     }
 
     /// Returns the read's state machine if fetching other replicas' records would transfer all elements of a large

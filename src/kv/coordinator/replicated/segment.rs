@@ -247,6 +247,7 @@ impl<'a> BatchSegment<'a> {
                 self.reads.len() - 1
             }
         };
+        self.reads[cell_read].needs_value |= operation.action.needs_value();
         if matches!(operation.action, Action::Delete) && !self.is_conditional {
             self.reads[cell_read].ask_for_versions();
         }

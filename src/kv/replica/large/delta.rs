@@ -70,7 +70,7 @@ impl<'a> Delta<'a> {
         Delta { count, bytes: large_bytes(version.kind, version.payload), base, edits }
     }
 
-    pub(super) fn encode(&self) -> Vec<u8> {
+    pub(in crate::replica) fn encode(&self) -> Vec<u8> {
         let all = if let DeltaBase::Full(value) = self.base { value.len() } else { 0 };
         let mut out = Vec::with_capacity(DELTA_PREFIX.len() + 50 + all + self.edits.len());
         out.extend_from_slice(&DELTA_PREFIX);

@@ -7,7 +7,7 @@ use proptest::prelude::{
 };
 use smallvec::smallvec;
 
-use crate::causality::{Context, Record, Time};
+use crate::causality::{Context, Record, RecordDraft, Time};
 use crate::quorum::tests::{blind_set, empty_record, list_members, lists, live, merged, node, nodes, set};
 use crate::quorum::{
     CellDigest, ConsistencyLevel, QuorumAction, QuorumRequest, QuorumRequirement, QuorumStatus, ReadQuorum,
@@ -251,6 +251,28 @@ fn start(records: Vec<Record>, level: ConsistencyLevel) -> (Replicas, ReadQuorum
     let first = read.begin();
     replicas.apply(first);
     (replicas, read)
+}
+
+#[test]
+fn outline_is_the_result_only_of_equal_responses_to_a_read_that_needs_no_value() {
+    let old = blind_set(&empty_record(), (1, 5));
+    let new = blind_set(&old, (1, 6));
+    let mut outline = RecordDraft::from_record(&new.view());
+    outline.replace_payload(new.view().greatest().expect("a value").dot, b"outline");
+    let outline = outline.to_record();
+    for (needs_value, second, expected) in [(false, &new, &outline), (true, &new, &new), (false, &old, &new)] {
+        let (mut replicas, mut read) = start(vec![new.clone(), second.clone(), old.clone()], ConsistencyLevel::Quorum);
+        if !needs_value {
+            read.accept_outline();
+        }
+        let first = replicas.asks.remove(0);
+        let response = RecordResponse { record: outline.clone(), floor: Time::ZERO, hlc: Time::ZERO };
+        replicas.apply(read.on_outline(first.node, NOW, response));
+        replicas.run(&mut read);
+        assert_eq!((read.merged(), &replicas.records[1]), (Some(expected), &new));
+        let late = read.on_digest(node(3), NOW, CellDigest::from_record(&old.view(), Time::ZERO, Time::ZERO));
+        assert_eq!(matches!(late, QuorumAction::Done(_)), *expected == new, "only a whole record repairs");
+    }
 }
 
 #[test]

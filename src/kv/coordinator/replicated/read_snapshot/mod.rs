@@ -3,6 +3,9 @@
 //! Every key is read from a quorum, and then *validated*: a quorum reports that it is unchanged (`validate.rs`). Quorum reads
 //! wait for the locks of transactions, so all keys had these values at the moment between the two steps.
 //!
+//! Of a key whose value no command needs, the snapshot keeps an outline. If its records get no memory, it drops all of them,
+//! waits for a reservation, and starts again.
+//!
 //! Invariant: every read ends before any validation begins, and all happen in one epoch and within one request timeout.
 //! Invariant: no key has an unconfirmed expiry at the snapshot's time.
 
@@ -25,7 +28,7 @@ use crate::coordinator::member_service::CellLoader;
 use crate::coordinator::replicated::SegmentRun;
 use crate::coordinator::replicated::quorum_read::QuorumResult;
 use crate::coordinator::replicated::segment::{LocalOp, OpPlan};
-use crate::coordinator::{Batch, ConsistencyLevels, Coordinator};
+use crate::coordinator::{Batch, ConsistencyLevels, Coordinator, NoMemory};
 use crate::replica::{Action, Failure, GRACE_MS, Moment, Replica, has_unconfirmed_expiry};
 use crate::thresholds::Threshold;
 
@@ -72,6 +75,8 @@ struct SnapshotKey {
     partition: PartitionId,
     level: ConsistencyLevel,
     state: KeyState,
+    /// Otherwise its record may be an outline.
+    needs_value: bool,
     /// In [`ReadSnapshot::records`].
     record: Span,
     /// That of the record, with the greatest purge floor of the replicas that were read.
@@ -83,6 +88,11 @@ struct SnapshotKey {
 }
 
 impl SnapshotKey {
+    fn forget_record(&mut self) {
+        self.state = KeyState::Unread;
+        self.record = Span::default();
+    }
+
     /// Whether `later` shows the same record. Under a greater floor, a write and its delete may have been purged meanwhile.
     fn is_unchanged(&self, later: &CellDigest) -> bool {
         later.floor <= self.digest.floor && later.matches(&self.digest)
@@ -160,11 +170,19 @@ impl<'a> ReadSnapshot<'a> {
             error: None,
         };
         for (database, name) in keys {
-            if snapshot.find_or_add(*database, name).is_none() {
+            let Some(index) = snapshot.find_or_add(*database, name) else { break };
+            snapshot.keys[index].needs_value = true;
+        }
+        Some(snapshot)
+    }
+
+    /// Adds keys whose values are read only if a command turns out to need them.
+    pub fn add_without_values(&mut self, keys: &[(Database, &[u8])]) {
+        for (database, name) in keys {
+            if self.find_or_add(*database, name).is_none() {
                 break;
             }
         }
-        Some(snapshot)
     }
 
     /// Whether commands have used keys that [`ReadSnapshot::read`] has not read yet. They have seen them as absent.
@@ -181,31 +199,43 @@ impl<'a> ReadSnapshot<'a> {
         self.error.clone().map_or(Ok(()), Err)
     }
 
-    /// Reads and validates all keys, and sets the snapshot's time. `batch` gets the receipt and the position to wait for.
+    /// Reads and validates all keys, and sets the snapshot's time. `batch` gets the receipt, the reservation and the
+    /// position to wait for.
     ///
     /// # Errors
-    /// Fails if the keys keep changing, are too large or cannot be read.
+    /// Fails if the keys keep changing, are too large, get no memory or cannot be read.
     pub async fn read(&mut self, batch: &mut Batch) -> Result<(), ReadSnapshotError> {
         loop {
             let result = self.read_until_valid(batch).await;
-            let Err(ReadSnapshotError::Failed(failure)) = result else { return result };
-            let query = HolderQuery::of_cells(self.keys.iter().map(|key| key.cell.of(&self.cells)));
-            self.coordinator.check_progress(self.cluster, query, self.begun, failure).await?;
-            self.restart();
+            if let Some(bytes) = batch.missing_values().filter(|_| result.is_err()) {
+                Box::pin(self.await_memory(batch, bytes)).await.map_err(Failure::from)?;
+            } else if let Err(ReadSnapshotError::Failed(failure)) = result {
+                let query = HolderQuery::of_cells(self.keys.iter().map(|key| key.cell.of(&self.cells)));
+                self.coordinator.check_progress(self.cluster, query, self.begun, failure).await?;
+                self.forget_records();
+            } else {
+                return result;
+            }
+            self.time = self.coordinator.replica.clock().txn_time();
+            self.begun = Instant::now();
+            self.begun_ms = self.time.own_ms();
         }
     }
 
-    /// Forgets all reads, and starts a new request timeout.
-    fn restart(&mut self) {
-        self.time = self.coordinator.replica.clock().txn_time();
-        self.begun = Instant::now();
-        self.begun_ms = self.time.own_ms();
+    /// Drops all records, and waits for enough memory, given that those up to the first unread one take `bytes`.
+    async fn await_memory(&mut self, batch: &mut Batch, bytes: usize) -> Result<(), NoMemory> {
+        let read_keys = 1 + self.keys.iter().filter(|key| key.state != KeyState::Unread || key.record.len > 0).count();
+        let expected_bytes = (bytes / read_keys).saturating_mul(self.keys.len()).min(MAX_BYTES);
+        batch.set_missing_values(Some(expected_bytes.max(bytes)));
+        self.forget_records();
+        self.records.shrink_to_fit();
+        self.loader.drop_large_fetch();
+        self.coordinator.await_reservation(batch).await
+    }
+
+    fn forget_records(&mut self) {
         self.records.clear();
-        for key in &mut self.keys {
-            key.state = KeyState::Unread;
-            key.record = Span::default();
-            key.digest = CellDigest::default();
-        }
+        self.keys.iter_mut().for_each(SnapshotKey::forget_record);
     }
 
     async fn read_until_valid(&mut self, batch: &mut Batch) -> Result<(), ReadSnapshotError> {
@@ -213,7 +243,7 @@ impl<'a> ReadSnapshot<'a> {
         if batch.receipt().is_none()
             && let Some(peer) = self.sole_peer()
         {
-            self.read_with_peer(peer).await?;
+            self.read_with_peer(peer, batch).await?;
         }
         for _ in 0..MAX_VALIDATIONS {
             if !self.is_valid() {
@@ -271,6 +301,7 @@ impl<'a> ReadSnapshot<'a> {
             partition,
             level,
             state: KeyState::Unread,
+            needs_value: false,
             record: Span::default(),
             digest: CellDigest::default(),
             awaited_peers: 0,
@@ -306,11 +337,14 @@ impl<'a> ReadSnapshot<'a> {
     }
 
     /// Reads the keys that are not valid. That validates those that are unchanged; if any is not, all are validated again.
-    async fn read_and_validate(&mut self, batch: &Batch) -> Result<(), ReadSnapshotError> {
+    async fn read_and_validate(&mut self, batch: &mut Batch) -> Result<(), ReadSnapshotError> {
         let pending = Vec::from_iter((0..self.keys.len()).filter(|index| self.keys[*index].state != KeyState::Valid));
         let mut changes = Changes::default();
         let mut done = 0;
         while done < pending.len() {
+            if done > 0 && Instant::now() >= self.deadline() {
+                return Err(ReadSnapshotError::NeedsLocks);
+            }
             let end = pending.len().min(done + Threshold::SegmentOperations.get());
             done += self.read_quorums(&pending[done..end], batch, &mut changes).await?;
         }
@@ -334,12 +368,17 @@ impl<'a> ReadSnapshot<'a> {
     async fn read_quorums(
         &mut self,
         indexes: &[usize],
-        batch: &Batch,
+        batch: &mut Batch,
         changes: &mut Changes,
     ) -> Result<usize, ReadSnapshotError> {
         let mut reads = self.plan_reads(indexes, batch);
+        reads.set_memory(batch.take_memory());
         let mut run = SegmentRun::new(self.coordinator, self.cluster, &mut reads, &[]);
         let segment = Box::pin(run.prepare(0..indexes.len())).await;
+        batch.set_memory(run.batch.take_memory());
+        if batch.missing_values().is_some() {
+            return Err(Failure::from(NoMemory).into());
+        }
         for (index, plan) in indexes.iter().zip(&segment.plans) {
             let read = match plan {
                 Ok(OpPlan::Local(LocalOp { read: Some(read), .. })) => &segment.reads[*read],
@@ -374,13 +413,15 @@ impl<'a> ReadSnapshot<'a> {
         let mut reads = Batch::default();
         let has_expired = indexes.iter().any(|index| self.keys[*index].state == KeyState::Expired);
         reads.clear(if has_expired { self.time } else { self.coordinator.replica.clock().now() });
+        reads.use_client_memory();
+        reads.kept_value_bytes = self.records.len();
         if let Some(receipt) = batch.receipt() {
             reads.set_receipt(0, Arc::clone(receipt));
         }
         for key in indexes.iter().map(|index| &self.keys[*index]) {
             reads.set_levels(ConsistencyLevels { read: key.level, ..ConsistencyLevels::default() });
             let name = reads.store(key.name.of(&self.cells));
-            reads.push(key.database, name, Action::Stat);
+            reads.push(key.database, name, if key.needs_value { Action::ReadAny } else { Action::Stat });
         }
         reads
     }

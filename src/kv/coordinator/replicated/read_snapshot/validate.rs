@@ -16,15 +16,15 @@ use annulus_model::quorum::{CellDigest, MemberSet, QuorumOp, ResponseForm};
 use tokio::task::yield_now;
 use tokio::time::Instant;
 
-use crate::coordinator::FETCH_KEYS;
 use crate::coordinator::cluster::ReachabilityCache;
 use crate::coordinator::replicated::in_flight::{
     CompletedMessage, InFlight, ReplicaOp, ReplicaRequest, ReplicaRequests, ReplicaResponse,
 };
 use crate::coordinator::replicated::read_round::decode_digest;
 use crate::coordinator::replicated::read_snapshot::{KeyState, ReadSnapshot, ReadSnapshotError, SnapshotKey};
+use crate::coordinator::{Batch, FETCH_KEYS, NoMemory};
 use crate::peer::CallContext;
-use crate::replica::{LOOK_AHEAD, put_record};
+use crate::replica::{Failure, LOOK_AHEAD, put_limited};
 use crate::thresholds::Threshold;
 use crate::wire::{ITEMS_LIMIT, ReadAnswer, ReadExtent, ReadItem};
 
@@ -57,13 +57,20 @@ impl ReadSnapshot<'_> {
     }
 
     /// Reads and validates all keys in one round trip.
-    pub(super) async fn read_with_peer(&mut self, peer: NodeNumber) -> Result<(), ReadSnapshotError> {
-        self.records.clear();
-        self.keys.iter_mut().for_each(|key| key.state = KeyState::Unread);
+    pub(super) async fn read_with_peer(
+        &mut self,
+        peer: NodeNumber,
+        batch: &mut Batch,
+    ) -> Result<(), ReadSnapshotError> {
+        self.forget_records();
         for index in 0..self.keys.len() {
             let start = self.records.len();
             let Some(digest) = self.read_locally(index).await? else { return Ok(()) };
             self.check_room(0)?;
+            if !batch.reserve_values(self.coordinator.client_memory(), self.records.len()) {
+                batch.set_missing_values(Some(self.records.len()));
+                return Err(Failure::from(NoMemory).into());
+            }
             self.cluster.record_read();
             let key = &mut self.keys[index];
             key.record = Span::new(start, self.records.len() - start);
@@ -113,6 +120,7 @@ impl ReadSnapshot<'_> {
         if context.now >= deadline {
             return;
         }
+        self.loader.drop_large_fetch();
         let mut flight = InFlight::new(cluster, context);
         flight.send(requests, |request, message| {
             let SnapshotKey { database, name, .. } = self.keys[request.job % self.keys.len()];
@@ -161,6 +169,7 @@ impl ReadSnapshot<'_> {
                 key.state = KeyState::Valid;
             }
         }
+        self.loader.drop_large_fetch();
         Ok(())
     }
 
@@ -179,6 +188,7 @@ impl ReadSnapshot<'_> {
         let cell = key.cell.of(cells);
         let mut waiter = None;
         if coordinator.blockers(cell).is_some() {
+            self.loader.drop_large_fetch();
             waiter = Box::pin(coordinator.await_readable(cell, self.deadline())).await?;
         }
         let upcoming = || Vec::from_iter(keys[index..].iter().take(FETCH_KEYS).map(|key| key.cell.of(cells).to_vec()));
@@ -187,7 +197,8 @@ impl ReadSnapshot<'_> {
         let mut visit = |record: &RecordView<'_>| {
             digest = Some(CellDigest::from_record(record, coordinator.replica.gc().floor(key.partition), Time::ZERO));
             if key.state == KeyState::Unread {
-                put_record(record, records);
+                let limit = if key.needs_value { usize::MAX } else { Threshold::UnneededValueBytes.get() };
+                put_limited(record, limit, records);
             }
         };
         let Ok(position) = self.loader.read(cell, &upcoming, &mut visit).await else { return Ok(None) };

@@ -11,7 +11,7 @@ use crate::coordinator::replicated::read_snapshot::{
 use crate::coordinator::{Batch, Coordinator, TxnView};
 use crate::replica::{
     Action, Applied, Failure, Fingerprint, Moment, Operation, Reach, Replica, Retry, WatchState, WatchedKey,
-    chunked_string_len,
+    chunked_string_len, has_delta,
 };
 
 /// The bytes that one command or script may copy or scan on the reactor.
@@ -40,6 +40,15 @@ impl ReadSnapshot<'_> {
     /// Returns `None` if `operation` cannot run on a snapshot.
     fn apply(&mut self, operation: &Operation, batch: &mut Batch, input: &[u8]) -> Option<Applied> {
         let index = self.find_or_add(operation.database, batch.operand(operation.key, input))?;
+        let key = &mut self.keys[index];
+        if !key.needs_value && operation.action.needs_value() {
+            key.needs_value = true;
+            // Only such a record can be an outline.
+            if has_delta(&record_at(key.record, &self.records)) {
+                key.forget_record();
+                self.has_unread_keys = true;
+            }
+        }
         let key = &self.keys[index];
         let record = record_at(key.record, &self.records);
         if let Action::Examine(_, params) = operation.action

@@ -6,7 +6,9 @@
 //!
 //! Invariant: the records of a round are bounded on every node: this node stops reading its own, and other replicas
 //! refuse the rest as busy. Later reads are deferred, but the first only if it waits for memory
-//! (`batch/memory.rs`).
+//! (`memory.rs`).
+
+mod memory;
 
 use annulus_base::types::NodeNumber;
 use annulus_model::causality::{Context, Record, RecordView, Time};
@@ -22,14 +24,16 @@ use crate::coordinator::replicated::in_flight::{
     CompletedMessage, InFlight, ReplicaOp, ReplicaRequest, ReplicaRequests, ReplicaResponse,
 };
 use crate::coordinator::replicated::quorum_read::CellRead;
+use crate::coordinator::replicated::read_round::memory::RoundMemory;
 use crate::coordinator::replicated::receipt_recorder::ReceiptRecorder;
 use crate::coordinator::replicated::segment::{BatchSegment, LocalOp, OpPlan};
 use crate::coordinator::replicated::shared::ALONE;
 use crate::coordinator::replicated::{EPOCH_PAUSE, RETRY_PAUSE, SegmentRun};
 use crate::coordinator::{Batch, Coordinator};
 use crate::peer::CallContext;
-use crate::replica::{Failure, LOOK_AHEAD, MergeResult, RecordOrigin, Replica, Retry, has_delta, put_record};
-use crate::thresholds::Threshold;
+use crate::replica::{
+    Failure, LOOK_AHEAD, MergeResult, RecordOrigin, Replica, Retry, has_delta, put_limited, put_record,
+};
 use crate::wire::{self, ReadAnswer, ReadExtent, ReadItem, RefusalReason, WriteAnswer, WriteItem};
 
 /// How a read round ended.
@@ -49,8 +53,7 @@ struct ReadRound<'a, 'b> {
     reads: &'b mut [CellRead],
     /// How many of the reads complete in this round; the others are deferred.
     active: usize,
-    /// Bytes of local records read so far.
-    read_bytes: usize,
+    memory: RoundMemory,
     batch: &'b mut Batch,
     input: &'b [u8],
     loader: CellLoader<'a>,
@@ -91,7 +94,11 @@ impl SegmentRun<'_> {
             cluster: self.cluster,
             view: &segment.view,
             active: segment.reads.len(),
-            read_bytes: 0,
+            // The later operations of a batch may have run, so a retried one cannot be deferred.
+            memory: RoundMemory {
+                reserves: self.batch.uses_client_memory && !segment.is_replan,
+                ..RoundMemory::default()
+            },
             reads: &mut segment.reads,
             batch: &mut *self.batch,
             input: self.input,
@@ -107,7 +114,7 @@ impl SegmentRun<'_> {
             recorder,
         };
         for job in 0..round.reads.len() {
-            if round.read_bytes >= Threshold::SegmentReadBytes.get() {
+            if job >= round.active || round.memory.is_full() {
                 round.defer_from(job);
                 break;
             }
@@ -119,6 +126,7 @@ impl SegmentRun<'_> {
         }
         let end = round.run().await;
         let wanted = round.active;
+        round.batch.set_missing_values(round.memory.missing_bytes);
         if self.coordinator.replica.has_flushed_after(segment.terms.epoch) {
             segment.truncate_to_reads(wanted);
             return Box::pin(self.discard_reads(segment)).await;
@@ -154,6 +162,7 @@ impl ReadRound<'_, '_> {
                 // Requests still in flight need no answer.
                 return RoundEnd::Answered;
             }
+            self.loader.drop_large_fetch();
             let hang_check = || (self.is_shared && !flight.sent().is_empty()).then(|| Instant::now() + RETRY_PAUSE);
             let until = self.next_hedge_check(&flight).or_else(hang_check).into_iter().chain(self.retry_at).min();
             let completed = flight.next_completed(until).await;
@@ -255,6 +264,12 @@ impl ReadRound<'_, '_> {
                         actions.push(action);
                         continue;
                     }
+                    if let Some(bytes) = self.reads[job].outlined_bytes
+                        && asks.iter().any(|ask| ask.form == ResponseForm::Record)
+                        && !self.reserve(job, bytes)
+                    {
+                        return;
+                    }
                     for QuorumRequest { node, form } in asks {
                         match (node == self.cluster.me(), form) {
                             (false, _) => self.due.push(ReplicaRequest { node, job, op: ReplicaOp::Read(form) }),
@@ -310,13 +325,17 @@ impl ReadRound<'_, '_> {
         self.reads[job].on_digest(self.cluster.me(), self.terms.epoch, digest)
     }
 
-    /// Reads the local record of a read's key, once no transaction has locked it.
-    async fn read_locally(&mut self, job: usize) -> Result<Record, Failure> {
+    /// Reads the local record of a read's key, once no transaction has locked it. Also returns the size of the values that
+    /// exceed `limit`, and which it therefore lacks.
+    async fn read_locally(&mut self, job: usize, limit: usize) -> Result<(Record, usize), Failure> {
         self.put_cell(job);
         let ReadRound { coordinator, reads, batch, input, loader, cell, terms, is_shared, .. } = self;
         let waiter = match reads[job].waits_for_locks && coordinator.blockers(cell).is_some() {
             true if *is_shared => return Err(ALONE),
-            true => Box::pin(coordinator.await_readable(cell, terms.deadline)).await?,
+            true => {
+                loader.drop_large_fetch();
+                Box::pin(coordinator.await_readable(cell, terms.deadline)).await?
+            }
             false => None,
         };
         let ahead = || {
@@ -324,10 +343,13 @@ impl ReadRound<'_, '_> {
             reads[job + 1..].iter().map(cell_of).collect()
         };
         let mut bytes = Vec::new();
-        let position = loader.read(cell, &ahead, &mut |record| put_record(record, &mut bytes)).await?;
+        let mut outlined_bytes = 0;
+        let put = &mut |record: &RecordView<'_>| outlined_bytes = put_limited(record, limit, &mut bytes);
+        let position = loader.read(cell, &ahead, put).await?;
         batch.raise_position(position);
         drop(waiter);
-        self.await_release(job).await.and_then(|()| decode(bytes))
+        self.await_release(job).await?;
+        Ok((decode(bytes)?, outlined_bytes))
     }
 
     /// Waits for the transactions that have locked the cell just read or written. What it contains may be a write that
@@ -342,11 +364,10 @@ impl ReadRound<'_, '_> {
 
     /// Answers a read from the local replica.
     async fn answer_locally(&mut self, job: usize) -> QuorumAction {
-        let record = self.read_locally(job).await;
-        if let Ok(record) = &record
-            && !self.batch.reserve_record(self.coordinator.client_memory(), record.as_bytes().len())
+        let record = self.read_locally(job, Self::local_limit(&self.reads[job])).await;
+        if let Ok((record, _)) = &record
+            && !self.reserve(job, record.as_bytes().len())
         {
-            self.defer_from(job);
             return QuorumAction::Wait;
         }
         let replica = &self.coordinator.replica;
@@ -359,10 +380,14 @@ impl ReadRound<'_, '_> {
             );
         }
         match record {
-            Ok(record) => {
-                self.read_bytes += record.as_bytes().len();
+            Ok((record, outlined_bytes)) => {
+                self.memory.local_bytes += record.as_bytes().len();
+                self.memory.outlined_bytes += outlined_bytes;
                 let hlc = trusted_time(self.coordinator, self.cluster);
                 let reading = RecordResponse { record, floor: replica.gc().floor(partition), hlc };
+                if outlined_bytes > 0 {
+                    return self.reads[job].on_outline(self.cluster.me(), self.terms.epoch, reading, outlined_bytes);
+                }
                 self.reads[job].on_record(
                     (self.cluster.me(), Some(replica.advertised_fence(partition))),
                     self.terms.epoch,
@@ -383,7 +408,7 @@ impl ReadRound<'_, '_> {
     /// missing deltas are in flight or have just arrived. Returns `None` if all elements have to be fetched.
     async fn reread_large_locally(&mut self, job: usize) -> Option<QuorumAction> {
         loop {
-            let record = self.read_locally(job).await.ok()?;
+            let (record, _) = self.read_locally(job, usize::MAX).await.ok()?;
             let ReadRound { coordinator, cluster, reads, loader, cell, polls_left, .. } = self;
             let floor = coordinator.replica.gc().floor(coordinator.replica.partition_of_cell(cell));
             let reading = RecordResponse { record, floor, hlc: trusted_time(coordinator, cluster) };
@@ -475,8 +500,7 @@ impl ReadRound<'_, '_> {
         match request.op {
             ReplicaOp::Read(form) => {
                 let wants = match form {
-                    ResponseForm::Record if self.wants_header(read) => ReadExtent::Header,
-                    ResponseForm::Record => ReadExtent::Record,
+                    ResponseForm::Record => self.record_extent(read),
                     ResponseForm::Digest => ReadExtent::RecordDigest,
                     ResponseForm::Context => ReadExtent::Context,
                 };
@@ -560,6 +584,11 @@ impl ReadRound<'_, '_> {
     }
 
     fn read_answer(&mut self, job: usize, node: NodeNumber, (hlc, answer): (Time, ReadAnswer<'_>)) -> QuorumAction {
+        if let ReadAnswer::Record { record, .. } = answer
+            && !self.reserve(job, record.len())
+        {
+            return QuorumAction::Wait;
+        }
         let (read, epoch) = (&mut self.reads[job], self.terms.epoch);
         let reading = match answer {
             ReadAnswer::RecordDigest(digest) => match decode_digest(&digest, hlc) {
@@ -570,6 +599,10 @@ impl ReadRound<'_, '_> {
             ReadAnswer::Record { floor, fence, record } => {
                 self.record_from(job, node, record).map(|record| (record, (floor, Some(fence))))
             }
+            ReadAnswer::Outline { floor, value_bytes, record } => match decode(record.to_vec()) {
+                Ok(record) => return read.on_outline(node, epoch, RecordResponse { record, floor, hlc }, value_bytes),
+                Err(_) => return read.on_failure(node),
+            },
             ReadAnswer::Refused(refusal) if refusal.reason == RefusalReason::Busy && job > 0 => {
                 self.defer_from(job);
                 return QuorumAction::Wait;

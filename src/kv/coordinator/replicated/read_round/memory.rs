@@ -1,0 +1,82 @@
+//! The memory for the records of a read round, and how much of a record the round asks for.
+//!
+//! A replica sends a large value only if the round has reserved memory for it. Otherwise it sends an outline with the value's
+//! size, and is asked again once there is a reservation.
+
+use annulus_model::membership::ProtocolLevel;
+
+use crate::coordinator::replicated::quorum_read::CellRead;
+use crate::coordinator::replicated::read_round::ReadRound;
+use crate::thresholds::Threshold;
+use crate::wire::ReadExtent;
+
+/// What a read round has collected.
+#[derive(Default)]
+pub(super) struct RoundMemory {
+    /// Whether the round reserves memory, and so may defer even its first read.
+    pub(super) reserves: bool,
+    /// The size of the records for which it has reserved memory.
+    pub(super) reserved_bytes: usize,
+    /// The size of the first read's record, if that has got no memory.
+    pub(super) missing_bytes: Option<usize>,
+    /// The size of the local records that it has read.
+    pub(super) local_bytes: usize,
+    /// The size of the values that it has left out of those.
+    pub(super) outlined_bytes: usize,
+}
+
+impl RoundMemory {
+    /// Whether the round starts no further read.
+    pub(super) fn is_full(&self) -> bool {
+        self.local_bytes >= Threshold::SegmentReadBytes.get() || self.outlined_bytes >= Threshold::OutlinedBytes.get()
+    }
+}
+
+impl ReadRound<'_, '_> {
+    /// Reserves memory for a record of `bytes`. Returns `false` if the read has been deferred, or left to its caller.
+    pub(super) fn reserve(&mut self, job: usize, bytes: usize) -> bool {
+        if job >= self.active {
+            return false;
+        }
+        let read = &mut self.reads[job];
+        if !self.memory.reserves || bytes <= read.reserved_bytes || read.has_ended() {
+            return true;
+        }
+        let total = self.memory.reserved_bytes + bytes - read.reserved_bytes;
+        // The first read does not wait because of later ones, whose answers may have come sooner.
+        if self.batch.reserve_values(self.coordinator.client_memory(), if job == 0 { bytes } else { total }) {
+            read.reserved_bytes = bytes;
+            self.memory.reserved_bytes = total;
+            return true;
+        }
+        if job > 0 {
+            self.defer_from(job);
+        } else if self.is_shared {
+            self.isolate(job);
+        } else {
+            self.defer_from(job);
+            self.memory.missing_bytes = Some(bytes);
+        }
+        false
+    }
+
+    /// The size of the largest value that the local replica copies for `read`.
+    pub(super) fn local_limit(read: &CellRead) -> usize {
+        if read.needs_value || read.outlined_bytes.is_some() { usize::MAX } else { Threshold::UnneededValueBytes.get() }
+    }
+
+    /// How much of the record of `read` another replica is asked for.
+    pub(super) fn record_extent(&self, read: &CellRead) -> ReadExtent {
+        if !self.wants_header(read) {
+            ReadExtent::Record
+        } else if read.outlined_bytes.is_some() || self.cluster.level() < ProtocolLevel::LIMITED_READS {
+            ReadExtent::Header
+        } else if !read.needs_value {
+            ReadExtent::Limited(Threshold::UnneededValueBytes.get())
+        } else if self.memory.reserves {
+            ReadExtent::Limited(self.batch.reserved_value_bytes().max(Threshold::UnreservedAnswerBytes.get()))
+        } else {
+            ReadExtent::Header
+        }
+    }
+}

@@ -1,0 +1,200 @@
+//! Reads of large values: what they send between nodes, and the memory that many of them take at once.
+
+use allocation_counter::measure;
+use annulus_kv::coordinator::ClientMemoryStats;
+
+use crate::scenarios::anti_entropy::coordinator_counter;
+use crate::scenarios::key_locks_cluster::{MS, SECOND, preference_list};
+use crate::scenarios::ordering::statistic;
+use crate::sim::cluster::{Cluster, Overrides};
+use crate::sim::cluster_shape::SETTLE_TIME;
+use crate::sim::faults::{Fault, node_name};
+
+const MB: usize = 1 << 20;
+const PAGE_BYTES: usize = 900_000;
+/// The pages stay in the memtable, and three of them fill the memory for reads.
+const SMALL_BUDGET: Overrides =
+    &[("connection-buffers-max", "8MB"), ("query-buffer-max", "2MB"), ("memtable-bytes", "16MB")];
+
+/// A cluster whose keys `page0`, `page1` and so on have values of `bytes` on all their replicas.
+fn with_pages(nodes: usize, overrides: Overrides, count: usize, bytes: usize) -> Cluster {
+    let mut cluster = Cluster::with_nodes(nodes, 6831, overrides);
+    cluster.world.advance(SETTLE_TIME);
+    let value = "x".repeat(bytes);
+    for page in 0..count {
+        assert_eq!(ask_long(&mut cluster, page % nodes, &format!("SET page{page} {value}")), "+OK\r\n");
+    }
+    cluster.world.advance(SECOND);
+    cluster
+}
+
+fn pages(count: usize) -> String {
+    String::from_iter((0..count).map(|page| format!(" page{page}")))
+}
+
+fn ask_long(cluster: &mut Cluster, node: usize, command: &str) -> String {
+    let pending = cluster.send_long(node, command);
+    cluster.await_reply(&pending).unwrap()
+}
+
+fn memory_stats(cluster: &mut Cluster) -> Vec<ClientMemoryStats> {
+    let nodes = cluster.nodes();
+    let of_node = |node| {
+        cluster
+            .world
+            .with_coordinator(node_name(node), |coordinator| async move { coordinator.client_memory().stats() })
+    };
+    nodes.into_iter().map(of_node).collect()
+}
+
+/// Sends each of `requests` to its node at once, and checks that all replies end with `reply`.
+#[track_caller]
+fn check_all(cluster: &mut Cluster, requests: &[(usize, &str)], reply: &str) {
+    let pending = Vec::from_iter(requests.iter().map(|(node, request)| cluster.send(*node, request)));
+    for (pending, (node, request)) in pending.iter().zip(requests) {
+        let actual = cluster.await_reply(pending).unwrap_or_default();
+        assert!(actual.ends_with(reply) && !actual.contains('-'), "{request:.80} through {node}: {actual:.300}");
+    }
+}
+
+#[test]
+fn commands_that_need_no_value_move_none() {
+    const COUNT: usize = 200;
+    const BYTES: usize = 100_000;
+    let all = pages(COUNT);
+    let mixed = "MULTI\nTYPE page0\nTTL page1\nPTTL page2\nEXPIRETIME page3\nSTRLEN page4\nGET none\nEXEC";
+    let cases = [
+        (format!("EXISTS{all} none"), ":200\r\n"),
+        (format!("TOUCH{all}"), ":200\r\n"),
+        (format!("CONSISTENCY ORDERING slot\nEXISTS{all}"), ":200\r\n"),
+        (format!("CONSISTENCY READ ONE\nEXISTS{all}"), ":200\r\n"),
+        (format!("CONSISTENCY READ ALL\nEXISTS{all}"), ":200\r\n"),
+        (mixed.to_owned(), "*6\r\n+string\r\n:-1\r\n:-1\r\n:-1\r\n:100000\r\n$-1\r\n"),
+        ("WATCH page0 page1 page2 page3\nMULTI\nSTRLEN page5\nEXEC".to_owned(), "*1\r\n:100000\r\n"),
+        ("STRLEN page0".to_owned(), ":100000\r\n"),
+        ("TYPE page0".to_owned(), "+string\r\n"),
+    ];
+    for nodes in [3, 5] {
+        let mut cluster = with_pages(nodes, &[], COUNT, BYTES);
+        let mut check = |node, request: &str, reply: &str| {
+            let before = cluster.world.network.sent_bytes();
+            let actual = cluster.ask(node, request);
+            let sent = cluster.world.network.sent_bytes() - before;
+            assert!(actual.ends_with(reply), "{request:.60} through {node} of {nodes}: {actual}");
+            assert!(sent < BYTES, "{request:.60} through {node} of {nodes}: {sent} bytes");
+        };
+        for node in 0..nodes {
+            cases.iter().for_each(|(request, reply)| check(node, request, reply));
+        }
+        (0..nodes).for_each(|node| check(node, &format!("SET page{node} short"), "+OK\r\n"));
+        for node in 0..nodes {
+            assert_eq!(coordinator_counter(&mut cluster, node, "read_only_fallbacks"), 0, "{node} of {nodes}");
+        }
+    }
+}
+
+#[test]
+fn read_that_needs_no_value_repairs_with_the_whole_value() {
+    let value = "y".repeat(20_000);
+    for request in ["STRLEN page0", "MULTI\nEXISTS page1\nSTRLEN page0\nEXEC"] {
+        for reader in [0, 1] {
+            let mut cluster = with_pages(3, &[], 2, 10_000);
+            cluster.inject(Fault::Hold(0, 2));
+            cluster.expect_ok(2, &format!("SET page0 {value}"));
+            cluster.inject(Fault::Hold(1, 2));
+            let reply = cluster.ask(reader, request);
+            assert!(reply.ends_with(":20000\r\n"), "{request} through {reader}: {reply}");
+            assert!(cluster.local_get(0, "page0").as_ref() == Some(&value), "{request} through {reader}");
+        }
+    }
+}
+
+#[test]
+fn snapshot_reads_a_value_once_a_script_needs_it() {
+    let script = "if redis.call('exists', 'page0') == 1 then return redis.call('getrange', 'page0', 5, 7) end";
+    let mut cluster = with_pages(5, &[], 1, 10_000);
+    for node in 0..5 {
+        assert_eq!(cluster.ask(node, &format!("EVAL_RO \"{script}\" 1 other")), "$3\r\nxxx\r\n");
+        assert_eq!(coordinator_counter(&mut cluster, node, "read_only_txns"), 1);
+    }
+}
+
+#[test]
+fn concurrent_requests_keep_few_large_records_in_memory() {
+    let ranges = "GETRANGE page0 0 0\nGETRANGE page1 0 0\nGETRANGE page2 0 0";
+    let cases = [
+        (format!("MULTI\n{ranges}\nEXEC"), "$1\r\nx\r\n"),
+        (format!("CONSISTENCY READ LOCAL_QUORUM WRITE LOCAL_QUORUM\n{ranges}\nSET other 1"), "$1\r\nx\r\n+OK\r\n"),
+        ("SETNX page0 y".to_owned(), ":0\r\n"),
+    ];
+    for nodes in [3, 5] {
+        let mut cluster = with_pages(nodes, SMALL_BUDGET, 3, PAGE_BYTES);
+        let replicas = preference_list(&mut cluster, "page0");
+        let outsider = (0..nodes).find(|node| !replicas.contains(node)).unwrap_or(replicas[2]);
+        for (request, reply) in &cases {
+            for node in [replicas[0], outsider] {
+                let peak = measure(|| check_all(&mut cluster, &[(node, &request[..]); 100], reply)).bytes_max as usize;
+                assert!(peak < 60 * MB, "{request} through {node} of {nodes}: {} MB", peak / MB);
+            }
+        }
+    }
+}
+
+#[test]
+fn nodes_that_forward_to_each_other_do_not_wait_for_each_others_memory() {
+    let mut cluster = with_pages(5, SMALL_BUDGET, 8, PAGE_BYTES);
+    let ranges = String::from_iter((0..8).map(|page| format!("\nGETRANGE page{page} 0 0")));
+    let pipeline = format!("CONSISTENCY READ ONE{ranges}");
+    let requests = Vec::from_iter((0..60).map(|client| (client % 5, &pipeline[..])));
+    let begun = cluster.world.elapsed();
+    check_all(&mut cluster, &requests, &"$1\r\nx\r\n".repeat(8));
+    let elapsed = cluster.world.elapsed() - begun;
+    let stats = memory_stats(&mut cluster);
+    assert!(elapsed < SECOND && stats.iter().any(|node| node.waits > 0), "{elapsed:?}: {stats:?}");
+}
+
+#[test]
+fn forwarded_reply_keeps_its_reservation_until_it_is_sent() {
+    let mut cluster = with_pages(5, SMALL_BUDGET, 1, PAGE_BYTES);
+    let replicas = preference_list(&mut cluster, "page0");
+    let outsider = (0..5).find(|node| !replicas.contains(node)).unwrap();
+    cluster.world.network.limit_bandwidth(20 * MB as u32);
+    // Each command has finished before the next arrives, but its reply takes 45 ms.
+    let mut pending = Vec::new();
+    for _ in 0..16 {
+        pending.push(cluster.send(outsider, "CONSISTENCY READ ONE\nGET page0"));
+        cluster.world.advance(5 * MS);
+    }
+    for pending in &pending {
+        let reply = cluster.await_reply(pending).unwrap_or_default();
+        assert!(reply.len() > PAGE_BYTES, "{reply:.200}");
+    }
+    let stats = memory_stats(&mut cluster);
+    assert!(replicas.iter().any(|node| stats[*node].waits > 0), "{stats:?}");
+}
+
+#[test]
+fn mget_of_more_than_a_transaction_holds_runs_in_parts() {
+    const COUNT: usize = 80;
+    let mut cluster = with_pages(5, &[], COUNT, PAGE_BYTES);
+    let before = cluster.world.network.sent_bytes();
+    let reply = cluster.ask(1, &format!("MGET{} none", pages(COUNT)));
+    let copies = (cluster.world.network.sent_bytes() - before) / (COUNT * PAGE_BYTES);
+    let values = format!("${PAGE_BYTES}\r\n{}\r\n", "x".repeat(PAGE_BYTES)).repeat(COUNT);
+    assert!(reply == format!("*{}\r\n{values}$-1\r\n", COUNT + 1), "{reply:.200}");
+    assert!(copies < 7, "each value was sent {copies} times");
+    assert_eq!(statistic(&mut cluster, 1, "commands_in_parts"), 1);
+    assert_eq!(statistic(&mut cluster, 1, "total_error_replies"), 0);
+}
+
+#[test]
+fn mset_of_more_keys_than_a_transaction_holds_runs_in_parts() {
+    let mut cluster = with_pages(3, &[], 0, 0);
+    let pairs = String::from_iter((0..=250_000).map(|pair| format!(" key{} {pair}", pair % 4)));
+    assert_eq!(ask_long(&mut cluster, 1, &format!("MSET{pairs}")), "+OK\r\n");
+    assert_eq!(statistic(&mut cluster, 1, "commands_in_parts"), 1);
+    assert_eq!(statistic(&mut cluster, 1, "total_error_replies"), 0);
+    for (key, last) in ["250000", "249997", "249998", "249999"].into_iter().enumerate() {
+        assert_eq!(cluster.get(2, &format!("key{key}")).as_deref(), Some(last));
+    }
+}
