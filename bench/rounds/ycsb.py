@@ -19,7 +19,7 @@ VALUE_BYTES = 1000
 DATA_PER_MEMORY = 10
 FILL_CONNECTIONS = 4
 SAMPLE_KEYS = 100
-# Longer than Annulus waits before an idle compaction of this much data.
+# As long as Annulus waits after a flush before it compacts garbage.
 QUIET_SECONDS = 20
 SETTLE_SECONDS = 900
 # The share of reads in percent, in the order of measurement.

@@ -6,11 +6,12 @@ use crate::error::Error;
 
 /// A compaction filter, called for the entries that compaction processes.
 pub trait Filter: Send + Sync {
-    /// Decides whether to keep, drop or replace one entry.
+    /// Decides whether to keep, drop or replace one entry. It is also asked about samples, and with [`Depth::Deepest`]
+    /// before older versions are looked for, so a decision may have no effect.
     fn judge(&self, key: &[u8], value: &[u8], depth: Depth) -> FilterDecision;
 
     /// Called before the decisions take effect. It must persist any state that they rely on, so that they remain
-    /// justified after a crash.
+    /// justified after a crash. Also called before the store is sampled, and should discard cached answers.
     ///
     /// # Errors
     /// If that state could not be persisted; the decisions are then discarded.
@@ -19,7 +20,7 @@ pub trait Filter: Send + Sync {
     }
 
     /// Whether [`Filter::judge`] will eventually drop the entry unless its key is written again. Called for every entry
-    /// written to a table, so that TTL compaction can revisit tables with many such entries.
+    /// written to a table, so that a store with many such entries is sampled again even if nothing is flushed.
     fn is_spent(&self, _value: &[u8]) -> bool {
         false
     }

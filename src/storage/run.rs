@@ -48,6 +48,16 @@ impl Run {
         &self.tables.items()[index]
     }
 
+    /// Number of tables.
+    pub(crate) fn len(&self) -> usize {
+        self.tables.items().len()
+    }
+
+    /// Number of tables that begin at or before `key`.
+    pub(crate) fn count_up_to(&self, key: &[u8]) -> usize {
+        self.tables.floor_index(key).map_or(0, |last| last + 1)
+    }
+
     /// Total size of the table files.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
@@ -84,7 +94,7 @@ impl Run {
 
     /// The tables that overlap a table of another run, ascending.
     pub(crate) fn overlapping_table(&self, other: &TableInfo) -> &[Arc<Table>] {
-        self.between(&other.first, self.tables.floor_index(&other.last).map_or(0, |last| last + 1))
+        self.between(&other.first, self.count_up_to(&other.last))
     }
 
     /// The tables before index `end` that reach `from`.

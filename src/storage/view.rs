@@ -32,6 +32,14 @@ pub(crate) struct TableView {
     pub(crate) drops: Arc<RangeDrops>,
 }
 
+/// The position of a table in a view, as indexes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct TablePlace {
+    pub(crate) level: usize,
+    pub(crate) run: usize,
+    pub(crate) table: usize,
+}
+
 /// Size statistics of one level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LevelStats {
@@ -100,6 +108,33 @@ impl TableView {
     /// All runs, newest first.
     pub(crate) fn runs(&self) -> impl Iterator<Item = &Run> {
         self.levels.iter().flatten()
+    }
+
+    /// The places of all tables, newest run first.
+    pub(crate) fn places(&self) -> impl Iterator<Item = TablePlace> {
+        self.levels.iter().enumerate().flat_map(|(level, runs)| {
+            let counts = runs.iter().map(|run| run.tables().len()).enumerate();
+            counts.flat_map(move |(run, count)| (0..count).map(move |table| TablePlace { level, run, table }))
+        })
+    }
+
+    pub(crate) fn table(&self, place: TablePlace) -> &Arc<Table> {
+        self.levels[place.level][place.run].table(place.table)
+    }
+
+    /// The runs that are searched before that of `place`.
+    pub(crate) fn newer_runs(&self, place: TablePlace) -> Vec<Run> {
+        self.levels[..place.level].iter().flatten().chain(&self.levels[place.level][..place.run]).cloned().collect()
+    }
+
+    /// The runs that are searched after that of `place`.
+    pub(crate) fn older_runs(&self, place: TablePlace) -> Vec<Run> {
+        self.levels[place.level..].iter().flatten().skip(place.run + 1).cloned().collect()
+    }
+
+    /// Total size of the table files.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.runs().map(Run::bytes).sum()
     }
 
     pub(crate) fn stats(&self) -> [LevelStats; LEVELS] {

@@ -237,6 +237,14 @@ fn tiered() -> Options {
 fn store_with_damaged_table(rounds: u16, choose: fn(&[PathBuf]) -> Option<&PathBuf>) -> (SimMachine, State) {
     let (machine, mut state) = (SimMachine::new(4), State::new());
     let engine = open(&machine, &tiered()).unwrap();
+    // These keys reach level 2 and stay there, while the tables of each round become garbage with the next.
+    for number in 500..508 {
+        put(&machine, &engine, (&key(number), &record(0, b"cold"))).unwrap();
+        state.insert(key(number), record(0, b"cold"));
+        engine.freeze().unwrap();
+        machine.pool.run_until_idle();
+    }
+    assert_eq!(engine.stats().levels[2].tables, 1);
     for round in 0..rounds {
         write_round(&machine, &engine, (&mut state, 0, round)).unwrap();
     }
@@ -268,7 +276,7 @@ fn write_on(machine: &SimMachine, engine: &Engine, (state, run): (&mut State, u1
 #[test]
 fn corrupt_sstable_fails_reads_without_stopping_the_engine() {
     let (mut refused, mut incarnations) = (0, 0);
-    for (rounds, choose) in [(10, <[_]>::first), (11, <[_]>::last), (12, <[_]>::last), (13, <[_]>::last)]
+    for (rounds, choose) in [(0, <[_]>::first), (11, <[_]>::last), (12, <[_]>::last), (13, <[_]>::last)]
         as [(u16, fn(&[PathBuf]) -> Option<&PathBuf>); 4]
     {
         let (mut machine, mut state) = store_with_damaged_table(rounds, choose);

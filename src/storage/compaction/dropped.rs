@@ -8,39 +8,34 @@
 //! Invariant: a table is examined once for each drop that hides some of it, and again if the disk runs low on space
 //! and after each start.
 
-use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::time::Duration;
 
-use crate::compaction::idle::{GARBAGE_DIVISOR, LOW_SPACE_GARBAGE_DIVISOR, NextCompaction};
-use crate::compaction::plan::{CompactionPlan, MergePlan, rewrite};
+use crate::compaction::garbage::{StoreState, TABLE_POINTS, min_table_share};
+use crate::compaction::other_runs::OtherRuns;
+use crate::compaction::plan::{CompactionPlan, NextCompaction, rewrite};
 use crate::compaction::unreadable::UnreadableTables;
 use crate::error::Error;
-use crate::filter::{Depth, Filter, FilterDecision};
-use crate::table::Table;
-use crate::view::TableView;
+use crate::filter::Filter;
+use crate::table::sample_points;
+use crate::view::{TablePlace, TableView};
 
 /// Progress of the search for tables to rewrite.
 #[derive(Debug, Default)]
-pub(crate) struct DropCompaction {
-    pub(super) is_low_on_space: bool,
+pub(super) struct DropCompaction {
     /// Bytes of entries that were sampled and not yet charged to the throttle.
-    pub(super) sampled_bytes: Cell<u64>,
-    /// The view and the divisor for which `candidates` were listed.
-    listed_for: Option<(u64, u64)>,
-    /// The tables to examine, deepest last. Those go first, because the filter drops nothing that has a table below it.
+    pub(super) sampled_bytes: u64,
+    /// The view and the least share of garbage for which `candidates` were listed.
+    listed_for: Option<(u64, f64)>,
+    /// The tables to examine, deepest last. Those go first, because the filter drops nothing that has a version below it.
     candidates: Vec<Candidate>,
     /// The tables that are not worth a rewrite, by number.
     spared: BTreeMap<u64, Examination>,
 }
 
-/// A table that range drops hide in part, by its position in the view.
+/// A table that range drops hide in part.
 #[derive(Clone, Copy, Debug)]
 struct Candidate {
-    level: usize,
-    run: usize,
-    table: usize,
+    place: TablePlace,
     newest_drop: u64,
 }
 
@@ -48,88 +43,75 @@ struct Candidate {
 #[derive(Clone, Copy, Debug)]
 struct Examination {
     newest_drop: u64,
-    divisor: u64,
+    min_share: f64,
 }
 
 impl DropCompaction {
-    /// Picks the next action when no level is full. Examines at most one table.
-    pub(crate) fn next(
+    /// Picks the next action. Examines at most one table.
+    pub(super) fn next(
         &mut self,
-        view: &TableView,
+        state: StoreState<'_>,
         filter: &dyn Filter,
         unreadable: &mut UnreadableTables,
-        now: Duration,
     ) -> Result<NextCompaction, Error> {
-        let divisor = if self.is_low_on_space { LOW_SPACE_GARBAGE_DIVISOR } else { GARBAGE_DIVISOR };
-        if self.listed_for != Some((view.id(), divisor)) {
-            self.list_candidates(view, divisor);
+        let (view, min_share) = (state.view, min_table_share(state.is_low_on_space));
+        if self.listed_for != Some((view.id(), min_share)) {
+            self.list_candidates(view, min_share);
         }
-        let Some(index) = self.candidates.iter().rposition(|it| !unreadable.contains(it.table_in(view))) else {
+        let Some(index) = self.candidates.iter().rposition(|it| !unreadable.contains(view.table(it.place))) else {
             return Ok(NextCompaction::Idle);
         };
-        let candidate = self.candidates[index];
-        let table = candidate.table_in(view);
-        let runs = &view.levels[candidate.level];
-        let older = runs[candidate.run + 1..].iter().chain(view.levels[candidate.level + 1..].iter().flatten());
-        let plan = rewrite(table, (candidate.level, runs[candidate.run].number()), older.cloned().collect());
-        let frees_enough = has_garbage(table, view, &plan, filter, 1.0 / divisor as f64, &self.sampled_bytes);
-        if frees_enough.inspect_err(|error| unreadable.add(&plan, error, now))? {
+        let Candidate { place, newest_drop } = self.candidates[index];
+        let plan = rewrite(view, place);
+        let frees_enough = self.has_garbage(view, place, filter, min_share);
+        if frees_enough.inspect_err(|error| unreadable.add(&plan, error, state.now))? {
             return Ok(NextCompaction::Compact(CompactionPlan::Merge(plan)));
         }
         self.candidates.remove(index);
-        self.spared.insert(table.info.number, Examination { newest_drop: candidate.newest_drop, divisor });
+        self.spared.insert(view.table(place).info.number, Examination { newest_drop, min_share });
         Ok(NextCompaction::Continue)
     }
 
-    fn list_candidates(&mut self, view: &TableView, divisor: u64) {
-        self.listed_for = Some((view.id(), divisor));
+    fn list_candidates(&mut self, view: &TableView, min_share: f64) {
+        self.listed_for = Some((view.id(), min_share));
         self.candidates.clear();
         let mut still_spared = Vec::new();
-        for (level, runs) in view.levels.iter().enumerate() {
-            for (run, tables) in runs.iter().map(|run| run.tables()).enumerate() {
-                for (table, info) in tables.iter().map(|table| &table.info).enumerate() {
-                    let Some(newest_drop) = view.drops.hiding(info).map(|(_, it)| it.number).max() else { continue };
-                    match self.spared.get(&info.number) {
-                        Some(done) if done.newest_drop >= newest_drop && done.divisor >= divisor => {
-                            still_spared.push((info.number, *done));
-                        }
-                        _ => self.candidates.push(Candidate { level, run, table, newest_drop }),
-                    }
+        for place in view.places() {
+            let info = &view.table(place).info;
+            let Some(newest_drop) = view.drops.hiding(info).map(|(_, it)| it.number).max() else { continue };
+            match self.spared.get(&info.number) {
+                Some(done) if done.newest_drop >= newest_drop && done.min_share <= min_share => {
+                    still_spared.push((info.number, *done));
                 }
+                _ => self.candidates.push(Candidate { place, newest_drop }),
             }
         }
         self.spared = still_spared.into_iter().collect();
     }
-}
 
-impl Candidate {
-    fn table_in(self, view: &TableView) -> &Arc<Table> {
-        view.levels[self.level][self.run].table(self.table)
+    /// Whether at least `min_share` of a table is garbage.
+    fn has_garbage(
+        &mut self,
+        view: &TableView,
+        place: TablePlace,
+        filter: &dyn Filter,
+        min_share: f64,
+    ) -> Result<bool, Error> {
+        let table = view.table(place);
+        let info = &table.info;
+        // A sample would count the trimmed entries in its first block as live.
+        if view.drops.covers((&info.first, &info.last), info.age()) {
+            return Ok(true);
+        }
+        let ranges = view.drops.hiding(info).map(|(_, it)| (&it.drop.from[..], &it.drop.to[..]));
+        let upper_bound = table.share_of_blocks(ranges)? + info.expiring_bytes as f64 / info.bytes.max(1) as f64;
+        if upper_bound < min_share {
+            return Ok(false);
+        }
+        // Superseded entries do not count: full levels have enough of them for any drop to rewrite the store.
+        let mut runs = OtherRuns::new(&[], &view.older_runs(place), &view.drops);
+        let sample = runs.sample(table, &sample_points(TABLE_POINTS, 0), filter)?;
+        self.sampled_bytes += sample.bytes;
+        Ok(sample.share >= min_share)
     }
-}
-
-/// Whether rewriting `table` with `plan` would free at least `min_share` of it.
-fn has_garbage(
-    table: &Table,
-    view: &TableView,
-    plan: &MergePlan,
-    filter: &dyn Filter,
-    min_share: f64,
-    sampled_bytes: &Cell<u64>,
-) -> Result<bool, Error> {
-    let info = &table.info;
-    // A sample would count the trimmed entries in its first block as live.
-    if view.drops.covers((&info.first, &info.last), info.age()) {
-        return Ok(true);
-    }
-    let ranges = view.drops.hiding(info).map(|(_, it)| (&it.drop.from[..], &it.drop.to[..]));
-    let upper_bound = table.share_of_blocks(ranges)? + info.expiring_bytes as f64 / info.bytes.max(1) as f64;
-    let is_garbage = |key: &[u8], value: &[u8]| {
-        sampled_bytes.set(sampled_bytes.get() + (key.len() + value.len()) as u64);
-        view.drops.hides_key(key, info.age())
-            || (filter.is_spent(value)
-                && plan.depth_of(key) == Depth::Deepest
-                && filter.judge(key, value, Depth::Deepest) == FilterDecision::Drop)
-    };
-    Ok(upper_bound >= min_share && table.sample_share(&is_garbage)? >= min_share)
 }

@@ -29,7 +29,7 @@ fn store_of(entries: &Map) -> Store {
 }
 
 fn stored_bytes(store: &Store) -> u64 {
-    store.tables.view().runs().map(Run::bytes).sum()
+    store.tables.view().bytes()
 }
 
 /// Drops a database and compacts. Returns the bytes written and the bytes freed.

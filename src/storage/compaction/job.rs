@@ -40,7 +40,7 @@ pub(super) fn parts(
             Box::new(RunCursor::new(&tables[start..end], &view.drops, (KeyBounds { from, to }, ReadPattern::Once)))
         };
         let entries = MergeCursor::new(plan.inputs.iter().map(cursor).collect());
-        MergePart::new(plan, entries, shared.run_writer((plan.level, compression(plan)), age), min_free)
+        MergePart::new(plan, &view.drops, entries, shared.run_writer((plan.level, compression(plan)), age), min_free)
     };
     let keys = split_keys(plan, shared.options(), max_parts);
     let starts = iter::once(&[][..]).chain(keys.iter().map(Vec::as_slice));
@@ -72,7 +72,10 @@ pub(super) fn commit(
         }
     }
     filter.settle()?;
-    shared.commit(edit)?;
+    let newer = plan.newer.iter().flatten();
+    let inputs = plan.inputs.iter().flatten();
+    let superseding = newer.flat_map(|run| inputs.clone().flat_map(move |table| run.overlapping_table(&table.info)));
+    shared.commit_unless_repaired(edit, &superseding.map(|table| table.info.number).collect::<Vec<_>>())?;
     shared.counters().record_compaction(replaced, written);
     Ok(())
 }

@@ -1,40 +1,43 @@
 //! Compaction: limits the number of runs that a lookup has to search, and reclaims the space of superseded entries.
 //!
-//! `plan` picks the next required compaction, as a pure function of the view and the free space. `dropped`, `ttl` and
-//! `idle` pick optional ones when none is required. `job` divides a compaction into parts at the keys that `split`
-//! chooses, `queue` hands them to threads, `part` merges one in small steps, and `throttle` limits the rate.
+//! `plan` picks the next required compaction, as a pure function of the view and the free space. `dropped` and
+//! `garbage` pick optional ones, which rewrite one table to free space; they sample with `estimate` and `other_runs`.
+//! `job` divides a compaction into parts at the keys that `split` chooses, `queue` hands them to threads, `part` merges
+//! one in small steps, and `throttle` limits the rate.
 //! [`Compactor`] drives them all. Scheduling priority is up to the thread that calls [`Compactor::step`].
 
 mod dropped;
-mod idle;
+mod estimate;
+mod garbage;
 mod job;
+mod other_runs;
 mod part;
 mod plan;
 mod queue;
 mod split;
 mod throttle;
-mod ttl;
 mod unreadable;
 
 #[cfg(test)]
 mod dropped_tests;
 #[cfg(test)]
+mod garbage_tests;
+#[cfg(test)]
 mod parallel_tests;
 #[cfg(test)]
 mod tests;
 
+use std::mem::take;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_base::types::Lsn;
 use annulus_env::Step;
 
 use crate::compaction::dropped::DropCompaction;
-use crate::compaction::idle::{IdleCompaction, NextCompaction};
-use crate::compaction::plan::{CompactionPlan, MergePlan, plan, reclaim};
+use crate::compaction::garbage::{GarbageCompaction, StoreState};
+use crate::compaction::plan::{CompactionPlan, MergePlan, NextCompaction, plan};
 use crate::compaction::queue::JobOutcome;
-use crate::compaction::ttl::TtlCompaction;
 use crate::compaction::unreadable::UnreadableTables;
 use crate::error::Error;
 use crate::filter::Filter;
@@ -59,12 +62,12 @@ pub(crate) struct Compactor {
     is_waiting: bool,
     unreadable: UnreadableTables,
     dropped: DropCompaction,
-    ttl: TtlCompaction,
-    idle: IdleCompaction,
-    /// Whether the disk is low on space. Compactions that free space then come first and are not throttled.
+    garbage: GarbageCompaction,
+    /// Bytes that optional compactions may process before the next required one. They get as many as the last one
+    /// took, so that space returns even if required ones never end.
+    optional_bytes: u64,
+    /// Whether the disk is low on space. Less garbage is then tolerated, and compactions are not throttled.
     is_low_on_space: bool,
-    /// Progress of `reclaim`.
-    reclaimed: Option<u64>,
     /// When to look for work again if nothing is written.
     recheck_after: Option<Duration>,
     /// Bytes of entries processed by the last step.
@@ -82,10 +85,9 @@ impl Compactor {
             is_waiting: false,
             unreadable: UnreadableTables::default(),
             dropped: DropCompaction::default(),
-            ttl: TtlCompaction::default(),
-            idle: IdleCompaction::default(),
+            garbage: GarbageCompaction::default(),
+            optional_bytes: 0,
             is_low_on_space: false,
-            reclaimed: None,
             recheck_after: None,
             step_bytes: 0,
             max_job_bytes: u64::MAX,
@@ -94,7 +96,6 @@ impl Compactor {
 
     pub(crate) fn set_low_on_space(&mut self, is_low_on_space: bool) {
         self.is_low_on_space = is_low_on_space;
-        self.dropped.is_low_on_space = is_low_on_space;
     }
 
     /// Runs one bounded step. Returns `Done` if nothing needs compaction now.
@@ -164,25 +165,40 @@ impl Compactor {
         // Order matters: conclusions about the view are cached until the next flush, so the view must not be older than
         // `flushed`.
         let (flushed, view) = (self.shared.flushed_to(), self.shared.view());
-        let budget = self.shared.compaction_budget().min(self.max_job_bytes);
-        let first = if self.is_low_on_space { self.reclaim((&view, flushed), budget) } else { None };
-        let plan = match first.or_else(|| plan(&view, (self.shared.options(), budget), &self.unreadable)) {
-            Some(plan) => plan,
-            None => match self.plan_optional((&view, flushed), budget, now)? {
-                NextCompaction::Compact(plan) => plan,
-                NextCompaction::Continue => return Ok(JobProgress::Again),
-                NextCompaction::Idle => return Ok(JobProgress::Done),
-                NextCompaction::Wait(pause) => {
-                    self.recheck_after = Some(pause);
-                    return Ok(JobProgress::Done);
-                }
-            },
-        };
-        match plan {
-            CompactionPlan::Merge(plan) => self.start_job(&view, plan),
-            CompactionPlan::Move { table, level } => self.move_table(&table, level)?,
+        match self.choose(StoreState { view: &view, flushed, is_low_on_space: self.is_low_on_space, now })? {
+            NextCompaction::Compact(CompactionPlan::Merge(plan)) => self.start_job(&view, plan),
+            NextCompaction::Compact(CompactionPlan::Move { table, level }) => self.move_table(&table, level)?,
+            NextCompaction::Continue => {}
+            NextCompaction::Idle => return Ok(JobProgress::Done),
+            NextCompaction::Wait(pause) => {
+                self.recheck_after = Some(pause);
+                return Ok(JobProgress::Done);
+            }
         }
         Ok(JobProgress::Again)
+    }
+
+    /// Picks the required compaction, unless it is the turn of an optional one or the required one may not fit.
+    fn choose(&mut self, state: StoreState<'_>) -> Result<NextCompaction, Error> {
+        if self.optional_bytes > 0
+            && state.view.level0_runs() < self.shared.options().slowdown_runs()
+            && let next = self.plan_optional(state)?
+            && next.is_work()
+        {
+            return Ok(next);
+        }
+        let budget = self.shared.compaction_budget().min(self.max_job_bytes);
+        let Some(required) = plan(state.view, (self.shared.options(), budget), &self.unreadable) else {
+            return self.plan_optional(state);
+        };
+        self.optional_bytes = required.bytes();
+        if self.optional_bytes > budget
+            && let next = self.plan_optional(state)?
+            && next.is_work()
+        {
+            return Ok(next);
+        }
+        Ok(NextCompaction::Compact(required))
     }
 
     fn start_job(&mut self, view: &TableView, plan: MergePlan) {
@@ -204,41 +220,23 @@ impl Compactor {
         ended
     }
 
-    /// Plans a compaction that frees space, if it is worth the writes and no table is unreadable.
-    fn reclaim(&mut self, (view, flushed): (&TableView, Lsn), budget: u64) -> Option<CompactionPlan> {
-        let is_worthwhile = self.reclaimed.is_some() || self.idle.would_free_space(view, flushed);
-        let can_begin = is_worthwhile && self.unreadable.first().is_none();
-        can_begin
-            .then(|| reclaim(view, (self.shared.options(), budget), &self.unreadable, &mut self.reclaimed))
-            .flatten()
-    }
-
-    /// Picks a drop, TTL or idle compaction when none is required.
-    fn plan_optional(
-        &mut self,
-        (view, flushed): (&TableView, Lsn),
-        budget: u64,
-        now: Duration,
-    ) -> Result<NextCompaction, Error> {
-        let dropped = self.dropped.next(view, &*self.queue.filter, &mut self.unreadable, now)?;
-        self.step_bytes = self.dropped.sampled_bytes.take();
-        // TTL and idle compaction wait while a table is unreadable.
-        if !matches!(dropped, NextCompaction::Idle) || self.unreadable.first().is_some() {
-            return Ok(dropped);
+    /// Picks a drop or garbage compaction, and charges its work to `optional_bytes`.
+    fn plan_optional(&mut self, state: StoreState<'_>) -> Result<NextCompaction, Error> {
+        let filter = &*self.queue.filter;
+        // A sweep comes first, because it moves on from a table that does not fit on the disk.
+        let mut next = self.garbage.next(state, filter, &self.unreadable);
+        if !next.is_work() {
+            next = Some(self.dropped.next(state, filter, &mut self.unreadable)?)
+                .filter(NextCompaction::is_work)
+                .unwrap_or(next);
         }
-        let first = self.ttl.next(view, (&*self.queue.filter, &mut self.unreadable), now)?;
-        if matches!(first, NextCompaction::Compact(_)) {
-            self.idle.reset_estimate();
-        }
-        if matches!(first, NextCompaction::Compact(_) | NextCompaction::Continue) {
-            return Ok(first);
-        }
-        let second = self.idle.next(view, ((self.shared.options(), budget), &self.unreadable), (flushed, now));
-        Ok(match (first, second) {
-            (NextCompaction::Wait(a), NextCompaction::Wait(b)) => NextCompaction::Wait(a.min(b)),
-            (NextCompaction::Wait(pause), NextCompaction::Idle) => NextCompaction::Wait(pause),
-            (_, second) => second,
-        })
+        self.step_bytes = take(&mut self.dropped.sampled_bytes) + take(&mut self.garbage.sampled_bytes);
+        self.optional_bytes = match &next {
+            NextCompaction::Compact(plan) => self.optional_bytes.saturating_sub(self.step_bytes + plan.bytes()),
+            NextCompaction::Continue => self.optional_bytes.saturating_sub(self.step_bytes),
+            NextCompaction::Idle | NextCompaction::Wait(_) => 0,
+        };
+        Ok(next)
     }
 
     fn move_table(&self, table: &Table, level: u8) -> Result<(), Error> {

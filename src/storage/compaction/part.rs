@@ -4,11 +4,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::compaction::other_runs::OtherRuns;
 use crate::compaction::plan::MergePlan;
 use crate::cursor::Cursor;
 use crate::error::Error;
 use crate::filter::{Depth, Filter, FilterDecision};
 use crate::merge::MergeCursor;
+use crate::range_drop::RangeDrops;
 use crate::table::RunWriter;
 use crate::table_set::TableSetShared;
 
@@ -23,14 +25,22 @@ const CLOCK_ENTRIES: usize = 8;
 pub(super) struct MergePart {
     plan: Arc<MergePlan>,
     entries: MergeCursor,
+    other_runs: Option<OtherRuns>,
     writer: RunWriter,
     /// Free disk space that the job must leave.
     min_free: u64,
 }
 
 impl MergePart {
-    pub(super) fn new(plan: &Arc<MergePlan>, entries: MergeCursor, writer: RunWriter, min_free: u64) -> Self {
-        MergePart { plan: Arc::clone(plan), entries, writer, min_free }
+    pub(super) fn new(
+        plan: &Arc<MergePlan>,
+        drops: &Arc<RangeDrops>,
+        entries: MergeCursor,
+        writer: RunWriter,
+        min_free: u64,
+    ) -> Self {
+        let other_runs = plan.newer.as_ref().map(|newer| OtherRuns::new(newer, &plan.deeper, drops));
+        MergePart { plan: Arc::clone(plan), entries, other_runs, writer, min_free }
     }
 
     /// Runs one step. Returns the bytes of entries that it processed, or `None` once all output is written and synced.
@@ -44,14 +54,17 @@ impl MergePart {
                 return writer.end_table().map(|()| None);
             }
             let (key, value) = (self.entries.key(), self.entries.value());
+            bytes += key.len() + value.len();
+            entries += 1;
+            if self.other_runs.as_mut().is_some_and(|runs| runs.is_garbage(key, value, filter)) {
+                continue;
+            }
             let depth = self.plan.depth_of(key);
             match filter.judge(key, value, depth) {
                 FilterDecision::Drop if depth == Depth::Deepest => {}
                 FilterDecision::Keep | FilterDecision::Drop => writer.add_counting_expiring(key, value, filter)?,
                 FilterDecision::Replace(value) => writer.add_counting_expiring(key, &value, filter)?,
             }
-            bytes += key.len() + value.len();
-            entries += 1;
         }
         Ok(Some(bytes as u64))
     }

@@ -18,6 +18,7 @@
 
 use std::iter;
 use std::sync::Arc;
+use std::time::Duration;
 
 use annulus_base::types::{PartitionLayout, SLOTS};
 
@@ -26,12 +27,30 @@ use crate::filter::Depth;
 use crate::options::Options;
 use crate::run::Run;
 use crate::table::{KeyBounds, Table};
-use crate::view::{LEVELS, TableView};
+use crate::view::{LEVELS, TablePlace, TableView};
 
 /// Size of a level 1 slice, in tables.
 const SLICE_TABLES: u64 = 4;
 /// The most level 1 runs that move down together. Each needs a read buffer.
 const MAX_SLICE_RUNS: usize = 16;
+
+/// What the compactor should do next.
+pub(super) enum NextCompaction {
+    /// Nothing until the next write.
+    Idle,
+    /// Ask again after this delay.
+    Wait(Duration),
+    /// Ask again immediately.
+    Continue,
+    /// Run this compaction.
+    Compact(CompactionPlan),
+}
+
+impl NextCompaction {
+    pub(super) fn is_work(&self) -> bool {
+        matches!(self, NextCompaction::Continue | NextCompaction::Compact(_))
+    }
+}
 
 /// A compaction to run.
 pub(crate) enum CompactionPlan {
@@ -65,6 +84,8 @@ pub(crate) struct MergePlan {
     pub(crate) run: Option<u64>,
     /// Runs that may hold older entries than the inputs.
     pub(crate) deeper: Vec<Run>,
+    /// The runs above a table that is rewritten for its garbage. Each key is then looked up in those and in `deeper`.
+    pub(crate) newer: Option<Vec<Run>>,
 }
 
 impl MergePlan {
@@ -87,7 +108,7 @@ pub(crate) fn plan(
     let plans = full.into_iter().filter_map(|(level, _)| match level {
         0 => Some(CompactionPlan::Merge(merge_level0(view, room))),
         1 => {
-            let slice = Some(CompactionPlan::Merge(slice_level1(view, (options, room), oldest(view, options))))
+            let slice = Some(CompactionPlan::Merge(slice_level1(view, (options, room))))
                 .filter(|slice| !unreadable.blocks(slice));
             slice.or_else(|| merge_above_unreadable(view, options, unreadable).map(CompactionPlan::Merge))
         }
@@ -180,54 +201,12 @@ fn max_level_bytes(options: &Options, level: usize) -> u64 {
     level1.saturating_mul(options.fanout.max(2).saturating_pow(level as u32 - 1))
 }
 
-/// The next compaction towards a single run; `None` if the store already is one.
-pub(crate) fn plan_full_merge(
-    view: &TableView,
-    (options, room): (&Options, u64),
-    unreadable: &UnreadableTables,
-) -> Option<CompactionPlan> {
-    let deepest = view.levels.iter().rposition(|runs| !runs.is_empty())?;
-    let plan = match view.levels.iter().position(|runs| !runs.is_empty())? {
-        0 => Some(CompactionPlan::Merge(merge_level0(view, room))),
-        1 => Some(CompactionPlan::Merge(slice_level1(view, (options, room), oldest(view, options)))),
-        level if level < deepest => move_down(view, (options, room), level, unreadable),
-        _ => None,
-    };
-    first_that_fits(plan, view, (room, unreadable))
-}
-
 /// Merges all of level 0, or as many of its oldest runs as fit in `room`.
 fn merge_level0(view: &TableView, room: u64) -> MergePlan {
     let runs = &view.levels[0];
     let first = runs.len().saturating_sub(count_within(runs.iter().rev(), room).max(1));
     let inputs = runs[first..].iter().map(|run| run.tables().to_vec()).collect();
-    MergePlan { inputs, to: None, level: 1, run: None, deeper: deeper(view, 1) }
-}
-
-/// The next compaction that frees space on a nearly full disk, by merging deletes and overwrites with the values they
-/// hide. Each slice takes all level 1 runs that existed when the first slice began; `newest` is the number of the last
-/// of them. Including later runs would rewrite the first keys again and again.
-pub(crate) fn reclaim(
-    view: &TableView,
-    room: (&Options, u64),
-    unreadable: &UnreadableTables,
-    newest: &mut Option<u64>,
-) -> Option<CompactionPlan> {
-    let (options, bytes) = room;
-    let runs = &view.levels[1][..];
-    let begun = newest.map_or(runs.len(), |newest| runs.partition_point(|run| run.number() > newest));
-    let mut slice = &runs[begun..];
-    if slice.is_empty() {
-        *newest = None;
-        if !view.levels[0].is_empty() || runs.is_empty() {
-            return plan_full_merge(view, room, unreadable);
-        }
-        slice = runs;
-        *newest = runs.first().map(Run::number);
-    } else if view.levels[0].len() >= options.level0_runs {
-        return plan_full_merge(view, room, unreadable);
-    }
-    first_that_fits([CompactionPlan::Merge(slice_level1(view, room, slice))], view, (bytes, unreadable))
+    MergePlan { inputs, to: None, level: 1, run: None, deeper: deeper(view, 1), newer: None }
 }
 
 /// The level 1 runs that move down first. Each pass over the keys rewrites level 2, so after a burst of writes it takes
@@ -246,9 +225,10 @@ fn oldest<'a>(view: &'a TableView, options: &Options) -> &'a [Run] {
     &runs[newer.len() - joining..]
 }
 
-/// Merges a slice of the `oldest` level 1 runs with the level 2 tables it overlaps. The slice starts at their smallest
+/// Merges a slice of the oldest level 1 runs with the level 2 tables it overlaps. The slice starts at their smallest
 /// key and covers about [`SLICE_TABLES`] tables, or twice as many in level 2.
-fn slice_level1(view: &TableView, room: (&Options, u64), oldest: &[Run]) -> MergePlan {
+fn slice_level1(view: &TableView, room: (&Options, u64)) -> MergePlan {
+    let oldest = oldest(view, room.0);
     let from = oldest.iter().filter_map(|run| run.tables().first()).map(|table| &table.info.first[..]).min();
     let from = from.unwrap_or(&[]);
     let end = oldest.iter().filter_map(|run| run.tables().last()).map(|table| &table.info.last).max();
@@ -259,7 +239,7 @@ fn slice_level1(view: &TableView, room: (&Options, u64), oldest: &[Run]) -> Merg
     let mut inputs: Vec<_> = oldest.iter().map(|run| run.overlapping(span).to_vec()).collect();
     inputs.extend(view.levels[2].iter().map(|run| run.overlapping(span).to_vec()));
     inputs.retain(|tables| !tables.is_empty());
-    MergePlan { inputs, to, level: 2, run: Some(0), deeper: deeper(view, 3) }
+    MergePlan { inputs, to, level: 2, run: Some(0), deeper: deeper(view, 3), newer: None }
 }
 
 /// Merges the level 1 runs that an unreadable table keeps from moving down. Otherwise lookups would search ever more
@@ -275,7 +255,7 @@ fn merge_newest_level1(view: &TableView, count: usize) -> MergePlan {
     let (newest, older) = view.levels[1].split_at(count);
     let inputs = newest.iter().map(|run| run.tables().to_vec()).collect();
     let deeper = older.iter().cloned().chain(deeper(view, 2)).collect();
-    MergePlan { inputs, to: None, level: 1, run: None, deeper }
+    MergePlan { inputs, to: None, level: 1, run: None, deeper, newer: None }
 }
 
 /// The end key of a slice that merges the `upper` tables into those `below`. The lower tables count too: a few deletes
@@ -335,7 +315,7 @@ fn next_partition(layout: PartitionLayout, key: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Moves down the cheapest table of a deep level, or only its first keys if its overlap is large.
-fn move_down(
+pub(super) fn move_down(
     view: &TableView,
     room: (&Options, u64),
     level: usize,
@@ -360,12 +340,20 @@ fn move_down(
     let to = slice_end((iter::once(table), overlapping.iter()), room);
     overlapping.retain(|other| to.as_ref().is_none_or(|to| other.info.first < *to));
     let inputs = vec![vec![Arc::clone(table)], overlapping];
-    Some(CompactionPlan::Merge(MergePlan { inputs, to, level: target, run: Some(0), deeper: deeper(view, level + 2) }))
+    let deeper = deeper(view, level + 2);
+    Some(CompactionPlan::Merge(MergePlan { inputs, to, level: target, run: Some(0), deeper, newer: None }))
 }
 
-/// Rewrites `table` within its level and run. `deeper` are the runs that may contain older entries.
-pub(crate) fn rewrite(table: &Arc<Table>, (level, run): (usize, u64), deeper: Vec<Run>) -> MergePlan {
-    MergePlan { inputs: vec![vec![Arc::clone(table)]], to: None, level: level as u8, run: Some(run), deeper }
+/// Rewrites a table without its garbage, within its level and run.
+pub(super) fn rewrite(view: &TableView, place: TablePlace) -> MergePlan {
+    MergePlan {
+        inputs: vec![vec![Arc::clone(view.table(place))]],
+        to: None,
+        level: place.level as u8,
+        run: Some(view.levels[place.level][place.run].number()),
+        deeper: view.older_runs(place),
+        newer: Some(view.newer_runs(place)),
+    }
 }
 
 /// All runs of `level` and deeper levels.

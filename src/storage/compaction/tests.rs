@@ -1,14 +1,13 @@
 //! Tests of which compactions are chosen, which entries they keep or drop, and the space they free.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use annulus_base::types::Lsn;
 use annulus_env::{Clock as _, Step};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::compaction::plan::{CompactionPlan, plan, plan_full_merge, reclaim};
+use crate::compaction::plan::{CompactionPlan, move_down, plan};
 use crate::compaction::unreadable::UnreadableTables;
 use crate::manifest::{ManifestEdit, PlacedTable};
 use crate::options::Options;
@@ -247,34 +246,6 @@ fn newest_level1_runs_merge_when_no_slice_fits() {
 }
 
 #[test]
-fn idle_compaction_removes_overwritten_entries() {
-    let mut store = Store::new(1);
-    store.options.level0_runs = 9;
-    let mut store = store.reopen();
-    let keys = |store: &Store| store.tables.view().stats().iter().map(|level| level.keys).sum::<u64>();
-    let pause = |store: &mut Store| {
-        store.compact().expect("sound");
-        let Step::After(pause) = store.compactor.idle_step() else { panic!("it looks again") };
-        pause
-    };
-    for lsn in 1..4 {
-        store.flush(&fill(0..400, lsn as u8), lsn).expect("sound");
-    }
-    let first = pause(&mut store);
-    store.clock.advance(first / 2);
-    store.flush(&fill(0..400, 4), 4).expect("sound");
-    let second = pause(&mut store);
-    assert_eq!(second, first, "the wait restarts");
-    store.clock.advance(second - Duration::from_nanos(1));
-    assert_eq!((pause(&mut store), keys(&store)), (Duration::from_nanos(1), 1600));
-    store.clock.advance(Duration::from_nanos(1));
-    store.compact().expect("sound");
-    assert_eq!((keys(&store), store.compactor.idle_step()), (400, Step::Idle));
-    assert_eq!(runs_per_level(&store)[..2], [0, 0]);
-    assert_eq!(live_entries(&store.tables.view()), fill(0..400, 4));
-}
-
-#[test]
 fn low_space_compacts_deletes_immediately_and_unthrottled() {
     let mut store = Store::new(1);
     for lsn in 1..4 {
@@ -286,7 +257,7 @@ fn low_space_compacts_deletes_immediately_and_unthrottled() {
     store.flush(&deleted, 4).expect("sound");
     let keys = |store: &Store| store.tables.view().stats().iter().map(|level| level.keys).sum::<u64>();
     store.compact().expect("sound");
-    assert_eq!(keys(&store), 1199 + 600, "with room they wait for a pause of writes");
+    assert_eq!(keys(&store), 1199 + 600, "with room they wait for the next estimate");
     store.compactor.set_low_on_space(true);
     store.compact().expect("sound");
     assert_eq!(keys(&store), 599);
@@ -298,21 +269,8 @@ fn low_space_compacts_deletes_immediately_and_unthrottled() {
     assert_eq!(store.tables.view().id(), before + 1, "nothing is merged that frees nothing");
 }
 
-#[test]
-fn idle_compaction_skips_insert_only_stores() {
-    let mut store = Store::new(1);
-    for lsn in 1..4 {
-        store.flush(&fill((lsn as u16..1200).step_by(4), 1), lsn).expect("sound");
-        store.compact().expect("sound");
-    }
-    let before = runs_per_level(&store);
-    store.clock.advance(Duration::from_secs(60));
-    store.compact().expect("sound");
-    assert_eq!((runs_per_level(&store), store.compactor.idle_step()), (before, Step::Idle));
-}
-
 /// Lets `time` pass without a write, compacting whenever it is due.
-fn idle_for(store: &mut Store, time: Duration) {
+pub(super) fn idle_for(store: &mut Store, time: Duration) {
     let end = store.clock.monotonic() + time;
     loop {
         store.compact().expect("sound");
@@ -324,57 +282,8 @@ fn idle_for(store: &mut Store, time: Duration) {
     }
 }
 
-#[test]
-fn ttl_compaction_drops_tombstones_once_allowed() {
-    let mut store = Store::new(1);
-    let deleted: Map = (0..390).map(|slot| (key(slot), TOMBSTONE.to_vec())).collect();
-    store.flush(&fill(0..400, 1), 1).expect("sound");
-    store.flush(&deleted, 2).expect("sound");
-    store.filter.keeps_tombstones.store(true, Ordering::Relaxed);
-    idle_for(&mut store, Duration::from_secs(60));
-    assert_eq!(
-        (runs_per_level(&store)[..2].to_vec(), live_entries(&store.tables.view())),
-        (vec![0, 0], fill(390..400, 1))
-    );
-    // The expiring bytes are stored in the tables, so they survive a restart.
-    store = store.reopen();
-    store.filter.keeps_tombstones.store(true, Ordering::Relaxed);
-    let before = store.tables.view().id();
-    idle_for(&mut store, Duration::from_secs(600));
-    assert_eq!(store.tables.view().id(), before, "nothing is written for nothing");
-    store.filter.keeps_tombstones.store(false, Ordering::Relaxed);
-    idle_for(&mut store, Duration::from_secs(60));
-    let entries = store.tables.view().stats().iter().map(|level| level.keys).sum::<u64>();
-    assert!(entries < 40, "{entries}: a few stay beside the values of their table");
-    assert_eq!((live_entries(&store.tables.view()), store.compactor.idle_step()), (fill(390..400, 1), Step::Idle));
-}
-
-#[test]
-fn idle_compaction_drops_tombstones_of_absent_keys() {
-    let mut store = Store::new(1);
-    let deleted: Map = (0..400).map(|slot| (key(slot), TOMBSTONE.to_vec())).collect();
-    store.flush(&deleted, 1).expect("sound");
-    idle_for(&mut store, Duration::from_secs(60));
-    assert_eq!(runs_per_level(&store).iter().sum::<usize>(), 0);
-}
-
-#[test]
-fn idle_compaction_reevaluates_after_the_store_shrinks() {
-    let mut store = Store::new(1);
-    let deleted = |slots: std::ops::Range<u16>| -> Map { slots.map(|slot| (key(slot), TOMBSTONE.to_vec())).collect() };
-    store.filter.keeps_tombstones.store(true, Ordering::Relaxed);
-    for (slots, lsn) in [(0..2000, 1), (0..50, 2)] {
-        store.flush(&deleted(slots), lsn).expect("sound");
-        idle_for(&mut store, Duration::from_secs(60));
-    }
-    assert_eq!(runs_per_level(&store)[0], 1, "a merge would not be worth it");
-    store.filter.keeps_tombstones.store(false, Ordering::Relaxed);
-    idle_for(&mut store, Duration::from_secs(60));
-    assert_eq!(runs_per_level(&store).iter().sum::<usize>(), 0);
-}
-
 /// Moves all tables of one level to another.
-fn move_level(store: &Store, (from, to): (usize, u8)) {
+pub(super) fn move_level(store: &Store, (from, to): (usize, u8)) {
     let mut edit = ManifestEdit::default();
     for table in store.tables.view().levels[from].iter().flat_map(Run::tables) {
         edit.removed.push(table.info.number);
@@ -396,8 +305,7 @@ fn table_with_large_overlap_moves_down_in_slices() {
     store.flush(&deleted, 2).expect("sound");
     move_level(&store, (0, 2));
     let mut jobs = 0;
-    while let Some(plan) =
-        plan_full_merge(&store.tables.view(), (&store.options, u64::MAX), &UnreadableTables::default())
+    while let Some(plan) = move_down(&store.tables.view(), (&store.options, u64::MAX), 2, &UnreadableTables::default())
     {
         let CompactionPlan::Merge(merge) = plan else { panic!("they overlap") };
         let bytes: u64 = merge.inputs.iter().flatten().map(|table| table.info.bytes).sum();
@@ -409,29 +317,6 @@ fn table_with_large_overlap_moves_down_in_slices() {
     assert!(jobs > 5, "{jobs}");
     let left = fill((0..4000).filter(|slot| slot % 100 > 0), 1);
     assert_eq!((live_entries(&store.tables.view()), runs_per_level(&store)[..4].to_vec()), (left, vec![0, 0, 0, 1]));
-}
-
-#[test]
-fn deletes_free_space_when_a_normal_slice_does_not_fit() {
-    let mut store = Store::new(1);
-    (store.options.memtable_bytes, store.options.level1_runs) = (1 << 20, 9);
-    let mut store = store.reopen();
-    let deleted: Map = (0..4000).step_by(2).map(|slot| (key(slot), TOMBSTONE.to_vec())).collect();
-    for (lsn, entries, level) in [(1, fill(0..4000, 1), 2), (2, fill((1..4000).step_by(4), 1), 1), (3, deleted, 1)] {
-        store.flush(&entries, lsn).expect("sound");
-        move_level(&store, (0, level));
-    }
-    let (room, mut newest) = (5 * store.options.table_bytes, None);
-    while let Some(plan) =
-        reclaim(&store.tables.view(), (&store.options, room), &UnreadableTables::default(), &mut newest)
-    {
-        assert!(plan.bytes() <= room, "{} bytes would be tried for ever", plan.bytes());
-        let CompactionPlan::Merge(merge) = plan else { panic!("they overlap") };
-        store.compactor.start_job(&store.tables.view(), merge);
-        store.compact().expect("sound");
-    }
-    let left = fill((1..4000).step_by(2), 1);
-    assert_eq!((live_entries(&store.tables.view()), runs_per_level(&store)[..3].to_vec()), (left, vec![0, 0, 1]));
 }
 
 #[test]
@@ -454,7 +339,7 @@ fn runs_stay_bounded_above_a_corrupt_table() {
 }
 
 /// Adds `batch` as a new run of level 1, or as the only run of a deeper level.
-fn place(store: &Store, level: u8, batch: &Map) {
+pub(super) fn place(store: &Store, level: u8, batch: &Map) {
     let shared = &store.compactor.shared;
     let mut writer = shared.run_writer((level, Compression::Raw), TableAge { max_lsn: Lsn(0), cleaned: 0 });
     batch.iter().for_each(|(key, value)| writer.add(key, value).expect("sound"));

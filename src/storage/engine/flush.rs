@@ -21,7 +21,7 @@ use parking_lot::MutexGuard;
 use crate::cursor::Cursor;
 use crate::engine::idle_flush::IdleCheck;
 use crate::engine::rejection::RejectionLog;
-use crate::engine::reserve::{DiskReserve, resume_free_bytes};
+use crate::engine::reserve::DiskReserve;
 use crate::engine::{Engine, EngineShared, RETRY};
 use crate::error::Error;
 use crate::key_counts;
@@ -237,16 +237,9 @@ impl EngineShared {
         }
     }
 
-    /// Whether values are rejected and the disk itself reports little free space. If it reports nothing, or a quota is
-    /// the cause, only small merges can find out what fits.
+    /// Whether values are rejected for lack of space.
     fn is_low_on_space(&self) -> bool {
-        let is_low_on_space = self.wal.with_buffer(|buffer| buffer.stall_causes().space != DiskSpace::Ample);
-        is_low_on_space
-            && self
-                .env
-                .disk
-                .free_bytes(&self.options.dir)
-                .is_ok_and(|free| free < resume_free_bytes(self.options.unit_bytes()))
+        self.wal.with_buffer(|buffer| buffer.stall_causes().space != DiskSpace::Ample)
     }
 
     /// How many level 0 runs there are beyond those at which writes are paced. Each frozen memtable is about to become one.

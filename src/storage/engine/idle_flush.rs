@@ -14,7 +14,7 @@ use crate::run::Run;
 const CHECK_INTERVAL: Duration = Duration::from_secs(120);
 /// Writes count as idle if the records since the last check are at most one in this many memtable entries.
 const IDLE_DIVISOR: u64 = 8;
-/// Tolerated garbage, as a fraction of the bytes on disk (as in idle compaction) and of the memtable size.
+/// Tolerated garbage, as a fraction of the bytes on disk and of the memtable size.
 const GARBAGE_DIVISOR: u64 = 8;
 const MEMTABLE_GARBAGE_DIVISOR: u64 = 64;
 
@@ -56,7 +56,7 @@ impl EngineShared {
         let entries: u64 = (0..self.shards.len()).map(|index| self.shard(index).lock().active_entries() as u64).sum();
         let view = self.tables.view();
         let keys: u64 = view.runs().flat_map(Run::tables).map(|table| table.info.keys).sum();
-        let bytes: u64 = view.runs().map(Run::bytes).sum();
+        let bytes = view.bytes();
         // Every entry that is not a live value is either hidden or hides another.
         let live: u64 = self.database_keys.iter().map(|keys| keys.load(Ordering::Relaxed).max(0).cast_unsigned()).sum();
         let hidden = entries.min((keys + entries).saturating_sub(live)).min(keys) * (bytes / keys.max(1));

@@ -1,6 +1,6 @@
 //! Estimates shares of a table's data from its index and from a sample of its blocks, without reading all of it.
 
-use xxhash_rust::xxh3::xxh3_64;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::error::Error;
 use crate::table::entries::BlockCursor;
@@ -8,11 +8,24 @@ use crate::table::format::BlockHandle;
 use crate::table::info::Table;
 use crate::table::reader::BlockIter;
 
-/// Number of positions at which a table is sampled.
-const SAMPLE_POINTS: u64 = 64;
-
 /// Selects entries by key and value.
-pub(crate) type SelectEntry<'a> = &'a dyn Fn(&[u8], &[u8]) -> bool;
+pub(crate) type SelectEntry<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> bool;
+
+/// What a sample of blocks has shown.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Sample {
+    /// The share of the data that was selected.
+    pub(crate) share: f64,
+    /// Bytes of the entries that were read.
+    pub(crate) bytes: u64,
+}
+
+/// One position in each of `count` equal parts of the range from 0 to 1. Equal distances could coincide with the size
+/// of a slot, and hit the same database every time.
+pub(crate) fn sample_points(count: u64, seed: u64) -> Vec<f64> {
+    let fraction = |part: u64| (xxh3_64_with_seed(&part.to_le_bytes(), seed) >> 32) as f64 / (1_u64 << 32) as f64;
+    (0..count).map(|part| (part as f64 + fraction(part)) / count as f64).collect()
+}
 
 impl Table {
     /// The share of its data that lies in blocks which overlap `ranges`. These are ascending pairs of inclusive bounds.
@@ -29,23 +42,22 @@ impl Table {
         Ok(bytes as f64 / end.saturating_sub(start).max(1) as f64)
     }
 
-    /// Estimates the share of its data that `select` accepts.
-    pub(crate) fn sample_share(&self, select: SelectEntry<'_>) -> Result<f64, Error> {
+    /// Estimates the share of its data that `select` accepts, from the blocks at `points`. These are ascending
+    /// fractions of its size.
+    pub(crate) fn sample(&self, points: &[f64], select: SelectEntry<'_>) -> Result<Sample, Error> {
         let mut blocks = self.file.blocks();
         let (start, end) = offsets(&mut blocks, &self.info.first, &self.info.last)?;
-        let stride = end.saturating_sub(start) / SAMPLE_POINTS;
-        // Equal distances could coincide with the size of a slot, and hit the same database every time.
-        let position = |point: u64| start + point * stride + xxh3_64(&point.to_le_bytes()) % stride.max(1);
-        let mut positions = (0..SAMPLE_POINTS).map(position).peekable();
-        let mut sum = 0.0;
-        blocks.seek(&self.info.first)?;
-        while let Some(handle) = blocks.next_handle()? {
-            let hits = std::iter::from_fn(|| positions.next_if(|position| *position < end_of(handle))).count();
-            if hits > 0 {
-                sum += hits as f64 * share_of_block(&blocks, handle, select)?;
-            }
+        let len = end.saturating_sub(start) as f64;
+        let mut positions = points.iter().map(|point| start + (point * len) as u64).peekable();
+        let mut total = Sample::default();
+        while let Some(position) = positions.next() {
+            let Some(handle) = blocks.handle_at(position)? else { break };
+            let hits = 1 + std::iter::from_fn(|| positions.next_if(|position| *position < end_of(handle))).count();
+            let Sample { share, bytes } = sample_block(&blocks, handle, select)?;
+            total.share += share * hits as f64 / points.len() as f64;
+            total.bytes += bytes;
         }
-        Ok(sum / SAMPLE_POINTS as f64)
+        Ok(total)
     }
 }
 
@@ -61,7 +73,7 @@ fn end_of(handle: BlockHandle) -> u64 {
     handle.offset.saturating_add(u64::from(handle.bytes))
 }
 
-fn share_of_block(blocks: &BlockIter, handle: BlockHandle, select: SelectEntry<'_>) -> Result<f64, Error> {
+fn sample_block(blocks: &BlockIter, handle: BlockHandle, select: SelectEntry<'_>) -> Result<Sample, Error> {
     let mut stored = Vec::new();
     blocks.read_ahead(handle, 0, &mut stored)?;
     let mut entries = BlockCursor::default();
@@ -74,5 +86,5 @@ fn share_of_block(blocks: &BlockIter, handle: BlockHandle, select: SelectEntry<'
             selected += bytes;
         }
     }
-    Ok(selected as f64 / total.max(1) as f64)
+    Ok(Sample { share: selected as f64 / total.max(1) as f64, bytes: total as u64 })
 }

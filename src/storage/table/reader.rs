@@ -10,6 +10,7 @@
 //! A lookup allocates only what it inserts into the cache.
 
 use std::cell::RefCell;
+use std::ops::ControlFlow::{self, Break, Continue};
 use std::ops::{Deref, Range};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -73,6 +74,10 @@ pub(crate) enum TableLookup {
     /// A blocking read is needed. Never returned to a blocking reader.
     Cold,
 }
+
+/// The data block that [`TableFile::contains`] read last.
+#[derive(Default)]
+pub(crate) struct LastBlock(Option<(BlockKey, Arc<[u8]>)>);
 
 /// State shared by all tables of an engine.
 pub(crate) struct TableContext {
@@ -144,22 +149,53 @@ impl TableFile {
 
     /// Looks `key` up.
     pub(crate) fn get(self: &Arc<Self>, key: &[u8], hash: KeyHash, reads: ReadMode) -> Result<TableLookup, Error> {
+        match self.locate(key, hash, reads)? {
+            Continue(handle) => self.get_in_block(handle, (key, hash), reads),
+            Break(lookup) => Ok(lookup),
+        }
+    }
+
+    /// Whether the table has `key`; may block. It is for compaction, and keeps data blocks out of the cache.
+    pub(crate) fn contains(self: &Arc<Self>, key: &[u8], hash: KeyHash, last: &mut LastBlock) -> Result<bool, Error> {
+        let Continue(handle) = self.locate(key, hash, ReadMode::Blocking)? else { return Ok(false) };
+        let block_key = BlockKey { table: self.number, offset: handle.offset };
+        if last.0.as_ref().is_none_or(|(last_key, _)| *last_key != block_key) {
+            last.0 = self.read(handle, BlockKind::Data, ReadMode::Blocking)?.map(|block| (block_key, block));
+        }
+        let block = last.0.as_ref().map_or(&[][..], |(_, block)| block);
+        Ok(self.find(handle, block, key)?.is_some())
+    }
+
+    /// The data block that may contain `key`, unless the filter or the index ends the lookup.
+    #[inline]
+    fn locate(
+        self: &Arc<Self>,
+        key: &[u8],
+        hash: KeyHash,
+        reads: ReadMode,
+    ) -> Result<ControlFlow<TableLookup, BlockHandle>, Error> {
         let metadata = match (self.metadata.get(), reads) {
             (Some(metadata), _) => metadata,
             (None, ReadMode::Blocking) => self.load_metadata()?,
-            (None, ReadMode::Cached | ReadMode::Retry) => return Ok(TableLookup::Cold),
+            (None, ReadMode::Cached | ReadMode::Retry) => return Ok(Break(TableLookup::Cold)),
         };
         if let Some(part) = metadata.filters.floor(key) {
             match self.meta_block(part, reads)? {
-                None => return Ok(TableLookup::Cold),
-                Some(filter) if !filter.may_contain(hash) => return Ok(TableLookup::Absent),
+                None => return Ok(Break(TableLookup::Cold)),
+                Some(filter) if !filter.may_contain(hash) => return Ok(Break(TableLookup::Absent)),
                 Some(_) => {}
             }
         }
-        let Some(part) = metadata.index.floor(key) else { return Ok(TableLookup::Absent) };
-        let Some(index) = self.meta_block(part, reads)? else { return Ok(TableLookup::Cold) };
-        let Some(handle) = index.floor(key).copied() else { return Ok(TableLookup::Absent) };
-        self.get_in_block(handle, (key, hash), reads)
+        let Some(part) = metadata.index.floor(key) else { return Ok(Break(TableLookup::Absent)) };
+        let Some(index) = self.meta_block(part, reads)? else { return Ok(Break(TableLookup::Cold)) };
+        Ok(index.floor(key).copied().map_or(Break(TableLookup::Absent), Continue))
+    }
+
+    /// The byte range of the value of `key` in `block`, which was read from `handle`.
+    #[inline]
+    fn find(&self, handle: BlockHandle, block: &[u8], key: &[u8]) -> Result<Option<Range<usize>>, Error> {
+        let found = BlockEntries::new(block).and_then(|entries| entries.find(key));
+        found.map_err(|_| self.corrupt(handle.offset, "empty data block"))
     }
 
     /// Starts an iteration over the table's data blocks.
@@ -315,10 +351,7 @@ impl TableFile {
         reads: ReadMode,
     ) -> Result<TableLookup, Error> {
         let (cache, block_key) = (&self.context.cache, BlockKey { table: self.number, offset: handle.offset });
-        let find = |block: &[u8]| {
-            let found = BlockEntries::new(block).and_then(|entries| entries.find(key));
-            found.map_err(|_| self.corrupt(handle.offset, "empty data block"))
-        };
+        let find = |block: &[u8]| self.find(handle, block, key);
         if let Some(CacheEntry::Block(block)) = cache.get(&block_key) {
             prefetch_block(&block);
             cache.record_hit();
@@ -425,6 +458,26 @@ impl BlockIter {
         self.open_index_block()?;
         self.next = self.index_block.as_ref().and_then(|part| part.floor_index(from)).unwrap_or(0);
         Ok(())
+    }
+
+    /// The last data block that begins at or before a file offset. Moves the iterator to an unspecified position.
+    pub(crate) fn handle_at(&mut self, offset: u64) -> Result<Option<BlockHandle>, Error> {
+        let (mut start, mut end) = (0, self.table.metadata_now()?.index.items().len());
+        let mut found = None;
+        while start < end {
+            let middle = start.midpoint(end);
+            self.next_index_block = middle;
+            self.open_index_block()?;
+            let handles = self.index_block.as_ref().map_or(&[][..], |block| block.items());
+            match handles[..handles.partition_point(|handle| handle.offset <= offset)].last() {
+                Some(handle) => {
+                    found = Some(*handle);
+                    start = middle + 1;
+                }
+                None => end = middle,
+            }
+        }
+        Ok(found)
     }
 
     /// The handle of the next data block; `None` after the last.

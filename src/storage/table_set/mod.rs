@@ -77,6 +77,8 @@ struct LiveManifest {
     state: ManifestState,
     /// Active range drops that are only in the WAL, because the manifest could not grow on a full disk.
     pending_drops: Vec<NumberedDrop>,
+    /// Numbers of the corrupt tables that a repair is replacing or has replaced.
+    repaired: BTreeSet<u64>,
 }
 
 impl TableSet {
@@ -283,14 +285,20 @@ impl TableSetShared {
         self.commit_if(edit, &|_| true)
     }
 
+    /// Like [`TableSetShared::commit`], for an edit that removes entries which the tables `superseding` hide. It also
+    /// returns `false` if the repair of one has begun, because that counts the entries that reappear below lost ones.
+    pub(crate) fn commit_unless_repaired(&self, edit: ManifestEdit, superseding: &[u64]) -> Result<bool, Error> {
+        self.commit_if(edit, &|manifest| !superseding.iter().any(|number| manifest.repaired.contains(number)))
+    }
+
     /// Like [`TableSetShared::commit`], but also returns `false` unless `is_valid` accepts the current state.
-    fn commit_if(&self, mut edit: ManifestEdit, is_valid: &dyn Fn(&ManifestState) -> bool) -> Result<bool, Error> {
+    fn commit_if(&self, mut edit: ManifestEdit, is_valid: &dyn Fn(&LiveManifest) -> bool) -> Result<bool, Error> {
         let mut files: HashMap<u64, Arc<TableFile>> = HashMap::new();
         let ready = self.open_added(&edit, &mut files);
         let mut manifest = self.manifest.lock();
         let mut named = edit.removed.iter().chain(edit.trimmed.iter().map(|(number, _)| number));
         let is_current = named.all(|number| manifest.state.tables.contains_key(number));
-        if ready.is_err() || !is_current || !is_valid(&manifest.state) {
+        if ready.is_err() || !is_current || !is_valid(&manifest) {
             self.discard(&edit);
             return ready.map(|()| false);
         }

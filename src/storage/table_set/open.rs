@@ -4,6 +4,7 @@
 //! Invariant: a file is removed only after a manifest without it is on stable storage. The manifest that was read may
 //! exist only in the page cache, if the device failed during an earlier run.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -168,7 +169,7 @@ impl LoadedTables {
             numbers: Arc::new(AtomicU64::new(state.next_number)),
             view: ArcSwap::from_pointee(view),
             counters: BackgroundCounters::default(),
-            manifest: Mutex::new(LiveManifest { file, state, pending_drops: Vec::new() }),
+            manifest: Mutex::new(LiveManifest { file, state, pending_drops: Vec::new(), repaired: BTreeSet::new() }),
         };
         Ok(TableSet { shared: Arc::new(shared) })
     }

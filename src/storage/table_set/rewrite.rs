@@ -4,9 +4,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::error::Error;
-use crate::manifest::{ManifestEdit, ManifestState, PlacedTable};
+use crate::manifest::{ManifestEdit, PlacedTable};
 use crate::table::{Compression, Table, TableFile, table_path, verify};
-use crate::table_set::TableSet;
+use crate::table_set::{LiveManifest, TableSet};
 use crate::types::ScanRange;
 use crate::view::Replacements;
 
@@ -30,6 +30,7 @@ impl RewrittenTables {
         let is_wanted = |placed: &&PlacedTable| table_path(&shared.context.dir, placed.info.number) == path;
         let found = shared.manifest.lock().state.tables.values().find(is_wanted).cloned();
         let Some(old) = found else { return Ok(Vec::new()) };
+        shared.manifest.lock().repaired.insert(old.info.number);
         let mut writer = shared.run_writer((old.level, Compression::Zstd(1)), old.info.age());
         let report = verify(&*shared.context.disk, path, &mut |key, value| match key >= old.info.first.as_slice() {
             true => writer.add(key, value),
@@ -50,10 +51,10 @@ impl RewrittenTables {
 
     /// Replaces the corrupt tables. Returns `false` and changes nothing if compaction has moved, trimmed or removed one.
     pub(crate) fn commit(&mut self) -> Result<bool, Error> {
-        let is_unchanged = |state: &ManifestState| {
+        let is_unchanged = |manifest: &LiveManifest| {
             self.corrupt.iter().all(|old| {
                 let place = |it: &PlacedTable| (it.level, it.run, it.info.first.clone());
-                state.tables.get(&old.info.number).map(place) == Some(place(old))
+                manifest.state.tables.get(&old.info.number).map(place) == Some(place(old))
             })
         };
         self.replacements.clear();
@@ -66,5 +67,9 @@ impl Drop for RewrittenTables {
     fn drop(&mut self) {
         self.replacements.clear();
         self.set.shared.discard(&self.edit);
+        // A repair that has not replaced its tables is repeated from the start.
+        let mut manifest = self.set.shared.manifest.lock();
+        let LiveManifest { repaired, state, .. } = &mut *manifest;
+        repaired.retain(|number| !state.tables.contains_key(number));
     }
 }

@@ -247,7 +247,11 @@ fn random_histories_agree_with_a_map() {
                     store.drop_range(&from, &to, lsn).expect("sound");
                     model.retain(|key, _| *key < from || *key >= to);
                 }
-                6 => store.compact().expect("sound"),
+                6 => {
+                    // Low space starts a sweep for garbage at once.
+                    store.compactor.set_low_on_space(random.random());
+                    store.compact().expect("sound");
+                }
                 7 => {
                     // Views do not survive a restart.
                     old = None;
@@ -299,6 +303,8 @@ fn run_history(store: &mut Store, seed: u64) -> (Vec<(u64, Map)>, Result<(), Err
             models.push((lsn, model));
             store.flush(&batch, lsn)
         };
+        // The last compaction includes a sweep for garbage.
+        store.compactor.set_low_on_space(lsn > 9);
         let done = done.and_then(|()| if lsn % 3 == 0 { store.compact() } else { Ok(()) });
         if done.is_err() {
             return (models, done);
