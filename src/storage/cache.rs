@@ -9,9 +9,10 @@
 //! Keys are ordered by hash, so the neighbours of a hot record are cold. A lookup therefore caches a record of medium
 //! size without the rest of its block, which lets four times as many records of 1 KB stay in memory.
 //!
-//! Invariant: the cache is bounded in bytes, including pinned entries. The exception is the tables' fences, which are
-//! always pinned. They exceed the limit if they leave less than an eighth of it, which other entries always keep. Fences
-//! that are loaded after filters and indexes have filled their share need only take an eighth for that.
+//! A table's list of filter blocks counts as a filter. Its list of index blocks saves a read for all its keys, so those
+//! lists may take an eighth of the limit even after indexes have filled their share.
+//!
+//! Invariant: the cache is bounded in bytes, including pinned entries, which leave about an eighth to the others.
 //!
 //! Invariant: a table number is never reused within a process, so an entry cannot be mistaken for another table's.
 
@@ -64,7 +65,7 @@ pub(crate) enum CacheEntry {
     Block(Arc<[u8]>),
     /// One entry of a data block: its key, followed by its value.
     Record { bytes: Arc<[u8]>, key_len: u32 },
-    /// An index block: the locations of data blocks.
+    /// An index block, or a table's list of filter or index blocks.
     Index(Arc<IndexBlock>),
     /// A Bloom filter.
     Filter(Arc<Bloom>),
@@ -87,8 +88,9 @@ impl Weighter<BlockKey, CacheEntry> for ByteWeighter {
 /// What a table pins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PinKind {
-    /// The list of a table's filter blocks or index blocks.
-    Fence,
+    /// The list of a table's index blocks.
+    IndexList,
+    /// A filter block, or the list of them.
     Filter,
     Index,
 }
@@ -97,7 +99,7 @@ pub(crate) enum PinKind {
 #[derive(Debug, Default)]
 struct PinnedBytes {
     total: u64,
-    fences: u64,
+    index_lists: u64,
     filters: u64,
     /// The size of the filters of all live tables, whether pinned or not.
     all_filters: u64,
@@ -109,7 +111,7 @@ impl PinnedBytes {
     fn update(&mut self, kind: PinKind, change: impl Fn(u64) -> u64) {
         self.total = change(self.total);
         match kind {
-            PinKind::Fence => self.fences = change(self.fences),
+            PinKind::IndexList => self.index_lists = change(self.index_lists),
             PinKind::Filter => self.filters = change(self.filters),
             PinKind::Index => {}
         }
@@ -171,8 +173,8 @@ impl BlockCache {
         let mut pinned = self.pinned.lock();
         let unpinned_filters = pinned.all_filters.saturating_sub(pinned.filters);
         let room = match kind {
-            PinKind::Fence => u64::MAX,
-            PinKind::Filter => self.filter_limit(&pinned).saturating_sub(pinned.total - pinned.fences),
+            PinKind::IndexList => (self.limit / 8).saturating_sub(pinned.index_lists),
+            PinKind::Filter => self.pin_limit().saturating_sub(pinned.total - pinned.index_lists),
             PinKind::Index => self.pin_limit().saturating_sub(pinned.total + unpinned_filters),
         };
         if bytes as u64 > room {
@@ -196,22 +198,11 @@ impl BlockCache {
     }
 
     pub(crate) fn filter_memory(&self) -> FilterMemory {
-        let pinned = self.pinned.lock();
-        FilterMemory { needed_bytes: pinned.all_filters, limit_bytes: self.filter_limit(&pinned) }
+        FilterMemory { needed_bytes: self.pinned.lock().all_filters, limit_bytes: self.pin_limit() }
     }
 
     fn pin_limit(&self) -> u64 {
         self.limit / 4 * 3
-    }
-
-    /// Fences that are loaded after indexes have filled their share take the room of data before that of filters.
-    fn filter_limit(&self, pinned: &PinnedBytes) -> u64 {
-        self.pin_limit().min((self.limit - self.min_capacity()).saturating_sub(pinned.fences))
-    }
-
-    /// The room that is always left for entries that are not pinned.
-    fn min_capacity(&self) -> u64 {
-        self.limit / 8
     }
 
     /// Resizes in steps, because each resize locks every shard and rounds down its number of ghost entries.
@@ -219,7 +210,7 @@ impl BlockCache {
         let step = self.limit / 256;
         if !(pinned.total..=pinned.total + 2 * step).contains(&pinned.reserved) {
             pinned.reserved = pinned.total + step;
-            self.cache.set_capacity(self.limit.saturating_sub(pinned.reserved).max(self.min_capacity()));
+            self.cache.set_capacity(self.limit.saturating_sub(pinned.reserved));
         }
     }
 
@@ -316,10 +307,10 @@ mod tests {
     fn indexes_leave_room_for_all_filters() {
         let cache = BlockCache::new(1000);
         cache.expect_filters(600);
-        assert!(cache.pin(PinKind::Fence, 50) && cache.pin(PinKind::Filter, 200));
+        assert!(cache.pin(PinKind::IndexList, 50) && cache.pin(PinKind::Filter, 200));
         assert!(!cache.pin(PinKind::Index, 101) && cache.pin(PinKind::Index, 100));
-        assert!(cache.pin(PinKind::Fence, 125), "a table cannot be read without its fences");
-        assert!(cache.pin(PinKind::Filter, 400) && !cache.pin(PinKind::Filter, 1));
-        assert_eq!(cache.filter_memory(), FilterMemory { needed_bytes: 600, limit_bytes: 700 });
+        assert!(!cache.pin(PinKind::IndexList, 76) && cache.pin(PinKind::IndexList, 75));
+        assert!(cache.pin(PinKind::Filter, 450) && !cache.pin(PinKind::Filter, 1));
+        assert_eq!(cache.filter_memory(), FilterMemory { needed_bytes: 600, limit_bytes: 750 });
     }
 }

@@ -148,8 +148,8 @@ impl TableView {
 
     /// The size of the Bloom filters of all tables.
     pub(crate) fn filter_bytes(&self) -> u64 {
-        let of_level = |(level, runs): (u8, &Vec<Run>)| Bloom::bits_for(runs.iter().map(Run::keys).sum(), level) / 8;
-        (0..).zip(&self.levels).map(of_level).sum()
+        let runs = (0..).zip(&self.levels).flat_map(|(level, runs)| runs.iter().map(move |run| (level, run)));
+        runs.map(|(level, run)| Bloom::memory_for(run.keys(), run.len() as u64, level)).sum()
     }
 
     /// Prepares the lookup of `key` in any number of runs.

@@ -1,12 +1,10 @@
 //! Tests of how much space returns after deletes and overwrites, and what that costs.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use annulus_base::types::SLOTS;
 use annulus_env::Step;
-use annulus_env::sim::OperationKind;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::compaction::garbage::INTERVAL;
@@ -145,12 +143,7 @@ fn full_levels_are_not_rewritten_and_sampled_at_a_fixed_cost() {
         place(&store, 2, &entries((0..count).step_by(8), 40));
         idle_for(&mut store, 2 * INTERVAL);
         assert_eq!(store.compactor.idle_step(), Step::Idle);
-        let reads = Arc::new(AtomicU32::new(0));
-        let counter = Arc::clone(&reads);
-        store.disk.fail_where(move |operation| {
-            counter.fetch_add(u32::from(operation.kind == OperationKind::Read), Ordering::Relaxed);
-            None
-        });
+        let reads = store.count_reads();
         for _ in 0..20 {
             flush_next(&store, &Map::new());
             idle_for(&mut store, 2 * INTERVAL);

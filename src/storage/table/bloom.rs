@@ -20,7 +20,7 @@ use std::fmt;
 use growable_bloom_filter::GrowableBloom;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::table::format::{FILTER_GROWABLE, FILTER_LINES};
+use crate::table::format::{FILTER_GROWABLE, FILTER_KEYS, FILTER_LINES};
 
 /// Deepest level with filters of [`UPPER_BITS`].
 const LAST_UPPER_LEVEL: u8 = 1;
@@ -29,6 +29,8 @@ const UPPER_BITS: f64 = 16.0;
 /// Bits per key in the deeper levels, which contain most keys.
 const DEEP_BITS: f64 = 10.5;
 const LINE_BYTES: usize = 32;
+/// Memory per filter block besides its bits: its entry in the table's list, and the rest of its last line.
+const BLOCK_OVERHEAD_BYTES: u64 = 80;
 /// Multipliers that derive each word's bit from the hash.
 const FACTORS: [u32; 8] =
     [0x47b6_137b, 0x4497_4d91, 0x8824_ad5b, 0xa2b7_289d, 0x7054_95c7, 0x2df1_424b, 0x9efc_4947, 0x5c6b_fb31];
@@ -76,8 +78,13 @@ enum Kind {
 }
 
 impl Bloom {
+    /// The memory that the filters of `tables` in `level` take, which have `keys` in all.
+    pub(crate) fn memory_for(keys: u64, tables: u64, level: u8) -> u64 {
+        Bloom::bits_for(keys, level) / 8 + (keys / FILTER_KEYS as u64 + tables) * BLOCK_OVERHEAD_BYTES
+    }
+
     /// The size in bits of the filters for this many keys in `level`.
-    pub(crate) fn bits_for(keys: u64, level: u8) -> u64 {
+    fn bits_for(keys: u64, level: u8) -> u64 {
         (keys as f64 * if level <= LAST_UPPER_LEVEL { UPPER_BITS } else { DEEP_BITS }) as u64
     }
 

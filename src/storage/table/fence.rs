@@ -64,7 +64,23 @@ impl<T> Fence<T> {
 
     /// Approximate memory use in bytes.
     pub(crate) fn bytes(&self) -> usize {
-        self.items.len() * (size_of::<u64>() + size_of::<u32>() + size_of::<T>()) + self.keys.len()
+        self.bytes_with::<T>()
+    }
+
+    /// Approximate memory use in bytes with items of another type.
+    pub(crate) fn bytes_with<U>(&self) -> usize {
+        self.items.len() * (size_of::<u64>() + size_of::<u32>() + size_of::<U>()) + self.keys.len()
+    }
+
+    /// A copy with other items.
+    pub(crate) fn map<U>(&self, item: impl Fn(&T) -> U) -> Fence<U> {
+        Fence {
+            skipped: self.skipped,
+            prefixes: self.prefixes.clone(),
+            ends: self.ends.clone(),
+            keys: self.keys.clone(),
+            items: self.items.iter().map(item).collect(),
+        }
     }
 
     /// Index of the last item that begins at or before `key`.

@@ -2,77 +2,25 @@
 //! cache.
 
 use std::ops::Deref;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use crate::cache::{CacheEntry, PinKind};
 use crate::table::bloom::Bloom;
 use crate::table::entries::BlockCursor;
 use crate::table::fence::Fence;
 use crate::table::format::{BlockHandle, BlockKind};
-use crate::table::reader::TableContext;
 
-/// A decoded index block: handles of data blocks by their first keys.
+/// A decoded index block or list of blocks: handles by their first keys.
 pub(crate) type IndexBlock = Fence<BlockHandle>;
 
-/// A lazily loaded filter or index block.
-pub(crate) struct LazyBlock<T> {
-    pub(crate) handle: BlockHandle,
-    /// The decoded block, once it is pinned.
-    pub(crate) pinned: OnceLock<Arc<T>>,
-}
-
-impl<T> LazyBlock<T> {
-    /// A block that is not loaded yet.
-    pub(crate) fn new(handle: BlockHandle) -> Self {
-        LazyBlock { handle, pinned: OnceLock::new() }
-    }
-}
-
-/// All filter blocks or all index blocks of a table, by first key. This list and its pinned blocks count against the
-/// cache limit until it is dropped.
-pub(crate) struct LazyBlocks<T: MetaBlock> {
-    fence: Fence<LazyBlock<T>>,
-    context: Arc<TableContext>,
-}
-
-impl<T: MetaBlock> LazyBlocks<T> {
-    /// Wraps a fence of blocks that are not loaded yet.
-    pub(crate) fn new(fence: Fence<LazyBlock<T>>, context: &Arc<TableContext>) -> Self {
-        context.cache.pin(PinKind::Fence, fence.bytes());
-        LazyBlocks { fence, context: Arc::clone(context) }
-    }
-
-    /// The pinned blocks.
-    pub(crate) fn pinned(&self) -> impl Iterator<Item = &Arc<T>> {
-        self.fence.items().iter().filter_map(|block| block.pinned.get())
-    }
-}
-
-impl<T: MetaBlock> Deref for LazyBlocks<T> {
-    type Target = Fence<LazyBlock<T>>;
-
-    #[inline]
-    fn deref(&self) -> &Fence<LazyBlock<T>> {
-        &self.fence
-    }
-}
-
-impl<T: MetaBlock> Drop for LazyBlocks<T> {
-    fn drop(&mut self) {
-        let pinned: usize = self.pinned().map(|block| block.bytes()).sum();
-        if pinned > 0 {
-            self.context.cache.unpin(T::PIN, pinned);
-        }
-        self.context.cache.unpin(PinKind::Fence, self.fence.bytes());
-    }
-}
-
-/// A decoded filter or index block that a [`LazyBlock`] can load.
+/// A decoded filter or index block.
 pub(crate) trait MetaBlock: Sized {
     /// The kind of the stored block.
     const KIND: BlockKind;
     /// How the cache counts it once it is pinned.
     const PIN: PinKind;
+    /// How the cache counts a pinned list of such blocks.
+    const LIST_PIN: PinKind;
 
     /// Decodes a block's contents, or describes the corruption.
     fn decode(contents: Arc<[u8]>) -> Result<Self, &'static str>;
@@ -87,6 +35,7 @@ pub(crate) trait MetaBlock: Sized {
 impl MetaBlock for Bloom {
     const KIND: BlockKind = BlockKind::Filter;
     const PIN: PinKind = PinKind::Filter;
+    const LIST_PIN: PinKind = PinKind::Filter;
 
     fn decode(contents: Arc<[u8]>) -> Result<Self, &'static str> {
         Bloom::decode(&contents)
@@ -108,9 +57,10 @@ impl MetaBlock for Bloom {
 impl MetaBlock for IndexBlock {
     const KIND: BlockKind = BlockKind::Index;
     const PIN: PinKind = PinKind::Index;
+    const LIST_PIN: PinKind = PinKind::IndexList;
 
     fn decode(contents: Arc<[u8]>) -> Result<Self, &'static str> {
-        decode_fence(contents, |handle| handle)
+        decode_fence(contents)
     }
 
     fn bytes(&self) -> usize {
@@ -127,13 +77,13 @@ impl MetaBlock for IndexBlock {
 }
 
 /// Decodes a fence or index block.
-pub(crate) fn decode_fence<T>(contents: Arc<[u8]>, item: impl Fn(BlockHandle) -> T) -> Result<Fence<T>, &'static str> {
+fn decode_fence(contents: Arc<[u8]>) -> Result<IndexBlock, &'static str> {
     let mut fence = Fence::new();
     let mut cursor = BlockCursor::default();
     cursor.open(contents).map_err(|_| "empty index block")?;
     while cursor.advance().map_err(|_| "empty index block")? {
         let handle = BlockHandle::decode(cursor.value()).map_err(|_| "cannot decode an index entry")?;
-        fence.push(cursor.key(), item(handle));
+        fence.push(cursor.key(), handle);
     }
     fence.finish();
     Ok(fence)
@@ -176,7 +126,7 @@ mod tests {
             entries.add(&key.to_be_bytes(), &handle);
         }
         any_bytes::check(vec![entries.finish().to_vec()], |bytes| {
-            if let Ok(fence) = decode_fence(bytes.into(), |handle| handle) {
+            if let Ok(fence) = decode_fence(bytes.into()) {
                 let found = fence.floor_index(&[0, 0, 0, 0, 0, 0, 0, 7]);
                 assert!(found.is_none_or(|index| index < fence.items().len()));
             }

@@ -1,11 +1,13 @@
 //! SSTables: immutable, sorted, compressed and checksummed table files. `format.rs` describes the layout.
 //!
 //! Reading order: `format.rs`, `block.rs`, `entries.rs`, `bloom.rs`, `writer.rs`, `bounds.rs`, `run_writer.rs`,
-//! `meta_block.rs`, `reader.rs`, `obsolete.rs`, `cursor.rs`, `estimate.rs`, `verify.rs`, `checksums.rs`.
+//! `meta_block.rs`, `block_list.rs`, `reader.rs`, `obsolete.rs`, `cursor.rs`, `estimate.rs`, `verify.rs`,
+//! `checksums.rs`.
 //!
 //! The manifest records which tables exist, and the view determines the order in which they are searched.
 
 mod block;
+mod block_list;
 mod bloom;
 mod bounds;
 mod checksums;

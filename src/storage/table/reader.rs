@@ -24,13 +24,13 @@ use crate::cache::{BlockCache, BlockKey, CacheEntry};
 use crate::error::Error;
 use crate::prefetch::prefetch_block;
 use crate::table::block;
+use crate::table::block_list::{BlockList, ListRef, ListedBlock};
 use crate::table::bloom::{Bloom, KeyHash};
 use crate::table::entries::BlockEntries;
-use crate::table::fence::Fence;
 use crate::table::format::{
     BlockHandle, BlockKind, FOOTER_BYTES, FORMAT_VERSION, Footer, FooterError, TableProperties,
 };
-use crate::table::meta_block::{BlockRef, IndexBlock, LazyBlock, LazyBlocks, MetaBlock, decode_fence};
+use crate::table::meta_block::{BlockRef, IndexBlock, MetaBlock};
 use crate::table::obsolete::ObsoleteTable;
 use crate::table::open_tables::OpenTables;
 
@@ -107,10 +107,10 @@ pub(crate) struct TableFile {
 
 struct OpenFile(Box<dyn File>);
 
-/// The fences of a table, with the blocks that are pinned to them.
+/// The lists of a table's blocks, with what is pinned of them.
 struct TableMetadata {
-    filters: LazyBlocks<Bloom>,
-    index: LazyBlocks<IndexBlock>,
+    filters: BlockList<Bloom>,
+    index: BlockList<IndexBlock>,
     /// Only the handle is kept, because the smallest and greatest key may be long.
     properties: BlockHandle,
 }
@@ -179,14 +179,16 @@ impl TableFile {
             (None, ReadMode::Blocking) => self.load_metadata()?,
             (None, ReadMode::Cached | ReadMode::Retry) => return Ok(Break(TableLookup::Cold)),
         };
-        if let Some(part) = metadata.filters.floor(key) {
+        let Some(filters) = self.list(&metadata.filters, reads)? else { return Ok(Break(TableLookup::Cold)) };
+        if let Some(part) = filters.floor(key) {
             match self.meta_block(part, reads)? {
                 None => return Ok(Break(TableLookup::Cold)),
                 Some(filter) if !filter.may_contain(hash) => return Ok(Break(TableLookup::Absent)),
                 Some(_) => {}
             }
         }
-        let Some(part) = metadata.index.floor(key) else { return Ok(Break(TableLookup::Absent)) };
+        let Some(index) = self.list(&metadata.index, reads)? else { return Ok(Break(TableLookup::Cold)) };
+        let Some(part) = index.floor(key) else { return Ok(Break(TableLookup::Absent)) };
         let Some(index) = self.meta_block(part, reads)? else { return Ok(Break(TableLookup::Cold)) };
         Ok(index.floor(key).copied().map_or(Break(TableLookup::Absent), Continue))
     }
@@ -200,7 +202,7 @@ impl TableFile {
 
     /// Starts an iteration over the table's data blocks.
     pub(crate) fn blocks(self: &Arc<Self>) -> BlockIter {
-        BlockIter { table: Arc::clone(self), next_index_block: 0, index_block: None, next: 0 }
+        BlockIter { table: Arc::clone(self), unpinned_list: None, next_index_block: 0, index_block: None, next: 0 }
     }
 
     /// Marks the file as obsolete, so that it is removed after its last handle is dropped.
@@ -279,30 +281,45 @@ impl TableFile {
                 Error::FutureFormat { path: self.path.clone(), version, supported: FORMAT_VERSION }
             }
         })?;
-        let filters = self.read_fence(footer.filters)?;
-        let index = self.read_fence(footer.index)?;
+        let (filters, index) = (BlockList::new(footer.filters), BlockList::new(footer.index));
+        self.list(&filters, ReadMode::Blocking)?;
+        self.list(&index, ReadMode::Blocking)?;
         Ok(self.metadata.get_or_init(|| TableMetadata { filters, index, properties: footer.properties }))
     }
 
-    fn read_fence<T: MetaBlock>(self: &Arc<Self>, handle: BlockHandle) -> Result<LazyBlocks<T>, Error> {
-        let fence = match self.read(handle, BlockKind::Fence, ReadMode::Blocking)? {
-            Some(contents) => {
-                decode_fence(contents, LazyBlock::new).map_err(|what| self.corrupt(handle.offset, what))?
-            }
-            None => Fence::new(),
-        };
-        Ok(LazyBlocks::new(fence, &self.context))
+    #[inline]
+    fn list<'a, T: MetaBlock>(
+        self: &Arc<Self>,
+        list: &'a BlockList<T>,
+        reads: ReadMode,
+    ) -> Result<Option<ListRef<'a, T>>, Error> {
+        match list.pinned() {
+            None => self.load_list(list, reads),
+            pinned => Ok(pinned),
+        }
+    }
+
+    /// Loads an unpinned list from the cache or the file. One read from the file is pinned if there is room.
+    #[cold]
+    fn load_list<'a, T: MetaBlock>(
+        self: &Arc<Self>,
+        list: &'a BlockList<T>,
+        reads: ReadMode,
+    ) -> Result<Option<ListRef<'a, T>>, Error> {
+        let pin = |decoded: &Arc<IndexBlock>| list.pin(decoded, &self.context);
+        let loaded = self.load(list.handle, BlockKind::Fence, reads, pin)?;
+        Ok(list.pinned().or(loaded.map(ListRef::Shared)))
     }
 
     #[inline]
     fn meta_block<'a, T: MetaBlock>(
         self: &Arc<Self>,
-        part: &'a LazyBlock<T>,
+        part: ListedBlock<'a, T>,
         reads: ReadMode,
     ) -> Result<Option<BlockRef<'a, T>>, Error> {
-        match part.pinned.get() {
+        match part.slot.and_then(OnceLock::get) {
             Some(pinned_block) => Ok(Some(BlockRef::Pinned(pinned_block))),
-            None => Ok(self.load_meta_block(part, reads)?.map(BlockRef::Shared)),
+            None => Ok(self.load_meta_block(&part, reads)?.map(BlockRef::Shared)),
         }
     }
 
@@ -311,31 +328,37 @@ impl TableFile {
     #[cold]
     fn load_meta_block<T: MetaBlock>(
         self: &Arc<Self>,
-        part: &LazyBlock<T>,
+        part: &ListedBlock<'_, T>,
         reads: ReadMode,
     ) -> Result<Option<Arc<T>>, Error> {
-        let key = BlockKey { table: self.number, offset: part.handle.offset };
-        let cached = self.context.cache.get(&key).and_then(T::from_cached);
-        let found = match cached {
-            Some(found) => found,
-            None => {
-                let Some(contents) = self.read(part.handle, T::KIND, reads)? else { return Ok(None) };
-                let decoded = T::decode(contents).map_err(|what| self.corrupt(part.handle.offset, what))?;
-                let decoded = Arc::new(decoded);
-                if !self.pin(part, &decoded) {
-                    self.context.cache.insert(key, T::to_cached(&decoded));
-                }
-                decoded
-            }
-        };
-        Ok(Some(found))
+        self.load(part.handle, T::KIND, reads, |decoded| part.slot.is_some_and(|slot| self.pin(slot, decoded)))
+    }
+
+    /// Returns a decoded block from the cache, or reads it. It is then cached unless `pin` keeps it.
+    fn load<T: MetaBlock>(
+        self: &Arc<Self>,
+        handle: BlockHandle,
+        kind: BlockKind,
+        reads: ReadMode,
+        pin: impl FnOnce(&Arc<T>) -> bool,
+    ) -> Result<Option<Arc<T>>, Error> {
+        let key = BlockKey { table: self.number, offset: handle.offset };
+        if let Some(cached) = self.context.cache.get(&key).and_then(T::from_cached) {
+            return Ok(Some(cached));
+        }
+        let Some(contents) = self.read(handle, kind, reads)? else { return Ok(None) };
+        let decoded = Arc::new(T::decode(contents).map_err(|what| self.corrupt(handle.offset, what))?);
+        if !pin(&decoded) {
+            self.context.cache.insert(key, T::to_cached(&decoded));
+        }
+        Ok(Some(decoded))
     }
 
     /// Pins a block to its table. Returns `false` if too much is pinned already.
-    fn pin<T: MetaBlock>(&self, part: &LazyBlock<T>, decoded: &Arc<T>) -> bool {
+    fn pin<T: MetaBlock>(&self, slot: &OnceLock<Arc<T>>, decoded: &Arc<T>) -> bool {
         let bytes = decoded.bytes();
         let pinned = self.context.cache.pin(T::PIN, bytes);
-        if pinned && part.pinned.set(Arc::clone(decoded)).is_err() {
+        if pinned && slot.set(Arc::clone(decoded)).is_err() {
             // Another reader pinned it first.
             self.context.cache.unpin(T::PIN, bytes);
         }
@@ -430,7 +453,7 @@ impl Drop for TableFile {
             self.context.open_tables.on_dropped();
         }
         if *self.obsolete.get_mut() {
-            let index = self.metadata.take().map_or_else(Vec::new, |it| it.index.pinned().cloned().collect());
+            let index = self.metadata.take().map_or_else(Vec::new, |it| it.index.pinned_blocks().cloned().collect());
             let has_cached_records = *self.has_cached_records.get_mut();
             self.context.obsolete_tables.lock().push(ObsoleteTable { number: self.number, index, has_cached_records });
         }
@@ -445,6 +468,8 @@ pub(crate) fn table_path(dir: &Path, number: u64) -> PathBuf {
 /// Iterates over the data blocks of a table in order.
 pub(crate) struct BlockIter {
     table: Arc<TableFile>,
+    /// Kept because a list that is too large for the cache would be read again for each index block.
+    unpinned_list: Option<Arc<IndexBlock>>,
     next_index_block: usize,
     index_block: Option<Arc<IndexBlock>>,
     /// Index in `part` of the next data block.
@@ -454,7 +479,7 @@ pub(crate) struct BlockIter {
 impl BlockIter {
     /// Positions the iterator before the block that would contain `from`.
     pub(crate) fn seek(&mut self, from: &[u8]) -> Result<(), Error> {
-        self.next_index_block = self.table.metadata_now()?.index.floor_index(from).unwrap_or(0);
+        self.next_index_block = Self::list(&self.table, &mut self.unpinned_list)?.floor_index(from).unwrap_or(0);
         self.open_index_block()?;
         self.next = self.index_block.as_ref().and_then(|part| part.floor_index(from)).unwrap_or(0);
         Ok(())
@@ -462,7 +487,7 @@ impl BlockIter {
 
     /// The last data block that begins at or before a file offset. Moves the iterator to an unspecified position.
     pub(crate) fn handle_at(&mut self, offset: u64) -> Result<Option<BlockHandle>, Error> {
-        let (mut start, mut end) = (0, self.table.metadata_now()?.index.items().len());
+        let (mut start, mut end) = (0, Self::list(&self.table, &mut self.unpinned_list)?.len());
         let mut found = None;
         while start < end {
             let middle = start.midpoint(end);
@@ -494,14 +519,32 @@ impl BlockIter {
         }
     }
 
+    /// The table's list of index blocks.
+    fn list<'a>(
+        table: &'a Arc<TableFile>,
+        unpinned: &mut Option<Arc<IndexBlock>>,
+    ) -> Result<ListRef<'a, IndexBlock>, Error> {
+        if let Some(list) = unpinned {
+            return Ok(ListRef::Shared(Arc::clone(list)));
+        }
+        let list = table.list(&table.metadata_now()?.index, ReadMode::Blocking)?;
+        let list = list.expect("a blocking read is never cold");
+        if let ListRef::Shared(shared) = &list {
+            *unpinned = Some(Arc::clone(shared));
+        }
+        Ok(list)
+    }
+
     /// Moves to the start of the next index block. Returns `false` after the last.
     fn open_index_block(&mut self) -> Result<bool, Error> {
         (self.index_block, self.next) = (None, 0);
-        let Some(part) = self.table.metadata_now()?.index.items().get(self.next_index_block) else { return Ok(false) };
+        let Some(part) = Self::list(&self.table, &mut self.unpinned_list)?.get(self.next_index_block) else {
+            return Ok(false);
+        };
         self.next_index_block += 1;
-        self.index_block = match part.pinned.get() {
+        self.index_block = match part.slot.and_then(OnceLock::get) {
             Some(pinned_block) => Some(Arc::clone(pinned_block)),
-            None => self.table.load_meta_block(part, ReadMode::Blocking)?,
+            None => self.table.load_meta_block(&part, ReadMode::Blocking)?,
         };
         Ok(self.index_block.is_some())
     }

@@ -2,11 +2,10 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::Ordering;
 
 use annulus_base::types::{Lsn, SLOTS};
 use annulus_env::Disk;
-use annulus_env::sim::OperationKind;
 
 use crate::manifest::{ManifestEdit, ManifestFile, ManifestState, PlacedTable};
 use crate::options::{Durability, Options};
@@ -15,6 +14,7 @@ use crate::run::Run;
 use crate::table::{Compression, TableInfo, table_path};
 use crate::table_set::tests::{Map, Store, live_entries};
 use crate::table_set::{JobProgress, RangeDrop};
+use crate::view::TableLookup;
 use crate::visits;
 
 /// The key at `index` of `count` evenly spaced ones.
@@ -117,12 +117,7 @@ fn missing_keys_rarely_read_a_file() {
             keys.for_each(|key| assert!(view.get(&key.to_be_bytes()).expect("sound").is_none()));
         };
         look_up(1);
-        let reads = Arc::new(AtomicU32::new(0));
-        let counter = Arc::clone(&reads);
-        store.disk.fail_where(move |operation| {
-            counter.fetch_add(u32::from(operation.kind == OperationKind::Read), Ordering::Relaxed);
-            None
-        });
+        let reads = store.count_reads();
         look_up(2);
         let reads = reads.load(Ordering::Relaxed);
         assert!((1..lookups / 10).contains(&reads), "{reads} reads for {lookups} keys");
@@ -131,10 +126,28 @@ fn missing_keys_rarely_read_a_file() {
 }
 
 #[test]
+fn block_lists_stay_within_the_cache() {
+    for count in [100, 1000] {
+        // The lists of a hundred tables take about 10 KB.
+        let store = store_of_real_tables(count, 8 << 10);
+        let view = store.tables.view();
+        assert_eq!(live_entries(&view).len(), 64 * count as usize);
+        for key in (0..count * 256).step_by(62) {
+            assert_eq!(view.get(&key.to_be_bytes()).expect("sound").is_some(), key % 4 == 0);
+            let cached = view.get_cached(&key.to_be_bytes()).expect("sound");
+            assert!(key % 4 > 0 || !matches!(cached, TableLookup::Absent), "key {key}");
+        }
+        let (used, limit) = store.tables.cache_bytes();
+        assert!(used <= limit, "{used} bytes of {limit} for {count} tables");
+    }
+}
+
+#[test]
 fn filter_memory_shows_whether_the_filters_fit() {
     let memory = |cache_bytes| store_of_real_tables(100, cache_bytes).tables.filter_memory();
     let (small, large) = (memory(8 << 10), memory(64 << 10));
-    assert_eq!(small.needed_bytes, (6400 + 800 + 100) * 21 / 16);
+    let bits = (6400 + 800 + 100) * 21 / 16;
+    assert!((bits..bits + 150 * 80).contains(&small.needed_bytes), "{small:?}");
     assert!(small.needed_bytes > small.limit_bytes && large.needed_bytes < large.limit_bytes, "{small:?} {large:?}");
 }
 

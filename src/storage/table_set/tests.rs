@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use annulus_base::types::Lsn;
 use annulus_env::sim::{Cached, Fault, ManualClock, OperationKind, SimDisk, SimMachine};
@@ -153,6 +153,17 @@ impl Store {
     pub(crate) fn compact(&mut self) -> Result<(), Error> {
         while self.compactor.step()? == JobProgress::Again {}
         Ok(())
+    }
+
+    /// Counts the file reads from now on.
+    pub(crate) fn count_reads(&self) -> Arc<AtomicU32> {
+        let reads = Arc::new(AtomicU32::new(0));
+        let counter = Arc::clone(&reads);
+        self.disk.fail_where(move |operation| {
+            counter.fetch_add(u32::from(operation.kind == OperationKind::Read), Ordering::Relaxed);
+            None
+        });
+        reads
     }
 
     pub(crate) fn drop_range(&self, from: &[u8], to: &[u8], lsn: u64) -> Result<(), Error> {
