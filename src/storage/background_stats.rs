@@ -2,11 +2,16 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+/// This many memtables count as flushed without shrinking, so that a few unusual flushes do not resize the levels.
+const ASSUMED_FLUSHES: u64 = 2;
+
 /// Live counters of finished flushes and compactions.
 #[derive(Debug, Default)]
 pub(crate) struct BackgroundCounters {
     flushes: AtomicU64,
     flushed_bytes: AtomicU64,
+    /// What the flushed entries took in their memtables.
+    flushed_memory_bytes: AtomicU64,
     compactions: AtomicU64,
     compaction_read_bytes: AtomicU64,
     compaction_written_bytes: AtomicU64,
@@ -28,9 +33,19 @@ pub struct WorkDone {
 }
 
 impl BackgroundCounters {
-    pub(crate) fn record_flush(&self, bytes: u64) {
+    /// Counts a flush that turned a memtable of `memory_bytes` into tables of `bytes`.
+    pub(crate) fn record_flush(&self, memory_bytes: u64, bytes: u64) {
         self.flushes.fetch_add(1, Ordering::Relaxed);
         self.flushed_bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.flushed_memory_bytes.fetch_add(memory_bytes, Ordering::Relaxed);
+    }
+
+    /// The size of the tables that a memtable of `memtable_bytes` becomes, judging by the flushes so far.
+    pub(crate) fn flush_bytes(&self, memtable_bytes: u64) -> u64 {
+        let total = |counter: &AtomicU64| {
+            counter.load(Ordering::Relaxed) as f64 + ASSUMED_FLUSHES as f64 * memtable_bytes as f64
+        };
+        (memtable_bytes as f64 * total(&self.flushed_bytes) / total(&self.flushed_memory_bytes)) as u64
     }
 
     /// Counts a compaction that replaced tables of `read` bytes with tables of `written` bytes.

@@ -11,6 +11,7 @@ use crate::cursor::Cursor;
 use crate::error::Error;
 use crate::filter::Filter;
 use crate::manifest::{ManifestEdit, PlacedTable, counts_path, write_counts};
+use crate::memtable::ENTRY_OVERHEAD;
 use crate::range_drop::TableAge;
 use crate::table::{Compression, RunWriter};
 use crate::table_set::{JobProgress, TableSetShared};
@@ -39,6 +40,8 @@ pub(crate) struct Flush {
     entries: Box<dyn Cursor>,
     writer: Option<RunWriter>,
     info: FlushInfo,
+    /// What the entries so far took in the memtable.
+    memory_bytes: u64,
 }
 
 impl Flush {
@@ -51,7 +54,15 @@ impl Flush {
         let run = shared.next_number();
         let age = TableAge { max_lsn: end.max_lsn, cleaned: 0 };
         let writer = shared.run_writer((0, Compression::FAST), age);
-        Flush { shared: Arc::clone(shared), filter: Arc::clone(filter), run, entries, writer: Some(writer), info: end }
+        Flush {
+            shared: Arc::clone(shared),
+            filter: Arc::clone(filter),
+            run,
+            entries,
+            writer: Some(writer),
+            info: end,
+            memory_bytes: 0,
+        }
     }
 
     /// Writes about 64 KB. Returns `Done` once the entries are durable and in the view; further calls do nothing.
@@ -63,7 +74,9 @@ impl Flush {
                 return self.finish();
             }
             writer.add_counting_expiring(self.entries.key(), self.entries.value(), &*self.filter)?;
-            bytes += (self.entries.key().len() + self.entries.value().len()) as u64;
+            let len = (self.entries.key().len() + self.entries.value().len()) as u64;
+            bytes += len;
+            self.memory_bytes += len + ENTRY_OVERHEAD;
         }
         Ok(JobProgress::Again)
     }
@@ -83,7 +96,7 @@ impl Flush {
             return Err(error);
         }
         self.shared.commit(edit)?;
-        self.shared.counters().record_flush(bytes);
+        self.shared.counters().record_flush(self.memory_bytes, bytes);
         Ok(JobProgress::Done)
     }
 }

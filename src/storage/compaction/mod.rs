@@ -23,6 +23,8 @@ mod dropped_tests;
 #[cfg(test)]
 mod garbage_tests;
 #[cfg(test)]
+mod growth_tests;
+#[cfg(test)]
 mod parallel_tests;
 #[cfg(test)]
 mod tests;
@@ -46,7 +48,7 @@ use crate::table::Table;
 use crate::table_set::{JobProgress, TableSetShared};
 use crate::view::TableView;
 
-pub(crate) use crate::compaction::plan::backlog_bytes;
+pub(crate) use crate::compaction::plan::{PlanLimits, backlog_bytes};
 pub(crate) use crate::compaction::queue::{PartQueue, PartStep};
 
 /// Lower bound on a job's size limit after out-of-space failures. A small store uses its unit size instead.
@@ -188,7 +190,7 @@ impl Compactor {
             return Ok(next);
         }
         let budget = self.shared.compaction_budget().min(self.max_job_bytes);
-        let Some(required) = plan(state.view, (self.shared.options(), budget), &self.unreadable) else {
+        let Some(required) = plan(state.view, self.shared.plan_limits(budget), &self.unreadable) else {
             return self.plan_optional(state);
         };
         self.optional_bytes = required.bytes();

@@ -42,7 +42,8 @@ fn parts_are_about_equal_and_committed_together() {
     for (count, key_of) in [(600, key as fn(u16) -> Vec<u8>), (6000, key), (600, in_one_slot), (600, long)] {
         let (mut store, model) = full_level0(1, count, key_of);
         let before = store.tables.view().id();
-        let planned = plan(&store.tables.view(), (&store.options, u64::MAX), &UnreadableTables::default());
+        let planned =
+            plan(&store.tables.view(), store.compactor.shared.plan_limits(u64::MAX), &UnreadableTables::default());
         let Some(CompactionPlan::Merge(merge)) = planned else { panic!("level 0 is full") };
         let keys = split_keys(&merge, &store.options, 4);
         let percent: Vec<_> = keys.iter().map(|to| model.range(..to.clone()).count() * 100 / model.len()).collect();

@@ -9,6 +9,9 @@
 //! The levels above the deepest are sized from the bottom up. Otherwise a deepest level that has only begun to fill
 //! could have a second version of all its keys above it.
 //!
+//! Their limits follow the size of flushed runs, which is a third of the memtable with small keys. Each pass of level 1
+//! rewrites level 2, so a limit that followed the memtable would make that three times as costly.
+//!
 //! Level 1 has one run fewer than level 0. With level 0 compressed, this writes no more than four runs would, uses a
 //! tenth less disk on average under overwrites, and leaves fewer runs for lookups to search.
 //!
@@ -33,6 +36,18 @@ use crate::view::{LEVELS, TablePlace, TableView};
 const SLICE_TABLES: u64 = 4;
 /// The most level 1 runs that move down together. Each needs a read buffer.
 const MAX_SLICE_RUNS: usize = 16;
+/// The highest score of a level that only exceeds its target. Levels 0 and 1 go first before writes are paced.
+const MAX_TARGET_SCORE: f64 = 1.5;
+
+/// The sizes that a plan observes.
+#[derive(Clone, Copy)]
+pub(crate) struct PlanLimits<'a> {
+    pub(crate) options: &'a Options,
+    /// The size of the run that a full memtable becomes.
+    pub(crate) flush_bytes: u64,
+    /// Bytes that a compaction may write.
+    pub(crate) room: u64,
+}
 
 /// What the compactor should do next.
 pub(super) enum NextCompaction {
@@ -97,22 +112,19 @@ impl MergePlan {
 }
 
 /// The most urgent compaction that avoids unreadable tables and, if possible, writes at most `room` bytes.
-pub(crate) fn plan(
-    view: &TableView,
-    (options, room): (&Options, u64),
-    unreadable: &UnreadableTables,
-) -> Option<CompactionPlan> {
-    let levels = (0..LEVELS - 1).map(|level| (level, score(view, options, level)));
+pub(crate) fn plan(view: &TableView, limits: PlanLimits<'_>, unreadable: &UnreadableTables) -> Option<CompactionPlan> {
+    let PlanLimits { options, room, .. } = limits;
+    let levels = (0..LEVELS - 1).map(|level| (level, score(view, limits, level)));
     let mut full: Vec<_> = levels.filter(|(_, score)| *score >= 1.0).collect();
     full.sort_by(|a, b| b.1.total_cmp(&a.1));
     let plans = full.into_iter().filter_map(|(level, _)| match level {
         0 => Some(CompactionPlan::Merge(merge_level0(view, room))),
         1 => {
-            let slice = Some(CompactionPlan::Merge(slice_level1(view, (options, room))))
-                .filter(|slice| !unreadable.blocks(slice));
+            let slice =
+                Some(CompactionPlan::Merge(slice_level1(view, limits))).filter(|slice| !unreadable.blocks(slice));
             slice.or_else(|| merge_above_unreadable(view, options, unreadable).map(CompactionPlan::Merge))
         }
-        _ => move_down(view, (options, room), level, unreadable),
+        _ => move_down(view, limits, level, unreadable),
     });
     first_that_fits(plans.filter(|plan| !unreadable.blocks(plan)), view, (room, unreadable))
 }
@@ -156,29 +168,32 @@ fn count_within<'a>(runs: impl Iterator<Item = &'a Run>, room: u64) -> usize {
 }
 
 /// How full a level is; at 1 it is compacted.
-fn score(view: &TableView, options: &Options, level: usize) -> f64 {
+fn score(view: &TableView, limits: PlanLimits<'_>, level: usize) -> f64 {
+    let options = limits.options;
     let Some(runs) = view.levels.get(level) else { return 0.0 };
     match level {
         0 => runs.len() as f64 / options.level0_runs.max(1) as f64,
         1 => runs.len() as f64 / options.level1_runs.max(1) as f64,
-        // Add a byte, so that a level that is exactly full is not compacted.
         _ => {
             let bytes = runs.iter().map(Run::bytes).sum::<u64>();
-            let fullness = bytes as f64 / (max_level_bytes(options, level) as f64 + 1.0);
-            // Reaching the target only saves space, so it has the lowest priority.
-            if bytes > target_bytes(view, options, level) { fullness.max(1.0) } else { fullness }
+            if bytes <= target_bytes(view, limits, level) {
+                return 0.0;
+            }
+            let fullness = |run_bytes| bytes as f64 / level_bytes(options, run_bytes, level) as f64;
+            // The size of flushes can fall at once, and the levels must not adapt at the expense of writes.
+            fullness(limits.flush_bytes).clamp(1.0, MAX_TARGET_SCORE).max(fullness(options.memtable_bytes))
         }
     }
 }
 
 /// Bytes awaiting compaction: all of a full level 0 or 1, and the excess of deeper levels.
-pub(crate) fn backlog_bytes(view: &TableView, options: &Options) -> u64 {
+pub(crate) fn backlog_bytes(view: &TableView, limits: PlanLimits<'_>) -> u64 {
     let of_level = |level: usize| -> u64 {
         let bytes = view.levels[level].iter().map(Run::bytes).sum::<u64>();
         match level {
-            _ if score(view, options, level) < 1.0 => 0,
+            _ if score(view, limits, level) < 1.0 => 0,
             0 | 1 => bytes,
-            _ => bytes.saturating_sub(target_bytes(view, options, level)),
+            _ => bytes.saturating_sub(target_bytes(view, limits, level)),
         }
     };
     (0..LEVELS - 1).map(of_level).sum()
@@ -186,18 +201,21 @@ pub(crate) fn backlog_bytes(view: &TableView, options: &Options) -> u64 {
 
 /// Target size of a level from 2 down: `fanout` times smaller for each level between it and the deepest, but at least
 /// as large as level 1.
-fn target_bytes(view: &TableView, options: &Options, level: usize) -> u64 {
-    let max_bytes = max_level_bytes(options, level);
+fn target_bytes(view: &TableView, limits: PlanLimits<'_>, level: usize) -> u64 {
+    let PlanLimits { options, flush_bytes, .. } = limits;
+    let max_bytes = level_bytes(options, flush_bytes, level);
     let Some(deepest) = (level + 1..LEVELS).rfind(|deeper| !view.levels[*deeper].is_empty()) else { return max_bytes };
     let deepest_bytes = view.levels[deepest].iter().map(Run::bytes).sum::<u64>();
     let share = deepest_bytes / options.fanout.max(2).saturating_pow((deepest - level) as u32);
-    share.max(max_level_bytes(options, 1)).min(max_bytes)
+    share.max(level_bytes(options, flush_bytes, 1)).min(max_bytes)
 }
 
-/// Size limit of a level from 1 down.
-fn max_level_bytes(options: &Options, level: usize) -> u64 {
+/// Size limit of a level from 1 down, if each flush writes `run_bytes`.
+fn level_bytes(options: &Options, run_bytes: u64, level: usize) -> u64 {
     let runs = options.level0_runs.max(1) as u64 * options.level1_runs.max(1) as u64;
-    let level1 = options.memtable_bytes.saturating_mul(runs);
+    // A level that is smaller than one slice would save nothing.
+    let least = SLICE_TABLES.saturating_mul(options.table_bytes);
+    let level1 = run_bytes.saturating_mul(runs).max(least).min(options.memtable_bytes.saturating_mul(runs));
     level1.saturating_mul(options.fanout.max(2).saturating_pow(level as u32 - 1))
 }
 
@@ -227,14 +245,14 @@ fn oldest<'a>(view: &'a TableView, options: &Options) -> &'a [Run] {
 
 /// Merges a slice of the oldest level 1 runs with the level 2 tables it overlaps. The slice starts at their smallest
 /// key and covers about [`SLICE_TABLES`] tables, or twice as many in level 2.
-fn slice_level1(view: &TableView, room: (&Options, u64)) -> MergePlan {
-    let oldest = oldest(view, room.0);
+fn slice_level1(view: &TableView, limits: PlanLimits<'_>) -> MergePlan {
+    let oldest = oldest(view, limits.options);
     let from = oldest.iter().filter_map(|run| run.tables().first()).map(|table| &table.info.first[..]).min();
     let from = from.unwrap_or(&[]);
     let end = oldest.iter().filter_map(|run| run.tables().last()).map(|table| &table.info.last).max();
     let below = view.levels[2].iter().flat_map(|run| run.overlapping(KeyBounds { from, to: None }));
     let below = below.filter(|table| end.is_some_and(|end| table.info.first <= *end));
-    let to = slice_end((oldest.iter().flat_map(Run::tables), below), room);
+    let to = slice_end((oldest.iter().flat_map(Run::tables), below), limits);
     let span = KeyBounds { from, to: to.as_deref() };
     let mut inputs: Vec<_> = oldest.iter().map(|run| run.overlapping(span).to_vec()).collect();
     inputs.extend(view.levels[2].iter().map(|run| run.overlapping(span).to_vec()));
@@ -264,7 +282,7 @@ fn merge_newest_level1(view: &TableView, count: usize) -> MergePlan {
 /// size. The rest is for tables that straddle its end.
 fn slice_end<'a>(
     (upper, below): (impl Iterator<Item = &'a Arc<Table>>, impl Iterator<Item = &'a Arc<Table>>),
-    (options, room): (&Options, u64),
+    PlanLimits { options, room, .. }: PlanLimits<'_>,
 ) -> Option<Vec<u8>> {
     let slice_bytes = (2 * SLICE_TABLES.saturating_mul(options.table_bytes)).min(room / 2).max(options.table_bytes);
     let upper = upper.map(|table| (table, 2 * table.info.bytes));
@@ -317,7 +335,7 @@ fn next_partition(layout: PartitionLayout, key: &[u8]) -> Option<Vec<u8>> {
 /// Moves down the cheapest table of a deep level, or only its first keys if its overlap is large.
 pub(super) fn move_down(
     view: &TableView,
-    room: (&Options, u64),
+    limits: PlanLimits<'_>,
     level: usize,
     unreadable: &UnreadableTables,
 ) -> Option<CompactionPlan> {
@@ -337,7 +355,7 @@ pub(super) fn move_down(
     if overlapping.is_empty() {
         return Some(CompactionPlan::Move { table: Arc::clone(table), level: target });
     }
-    let to = slice_end((iter::once(table), overlapping.iter()), room);
+    let to = slice_end((iter::once(table), overlapping.iter()), limits);
     overlapping.retain(|other| to.as_ref().is_none_or(|to| other.info.first < *to));
     let inputs = vec![vec![Arc::clone(table)], overlapping];
     let deeper = deeper(view, level + 2);

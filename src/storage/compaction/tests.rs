@@ -199,11 +199,17 @@ fn files_stay_while_a_view_references_them() {
 #[test]
 fn a_plan_needs_a_full_level() {
     let store = Store::new(1);
-    assert!(plan(&store.tables.view(), (&store.options, u64::MAX), &UnreadableTables::default()).is_none());
+    assert!(
+        plan(&store.tables.view(), store.compactor.shared.plan_limits(u64::MAX), &UnreadableTables::default())
+            .is_none()
+    );
     store.flush(&fill(0..10, 1), 1).expect("sound");
-    assert!(plan(&store.tables.view(), (&store.options, u64::MAX), &UnreadableTables::default()).is_none());
+    assert!(
+        plan(&store.tables.view(), store.compactor.shared.plan_limits(u64::MAX), &UnreadableTables::default())
+            .is_none()
+    );
     store.flush(&fill(0..10, 1), 2).expect("sound");
-    match plan(&store.tables.view(), (&store.options, u64::MAX), &UnreadableTables::default()) {
+    match plan(&store.tables.view(), store.compactor.shared.plan_limits(u64::MAX), &UnreadableTables::default()) {
         Some(CompactionPlan::Merge(merge)) => {
             assert_eq!((merge.level, merge.inputs.len(), merge.deeper.len()), (1, 2, 0))
         }
@@ -218,7 +224,7 @@ fn low_space_merges_oldest_runs_first() {
         store.flush(&fill(0..100, lsn as u8), lsn).expect("sound");
     }
     let view = store.tables.view();
-    let lsns = |room: u64| match plan(&view, (&store.options, room), &UnreadableTables::default()) {
+    let lsns = |room: u64| match plan(&view, store.compactor.shared.plan_limits(room), &UnreadableTables::default()) {
         Some(CompactionPlan::Merge(merge)) => merge.inputs.iter().map(|run| run[0].info.max_lsn.0).collect::<Vec<_>>(),
         _ => panic!("level 0 is full"),
     };
@@ -236,7 +242,7 @@ fn newest_level1_runs_merge_when_no_slice_fits() {
     }
     let view = store.tables.view();
     let room = view.levels[1][..2].iter().map(Run::bytes).sum();
-    match plan(&view, (&store.options, room), &UnreadableTables::default()) {
+    match plan(&view, store.compactor.shared.plan_limits(room), &UnreadableTables::default()) {
         Some(CompactionPlan::Merge(merge)) => {
             let lsns: Vec<_> = merge.inputs.iter().map(|run| run[0].info.max_lsn.0).collect();
             assert_eq!((merge.level, lsns, merge.deeper.len()), (1, vec![5, 4], 3));
@@ -305,7 +311,8 @@ fn table_with_large_overlap_moves_down_in_slices() {
     store.flush(&deleted, 2).expect("sound");
     move_level(&store, (0, 2));
     let mut jobs = 0;
-    while let Some(plan) = move_down(&store.tables.view(), (&store.options, u64::MAX), 2, &UnreadableTables::default())
+    while let Some(plan) =
+        move_down(&store.tables.view(), store.compactor.shared.plan_limits(u64::MAX), 2, &UnreadableTables::default())
     {
         let CompactionPlan::Merge(merge) = plan else { panic!("they overlap") };
         let bytes: u64 = merge.inputs.iter().flatten().map(|table| table.info.bytes).sum();

@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 
 use crate::background_stats::{BackgroundCounters, WorkDone};
 use crate::cache::{CacheStats, FilterMemory};
-use crate::compaction::backlog_bytes;
+use crate::compaction::{PlanLimits, backlog_bytes};
 use crate::cursor::Cursor;
 use crate::error::Error;
 use crate::filter::Filter;
@@ -189,7 +189,7 @@ impl TableSet {
 
     /// Bytes of tables that lie in levels which are to be compacted.
     pub(crate) fn compaction_bytes(&self) -> u64 {
-        backlog_bytes(&self.shared.view(), &self.shared.options)
+        backlog_bytes(&self.shared.view(), self.shared.plan_limits(u64::MAX))
     }
 
     pub(crate) fn open_tables(&self) -> &OpenTables {
@@ -226,6 +226,12 @@ impl TableSetShared {
 
     pub(crate) fn counters(&self) -> &BackgroundCounters {
         &self.counters
+    }
+
+    /// The limits for a compaction that may write `room` bytes.
+    pub(crate) fn plan_limits(&self, room: u64) -> PlanLimits<'_> {
+        let flush_bytes = self.counters.flush_bytes(self.options.memtable_bytes);
+        PlanLimits { options: &self.options, flush_bytes, room }
     }
 
     /// Free space that a compaction of `bytes` must leave: none if it clearly fits, otherwise a quarter. A full disk
