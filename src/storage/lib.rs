@@ -43,8 +43,8 @@ pub use cache::FilterMemory;
 pub use count_delta::{Bucket, CountDelta};
 pub use detect::has_store;
 pub use engine::{
-    Change, DurableHook, Engine, ExclusiveLock, PrefetchHandle, RangeView, ReadView, SelectRanges, Stats, TableRepair,
-    TableScrub, Visit, VisitEntry, release_reserve,
+    Change, DueChanges, DueEntry, DuePage, DueTime, DurableHook, Engine, ExclusiveLock, PrefetchHandle, RangeView,
+    ReadView, SelectRanges, Stats, TableRepair, TableScrub, Visit, VisitEntry, release_reserve,
 };
 pub use error::Error;
 pub use filter::{Depth, Filter, FilterDecision};

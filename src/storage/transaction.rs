@@ -103,6 +103,8 @@ struct Key<'a> {
     first_position: usize,
     /// Index of its staged update.
     staged: Option<usize>,
+    /// The earliest time at which its updates ask for an entry in the due index.
+    due_ms: Option<u64>,
 }
 
 /// The staged update of one key.
@@ -199,7 +201,15 @@ impl<'a> Transaction<'a> {
             self.shards.push((index, locked));
         }
         let shard = self.shards.len() - 1;
-        self.keys.push(Key { probe, shard, found: None, table_record: None, first_position: named, staged: None });
+        self.keys.push(Key {
+            probe,
+            shard,
+            found: None,
+            table_record: None,
+            first_position: named,
+            staged: None,
+            due_ms: None,
+        });
         self.access == Access::Look || !self.shards[shard].1.is_write_blocked(key)
     }
 
@@ -257,9 +267,13 @@ impl<'a> Transaction<'a> {
     pub fn update(&mut self, key: &[u8], update_fn: Change<'_>) -> Option<Lsn> {
         let index = self.index(key)?;
         let mut draft = Draft::new(key, !self.admits_all);
-        let locked_key = &self.keys[index];
-        let (record, lsn) = self.current(locked_key);
+        let (record, lsn) = self.current(&self.keys[index]);
         let verdict = update_fn(record, &mut draft);
+        if let Some(due_ms) = draft.due_ms() {
+            let earliest = self.keys[index].due_ms.get_or_insert(due_ms);
+            *earliest = due_ms.min(*earliest);
+        }
+        let locked_key = &self.keys[index];
         if verdict == Verdict::Keep {
             return Some(lsn);
         }
@@ -407,6 +421,9 @@ impl<'a> Transaction<'a> {
         if self.shared.entry_size.get().is_some() {
             self.count_bytes();
         }
+        if self.staged.iter().any(|updated| self.keys[updated.key].due_ms.is_some()) {
+            self.stage_due_entries();
+        }
         if !self.companions.is_empty() || self.staged.len() > 1 {
             return Ok(self.commit_many());
         }
@@ -424,6 +441,22 @@ impl<'a> Transaction<'a> {
             let Some(live) = &self.shards[key.shard].1.live_bytes else { continue };
             let replaced = live.size(key.probe.key(), self.stored(key).0);
             self.shards[key.shard].1.count_bytes(replaced, &staged.entry);
+        }
+    }
+
+    /// Locks the shard of the due index, and stages the entries that the updates ask for.
+    #[inline(never)]
+    fn stage_due_entries(&mut self) {
+        let (shared, index) = (self.shared, self.shared.due_shard());
+        if self.shards.last().is_none_or(|(last, _)| *last != index) {
+            self.shards.push((index, shared.shard(index).lock()));
+        }
+        for updated in &self.staged {
+            let key = &self.keys[updated.key];
+            let Some(due_ms) = key.due_ms else { continue };
+            let cell = shared.new_due_cell(key.probe.key(), due_ms);
+            let (entry, delta) = Draft::companion(&cell, &[], 0).into_entry();
+            self.companions.insert(cell, StagedEntry { entry: entry.into_vec(), delta });
         }
     }
 

@@ -10,6 +10,7 @@ pub struct Draft<'a> {
     key: &'a [u8],
     entry: Vec<u8>,
     deletes_only: bool,
+    due_ms: Option<u64>,
     /// The write's effect on key counts and range hashes.
     pub note: CountDelta,
 }
@@ -105,7 +106,7 @@ impl<'a> Draft<'a> {
     #[inline]
     #[must_use]
     pub fn new(key: &'a [u8], deletes_only: bool) -> Self {
-        Draft { key, entry: Vec::new(), deletes_only, note: CountDelta::default() }
+        Draft { key, entry: Vec::new(), deletes_only, due_ms: None, note: CountDelta::default() }
     }
 
     /// A draft for a companion cell, which is written along with the key it belongs to. `keys` is the change in the
@@ -129,6 +130,20 @@ impl<'a> Draft<'a> {
     #[must_use]
     pub fn is_disk_full(&self) -> bool {
         self.deletes_only
+    }
+
+    /// Asks for an entry of the key in the due index. It is added if this update, or another one of the key in the same
+    /// transaction, writes a record.
+    #[inline]
+    pub fn set_due_ms(&mut self, due_ms: Option<u64>) {
+        self.due_ms = due_ms;
+    }
+
+    /// The time that [`Draft::set_due_ms`] has set.
+    #[inline]
+    #[must_use]
+    pub fn due_ms(&self) -> Option<u64> {
+        self.due_ms
     }
 
     /// Returns the buffer to append a record of exactly `len` bytes to. The buffer already contains the key, so that

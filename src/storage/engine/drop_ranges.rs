@@ -47,7 +47,8 @@ impl Engine {
         // callback may take the ledger's lock.
         let mut no_flush = shared.flusher.lock();
         let done = if ranges.is_empty() { Ok(None) } else { shared.drop_durably(&ranges).map(Some) };
-        for (index, shard) in shared.shards.iter().enumerate() {
+        // The last shard comes first, because writes to all others add to its due index.
+        for (index, shard) in shared.shards.iter().enumerate().rev() {
             let mut shard = shard.0.lock();
             let removed = done.as_ref().ok().and_then(Option::as_ref).map(|(drops, generation)| {
                 // Freeze finished generations first, so that their saved key counts do not include the drop.

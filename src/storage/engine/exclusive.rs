@@ -49,6 +49,8 @@ pub struct ExclusiveLock {
 struct StagedWrites {
     /// The staged entry of each key.
     entries: BTreeMap<Vec<u8>, staging::StagedEntry>,
+    /// The earliest time at which the updates of a key ask for an entry in the due index.
+    due_ms: BTreeMap<Vec<u8>, u64>,
     /// The resulting changes in the key counts.
     keys: BTreeMap<SlotDb, i64>,
     /// The sizes of the stored entries that staged updates replace, if partitions are measured.
@@ -131,6 +133,10 @@ impl ExclusiveLock {
                 Read::Done(lsn) => read_lsn = lsn,
                 Read::Cold => return Ok(Update::Cold),
             },
+        }
+        if let Some(due_ms) = draft.due_ms().filter(|_| staged.error.is_none()) {
+            let earliest = staged.due_ms.entry(key.to_vec()).or_insert(due_ms);
+            *earliest = due_ms.min(*earliest);
         }
         if verdict != Verdict::Keep {
             assert!(self.covers(key), "only locked keys are written");
@@ -239,6 +245,9 @@ impl ExclusiveLock {
         if staged.entries.is_empty() && staged.emptied.is_empty() {
             // Each read has already returned the LSN of the record it saw.
             return Ok(Lsn(0));
+        }
+        for (key, due_ms) in staged.due_ms.iter().filter(|(key, _)| staged.entries.contains_key(*key)) {
+            shared.index_write(None, key, *due_ms);
         }
         if self.keys.is_some() {
             return shared.commit_locked_keys(staged);

@@ -15,6 +15,7 @@ mod commit;
 mod commit_delay;
 mod corruption;
 mod drop_ranges;
+mod due_index;
 mod exclusive;
 mod flush;
 mod idle_flush;
@@ -47,6 +48,7 @@ use parking_lot::{Mutex, RwLock};
 
 use crate::count_delta::Bucket;
 use crate::engine::corruption::CorruptTables;
+use crate::engine::due_index::DueIndex;
 use crate::engine::flush::Flusher;
 use crate::error::Error;
 use crate::filter::Filter;
@@ -64,6 +66,7 @@ pub(crate) use crate::engine::open::LOCK;
 pub(crate) use crate::engine::reserve::NAME as RESERVE_FILE;
 
 pub use crate::engine::drop_ranges::SelectRanges;
+pub use crate::engine::due_index::{DueChanges, DueEntry, DuePage, DueTime};
 pub use crate::engine::exclusive::ExclusiveLock;
 pub use crate::engine::range_view::RangeView;
 pub use crate::engine::read::{PrefetchHandle, Visit};
@@ -121,6 +124,7 @@ pub(crate) struct EngineShared {
     pub(crate) staged_bytes: Arc<AtomicUsize>,
     stalls: AtomicU64,
     slow_downs: AtomicU64,
+    due: DueIndex,
     // Guarded.
     shards: Box<[PaddedShard]>,
     hook: RwLock<Option<DurableHook>>,

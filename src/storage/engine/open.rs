@@ -17,6 +17,7 @@ use parking_lot::{Mutex, RwLock};
 
 use crate::engine::commit::Committer;
 use crate::engine::corruption::CorruptTables;
+use crate::engine::due_index::DueIndex;
 use crate::engine::flush::Flusher;
 use crate::engine::reserve::{DiskReserve, room};
 use crate::engine::{Engine, EngineShared, PaddedShard, Wakers};
@@ -88,6 +89,7 @@ impl Engine {
             staged_bytes: Arc::default(),
             stalls: AtomicU64::new(0),
             slow_downs: AtomicU64::new(0),
+            due: DueIndex::default(),
             shards: memory.shards.into_iter().map(|shard| PaddedShard(Mutex::new(shard))).collect(),
             hook: RwLock::new(None),
             flusher: Mutex::new(Flusher::new(spare)),

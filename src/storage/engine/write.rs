@@ -61,6 +61,7 @@ impl Engine {
         if verdict == Verdict::Keep {
             return Ok(Update::Done(read_lsn));
         }
+        let due_ms = draft.due_ms();
         let (bytes, delta) = draft.into_entry();
         if !is_open {
             shared.admit(verdict)?;
@@ -68,6 +69,12 @@ impl Engine {
         if let Some(replaced) = shard.live_bytes.as_ref().map(|live| live.size(key, current)) {
             shard.count_bytes(replaced, &bytes);
         }
+        let found = if let Some(due_ms) = due_ms {
+            shared.index_write(Some(&mut *shard), key, due_ms);
+            shard.find(&probe)
+        } else {
+            found
+        };
         let growth = growth(&shard, found, bytes.len());
         let appended = shared.wal.append(&delta, &bytes, growth);
         let old = shared.insert(&mut shard, PendingInsert { probe, found, bytes, delta, appended });
