@@ -53,7 +53,8 @@ fn damaged_wal_is_reported_and_salvaged() {
 
     let log = largest_wal_segment(&data);
     let mut bytes = std::fs::read(&log).expect("a file");
-    bytes[300] ^= 4;
+    let value = bytes.windows(6).position(|piece| piece == b"value3").expect("it was acknowledged");
+    bytes[value] ^= 4;
     std::fs::write(&log, &bytes).expect("a file");
     let name = log.file_name().expect("it has a name").to_string_lossy().into_owned();
     let (code, text) = run_on(&data, "check", &["--json"]);

@@ -150,6 +150,36 @@ fn standalone_node_reads_all_data_of_earlier_releases() {
     }
 }
 
+/// Returns a field of the reaper's line in INFO, once it has one.
+fn reaper_field(server: &Server, name: &str) -> Option<i64> {
+    let info = server.connect().line("INFO persistence");
+    let fields = info.lines().find_map(|line| line.strip_prefix("worker_expiry:"))?;
+    fields.split(',').find_map(|field| field.strip_prefix(name)?.strip_prefix('=')?.parse().ok())
+}
+
+#[test]
+fn expiry_index_of_earlier_releases_is_built_once() {
+    for release in RELEASES {
+        let mut server = old_node(release, "alone");
+        server.start_again(&[]);
+        let keyspace = server.connect().line("INFO keyspace");
+        let expires = keyspace.split(',').filter_map(|field| field.strip_prefix("expires=")?.parse::<i64>().ok());
+        let expiring: i64 = expires.sum();
+        wait_until("that the index is built", || reaper_field(&server, "unindexed_partitions") == Some(0));
+        let (entries, read) = (reaper_field(&server, "index_entries"), reaper_field(&server, "arcs_read"));
+        assert!(expiring > 0 && entries >= Some(expiring) && read > Some(0), "{release}: {entries:?} for {keyspace}");
+        // The reaper stores the progress in its next step.
+        let steps = reaper_field(&server, "units");
+        wait_until("that the reaper has run again", || reaper_field(&server, "units") > steps);
+        server.signal(Signal::TERM);
+        server.wait_until_it_ends();
+        server.start_again(&[]);
+        wait_until("that the reaper has run", || reaper_field(&server, "units") > Some(0));
+        let fields = ["unindexed_partitions", "arcs_read"].map(|name| reaper_field(&server, name));
+        assert_eq!(fields, [Some(0); 2], "{release}");
+    }
+}
+
 #[test]
 fn backup_of_the_last_release_is_restored_whole() {
     let location = tempfile::tempdir().expect("a temporary directory");

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use annulus_env::{Disk, OpenMode};
 use annulus_kv::ledger::{self, Ledger, Reading};
 use annulus_kv::replica::{decode_key, inconsistent_collections};
-use annulus_storage::{FOLDER, Finding, Inspection, Severity, StoreContents, has_store, inspect};
+use annulus_storage::{DueEntry, FOLDER, Finding, Inspection, Severity, StoreContents, has_store, inspect};
 
 use crate::node::data_dir::check_store;
 use crate::node::error::Error;
@@ -43,6 +43,9 @@ pub(super) fn check_collections(
 
 /// Formats an engine key as the user's key and database.
 pub(super) fn display_key(key: &[u8]) -> String {
+    if DueEntry::decode(key).is_some() {
+        return "an entry of the expiry index".to_owned();
+    }
     match decode_key(key) {
         // A chunk is reported under its collection's key.
         Some(cell) => format!("\"{}\" (database {})", cell.key.escape_ascii(), cell.database.0 % 64),

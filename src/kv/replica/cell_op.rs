@@ -140,14 +140,12 @@ impl<'a, C: Cells> CellOp<'a, C> {
         inputs: &Inputs<'_>,
         arena: &mut Vec<u8>,
     ) -> OpResult {
-        let (replica, partition, now) = (self.replica, self.partition, self.expiry_time());
-        let cell = self.key;
+        let now = self.expiry_time();
         let mut scanned_bytes = 0;
         let step = self.try_inspect(|record| {
             if C::IS_STAGED && matches!(kind, (Some(ValueKind::String), Reach::All | Reach::ByteScan)) {
                 scanned_bytes = record.greatest().map_or(0, |version| version.payload.len());
             }
-            replica.expiry.schedule_field_expiry(partition, cell, record.greatest().into_iter(), now);
             run_examine(record, now, (examine, kind, inputs), arena)
         });
         self.processed_bytes = scanned_bytes;

@@ -66,8 +66,8 @@ pub(crate) use contexts::{ContextKey, ContextPage, key_position, slot_position};
 pub use eviction::{CacheLimit, Eviction, EvictionOrder, EvictionStats, RESTORE_MARKER_KEY};
 pub(crate) use eviction::{KeyAccess, Sample, SampleCursors, SampledKey, access_hash};
 pub(crate) use exclusive::ExclusiveTxn;
+pub(crate) use expiry::ExpiryTracker;
 pub(crate) use expiry::buckets::bucket_of;
-pub(crate) use expiry::deadlines::ExpiryTracker;
 pub(crate) use expiry::reaper::Reaper;
 pub(crate) use expiry::timer::ExpiryTimer;
 pub(crate) use failure::Retry;
@@ -231,12 +231,12 @@ impl Replica {
         let (clock, StartBounds { now, noted }) =
             NodeClock::open(parts.clock, Arc::clone(&parts.hlc), facts.hlc_floor, disk, dir);
         let leadership = Leadership::new(parts.ledger.clone(), partitions);
-        Replica {
+        let replica = Replica {
             clock,
             txn_log: TxnLog::new(options.layout),
             locks: KeyLocks::new(partitions),
             leadership,
-            expiry: ExpiryTracker::new(partitions),
+            expiry: ExpiryTracker::new(options.layout),
             eviction: Eviction::default(),
             gc: Gc::new(parts.ledger.clone(), parts.floors, partitions),
             large_store: LargeStore::new(parts.hlc, options.max_pair_bytes),
@@ -260,7 +260,9 @@ impl Replica {
             flushing: parking_lot::Mutex::default(),
             waiting: BlockedClients::default(),
             absent_watches: absent_watches::AbsentWatches::default(),
-        }
+        };
+        replica.open_expiry_index();
+        replica
     }
 
     /// The feed of changed keys and keyspace events.

@@ -50,6 +50,7 @@ impl Replica {
         renewed?;
         let affected: Vec<ScanRange> = repair.lost().iter().flat_map(records_affected_by).collect();
         affected.into_iter().try_for_each(|range| forget_collections(&mut repair, range))?;
+        let _indexer_waits = self.reindex_after(&mut repair);
         repair.commit()?;
         self.damaged_collections().remove(&damaged);
         Ok(is_lost)

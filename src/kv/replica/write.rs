@@ -16,6 +16,7 @@ use annulus_storage::{CountDelta, Verdict};
 
 use crate::planted::Bug;
 use crate::replica::cell_op::existed;
+use crate::replica::expiry::fields::field_expiry;
 use crate::replica::leader::LeaderContext;
 use crate::replica::operation::{Current, Effect, Existed};
 use crate::replica::read::BaseValue;
@@ -154,24 +155,21 @@ impl WriteContext<'_> {
         true
     }
 
-    /// Updates the statistics and deadlines for a new record, and returns its count delta without the range hash.
+    /// Updates the statistics and the expiry schedule for a new record, and returns its count delta without the range hash.
     #[inline]
     fn count(&self, key: &[u8], change: PresenceChange, versions: &[Version<'_>], actors: usize) -> CountDelta {
         if self.replica.waiting.has_waiters() {
             self.wake_waiters(key, &change, versions);
         }
-        if change.before.expiry.is_some() | change.after.expiry.is_some() {
-            self.reschedule(key, versions);
-        }
+        let has_ttl = change.before.expiry.is_some() | change.after.expiry.is_some()
+            || versions.iter().any(|version| field_expiry(version).is_some());
+        let due_ms = if has_ttl { self.reschedule(key, versions) } else { 0 };
         // The maximum rarely changes, and a load avoids cache line contention.
         if actors as u64 > self.replica.actors.load(Ordering::Relaxed) {
             self.replica.actors.fetch_max(actors as u64, Ordering::Relaxed);
         }
-        if versions.iter().any(|version| version.kind == ValueKind::Hash) {
-            self.replica.expiry.schedule_field_expiry(self.partition, key, versions.iter().copied(), self.now);
-        }
         let (expiry_out, expiry_in) = (bucket_of(change.before.expiry), bucket_of(change.after.expiry));
-        CountDelta { keys: change.key_delta(), expiry_out, expiry_in, ..CountDelta::default() }
+        CountDelta { keys: change.key_delta(), expiry_out, expiry_in, due_ms, ..CountDelta::default() }
     }
 
     /// Reports a record that may concern the clients registered with this node; local writes and merges all pass here.

@@ -72,6 +72,8 @@ impl ProtocolLevel {
     pub const DELETES_IN_TXNS: ProtocolLevel = ProtocolLevel(3);
     /// Replicas compare digests of the elements of large collections.
     pub const ELEMENT_DIGESTS: ProtocolLevel = ProtocolLevel(3);
+    /// Every write maintains the expiry index, so a node may record that its index is complete.
+    pub const EXPIRY_INDEX: ProtocolLevel = ProtocolLevel(3);
     /// An executor returns a long transaction to its origin, which sends it to a log of its own.
     pub const LONG_LOGS: ProtocolLevel = ProtocolLevel(3);
     /// A replica defers the grant of a key that is slow to read, and prefetches it on request.

@@ -1,9 +1,8 @@
-//! Maps a record to its bucket in the expiry counters, and determines which buckets are due.
+//! Maps a record to its bucket in the engine's counts of keys with a TTL.
 //!
 //! The bucket depends only on the version's expiry and write time, so a change updates the same counters on every node
 //! and in every recovery. Expiries within 48 hours of the write are counted per hour, those within 60 days per day, and
-//! later ones together. Hours and days are numbered modulo [`WINDOW`]. A number that is not in the near future is
-//! treated as past, because a node may have been down for months.
+//! later ones together. Hours and days are numbered modulo [`WINDOW`]. Only the sum is used, but all releases store these buckets.
 
 use annulus_model::causality::EarliestExpiry;
 use annulus_storage::Bucket;
@@ -14,8 +13,7 @@ const DAY_MS: u64 = 24 * HOUR_MS;
 const HOURS: u64 = 48;
 /// Expiries up to this many days after the write are counted per day.
 const DAYS: u64 = 60;
-/// Number of distinct hour buckets (341 days) and day buckets (22 years). A bucket that is overdue for longer may
-/// appear to be in the future again, for at most [`HOURS`] or [`DAYS`].
+/// Number of distinct hour buckets (341 days) and day buckets (22 years).
 const WINDOW: u64 = 8192;
 const FIRST_HOUR: u64 = 1;
 const FIRST_DAY: u64 = FIRST_HOUR + WINDOW;
@@ -39,51 +37,21 @@ pub(crate) fn bucket_of(expiry: Option<EarliestExpiry>) -> Bucket {
     Bucket(number as u16)
 }
 
-/// Returns a lower bound on the expiries in `bucket`, in milliseconds since the Unix epoch. The result is at most
-/// `at_ms` if some may have expired by then, and [`u64::MAX`] for the bucket of records that do not expire.
-#[must_use]
-pub(crate) fn bucket_start(bucket: Bucket, at_ms: u64) -> u64 {
-    let number = u64::from(bucket.0);
-    let (unit, index, horizon) = match number {
-        0 => return u64::MAX,
-        FAR.. => return 0,
-        FIRST_DAY.. => (DAY_MS, number - FIRST_DAY, DAYS),
-        _ => (HOUR_MS, number - FIRST_HOUR, HOURS),
-    };
-    let present = at_ms / unit;
-    let ahead = (index + WINDOW - present % WINDOW) % WINDOW;
-    // The extra unit allows for writes from a clock that is ahead of this one.
-    if (1..=horizon + 1).contains(&ahead) { (present + ahead).saturating_mul(unit) } else { 0 }
-}
-
 #[cfg(test)]
 mod tests {
     use annulus_model::causality::{EarliestExpiry, Time};
     use annulus_storage::Bucket;
 
-    use super::{DAY_MS, HOUR_MS, bucket_of, bucket_start};
+    use super::{DAY_MS, HOUR_MS, bucket_of};
 
     const NOW: u64 = 1_800_000_000_000;
 
     #[test]
-    fn a_bucket_is_due_once_its_hour_or_day_has_begun() {
-        assert_eq!((bucket_of(None), bucket_start(Bucket(0), NOW)), (Bucket(0), u64::MAX));
-        for (ahead, unit) in [
-            (0, HOUR_MS),
-            (HOUR_MS, HOUR_MS),
-            (47 * HOUR_MS, HOUR_MS),
-            (3 * DAY_MS, DAY_MS),
-            (59 * DAY_MS, DAY_MS),
-            (90 * DAY_MS, 0),
-        ] {
-            let at_ms = NOW + ahead;
-            let bucket = bucket_of(Some(EarliestExpiry { at_ms, written: Time::from_ms(NOW) }));
-            for later in [0, HOUR_MS, 30 * DAY_MS, 300 * DAY_MS] {
-                assert_eq!(bucket_start(bucket, at_ms + later), 0, "{ahead} {later}");
-            }
-            for before in [unit, 40 * unit].into_iter().filter(|before| *before > 0) {
-                assert_eq!(bucket_start(bucket, at_ms - before), at_ms / unit * unit, "{ahead} {before}");
-            }
+    fn buckets_keep_their_numbers() {
+        assert_eq!(bucket_of(None), Bucket(0));
+        for (ahead, number) in [(0, 289), (47 * HOUR_MS, 336), (3 * DAY_MS, 12_645), (60 * DAY_MS, 16_385)] {
+            let expiry = EarliestExpiry { at_ms: NOW + ahead, written: Time::from_ms(NOW) };
+            assert_eq!(bucket_of(Some(expiry)), Bucket(number), "{ahead}");
         }
     }
 }

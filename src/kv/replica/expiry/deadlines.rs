@@ -1,102 +1,103 @@
-//! A lower bound on the next expiry in each partition, so that the reaper scans a partition only when something is due.
-//!
-//! The bounds are kept only in memory. After a restart they are unknown, and the engine's expiry counters determine
-//! which partitions to scan. Writes lower a bound under the partition's shard lock. The partition's only scanner raises
-//! it, by taking the bound first and then reporting what it found: the scan sees earlier writes, and later writes lower
-//! the bound themselves.
-//!
-//! Invariant: no reapable version in the partition expires before the bound, except while the scanner has taken it,
-//! or if it is the greatest version of a key in the [schedule](crate::replica::expiry::schedule).
-//! Values hidden by a delete marker are not tracked; they are removed when something else is due, or with the marker.
+//! When something in a record expires, and which writes therefore need an entry in the [index](crate::replica::expiry::index).
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use annulus_model::causality::{RecordView, Version};
+use annulus_storage::Verdict;
 
-use annulus_base::types::PartitionId;
+use crate::replica::apply::Applied;
+use crate::replica::cell_op::CellOp;
+use crate::replica::cells::SingleKeyCells;
+use crate::replica::expiry::fields::field_expiry;
+use crate::replica::expiry::index::NEAR_MS;
+use crate::replica::write::WriteContext;
+use crate::replica::{Failure, Outcome, Replica};
 
-use crate::replica::expiry::fields::DueHashes;
-use crate::replica::expiry::schedule::ExpirySchedule;
-
-/// A lower bound on the earliest expiry in each partition, in milliseconds since the Unix epoch.
-#[derive(Debug)]
-pub(crate) struct ExpiryDeadlines {
-    bounds: Box<[AtomicU64]>,
+/// The times at which parts of a record expire. Values that a delete marker hides have none: they go with the marker.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Deadlines {
+    /// When the key stops showing a value.
+    pub(super) key: Option<u64>,
+    /// When the first field of that value expires.
+    pub(super) field: Option<u64>,
+    /// The earliest of these and of the siblings' expiries.
+    pub(super) first: Option<u64>,
 }
 
-/// An unknown bound, which counts as always due.
-pub(crate) const UNKNOWN: u64 = 0;
-/// Nothing expires.
-const NEVER: u64 = u64::MAX;
-
-impl ExpiryDeadlines {
-    /// Creates bounds that are all unknown.
-    pub(super) fn unknown(partitions: u16) -> Self {
-        ExpiryDeadlines { bounds: (0..partitions).map(|_| AtomicU64::new(UNKNOWN)).collect() }
+impl Deadlines {
+    pub(super) fn of<'a>(versions: impl Iterator<Item = Version<'a>> + Clone) -> Deadlines {
+        let is_value = |version: &Version<'_>| !version.is_delete_marker();
+        let Some(greatest) = versions.clone().max_by_key(Version::order).filter(is_value) else {
+            return Deadlines::default();
+        };
+        let field = field_expiry(&greatest);
+        let first = versions.filter(is_value).filter_map(|version| version.expiry).chain(field).min();
+        Deadlines { key: greatest.expiry, field, first }
     }
 
-    /// Creates bounds for partitions in which nothing expires.
-    pub(super) fn never(partitions: u16) -> Self {
-        ExpiryDeadlines { bounds: (0..partitions).map(|_| AtomicU64::new(NEVER)).collect() }
-    }
-
-    /// Something in `partition` may expire at `at_ms`.
-    #[inline]
-    pub(crate) fn lower(&self, partition: PartitionId, at_ms: u64) {
-        // A load is cheaper than a store, and most writes do not have the earliest expiry.
-        if let Some(bound) =
-            self.bounds.get(usize::from(partition.0)).filter(|bound| bound.load(Ordering::Relaxed) > at_ms)
-        {
-            bound.fetch_min(at_ms, Ordering::Relaxed);
+    /// When the timer, which has checked the record at `until_ms`, has to check it again.
+    pub(super) fn next_check(self, until_ms: u64) -> Option<u64> {
+        if self.key.is_some_and(|at_ms| at_ms <= until_ms) {
+            return None;
         }
-    }
-
-    pub(crate) fn get(&self, partition: PartitionId) -> u64 {
-        self.bounds.get(usize::from(partition.0)).map_or(NEVER, |bound| bound.load(Ordering::Relaxed))
-    }
-
-    /// Resets the bound of `partition`. The caller must then scan the partition and report its earliest expiry, or lower the
-    /// bound to [`UNKNOWN`].
-    pub(crate) fn take(&self, partition: PartitionId) {
-        if let Some(bound) = self.bounds.get(usize::from(partition.0)) {
-            bound.store(NEVER, Ordering::Relaxed);
-        }
+        self.field.map(|at_ms| next_visit(at_ms, until_ms)).into_iter().chain(self.key).min()
     }
 }
 
-/// Tracks when keys and hash fields expire next, and counts what has expired.
-#[derive(Debug)]
-pub struct ExpiryTracker {
-    // Earliest expiry of hash fields per partition. Covers only fields seen since startup.
-    pub(crate) field_deadlines: ExpiryDeadlines,
-    pub(crate) schedule: ExpirySchedule,
-    pub(crate) due_hashes: DueHashes,
-    // Number of versions and flushed records removed.
-    pub(crate) reaped: AtomicU64,
-    pub(crate) expired: AtomicU64,
-    // When the exclusive lock was last taken, in own time.
-    pub(crate) locked_at_ms: AtomicU64,
+/// Returns `at_ms` if it is after `until_ms`, else the next whole second, so that the repeated visits of a key share an entry.
+pub(super) fn next_visit(at_ms: u64, until_ms: u64) -> u64 {
+    if at_ms > until_ms { at_ms } else { (until_ms + 1).next_multiple_of(1000) }
 }
 
-impl ExpiryTracker {
-    pub(crate) fn new(partitions: u16) -> ExpiryTracker {
-        ExpiryTracker {
-            field_deadlines: ExpiryDeadlines::never(partitions),
-            schedule: ExpirySchedule::new(partitions),
-            due_hashes: DueHashes::default(),
-            reaped: AtomicU64::new(0),
-            expired: AtomicU64::new(0),
-            locked_at_ms: AtomicU64::new(0),
+impl WriteContext<'_> {
+    /// Handles a write that leaves `versions` at the engine key `cell`. Returns the time of the index entry that it needs, or 0.
+    #[inline(never)]
+    pub(in crate::replica) fn reschedule(&self, cell: &[u8], versions: &[Version<'_>]) -> u64 {
+        let before = Deadlines::of(self.raw.after_flush(self.flushed).versions());
+        let after = Deadlines::of(versions.iter().copied());
+        if before == after || self.is_overlay {
+            return 0;
         }
+        let now_ms = self.replica.clock.expiry_time(self.now).own_ms();
+        if let Some(at_ms) = before.key.filter(|_| before.key != after.key) {
+            self.replace_expiring(cell, at_ms, now_ms);
+        }
+        let Some(first_ms) = after.first else { return 0 };
+        // The timer has yet to reach the key's entry, and then moves it.
+        let is_extended =
+            before.first.is_some_and(|at_ms| (self.replica.engine.due_sealed_ms()..=first_ms).contains(&at_ms));
+        // A key that has no entry yet would have to wait for the indexer.
+        let is_urgent = !self.replica.expiry.index.is_complete() && first_ms < now_ms.saturating_add(NEAR_MS);
+        if is_extended && !is_urgent { 0 } else { first_ms.max(1) }
+    }
+}
+
+impl Replica {
+    /// Like [`Replica::read_deadlines`], and keeps the key marked only if it still has the value whose expiry was reported.
+    pub(super) fn confirm_mark(&self, cell: &[u8]) -> Result<Deadlines, Failure> {
+        self.read_deadlines(cell, |ctx, _| {
+            ctx.mark_if_expired(cell, 0);
+            Ok(())
+        })
     }
 
-    /// Number of keys expired since startup.
-    #[must_use]
-    pub fn expired(&self) -> u64 {
-        self.expired.load(Ordering::Relaxed)
-    }
-
-    /// Number of versions and flushed records removed since startup.
-    #[must_use]
-    pub(crate) fn reaped(&self) -> u64 {
-        self.reaped.load(Ordering::Relaxed)
+    /// Returns the deadlines of the record at the engine key `cell`, and calls `visit` under its lock. May block on disk.
+    pub(super) fn read_deadlines(
+        &self,
+        cell: &[u8],
+        mut visit: impl FnMut(&WriteContext<'_>, &RecordView<'_>) -> Result<(), Failure>,
+    ) -> Result<Deadlines, Failure> {
+        let (mut deadlines, mut fetched) = (Deadlines::default(), Vec::new());
+        loop {
+            let mut cells = SingleKeyCells { engine: &self.engine, fetched: &fetched };
+            let applied = CellOp::new(self, &mut cells, cell, self.clock.now()).update(|ctx, record, _| {
+                deadlines = Deadlines::of(record.versions());
+                visit(ctx, record).map(|()| (Outcome::Absent, Verdict::Keep))
+            })?;
+            match applied {
+                Applied::Done { .. } => return Ok(deadlines),
+                Applied::Cold => fetched = self.fetch(vec![cell.to_vec()])?,
+                Applied::Failed { failure, .. } => return Err(failure),
+                Applied::Busy => return Err(Failure::Busy { waited_ms: 0 }),
+            }
+        }
     }
 }

@@ -4,13 +4,11 @@
 //! Each replica's reaper rewrites the remaining fields under the version's existing dot. Every replica exposes
 //! only those fields from then on anyway, so replicas agree whether or not they have reaped.
 //!
-//! Field deadlines are kept only in memory, and cover only the hashes written or read since startup.
-//!
 //! Large hashes, which are stored in chunks, are swept incrementally.
 
 use std::collections::BTreeMap;
 
-use annulus_base::types::{Database, PartitionId, ValueKind};
+use annulus_base::types::{Database, ValueKind};
 use annulus_model::causality::{Dot, RecordView, Version};
 use annulus_model::collection::{first_expiry, large_bytes, large_count, without_expired};
 use parking_lot::Mutex;
@@ -18,15 +16,11 @@ use tokio::sync::Notify;
 
 use crate::replica::apply::{Applied, Scratch, Workspace};
 use crate::replica::expiry::reaper::{ClockJumps, PROBATION};
-use crate::replica::expiry::schedule::HORIZON_MS;
 use crate::replica::key::decode_key;
 use crate::replica::operation::{Action, Answer, Change, Effect, Examine, Operand, Operation, Outcome, Params, Reach};
-use crate::replica::write::WriteContext;
-use crate::replica::{ExpiryTracker, Failure, Moment, Replica};
+use crate::replica::{Failure, Replica};
 use crate::thresholds::Threshold;
 
-/// How often the timer checks a hash that may still have expired fields.
-const RECHECK_MS: u64 = 1000;
 /// Further hashes wait for their next check.
 const MAX_DUE_HASHES: usize = 16_384;
 
@@ -63,31 +57,10 @@ impl DueHashes {
     }
 }
 
-impl WriteContext<'_> {
-    /// Schedules the next check of a hash with field TTLs. If it `may_remove` fields that had expired by `until_ms`, the hash is due.
-    pub(super) fn check_fields(&self, cell: &[u8], until_ms: u64, may_remove: bool) {
-        let record = self.raw.after_flush(self.flushed);
-        let Some((hash, first_ms)) = record.winner(until_ms).zip(next_field_expiry(&record, until_ms)) else { return };
-        let ExpiryTracker { schedule, due_hashes, .. } = &self.replica.expiry;
-        // The clock may also have jumped while the process was down.
-        let uptime = self.replica.clock.monotonic();
-        let is_suspect = uptime < PROBATION && until_ms.saturating_sub(first_ms) > uptime.as_millis() as u64;
-        if first_ms <= until_ms && may_remove && !is_suspect {
-            due_hashes.add(cell, &hash);
-        }
-        let next_ms = if first_ms <= until_ms { until_ms + RECHECK_MS } else { first_ms };
-        schedule.add(self.partition, (next_ms, cell), until_ms.saturating_add(schedule.horizon_ms()));
-    }
-}
-
-/// Returns the earliest field expiry among the versions.
-fn first_field_expiry<'a>(versions: impl Iterator<Item = Version<'a>>) -> Option<u64> {
-    versions.filter(|version| version.kind == ValueKind::Hash).filter_map(|version| first_expiry(version.payload)).min()
-}
-
-/// The earliest field expiry of the hash that is visible at `at_ms`.
-pub(crate) fn next_field_expiry(record: &RecordView<'_>, at_ms: u64) -> Option<u64> {
-    first_field_expiry(record.winner(at_ms).into_iter())
+/// Returns a lower bound on the field expiries of a version, if it is a hash that has any.
+#[inline]
+pub(in crate::replica) fn field_expiry(version: &Version<'_>) -> Option<u64> {
+    if version.kind == ValueKind::Hash { first_expiry(version.payload) } else { None }
 }
 
 /// Returns the dot and remaining fields of each hash version in which fields had expired by `until_ms`.
@@ -104,6 +77,17 @@ pub(crate) fn needs_sweep(record: &RecordView<'_>, until_ms: u64) -> bool {
 }
 
 impl Replica {
+    /// Makes the hash at `cell` due if it has fields that had expired by `until_ms`.
+    pub(super) fn check_fields(&self, cell: &[u8], record: &RecordView<'_>, until_ms: u64) {
+        let Some(hash) = record.winner(until_ms) else { return };
+        let Some(overdue_ms) = field_expiry(&hash).and_then(|first_ms| until_ms.checked_sub(first_ms)) else { return };
+        // The clock may also have jumped while the process was down.
+        let uptime = self.clock.monotonic();
+        if uptime >= PROBATION || overdue_ms <= uptime.as_millis() as u64 {
+            self.expiry.due_hashes.add(cell, &hash);
+        }
+    }
+
     /// Whether the time is confirmed and has not just jumped.
     pub(crate) fn may_remove_fields(&self) -> bool {
         !self.expiry.due_hashes.jumps.lock().is_recent(self) && self.clock.is_time_confirmed()
@@ -165,22 +149,6 @@ impl Replica {
                     fetched = self.fetch_batch(&missing)?;
                 }
             }
-        }
-    }
-}
-
-impl ExpiryTracker {
-    /// Schedules the timer and the reaper for when the first field of the `versions` at `cell` expires.
-    pub(crate) fn schedule_field_expiry<'a>(
-        &self,
-        partition: PartitionId,
-        cell: &[u8],
-        versions: impl Iterator<Item = Version<'a>>,
-        now: Moment,
-    ) {
-        if let Some(at_ms) = first_field_expiry(versions) {
-            self.field_deadlines.lower(partition, at_ms);
-            self.schedule.add(partition, (at_ms, cell), now.own_ms().saturating_add(HORIZON_MS));
         }
     }
 }

@@ -93,7 +93,7 @@ impl Filter for PurgeFloors {
             return self.chunk_gc.judge(key, value, depth);
         }
         let Some((slot, _)) = key_head(key) else { return FilterDecision::Keep };
-        // A deleted cell of the global transaction log.
+        // A deleted cell of the global transaction log or the expiry index.
         if slot.0 >= SLOTS && value == CHUNK_TOMBSTONE && depth == Depth::Deepest {
             return FilterDecision::Drop;
         }

@@ -8,6 +8,7 @@ use annulus_model::collection::{ElementDigest, chunk_set_id};
 use annulus_storage::{Error, Fetched, Read, SalvagePlan, StoreContents};
 
 use crate::replica::cells::ReadFn;
+use crate::replica::expiry::index::PROGRESS_KEY;
 use crate::replica::key::records_affected_by;
 use crate::replica::large::chunk_store::ChunkStore;
 use crate::replica::large::delta::is_large;
@@ -89,6 +90,7 @@ pub fn affected_collections(plan: &SalvagePlan<'_>) -> Result<BTreeSet<Vec<u8>>,
 
 /// Returns the entries that make a salvaged store safe to use, given its damaged collections. One that `is_replicated`
 /// is forgotten, so that it is copied again. Any other keeps what is left, and a hash or set gets a header that says so.
+/// The expiry index is built again.
 ///
 /// # Errors
 /// Returns storage errors.
@@ -98,6 +100,9 @@ pub fn amend_collections(
     is_replicated: &dyn Fn(&[u8]) -> bool,
 ) -> Result<BTreeMap<Vec<u8>, Vec<u8>>, Error> {
     let mut entries = BTreeMap::new();
+    if contents.get(&PROGRESS_KEY)?.is_some() {
+        entries.insert(PROGRESS_KEY.to_vec(), CHUNK_TOMBSTONE.to_vec());
+    }
     for cell in damaged {
         if is_replicated(cell) {
             entries.insert(cell.clone(), forgotten_record());

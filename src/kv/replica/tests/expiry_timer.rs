@@ -1,15 +1,12 @@
 //! Tests that an expiry is counted at once and reported once, although the value stays until it is reaped.
 
-use std::sync::Arc;
-
 use annulus_base::types::Database;
-use annulus_env::worker::{WorkState, Worker};
 use annulus_model::causality::Time;
 
+use crate::replica::Action;
 use crate::replica::tests::harness::{TestReplica, key_set};
-use crate::replica::{Action, ExpiryTimer};
 
-/// Lets `ms` pass and runs a timer. Returns the numbers of live keys, stored keys and reported expiries.
+/// Lets `ms` pass and runs the timer. Returns the numbers of live keys, stored keys and reported expiries.
 fn after(node: &TestReplica, ms: u64) -> (u64, u64, u64) {
     node.advance(ms);
     node.run_timer();
@@ -38,7 +35,7 @@ fn expiry_is_reported_once_by_the_timer_or_a_write() {
 }
 
 #[test]
-fn long_ttls_are_found_ahead_of_time_and_after_a_restart() {
+fn long_ttls_end_on_time_after_a_restart() {
     let mut node = TestReplica::fresh(1);
     let expiry = Some(node.now_ms() + 7_200_000);
     (0..600).for_each(|index| node.set_until(0, &format!("k{index}"), (b"v", expiry)));
@@ -106,19 +103,4 @@ fn a_changed_ttl_is_followed() {
     }
     assert_eq!(after(&node, 1100), (1, 2, 1));
     assert_eq!(after(&node, 4000), (0, 2, 2));
-}
-
-#[test]
-fn long_ttls_are_scanned_once_if_the_schedule_has_room() {
-    let node = TestReplica::fresh(1);
-    for index in 1..=30 {
-        node.set_until(0, &format!("{{tag}}{index}"), (b"v", Some(node.now_ms() + index * 30_000)));
-    }
-    let mut timer = ExpiryTimer::new(Arc::clone(&node.replica));
-    for _ in 0..200 {
-        node.advance(5000);
-        while !matches!(timer.work(), WorkState::Idle(_)) {}
-    }
-    assert_eq!(node.replica.expiry().expired(), 30);
-    assert_eq!(timer.status().iter().find(|field| field.name == "scanned").map(|field| field.value), Some(30));
 }

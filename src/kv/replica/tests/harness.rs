@@ -4,12 +4,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_base::types::{Database, Epoch, Lsn, PartitionLayout, Span};
+use annulus_base::types::{Database, Epoch, Lsn, PartitionLayout, SLOTS, Span};
 use annulus_env::sim::SimMachine;
 use annulus_env::worker::{WorkState, Worker};
 use annulus_model::causality::{Context, Hlc, RecordView, Time};
 use annulus_model::membership::{ClockReading, PeerClocks};
 use annulus_storage::{Access, Durability, Engine, Fetched, Options, ScanLimit, ScanRange};
+use parking_lot::Mutex;
 
 use crate::ledger::Ledger;
 use crate::replica::key::is_chunk_key;
@@ -27,6 +28,7 @@ pub(super) struct TestReplica {
     pub(super) machine: SimMachine,
     pub(super) replica: Arc<Replica>,
     pub(super) ledger: Ledger,
+    pub(super) timer: Mutex<ExpiryTimer>,
     pub(super) reaper: Reaper,
     pub(super) purger: Purger,
 }
@@ -85,7 +87,8 @@ impl TestReplica {
         let replica = Arc::new(Replica::open(parts, options));
         let (reaper, purger) =
             (Reaper::new(Arc::clone(&replica)), Purger::new(Arc::clone(&replica), Duration::from_secs(60)));
-        Ok(TestReplica { machine, replica, ledger, reaper, purger })
+        let timer = Mutex::new(ExpiryTimer::new(Arc::clone(&replica)));
+        Ok(TestReplica { machine, replica, ledger, timer, reaper, purger })
     }
 
     /// Fsyncs all writes, then kills and restarts the replica.
@@ -211,6 +214,11 @@ impl TestReplica {
         self.run(None, &operation(database, key, action, operand))
     }
 
+    /// Applies an action to a key of database 0 within an exclusive transaction.
+    pub(super) fn apply_exclusive(&self, txn: &ExclusiveTxn, key: &str, action: Action) {
+        self.run(Some(txn), &operation(0, key, action, b"v")).expect("carried out");
+    }
+
     /// Applies an operation, fetching from disk as needed. Runs within the exclusive transaction, if one is given.
     fn run(
         &self,
@@ -305,9 +313,9 @@ impl TestReplica {
         self.replica.count(Database(database))
     }
 
-    /// Runs an expiry timer until it is idle. Returns the number of records that it has scanned.
-    pub(super) fn run_timer(&self) -> u64 {
-        let mut timer = ExpiryTimer::new(Arc::clone(&self.replica));
+    /// Runs the expiry timer until it is idle.
+    pub(super) fn run_timer(&self) {
+        let mut timer = self.timer.lock();
         // Backpressure also makes the timer idle.
         let stalls = || self.replica.engine().stats().stalls;
         loop {
@@ -317,7 +325,15 @@ impl TestReplica {
                 break;
             }
         }
-        timer.status().iter().find(|field| field.name == "scanned").expect("a field of that name").value
+    }
+
+    pub(super) fn reaper_field(&self, name: &str) -> u64 {
+        field(&self.reaper, name)
+    }
+
+    /// The number of index entries and records that both expiry workers have scanned.
+    pub(super) fn scanned(&self) -> u64 {
+        field(&*self.timer.lock(), "scanned") + self.reaper_field("scanned")
     }
 
     /// Runs both expiry workers.
@@ -388,7 +404,7 @@ impl TestReplica {
     }
 
     fn walk(&self, mut visit: impl FnMut(&[u8], &[u8])) {
-        let mut range = ScanRange { from: Vec::new(), to: vec![0xff] };
+        let mut range = ScanRange { from: Vec::new(), to: SLOTS.to_be_bytes().to_vec() };
         loop {
             let limit = ScanLimit { entries: 100, bytes: 1 << 20 };
             match self.replica.engine().scan(&range, limit, &mut visit).expect("a sound disk") {
@@ -434,6 +450,10 @@ impl TestReplica {
             other => panic!("{other:?}"),
         }
     }
+}
+
+fn field(worker: &dyn Worker, name: &str) -> u64 {
+    worker.status().iter().find(|field| field.name == name).expect("a field of that name").value
 }
 
 /// Keys of database 0.

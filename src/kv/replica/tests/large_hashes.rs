@@ -158,7 +158,6 @@ fn expired_fields_of_a_large_hash_are_reaped() {
     node.advance(10_001);
     node.reap();
     assert_eq!((count(&node), read_all(&node).len()), (801, 801));
-    // Field deadlines are lost in a restart, and the next access restores them.
     node = node.restart();
     assert_eq!(delete(&node, 0..501), 501);
     node.advance(80_000);

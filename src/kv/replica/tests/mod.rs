@@ -7,6 +7,7 @@ mod copies;
 mod delete_markers;
 mod deltas;
 mod eviction;
+mod expiry_index;
 mod expiry_timer;
 mod flush_db;
 mod harness;

@@ -1,6 +1,5 @@
-//! Tests of what the reaper scans and removes, and how much work one step does.
+//! Tests of what the reaper removes, and how much work one step does.
 
-use std::ops::Range;
 use std::time::Duration;
 
 use annulus_base::types::{NodeId, ValueKind};
@@ -12,69 +11,6 @@ use crate::replica::tests::harness::TestReplica;
 use crate::replica::{Action, Answer, Examine, Operand, Outcome, Params};
 
 const SKEW: Duration = Duration::from_millis(500);
-
-fn field(node: &TestReplica, name: &str) -> u64 {
-    node.reaper.status().iter().find(|field| field.name == name).expect("a field of that name").value
-}
-
-#[test]
-fn partition_is_scanned_only_when_something_is_due() {
-    let mut node = TestReplica::fresh(1);
-    // Let the clock pass its probation.
-    node.advance(10_000);
-    let now_ms = node.now_ms();
-    node.set(0, "for ever", b"v");
-    node.set_until(0, "soon", (b"v", Some(now_ms + 1000)));
-    node.set_until(0, "{soon}later", (b"v", Some(now_ms + 60_000)));
-    node.set_until(0, "much later", (b"v", Some(now_ms + 90 * 86_400_000)));
-    node.reap();
-    let learned = field(&node, "arcs_read");
-    assert!(learned <= 2, "at first the sums decide, by the hour");
-    node.advance(11_000);
-    node.reap();
-    assert_eq!((field(&node, "arcs_read"), node.count(0)), (learned, 3));
-    node.advance(58_000);
-    node.reap();
-    assert_eq!(field(&node, "arcs_read"), learned, "what was learned tells that nothing is due");
-    node.advance(1000);
-    node.reap();
-    assert_eq!((field(&node, "arcs_read"), node.count(0)), (learned, 2));
-    node.set_until(0, "for ever", (b"v", Some(node.now_ms() + 1)));
-    node.advance(10_001);
-    node.reap();
-    assert_eq!((field(&node, "arcs_read"), node.count(0)), (learned, 1));
-    node.set_until(0, "beyond the horizon", (b"v", Some(node.now_ms() + 7_200_000)));
-    node.advance(7_210_000);
-    node.run_reaper();
-    assert_eq!((field(&node, "arcs_read"), node.count(0)), (learned + 1, 1), "a write lowers what was learned");
-}
-
-/// Writes a key with a TTL of two minutes every ten seconds. Returns the number of records that both workers scan.
-fn scanned_while_writing(node: &mut TestReplica, indexes: Range<u32>) -> u64 {
-    let (before, mut by_timer) = (field(node, "scanned"), 0);
-    for index in indexes {
-        node.set_until(0, &format!("{{k}}ttl{index}"), (b"v", Some(node.now_ms() + 120_000)));
-        node.advance(10_000);
-        by_timer += node.run_timer();
-        node.run_reaper();
-    }
-    by_timer + field(node, "scanned") - before
-}
-
-#[test]
-fn steady_expiry_scans_only_after_a_restart() {
-    let mut node = TestReplica::fresh(1);
-    (0..300).for_each(|index| node.set(0, &format!("{{k}}{index}"), b"v"));
-    node.advance(10_000);
-    node.reap();
-    assert_eq!(scanned_while_writing(&mut node, 0..40), 0);
-    assert_eq!((node.count(0), node.replica.expiry().expired()), (312, 28));
-    node.compact();
-    node = node.restart();
-    let scanned = scanned_while_writing(&mut node, 40..80);
-    assert!((300..=2 * 380).contains(&scanned), "each worker scans once: {scanned}");
-    assert_eq!(node.count(0), 312);
-}
 
 #[test]
 fn key_is_reaped_after_its_ttl_was_extended() {
@@ -111,23 +47,18 @@ fn expired_fields_are_reaped_from_an_idle_hash() {
     node.reap();
     let without_one = stored(&node);
     assert!(without_one < whole, "{without_one}");
-    // Field deadlines are lost in a restart, and a read restores them.
     node = node.restart();
     node.advance(70_000);
     node.reap();
-    assert_eq!(stored(&node), without_one);
+    assert!(stored(&node) < without_one, "nobody has to read the hash after a restart");
     let count: Examine = |current, _, _| {
         Answer::Integer(
             Hash::decode_or_empty(current.map(|current| current.value)).map_or(-1, |hash| hash.len() as i64),
         )
     };
     let params = Params { kind: Some(ValueKind::Hash), ..Params::default() };
-    for _ in 0..2 {
-        let (outcome, _) = node.apply(0, "h", Action::Examine(count, params), b"");
-        assert!(matches!(outcome, Outcome::Examined(Answer::Integer(1), _)), "{outcome:?}");
-        node.reap();
-        assert!(stored(&node) < without_one);
-    }
+    let (outcome, _) = node.apply(0, "h", Action::Examine(count, params), b"");
+    assert!(matches!(outcome, Outcome::Examined(Answer::Integer(1), _)), "{outcome:?}");
 }
 
 #[test]
@@ -137,7 +68,7 @@ fn other_databases_of_the_partition_are_not_scanned() {
     node.set_until(5, "{k}", (b"v", Some(node.now_ms() + 1)));
     node.advance(10_001);
     node.run_reaper();
-    assert_eq!((node.count(5), node.count(3), field(&node, "scanned")), (0, 50, 1));
+    assert_eq!((node.count(5), node.count(3), node.scanned()), (0, 50, 1));
 }
 
 #[test]
