@@ -180,6 +180,7 @@ impl Node {
 fn close(admin: Arc<NodeAdmin>) -> Result<(), Error> {
     admin.runner.stop();
     admin.runner.join();
+    admin.replica.save_range_hashes();
     let (engine, ledger) = (Arc::clone(admin.replica.engine()), admin.replica.ledger().clone());
     let hints = admin.hints();
     drop(admin);

@@ -42,6 +42,7 @@ pub use background_stats::WorkDone;
 pub use cache::FilterMemory;
 pub use count_delta::{Bucket, CountDelta};
 pub use detect::has_store;
+pub use engine::SavedHashes;
 pub use engine::{
     Change, DueChanges, DueEntry, DuePage, DueTime, DurableHook, Engine, ExclusiveLock, PrefetchHandle, RangeView,
     ReadView, SelectRanges, Stats, TableRepair, TableScrub, Visit, VisitEntry, release_reserve,

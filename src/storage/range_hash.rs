@@ -4,9 +4,9 @@
 //! Each slot and database has [`LEAVES`] leaves, selected by the next four bits of the key, so a leaf covers a
 //! contiguous key range.
 //!
-//! The hashes exist only in memory. After a start, an *initial scan* reads all entries once, page by page. A write
-//! behind the scan updates the hashes at once, and a write ahead of it is picked up later. For a key written while its
-//! page is being read, the last write counts.
+//! The engine keeps the hashes only in memory. Unless their owner restores them after a start, an *initial scan* reads
+//! all entries once, page by page. A write behind the scan updates the hashes at once, and a write ahead of it is picked
+//! up later. For a key written while its page is being read, the last write counts.
 //!
 //! Invariant: up to the scan position, the hashes match the stored entries.
 
@@ -125,6 +125,14 @@ impl RangeHashes {
     /// Rescans from the start, after entries disappeared without a delta.
     pub(crate) fn restart_scan(&mut self) {
         *self = RangeHashes::new(self.first_slot, self.slots);
+    }
+
+    /// Takes `leaves` in place of the initial scan, unless they belong to another layout.
+    pub(crate) fn restore(&mut self, leaves: LeafHashes) {
+        if leaves.values().all(|leaves| leaves.len() == self.slots * LEAVES) {
+            self.total = leaves.values().flatten().fold(0, |total, leaf| total ^ leaf);
+            (self.leaves, self.scan) = (leaves.into_iter().collect(), None);
+        }
     }
 
     /// Starts a page and returns its first key, or `None` if the scan is complete.

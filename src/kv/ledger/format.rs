@@ -117,7 +117,7 @@ pub(super) fn encode(facts: &Facts, sequence: u64) -> Vec<u8> {
     body.push(u8::from(facts.has_store));
     put_u64(&mut body, sequence);
     put_incarnations(&mut body, facts);
-    with_head(version_at(ProtocolLevel::from_formats(facts.formats)), &body)
+    with_head(version_at(facts.level()), &body)
 }
 
 /// The newest version that the release of `level` reads, so that a node can go back to that release and no further.

@@ -5,6 +5,7 @@ use std::fmt;
 
 use annulus_base::types::{ClusterId, Database, Epoch, Incarnation, NodeId, NodeNumber, PartitionId, PartitionLayout};
 use annulus_model::causality::{Actor, Ballot, Time};
+use annulus_model::membership::ProtocolLevel;
 use annulus_model::paxos::PaxosAcceptor;
 
 /// The key for everything that the cluster signs. Never printed.
@@ -129,7 +130,7 @@ pub struct Facts {
     pub running: Option<Running>,
     /// The latest known incarnations of the other members.
     pub incarnations: BTreeMap<NodeNumber, KnownIncarnations>,
-    /// The protocol level in use; see [`annulus_model::membership::ProtocolLevel::formats`].
+    /// The protocol level in use; see [`ProtocolLevel::formats`].
     pub formats: u64,
 }
 
@@ -204,6 +205,12 @@ impl Facts {
     #[must_use]
     pub fn epoch(&self) -> Epoch {
         self.topology.as_ref().map_or(Epoch(0), |topology| topology.epoch)
+    }
+
+    /// The protocol level in use.
+    #[must_use]
+    pub(crate) fn level(&self) -> ProtocolLevel {
+        ProtocolLevel::from_formats(self.formats)
     }
 
     /// Returns the acceptor for the next epoch.

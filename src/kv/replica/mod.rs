@@ -43,6 +43,7 @@ mod overlay;
 mod ownership;
 mod quarantine;
 mod range_hash;
+mod range_hash_file;
 mod read;
 mod recount;
 mod replication;

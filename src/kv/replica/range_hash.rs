@@ -4,18 +4,42 @@ use std::sync::atomic::Ordering;
 
 use annulus_base::types::PartitionId;
 use annulus_model::causality::{RecordDraft, RecordView};
+use annulus_model::membership::ProtocolLevel;
 use annulus_storage::{HashDelta, LeafHashes, ScanLimit, ScanRange, leaf_range};
 
 use crate::replica::cell_op::raw_view;
-use crate::replica::{Failure, Replica};
+use crate::replica::{Failure, Replica, range_hash_file};
 
 impl Replica {
-    /// Starts maintaining range hashes, for a cluster member. Existing records must be added with
-    /// [`Replica::build_range_hash`].
+    /// Starts maintaining range hashes, for a cluster member. The records of partitions without valid saved hashes must
+    /// be added with [`Replica::build_range_hash`]. Blocks on disk.
     pub(crate) fn enable_range_hashes(&self) {
         // Set this first, so that a writer that takes a shard lock after the engine did sees it.
         self.keeps_range_hashes.store(true, Ordering::Relaxed);
         self.engine.enable_range_hashes();
+        let (disk, dir) = self.ledger.place();
+        if self.data_loss().is_some() {
+            // The LSN in the file may be that of another store.
+            if let Err(error) = range_hash_file::remove(&**disk, dir) {
+                tracing::warn!(%error, "cannot remove the outdated range hashes");
+            }
+        } else if let Some(saved) = range_hash_file::load(&**disk, dir, self.layout()) {
+            self.engine.restore_range_hashes(saved);
+        }
+    }
+
+    /// Saves the range hashes for the next start, which otherwise scans the data. Blocks on disk.
+    pub fn save_range_hashes(&self) {
+        if !self.keeps_range_hashes() || self.ledger.facts().level() < ProtocolLevel::SAVED_RANGE_HASHES {
+            return;
+        }
+        let (disk, dir) = self.ledger.place();
+        // A failed store is reported elsewhere.
+        if let Ok(saved) = self.engine.save_range_hashes()
+            && let Err(error) = range_hash_file::save(&**disk, dir, &saved)
+        {
+            tracing::debug!(%error, "cannot save the range hashes");
+        }
     }
 
     /// Hashes more of the existing records of `partition`. Returns the bytes read, or `None` when done. Blocks on disk, so

@@ -70,6 +70,8 @@ impl ProtocolLevel {
     pub const LIMITED_READS: ProtocolLevel = ProtocolLevel(3);
     /// No member forwards a lone `DEL` as an update.
     pub const DELETES_IN_TXNS: ProtocolLevel = ProtocolLevel(3);
+    /// A node saves its range hashes. An earlier release would not discard them when it replaces the store.
+    pub const SAVED_RANGE_HASHES: ProtocolLevel = ProtocolLevel(3);
     /// Replicas compare digests of the elements of large collections.
     pub const ELEMENT_DIGESTS: ProtocolLevel = ProtocolLevel(3);
     /// Every write maintains the expiry index, so a node may record that its index is complete.

@@ -68,6 +68,7 @@ pub(crate) use crate::engine::reserve::NAME as RESERVE_FILE;
 pub use crate::engine::drop_ranges::SelectRanges;
 pub use crate::engine::due_index::{DueChanges, DueEntry, DuePage, DueTime};
 pub use crate::engine::exclusive::ExclusiveLock;
+pub use crate::engine::range_hash::SavedHashes;
 pub use crate::engine::range_view::RangeView;
 pub use crate::engine::read::{PrefetchHandle, Visit};
 pub use crate::engine::read_view::ReadView;

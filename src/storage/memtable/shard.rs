@@ -224,6 +224,12 @@ impl Shard {
         std::iter::once(&self.active).chain(self.frozen.iter().rev().map(|frozen| frozen.tree.as_ref()))
     }
 
+    /// Whether an unflushed entry was written after `lsn`.
+    pub(crate) fn has_entries_after(&self, lsn: Lsn) -> bool {
+        let start = HashedKey::new(&[]);
+        self.trees().any(|tree| tree.iter_from(tree.seek(&start)).any(|entry| entry.lsn() > lsn))
+    }
+
     /// Removes the flushed generations up to `generation`, optionally keeping the newest for lookups. Returns the trees
     /// to free.
     pub(crate) fn remove_flushed(&mut self, generation: u64, keep: KeepFlushed) -> Vec<Arc<MemtableTree>> {

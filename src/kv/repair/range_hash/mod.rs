@@ -1,9 +1,9 @@
 //! Range hash checks: detects within seconds whether the local replica is in sync with the others, without reading
 //! records.
 //!
-//! Each node maintains a hash of each partition's records ([`Replica::range_hash`]). After a start it first has to scan
-//! the existing data, which it does at low priority. Every member queries every other one, so that each knows its sync
-//! watermarks ([`SyncWatermarks`]):
+//! Each node maintains a hash of each partition's records ([`Replica::range_hash`]), and saves the hashes now and then.
+//! After a start it scans the partitions that have changed since, at low priority. Every member queries every other one,
+//! so that each knows its sync watermarks ([`SyncWatermarks`]):
 //!
 //! ```text
 //! partitions  do all shared partitions have equal hashes? Mismatches are rechecked at once, since usually a write was in flight
@@ -27,7 +27,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use annulus_base::types::{Epoch, NodeNumber, PartitionId};
+use annulus_base::types::{Epoch, Lsn, NodeNumber, PartitionId};
 use annulus_env::Clock;
 use annulus_env::worker::{WorkState, Worker, WorkerField};
 use annulus_model::ring::Topology;
@@ -65,6 +65,9 @@ const KNOWN_DIFFERENCE_TTL: Duration = Duration::from_secs(24 * 3600);
 const DEFERRED_ROUNDS: u32 = 12;
 /// With more differing leaves than this, the whole partition is compared.
 const MAX_RANGES: usize = 32;
+
+/// Time between two saves of the hashes, which take up to 2.6 MB per database.
+const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How much one step of the initial scan reads; below, from at most how many partitions.
 const SCAN_STEP: ScanLimit = ScanLimit { entries: 2048, bytes: 256 << 10 };
@@ -110,6 +113,9 @@ pub struct HashChecker {
     /// The partition that the initial scan is at.
     next: u16,
     scan_at: Duration,
+    save_at: Duration,
+    /// The end of the WAL and the position of the initial scan at the last save.
+    saved: Option<(Lsn, u16)>,
     published_at: Duration,
     peers: BTreeMap<NodeNumber, PeerState>,
 }
@@ -149,6 +155,8 @@ impl HashChecker {
         let stats = Arc::new(HashCheckerStats::default());
         stats.unhashed.store(u64::from(parts.replica.layout().partitions()), Ordering::Relaxed);
         HashChecker {
+            save_at: parts.clock.monotonic() + SAVE_INTERVAL,
+            saved: None,
             parts,
             stats,
             waker: Arc::default(),
@@ -209,6 +217,16 @@ impl HashChecker {
         let idle = IDLE_FACTOR * self.parts.clock.monotonic().saturating_sub(now);
         self.scan_at = now + idle;
         idle
+    }
+
+    fn save_if_due(&mut self, now: Duration) {
+        if now >= self.save_at {
+            self.save_at = now + SAVE_INTERVAL;
+            let current = (self.parts.replica.visible_lsn(), self.next);
+            if self.saved.replace(current) != Some(current) {
+                self.parts.replica.save_range_hashes();
+            }
+        }
     }
 
     /// Runs one step with a member, and returns how long it will be idle.
@@ -434,6 +452,7 @@ impl Worker for HashChecker {
     fn work(&mut self) -> WorkState {
         let now = self.parts.clock.monotonic();
         let mut pause = self.scan_step(now);
+        self.save_if_due(now);
         let topology = Arc::clone(&self.parts.topology.borrow());
         let others = topology.members().iter().map(|member| member.number).filter(|node| *node != self.parts.me);
         let mut peers: BTreeMap<NodeNumber, PeerState> =
