@@ -114,7 +114,7 @@ impl NodeNames for QuorumTopology {
 
 #[cfg(test)]
 mod tests {
-    use annulus_base::types::{Epoch, NodeId, NodeNumber};
+    use annulus_base::types::{Epoch, NodeId, NodeNumber, PartitionId};
 
     use super::QuorumTopology;
     use crate::quorum::{ConsistencyLevel, QuorumOp};
@@ -142,7 +142,8 @@ mod tests {
         let list = |numbers: &[u16]| {
             numbers.iter().map(|number| ReplicaEntry { node: NodeNumber(*number), since: Epoch(1) }).collect()
         };
-        let mut placement = PartitionPlacement { replicas: list(&[2, 3, 4, 1]), next: None, changed: Epoch(1) };
+        let mut placement =
+            PartitionPlacement { id: PartitionId(0), replicas: list(&[2, 3, 4, 1]), next: None, changed: Epoch(1) };
         let (west, east) = (QuorumTopology::new(&members, "west"), QuorumTopology::new(&members, "east"));
         let error_text = |topology: &QuorumTopology, level, placement: &PartitionPlacement, up: &[u16]| {
             let requirement = topology.requirement(level, placement);

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use annulus_base::types::{ClusterId, Database, Epoch, NodeId, NodeNumber, PartitionLayout};
+use annulus_base::types::{ClusterId, Database, Epoch, NodeId, NodeNumber, PartitionId, PartitionLayout};
 
 use crate::ring::member_index::MemberIndex;
 use crate::ring::metadata::SharedMetadata;
@@ -37,7 +37,7 @@ impl Topology {
             return Err(ChangeError::Invalid(reason));
         }
         candidates.sort_by_key(|candidate| candidate.id);
-        let empty = PartitionPlacement { replicas: PreferenceList::new(), next: None, changed: Epoch(1) };
+        let empty = |id| PartitionPlacement { id, replicas: PreferenceList::new(), next: None, changed: Epoch(1) };
         let mut topology = Topology {
             cluster,
             layout,
@@ -48,7 +48,7 @@ impl Topology {
             next_number: 1,
             removed: BTreeSet::new(),
             voters: Vec::new(),
-            partitions: vec![empty; usize::from(layout.partitions())],
+            partitions: (0..layout.partitions()).map(PartitionId).map(empty).collect(),
             flushes: BTreeMap::new(),
             metadata: SharedMetadata::default(),
             global_log: None,

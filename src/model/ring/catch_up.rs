@@ -64,7 +64,7 @@ impl Topology {
 mod tests {
     use std::collections::BTreeSet;
 
-    use annulus_base::types::{Epoch, NodeNumber};
+    use annulus_base::types::{Epoch, NodeNumber, PartitionId};
 
     use crate::ring::tests::{bootstrapped, candidate};
     use crate::ring::{PartitionPlacement, PreferenceList, ReplicaEntry, Topology};
@@ -74,7 +74,7 @@ mod tests {
     }
 
     fn moving(old: &[u16], new: &[u16]) -> PartitionPlacement {
-        PartitionPlacement { replicas: list(old), next: Some(list(new)), changed: Epoch(2) }
+        PartitionPlacement { id: PartitionId(0), replicas: list(old), next: Some(list(new)), changed: Epoch(2) }
     }
 
     /// Nodes 1 to 3 in one data centre, 4 to 6 in another.

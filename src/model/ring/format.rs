@@ -27,7 +27,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use annulus_base::types::{ClusterId, Database, Epoch, NodeId, NodeNumber, PartitionLayout};
+use annulus_base::types::{ClusterId, Database, Epoch, NodeId, NodeNumber, PartitionId, PartitionLayout};
 use serde::{Deserialize, Serialize};
 
 use crate::ring::member_index::MemberIndex;
@@ -165,7 +165,8 @@ impl Topology {
 
 impl Body {
     fn into_topology(self, extension: Extension, global_log: Option<LogPlacement>) -> Result<Topology, &'static str> {
-        let placement = |placement: EncodedPlacement| PartitionPlacement {
+        let placement = |(index, placement): (usize, EncodedPlacement)| PartitionPlacement {
+            id: PartitionId(index as u16),
             replicas: placement.replicas.into(),
             next: placement.next.map(Into::into),
             changed: placement.changed,
@@ -184,7 +185,7 @@ impl Body {
             next_number: self.next_number,
             removed: self.removed.into_iter().collect::<BTreeSet<_>>(),
             voters: self.voters,
-            partitions: self.placements.into_iter().map(placement).collect(),
+            partitions: self.placements.into_iter().enumerate().map(placement).collect(),
             flushes: self.flushes.into_iter().collect::<BTreeMap<_, _>>(),
             metadata: SharedMetadata(Arc::new(extension.metadata.into_iter().collect())),
             global_log,

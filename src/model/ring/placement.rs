@@ -1,6 +1,6 @@
 //! The placement of one partition: its current preference list and, during a move, the next one.
 
-use annulus_base::types::{Epoch, NodeNumber};
+use annulus_base::types::{Epoch, NodeNumber, PartitionId};
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
@@ -26,6 +26,8 @@ pub type PreferenceList = SmallVec<[ReplicaEntry; 3]>;
 /// The nodes that store a partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PartitionPlacement {
+    /// The partition.
+    pub id: PartitionId,
     /// The preference list. During a move, this is the old list.
     pub replicas: PreferenceList,
     /// During a move, the new list, which may share nodes with the old one.

@@ -85,13 +85,13 @@ impl Topology {
         let keep = |list: &PreferenceList| -> PreferenceList {
             list.iter().filter(|replica| !lost.contains(&replica.node)).copied().collect()
         };
-        let (replicas, changed) = (keep(&partition.replicas), self.epoch);
+        let (id, replicas, changed) = (partition.id, keep(&partition.replicas), self.epoch);
         let incoming = partition.next.as_ref().map(keep).unwrap_or_default();
         if replicas.is_empty() {
-            return PartitionPlacement { replicas: incoming, next: None, changed };
+            return PartitionPlacement { id, replicas: incoming, next: None, changed };
         }
         if incoming.iter().all(|replica| is_listed(&replicas, replica.node)) {
-            return PartitionPlacement { replicas, next: None, changed };
+            return PartitionPlacement { id, replicas, next: None, changed };
         }
         let dc = |replica: &ReplicaEntry| self.member(replica.node).map_or("", |member| member.dc.as_str());
         let mut next = incoming;
@@ -102,7 +102,7 @@ impl Topology {
             }
         }
         next.sort_by(|one, other| dc(one).cmp(dc(other)));
-        PartitionPlacement { replicas, next: Some(next), changed }
+        PartitionPlacement { id, replicas, next: Some(next), changed }
     }
 }
 

@@ -99,7 +99,7 @@ impl Topology {
 mod tests {
     use std::collections::BTreeSet;
 
-    use annulus_base::types::{Epoch, NodeNumber};
+    use annulus_base::types::{Epoch, NodeNumber, PartitionId};
 
     use crate::ring::fixtures::{apply_and_place, finish_moves};
     use crate::ring::tests::{bootstrapped, candidate};
@@ -149,7 +149,8 @@ mod tests {
     /// are down. Likewise for the majorities within each data centre.
     fn check_move(topology: &Topology, old: &[NodeNumber], new: &[NodeNumber]) {
         let list = |nodes: &[NodeNumber]| nodes.iter().map(|&node| ReplicaEntry { node, since: Epoch(1) }).collect();
-        let partition = PartitionPlacement { replicas: list(old), next: Some(list(new)), changed: Epoch(2) };
+        let partition =
+            PartitionPlacement { id: PartitionId(0), replicas: list(old), next: Some(list(new)), changed: Epoch(2) };
         let syncing = topology.nodes_to_catch_up(&partition);
         for down in subsets(old) {
             let live: BTreeSet<NodeNumber> = old.iter().copied().filter(|node| !down.contains(node)).collect();

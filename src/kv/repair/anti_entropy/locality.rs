@@ -60,7 +60,7 @@ pub(crate) fn is_preferred_pair(
 mod tests {
     use std::collections::BTreeSet;
 
-    use annulus_base::types::{Epoch, NodeNumber};
+    use annulus_base::types::{Epoch, NodeNumber, PartitionId};
     use annulus_model::ring::{PartitionPlacement, ReplicaEntry, Topology, TopologyChange};
 
     use super::{is_preferred_pair, local_sources};
@@ -88,7 +88,12 @@ mod tests {
     fn one_member_copies_remotely_and_others_from_it() {
         let topology = two_data_centres();
         let check = |(old, new): (&[u16], &[u16]), me, down: &[u16], expected: &[u16]| {
-            let partition = PartitionPlacement { replicas: list(old), next: Some(list(new)), changed: Epoch(2) };
+            let partition = PartitionPlacement {
+                id: PartitionId(0),
+                replicas: list(old),
+                next: Some(list(new)),
+                changed: Epoch(2),
+            };
             let found: BTreeSet<_> =
                 local_sources(&topology, (&partition, NodeNumber(me)), &set(down)).into_iter().collect();
             assert_eq!(found, set(expected), "{me} of {old:?} to {new:?}");
@@ -107,7 +112,12 @@ mod tests {
     #[test]
     fn first_replicas_of_each_data_centre_sync_first() {
         let topology = two_data_centres();
-        let partition = PartitionPlacement { replicas: list(&[2, 1, 3, 6, 5, 4]), next: None, changed: Epoch(1) };
+        let partition = PartitionPlacement {
+            id: PartitionId(0),
+            replicas: list(&[2, 1, 3, 6, 5, 4]),
+            next: None,
+            changed: Epoch(1),
+        };
         let check = |pair: (u16, u16), away: &[u16], expected| {
             let away = set(away);
             let pair = (&partition, NodeNumber(pair.0), NodeNumber(pair.1));
