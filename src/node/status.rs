@@ -240,18 +240,23 @@ fn quorum_shortfall(admin: &NodeAdmin, level: ConsistencyLevel, purpose: QuorumO
         return None;
     }
     // Cache by replica list: many partitions share one, and this runs repeatedly during an outage.
-    let mut known = BTreeMap::<Vec<NodeNumber>, Option<QuorumUnavailable>>::new();
+    let mut known = BTreeMap::<(Vec<NodeNumber>, Vec<NodeNumber>), Option<QuorumUnavailable>>::new();
+    let quarantined = |partition: &PartitionPlacement| -> Vec<NodeNumber> {
+        partition.nodes().filter(|node| Some(*node) == unconfirmed || quarantine.contains(*node, partition)).collect()
+    };
     let look = |partition: &PartitionPlacement| {
-        let is_quarantined = |node: &NodeNumber| Some(*node) == unconfirmed || quarantine.contains(*node, partition);
         let replicas = Availability {
             reachable: partition.nodes().filter(|node| reachable.contains(node)).collect(),
-            quarantined: partition.nodes().filter(is_quarantined).collect(),
+            quarantined: quarantined(partition),
         };
         replicas.shortfall(&view.quorum_topology, partition, (level, purpose))
     };
     let partitions = view.topology.partitions().iter().filter_map(|partition| match partition.is_moving() {
         true => look(partition),
-        false => known.entry(partition.nodes().collect()).or_insert_with(|| look(partition)).clone(),
+        false => known
+            .entry((partition.nodes().collect(), quarantined(partition)))
+            .or_insert_with(|| look(partition))
+            .clone(),
     });
     let partitions = partitions.collect();
     Some(QuorumShortfall { view, partitions })

@@ -293,6 +293,8 @@ pub(crate) struct HintsStatus {
 pub(crate) struct AntiEntropyStatus {
     /// Partitions still to be compared, for each member that has any.
     pub pending: BTreeMap<NodeNumber, u64>,
+    /// The estimated time until a local loss of data is repaired.
+    pub repair_time_left: Option<Duration>,
     /// For each member, the seconds since its replicas were last known to be in sync with this node's, for the stalest
     /// partition.
     pub in_sync_seconds: BTreeMap<NodeNumber, f64>,

@@ -87,6 +87,7 @@ impl File for SimFile {
     fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
         let read = || {
             self.state.lock().query(self.call(OperationKind::Read), |state| {
+                state.read_bytes += bytes.len() as u64;
                 // An empty read succeeds at any offset.
                 let is_there = bytes.is_empty() || state.inode(self.inode).read(bytes, offset);
                 if is_there { Ok(()) } else { Err(ErrorKind::UnexpectedEof.into()) }
@@ -101,7 +102,9 @@ impl File for SimFile {
             let read = self.state.lock().query(call, |state| Ok(state.read_nonblocking(self.inode, rest, at)?));
             read.map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::IO))
         };
-        Ok(syscall::read_if_cached(bytes, offset, &self.is_nowait_unsupported, read))
+        let is_read = syscall::read_if_cached(bytes, offset, &self.is_nowait_unsupported, read);
+        self.state.lock().read_bytes += if is_read { bytes.len() as u64 } else { 0 };
+        Ok(is_read)
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {

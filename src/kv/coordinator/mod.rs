@@ -157,7 +157,7 @@ impl Coordinator {
         replica.clock().set_max_skew(cluster.options().max_skew);
         if let Err(failure) = replica.load_locks(cluster::MAX_REQUEST_TIMEOUT) {
             tracing::error!(%failure, "cannot restore the locks of transactions; this node is quarantined");
-            replica.begin_salvage()?;
+            replica.begin_salvage(&replica.all_partitions())?;
         }
         Ok(Coordinator::from_parts(replica, pool, Some(cluster)))
     }

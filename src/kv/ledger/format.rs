@@ -17,6 +17,7 @@
 //!           0 u8, or 1 u8 | boot u64 | may lose u8                                         since version 6
 //!           count, varint | count x (node u16, last incarnation u64, previous u64)  nodes ascending   since version 6
 //!           formats of the protocol level u64                                              since version 6
+//!           count, varint | count x (intact partition u16)                     ascending   in version 9, unless there are none
 //! ```
 //!
 //! Integers are little-endian. The length is that of the body, and the CRC covers everything but itself. Every version
@@ -27,8 +28,10 @@
 //! copy has sequence number 0; before version 6 every shutdown counts as clean; before version 7 no ballot was
 //! promised.
 //!
-//! Versions 8 and 9 have the body of version 7. They are written at protocol levels 2 and 3, so that older releases refuse a
-//! directory whose data they may not understand.
+//! Versions 8 and 9 are written at protocol levels 2 and 3, so that older releases refuse a directory whose data they may not
+//! understand. Version 8 has the body of version 7.
+
+use std::collections::BTreeSet;
 
 use annulus_base::codec::{Crc64, DecodeError, Reader, put_bytes, put_u16, put_u32, put_u64, put_varint};
 use annulus_base::types::{DATABASES, Database, Epoch, Incarnation, NodeId, NodeNumber, PartitionId, PartitionLayout};
@@ -112,11 +115,11 @@ pub(super) fn encode(facts: &Facts, sequence: u64) -> Vec<u8> {
         put_bytes(&mut body, &bytes);
     }
     put_suspect_data(&mut body, facts.suspect_data);
-    put_varint(&mut body, facts.stale.len() as u64);
-    facts.stale.iter().for_each(|partition| put_u16(&mut body, partition.0));
+    put_partitions(&mut body, &facts.stale);
     body.push(u8::from(facts.has_store));
     put_u64(&mut body, sequence);
     put_incarnations(&mut body, facts);
+    put_repair_state(&mut body, facts);
     with_head(version_at(facts.level()), &body)
 }
 
@@ -205,6 +208,40 @@ fn read_incarnations(reader: &mut Reader<'_>, facts: &mut Facts) -> Result<(), L
     Ok(())
 }
 
+fn has_repair_state(facts: &Facts) -> bool {
+    facts.level() >= ProtocolLevel::INTACT_PARTITIONS && !facts.intact.is_empty()
+}
+
+fn put_repair_state(body: &mut Vec<u8>, facts: &Facts) {
+    if has_repair_state(facts) {
+        put_partitions(body, &facts.intact);
+    }
+}
+
+fn read_repair_state(reader: &mut Reader<'_>, facts: &mut Facts) -> Result<(), LedgerDecodeError> {
+    facts.intact = read_partitions(reader, facts.layout)?;
+    check(reader, has_repair_state(facts), "trailing bytes")
+}
+
+fn put_partitions(body: &mut Vec<u8>, partitions: &BTreeSet<PartitionId>) {
+    put_varint(body, partitions.len() as u64);
+    partitions.iter().for_each(|partition| put_u16(body, partition.0));
+}
+
+fn read_partitions(
+    reader: &mut Reader<'_>,
+    layout: PartitionLayout,
+) -> Result<BTreeSet<PartitionId>, LedgerDecodeError> {
+    let mut partitions = BTreeSet::new();
+    for _ in 0..reader.varint().map_err(short)? {
+        let partition = PartitionId(reader.u16().map_err(short)?);
+        let is_next = partitions.last().is_none_or(|&last| last < partition);
+        check(reader, is_next && partition.0 < layout.partitions(), "partitions out of order or range")?;
+        partitions.insert(partition);
+    }
+    Ok(partitions)
+}
+
 pub(super) fn with_head(version: u32, body: &[u8]) -> Vec<u8> {
     let mut file = Vec::with_capacity(HEAD_BYTES + body.len());
     file.extend_from_slice(&MAGIC);
@@ -259,12 +296,8 @@ fn read_body(reader: &mut Reader<'_>, version: u32) -> Result<(Facts, u64), Ledg
     if version >= WITH_SUSPECT_DATA {
         facts.suspect_data = read_suspect_data(reader)?;
     }
-    let count = if version >= WITH_STALE { reader.varint().map_err(short)? } else { 0 };
-    for _ in 0..count {
-        let partition = PartitionId(reader.u16().map_err(short)?);
-        let is_next = facts.stale.last().is_none_or(|&last| last < partition);
-        check(reader, is_next && partition.0 < facts.layout.partitions(), "stale partitions out of order or range")?;
-        facts.stale.insert(partition);
+    if version >= WITH_STALE {
+        facts.stale = read_partitions(reader, facts.layout)?;
     }
     let mut sequence = 0;
     if version >= WITH_SEQUENCE {
@@ -273,6 +306,9 @@ fn read_body(reader: &mut Reader<'_>, version: u32) -> Result<(Facts, u64), Ledg
     }
     if version >= WITH_INCARNATIONS {
         read_incarnations(reader, &mut facts)?;
+    }
+    if version >= version_at(ProtocolLevel::INTACT_PARTITIONS) && !reader.is_empty() {
+        read_repair_state(reader, &mut facts)?;
     }
     reader.end().map_err(short)?;
     Ok((facts, sequence))

@@ -33,13 +33,15 @@ mod state;
 
 pub use annulus_base::types::ClusterId;
 pub use candidate::{Candidacy, Claim, FILES};
+use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use annulus_base::types::{Incarnation, NodeId, NodeNumber, PartitionLayout};
+use annulus_base::types::{Incarnation, NodeId, NodeNumber, PartitionId, PartitionLayout};
 use annulus_env::{Disk, FileLock, Random};
 use annulus_model::causality::{Actor, MAX_INCARNATION, Time};
+use annulus_model::membership::ProtocolLevel;
 use arc_swap::ArcSwap;
 use copies::{NAMES, ValidCopy};
 pub use error::Error;
@@ -148,8 +150,9 @@ impl Ledger {
         if Ledger::exists(disk, dir)? {
             return Err(Error::Exists { path: dir.join(NAMES[0]) });
         }
-        let suspect_data = Some(SuspectData { cause: Cause::Restored, wall_ms: now_ms });
-        copies::prepare(disk, dir, (&Facts { suspect_data, has_store: true, ..facts.clone() }, 1))?;
+        let mut copy = Facts { has_store: true, ..facts.clone() };
+        copy.mark_suspect(Cause::Restored, now_ms);
+        copies::prepare(disk, dir, (&copy, 1))?;
         Ok(copies::install(disk, dir)?)
     }
 
@@ -242,9 +245,30 @@ impl Ledger {
     /// # Errors
     /// Those of [`Ledger::update`].
     pub(crate) fn make_up_for(&self, suspect_data: SuspectData) -> Result<(), Error> {
-        // Keep the mark if another loss has happened since. A node that its cluster gave up is never repaired.
-        let stays = |last: &SuspectData| *last != suspect_data || last.cause == Cause::GivenUp;
-        self.update(|facts| facts.suspect_data = facts.suspect_data.filter(stays)).map(|_| ())
+        self.update(|facts| {
+            if facts.awaits_repair_of(suspect_data) {
+                facts.suspect_data = None;
+                facts.intact.clear();
+            }
+        })
+        .map(|_| ())
+    }
+
+    /// Records that the other members have repaired what `partitions` lost at `suspect_data`, if the protocol level allows.
+    ///
+    /// # Errors
+    /// Those of [`Ledger::update`].
+    pub(crate) fn mark_intact(
+        &self,
+        suspect_data: SuspectData,
+        partitions: &BTreeSet<PartitionId>,
+    ) -> Result<(), Error> {
+        self.update(|facts| {
+            if facts.awaits_repair_of(suspect_data) && facts.level() >= ProtocolLevel::INTACT_PARTITIONS {
+                facts.intact.extend(partitions);
+            }
+        })
+        .map(|_| ())
     }
 
     /// Marks the data as a restored copy, as reported by other members at wall time `now_ms`.
@@ -252,18 +276,15 @@ impl Ledger {
     /// # Errors
     /// Those of [`Ledger::update`].
     pub fn mark_restored(&self, now_ms: u64) -> Result<(), Error> {
-        let suspect_data = Some(SuspectData { cause: Cause::Restored, wall_ms: now_ms });
-        self.update(|facts| facts.suspect_data = suspect_data).map(|_| ())
+        self.update(|facts| facts.mark_suspect(Cause::Restored, now_ms)).map(|_| ())
     }
 
-    /// Marks the data as salvaged at wall time `now_ms` by the current incarnation, which continues.
+    /// Marks the `damaged` partitions as salvaged at wall time `now_ms` by the current incarnation, which continues.
     ///
     /// # Errors
     /// Those of [`Ledger::update`].
-    pub(crate) fn mark_salvaged_online(&self, now_ms: u64) -> Result<(), Error> {
-        let salvaged = Some(SuspectData { cause: Cause::Salvaged, wall_ms: now_ms });
-        let is_final = |last: &SuspectData| last.cause == Cause::GivenUp;
-        self.update(|facts| facts.suspect_data = facts.suspect_data.filter(is_final).or(salvaged)).map(|_| ())
+    pub(crate) fn mark_salvaged_online(&self, damaged: &BTreeSet<PartitionId>, now_ms: u64) -> Result<(), Error> {
+        self.update(|facts| facts.mark_damaged(damaged, now_ms)).map(|_| ())
     }
 
     /// Marks the data as salvaged at wall time `now_ms` and starts a new incarnation in the same write, so that no dot
@@ -274,7 +295,7 @@ impl Ledger {
     /// Those of [`Ledger::raise`].
     pub fn mark_salvaged(&self, now_ms: u64) -> Result<Actor, Error> {
         self.begin_incarnation(now_ms, |facts| {
-            facts.suspect_data = Some(SuspectData { cause: Cause::Salvaged, wall_ms: now_ms });
+            facts.mark_suspect(Cause::Salvaged, now_ms);
             facts.flushes.values_mut().for_each(|flush| flush.is_applied = false);
         })
     }
@@ -286,7 +307,7 @@ impl Ledger {
     /// Those of [`Ledger::raise`].
     pub fn mark_store_lost(&self, now_ms: u64) -> Result<Actor, Error> {
         self.begin_incarnation(now_ms, |facts| {
-            facts.suspect_data = Some(SuspectData { cause: Cause::Salvaged, wall_ms: now_ms });
+            facts.mark_suspect(Cause::Salvaged, now_ms);
             facts.has_store = false;
         })
     }

@@ -120,6 +120,9 @@ pub struct Facts {
     pub acceptor: Option<PaxosAcceptor>,
     /// Set when the data may be missing acknowledged writes, for example after a salvage or a restore.
     pub suspect_data: Option<SuspectData>,
+    /// The partitions that `suspect_data` does not apply to, because they were spared or have been repaired. Empty below
+    /// [`ProtocolLevel::INTACT_PARTITIONS`].
+    pub intact: BTreeSet<PartitionId>,
     /// Partitions that this node lost and got back, and whose old data it still stores. They are added by the write
     /// that makes the corresponding topology durable.
     pub stale: BTreeSet<PartitionId>,
@@ -193,6 +196,7 @@ impl Facts {
             topology,
             acceptor: None,
             suspect_data: None,
+            intact: BTreeSet::new(),
             stale: BTreeSet::new(),
             has_store: false,
             running: None,
@@ -261,9 +265,33 @@ impl Facts {
     /// if the previous one may have lost writes in a power failure.
     pub(super) fn run(&mut self, running: Running, now_ms: u64) {
         if self.running.is_some_and(|last| last.has_lost(running.boot)) {
-            self.suspect_data = Some(SuspectData { cause: Cause::PowerLost, wall_ms: now_ms });
+            self.mark_suspect(Cause::PowerLost, now_ms);
         }
         self.running = Some(running);
+    }
+
+    /// Records that any partition may have lost writes at wall time `wall_ms`.
+    pub(crate) fn mark_suspect(&mut self, cause: Cause, wall_ms: u64) {
+        self.suspect_data = Some(SuspectData { cause, wall_ms });
+        self.intact.clear();
+    }
+
+    /// Records that a salvage at wall time `wall_ms` may remove writes from the `damaged` partitions.
+    pub(super) fn mark_damaged(&mut self, damaged: &BTreeSet<PartitionId>, wall_ms: u64) {
+        match self.suspect_data {
+            Some(last) if last.cause == Cause::GivenUp => return,
+            None if self.level() >= ProtocolLevel::INTACT_PARTITIONS => {
+                self.intact = (0..self.layout.partitions()).map(PartitionId).collect();
+            }
+            _ => {}
+        }
+        self.suspect_data = Some(SuspectData { cause: Cause::Salvaged, wall_ms });
+        self.intact.retain(|partition| !damaged.contains(partition));
+    }
+
+    /// Whether `loss` can be repaired, and no other has happened since. A node that its cluster gave up is never repaired.
+    pub(super) fn awaits_repair_of(&self, loss: SuspectData) -> bool {
+        self.suspect_data == Some(loss) && loss.cause != Cause::GivenUp
     }
 
     /// Records an incarnation of another member. Returns whether it is newer than any known.

@@ -251,6 +251,7 @@ impl<'a, C: Cells> CellOp<'a, C> {
             return None;
         }
         let mut step = None;
+        let mut due_ms = None;
         self.cells.edit_staged(key, &mut |buffer, start| {
             let edited = edit_string::<C>(buffer, start, |header, string| {
                 let mut op = CellOp::new(replica, header, key, now).with_leader(leader);
@@ -258,8 +259,16 @@ impl<'a, C: Cells> CellOp<'a, C> {
                 step = Some(op.compute(call, key_bytes, Some(string)));
             })?;
             self.processed_bytes = edited.copied_bytes;
+            due_ms = edited.due_ms;
             Some(edited.delta)
         });
+        if due_ms.is_some() {
+            // The record is staged, so this reads no table and cannot fail.
+            drop(self.cells.update(key, &mut |_, draft| {
+                draft.set_due_ms(due_ms);
+                Verdict::Keep
+            }));
+        }
         step
     }
 

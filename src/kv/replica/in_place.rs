@@ -39,6 +39,7 @@ pub(super) struct HeaderCell<C> {
     record: Vec<u8>,
     /// Set once it has been written.
     delta: Option<CountDelta>,
+    due_ms: Option<u64>,
     cells: PhantomData<C>,
 }
 
@@ -55,6 +56,7 @@ impl<C: Cells> Cells for HeaderCell<C> {
         if change(Some(&self.record), &mut draft) != Verdict::Keep {
             self.record = draft.record().to_vec();
             self.delta = Some(draft.note);
+            self.due_ms = draft.due_ms();
         }
         Ok(Update::Done(Lsn(0)))
     }
@@ -63,6 +65,8 @@ impl<C: Cells> Cells for HeaderCell<C> {
 /// A change of a staged record.
 pub(super) struct Edited {
     pub(super) delta: CountDelta,
+    /// The time of the entry that it needs in the expiry index.
+    pub(super) due_ms: Option<u64>,
     /// The bytes of the string that were written or moved.
     pub(super) copied_bytes: usize,
 }
@@ -76,11 +80,11 @@ pub(super) fn edit_string<C>(
     let (record, version) = only_string(&buffer[start..])?;
     let mut plan = RecordDraft::from_record(&record);
     plan.replace_payload(version.dot, &[]);
-    let mut cell = HeaderCell { record: plan.to_record().into_bytes(), delta: None, cells: PhantomData };
+    let mut cell = HeaderCell { record: plan.to_record().into_bytes(), delta: None, due_ms: None, cells: PhantomData };
     drop(plan);
     let mut string = DetachedString { bytes: version.payload, patches: Vec::new(), effect: Effect::Keep };
     update(&mut cell, &mut string);
-    let delta = cell.delta?;
+    let (delta, due_ms) = (cell.delta?, cell.due_ms);
     let (old_len, patched_len) = (string.bytes.len(), string.patched_len());
     let DetachedString { patches, effect, .. } = string;
     let copied_bytes = match patched_len {
@@ -95,7 +99,7 @@ pub(super) fn edit_string<C>(
             buffer.len()
         }
     };
-    Some(Edited { delta, copied_bytes })
+    Some(Edited { delta, due_ms, copied_bytes })
 }
 
 /// Decodes a record whose only version is a string. The record ends with that string.

@@ -242,7 +242,7 @@ impl Replica {
             gc: Gc::new(parts.ledger.clone(), parts.floors, partitions),
             large_store: LargeStore::new(parts.hlc, options.max_pair_bytes),
             is_standalone: AtomicBool::new(true),
-            quarantine: parking_lot::Mutex::default(),
+            quarantine: parking_lot::Mutex::new(quarantine::QuarantineState::new(&facts)),
             keeps_range_hashes: AtomicBool::new(false),
             flush_epoch: AtomicU64::new(0),
             flush_times: std::array::from_fn(|database| AtomicU64::new(facts.flush(Database(database as u8)).time.0)),

@@ -187,7 +187,7 @@ impl Replica {
     /// Whether this replica may be missing versions of `partition` that its contexts cover or that it once acknowledged.
     #[must_use]
     pub(crate) fn has_gaps(&self, partition: PartitionId) -> bool {
-        self.is_pending(partition) || self.data_loss().is_some()
+        self.is_pending(partition) || self.has_lost(partition)
     }
 
     /// Whether this replica has yet to receive the data of `partition`.

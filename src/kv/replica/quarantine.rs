@@ -8,26 +8,36 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
 use annulus_base::types::{Incarnation, NodeNumber, PartitionId};
+use annulus_model::membership::ProtocolLevel;
 use annulus_model::ring::PartitionPlacement;
 use serde::{Deserialize, Serialize};
 
-use crate::ledger::{Cause, SuspectData};
+use crate::ledger::{Cause, Facts, SuspectData};
 use crate::planted::Bug;
 use crate::replica::{Failure, Replica};
 
-/// How far a node that may have lost writes has been repaired. Gossiped, and not stored.
+/// How far a node that may have lost writes has been repaired. The fields that earlier releases do not know are
+/// gossiped apart from the others.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RepairProgress {
     /// The members with which it has compared all shared partitions.
     pub compared: BTreeSet<NodeNumber>,
     /// The members for whose partitions an operator has ended the quarantine.
     pub skipped: BTreeSet<NodeNumber>,
+    /// The partitions that the loss has spared, or that are repaired. Only these are stored.
+    #[serde(skip)]
+    pub intact: BTreeSet<PartitionId>,
+    /// Differs between a node's losses, which may concern different partitions. Zero below
+    /// [`ProtocolLevel::INTACT_PARTITIONS`].
+    #[serde(skip)]
+    pub loss_id: u64,
 }
 
 impl RepairProgress {
     /// Whether this progress of `node` ends its quarantine for a partition.
     pub(crate) fn covers(&self, node: NodeNumber, placement: &PartitionPlacement) -> bool {
-        placement.replicas.iter().all(|other| other.node == node || self.compared.contains(&other.node))
+        self.intact.contains(&placement.id)
+            || placement.replicas.iter().all(|other| other.node == node || self.compared.contains(&other.node))
             || placement.nodes().any(|other| self.skipped.contains(&other))
     }
 }
@@ -42,6 +52,18 @@ pub(super) struct QuarantineState {
     global_log_repaired: Option<SuspectData>,
     /// The mark that the last salvage set before it removed any data. Comparisons under that mark do not count.
     pending_salvage: Option<SuspectData>,
+    /// Whether all partitions have been suspect at some time in this process.
+    has_suspected_all: bool,
+}
+
+impl QuarantineState {
+    pub(super) fn new(facts: &Facts) -> QuarantineState {
+        QuarantineState { has_suspected_all: suspects_all(facts), ..QuarantineState::default() }
+    }
+}
+
+fn suspects_all(facts: &Facts) -> bool {
+    facts.suspect_data.is_some() && facts.intact.is_empty()
 }
 
 impl Replica {
@@ -50,6 +72,20 @@ impl Replica {
     #[must_use]
     pub fn data_loss(&self) -> Option<SuspectData> {
         self.ledger.facts().suspect_data.filter(|_| !Bug::RestoreSkipsQuarantine.is_planted())
+    }
+
+    /// Like [`Replica::data_loss`], for one partition.
+    #[must_use]
+    pub(crate) fn has_lost(&self, partition: PartitionId) -> bool {
+        let facts = self.ledger.facts();
+        facts.suspect_data.is_some() && !facts.intact.contains(&partition) && !Bug::RestoreSkipsQuarantine.is_planted()
+    }
+
+    /// Whether the repair that is under way also makes up for a restore before this process started. The stored progress
+    /// of an earlier one does not, because it is part of the restored data.
+    #[must_use]
+    pub fn is_repairing_all(&self) -> bool {
+        self.data_loss().is_some() && (self.quarantine.lock().has_suspected_all || suspects_all(&self.ledger.facts()))
     }
 
     /// Like [`Replica::data_loss`], for the global transaction log, which its executor repairs.
@@ -66,7 +102,12 @@ impl Replica {
     #[must_use]
     pub fn repair_progress(&self, loss: SuspectData) -> RepairProgress {
         let state = self.quarantine.lock();
-        if state.loss == Some(loss) { state.progress.clone() } else { RepairProgress::default() }
+        let mut progress = if state.loss == Some(loss) { state.progress.clone() } else { RepairProgress::default() };
+        let facts = self.ledger.facts();
+        if facts.suspect_data == Some(loss) && facts.level() >= ProtocolLevel::INTACT_PARTITIONS {
+            (progress.intact, progress.loss_id) = (facts.intact.clone(), loss.wall_ms);
+        }
+        progress
     }
 
     /// Changes the progress of repairing `loss`, and forgets that of any other loss.
@@ -104,14 +145,26 @@ impl Replica {
         Ok(self.ledger.make_up_for(loss)?)
     }
 
-    /// Records that damaged SSTables are about to be salvaged, which loses the damaged data. Blocks on disk.
+    /// Like [`Replica::mark_repaired`], for some partitions. Does nothing below [`ProtocolLevel::INTACT_PARTITIONS`].
     ///
     /// # Errors
     /// Fails if the ledger cannot be written.
-    pub fn begin_salvage(&self) -> Result<(), Failure> {
+    pub(crate) fn mark_intact(&self, loss: SuspectData, partitions: &BTreeSet<PartitionId>) -> Result<(), Failure> {
+        if self.ledger.facts().level() >= ProtocolLevel::INTACT_PARTITIONS {
+            self.fence_lost_promises(|partition| partitions.contains(&partition))?;
+            self.ledger.mark_intact(loss, partitions)?;
+        }
+        Ok(())
+    }
+
+    /// Records that a salvage is about to remove data from the `damaged` partitions. Blocks on disk.
+    ///
+    /// # Errors
+    /// Fails if the ledger cannot be written.
+    pub fn begin_salvage(&self, damaged: &BTreeSet<PartitionId>) -> Result<(), Failure> {
         let mark = self.next_salvage_mark();
         self.quarantine.lock().pending_salvage = Some(mark);
-        Ok(self.ledger.mark_salvaged_online(mark.wall_ms)?)
+        Ok(self.ledger.mark_salvaged_online(damaged, mark.wall_ms)?)
     }
 
     /// Renews the mark of [`Replica::begin_salvage`], so that anti-entropy starts again and can end the quarantine.
@@ -122,7 +175,7 @@ impl Replica {
     /// # Errors
     /// Fails if the ledger cannot be written.
     pub fn end_salvage(&self) -> Result<(), Failure> {
-        Ok(self.ledger.mark_salvaged_online(self.next_salvage_mark().wall_ms)?)
+        Ok(self.ledger.mark_salvaged_online(&BTreeSet::new(), self.next_salvage_mark().wall_ms)?)
     }
 
     /// Removes the mark of [`Replica::begin_salvage`]. Call it only if no data was removed, and none was suspect before.
@@ -152,7 +205,9 @@ impl Replica {
     /// # Errors
     /// Fails if the ledger cannot be written.
     pub fn mark_restored(&self) -> Result<(), Failure> {
-        Ok(self.ledger.mark_restored(self.clock.system_time_ms())?)
+        self.ledger.mark_restored(self.clock.system_time_ms())?;
+        self.quarantine.lock().has_suspected_all = true;
+        Ok(())
     }
 
     /// Returns the last known incarnation of `node` before `now`.

@@ -18,7 +18,7 @@ impl Replica {
         self.keeps_range_hashes.store(true, Ordering::Relaxed);
         self.engine.enable_range_hashes();
         let (disk, dir) = self.ledger.place();
-        if self.data_loss().is_some() {
+        if self.is_repairing_all() {
             // The LSN in the file may be that of another store.
             if let Err(error) = range_hash_file::remove(&**disk, dir) {
                 tracing::warn!(%error, "cannot remove the outdated range hashes");

@@ -6,7 +6,11 @@
 //! Invariant: a collection is forgotten durably before the table is replaced. *Breaks otherwise:* a lost bucket of a
 //! hash reads as empty, or as an older bucket from a lower level, and `HINCRBY` replicates a result computed from that.
 
+use std::collections::BTreeSet;
+
+use annulus_base::types::{PartitionId, SLOTS, Slot};
 use annulus_model::causality::{RecordDraft, RecordView};
+use annulus_model::membership::ProtocolLevel;
 use annulus_storage::{ScanLimit, ScanRange, TableRepair};
 
 use crate::replica::key::{is_chunk_key, records_affected_by, skip_chunks};
@@ -25,18 +29,52 @@ pub(super) fn forgotten_record() -> Vec<u8> {
     RecordDraft::from_record(&RecordView::default()).to_record().into_bytes()
 }
 
+fn range_of_cell(cell: &[u8]) -> ScanRange {
+    ScanRange { from: cell.to_vec(), to: [cell, &[0]].concat() }
+}
+
 impl Replica {
-    /// Replaces damaged SSTables with their intact parts, and forgets damaged collections. Returns whether data was lost
-    /// and must be repaired from other replicas. Call it only between [`Replica::begin_salvage`] and
-    /// [`Replica::end_salvage`]. Blocks on disk.
+    /// Returns the partitions that a salvage has to quarantine. Blocks on disk.
+    ///
+    /// # Errors
+    /// Returns storage errors.
+    pub fn damaged_partitions(&self) -> Result<BTreeSet<PartitionId>, Failure> {
+        if self.ledger.facts().level() < ProtocolLevel::INTACT_PARTITIONS {
+            return Ok(self.all_partitions());
+        }
+        let mut lost = self.engine.damaged_ranges()?;
+        lost.extend(self.damaged_collections().repairable().iter().map(|cell| range_of_cell(cell)));
+        Ok(self.partitions_affected_by(&lost))
+    }
+
+    fn partitions_affected_by(&self, lost: &[ScanRange]) -> BTreeSet<PartitionId> {
+        let slot = |key: &[u8]| u16::from_be_bytes([0, 1].map(|index| key.get(index).copied().unwrap_or_default()));
+        // The locks on the keys of all partitions are stored after the last slot.
+        if lost.iter().any(|range| slot(&range.to) >= SLOTS) {
+            return self.all_partitions();
+        }
+        let number = |key: &[u8]| self.layout().partition_of(Slot(slot(key))).0;
+        lost.iter().flat_map(|range| number(&range.from)..=number(&range.to)).map(PartitionId).collect()
+    }
+
+    pub(crate) fn all_partitions(&self) -> BTreeSet<PartitionId> {
+        (0..self.layout().partitions()).map(PartitionId).collect()
+    }
+
+    /// Replaces damaged SSTables with their intact parts, and forgets damaged collections. Returns `false`, and removes
+    /// nothing, if it finds damage outside the `quarantined` partitions. Call it only between [`Replica::begin_salvage`]
+    /// and [`Replica::end_salvage`]. Blocks on disk.
     ///
     /// # Errors
     /// Returns storage and ledger errors.
-    pub fn salvage(&self) -> Result<bool, Failure> {
+    pub fn salvage(&self, quarantined: &BTreeSet<PartitionId>) -> Result<bool, Failure> {
         let mut repair = self.engine.begin_repair()?;
         let damaged = self.damaged_collections().repairable();
         for cell in &damaged {
-            repair.add_lost(ScanRange { from: cell.clone(), to: [&cell[..], &[0]].concat() });
+            repair.add_lost(range_of_cell(cell));
+        }
+        if !self.partitions_affected_by(repair.lost()).is_subset(quarantined) {
+            return Ok(false);
         }
         let is_lost = !repair.lost().is_empty();
         let mut renewed = Ok(());
@@ -53,7 +91,8 @@ impl Replica {
         let _indexer_waits = self.reindex_after(&mut repair);
         repair.commit()?;
         self.damaged_collections().remove(&damaged);
-        Ok(is_lost)
+        tracing::warn!(is_lost, "removed damaged data; anti-entropy will restore it");
+        Ok(true)
     }
 }
 

@@ -131,7 +131,7 @@ impl WriteContext<'_> {
         if plan.versions().len() > 1 || self.raw.may_have_siblings() {
             self.count_siblings(plan.value_count() > 1);
         }
-        let delta = self.count(draft.key(), plan.change_from(self.raw), plan.versions(), plan.context().len());
+        let delta = self.count(draft, plan.change_from(self.raw), plan.versions(), plan.context().len());
         draft.note = CountDelta { sum: self.replica.range_hash_delta(draft.key(), self.raw, plan), ..delta };
         plan.encode(draft.value(plan.encoded_len()));
     }
@@ -150,26 +150,33 @@ impl WriteContext<'_> {
         let Some(single) = is_local_only.then(|| SingleVersion::try_write(old, version)).flatten() else {
             return false;
         };
-        draft.note = self.count(draft.key(), single.change_from(self.raw), std::slice::from_ref(version), 1);
+        draft.note = self.count(draft, single.change_from(self.raw), std::slice::from_ref(version), 1);
         single.encode(draft.value(single.encoded_len()));
         true
     }
 
     /// Updates the statistics and the expiry schedule for a new record, and returns its count delta without the range hash.
     #[inline]
-    fn count(&self, key: &[u8], change: PresenceChange, versions: &[Version<'_>], actors: usize) -> CountDelta {
+    fn count(
+        &self,
+        draft: &mut storage::Draft<'_>,
+        change: PresenceChange,
+        versions: &[Version<'_>],
+        actors: usize,
+    ) -> CountDelta {
+        let key = draft.key();
         if self.replica.waiting.has_waiters() {
             self.wake_waiters(key, &change, versions);
         }
         let has_ttl = change.before.expiry.is_some() | change.after.expiry.is_some()
             || versions.iter().any(|version| field_expiry(version).is_some());
-        let due_ms = if has_ttl { self.reschedule(key, versions) } else { 0 };
+        draft.set_due_ms(if has_ttl { self.reschedule(key, versions) } else { None });
         // The maximum rarely changes, and a load avoids cache line contention.
         if actors as u64 > self.replica.actors.load(Ordering::Relaxed) {
             self.replica.actors.fetch_max(actors as u64, Ordering::Relaxed);
         }
         let (expiry_out, expiry_in) = (bucket_of(change.before.expiry), bucket_of(change.after.expiry));
-        CountDelta { keys: change.key_delta(), expiry_out, expiry_in, due_ms, ..CountDelta::default() }
+        CountDelta { keys: change.key_delta(), expiry_out, expiry_in, ..CountDelta::default() }
     }
 
     /// Reports a record that may concern the clients registered with this node; local writes and merges all pass here.

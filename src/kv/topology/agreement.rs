@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep};
 
-use crate::ledger::{Cause, Facts, Ledger, SuspectData, TopologyValue};
+use crate::ledger::{Cause, Facts, Ledger, TopologyValue};
 use crate::peer::{CallContext, Peers};
 use crate::topology::metadata::MetadataListeners;
 use crate::topology::{CurrentTopology, Error, TopologyRequest, TopologyResponse};
@@ -228,7 +228,7 @@ impl Agreement {
                 topology.flushes().iter().for_each(|(database, time)| state.start_flush(*database, Time(*time)));
                 state.stale.extend(stale);
                 if was_dropped {
-                    state.suspect_data = Some(SuspectData { cause: Cause::GivenUp, wall_ms: now_ms });
+                    state.mark_suspect(Cause::GivenUp, now_ms);
                 }
             })?;
             adopter.adopt(&topology).map_err(Error::NotAdopted)?;

@@ -72,6 +72,8 @@ impl ProtocolLevel {
     pub const DELETES_IN_TXNS: ProtocolLevel = ProtocolLevel(3);
     /// A node saves its range hashes. An earlier release would not discard them when it replaces the store.
     pub const SAVED_RANGE_HASHES: ProtocolLevel = ProtocolLevel(3);
+    /// The ledger and gossip name the partitions that a loss of data has spared, or that are repaired.
+    pub const INTACT_PARTITIONS: ProtocolLevel = ProtocolLevel(3);
     /// Replicas compare digests of the elements of large collections.
     pub const ELEMENT_DIGESTS: ProtocolLevel = ProtocolLevel(3);
     /// Every write maintains the expiry index, so a node may record that its index is complete.

@@ -181,6 +181,7 @@ impl RepairServices {
             failed: load(&self.handoff_stats.failed),
             anti_entropy: AntiEntropyStatus {
                 pending: self.anti_entropy_stats.pending.lock().clone(),
+                repair_time_left: *self.anti_entropy_stats.repair_time_left.lock(),
                 in_sync_seconds: self.seconds_since_sync(),
                 synced_ms,
                 synced_age: Duration::from_millis(age_ms),

@@ -13,6 +13,8 @@ use parking_lot::Mutex;
 use crate::engine::{Engine, EngineShared};
 use crate::error::Error;
 use crate::run::Run;
+use crate::table::verify;
+use crate::types::ScanRange;
 
 /// Maximum number of files tracked.
 const MAX_FILES: usize = 1000;
@@ -53,6 +55,21 @@ impl EngineShared {
 }
 
 impl Engine {
+    /// Reads the corrupt tables, and returns key ranges that contain what their repair would lose. Blocks, so call it
+    /// only on the pool.
+    ///
+    /// # Errors
+    /// A table cannot be opened.
+    pub fn damaged_ranges(&self) -> Result<Vec<ScanRange>, Error> {
+        let (corrupt, view) = (self.shared.corrupt_tables.errors.lock().clone(), self.shared.view());
+        let mut ranges = Vec::new();
+        for table in view.runs().flat_map(Run::tables).filter(|table| corrupt.contains_key(table.file.path())) {
+            let report = verify(&*self.shared.env.disk, table.file.path(), &mut |_, _| Ok(()))?;
+            ranges.extend(report.lost_ranges(&table.info));
+        }
+        Ok(ranges)
+    }
+
     /// One message, including the file, for each live table that could not be read since startup.
     #[must_use]
     pub fn damage(&self) -> Vec<String> {

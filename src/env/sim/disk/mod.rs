@@ -159,6 +159,12 @@ impl SimDisk {
         self.state().changes()
     }
 
+    /// Bytes read from files since the last restart.
+    #[must_use]
+    pub fn read_bytes(&self) -> u64 {
+        self.state().read_bytes
+    }
+
     /// Whether power was lost, or the disk was crashed or killed.
     #[must_use]
     pub fn is_dead(&self) -> bool {

@@ -33,6 +33,8 @@ pub(super) fn next_window(
     let first = layout.partition_of(from);
     let mut nodes: Vec<NodeNumber> = Vec::new();
     let mut known: Vec<&PartitionPlacement> = Vec::new();
+    // Partitions with the same lists may then need different replicas.
+    let has_quarantine = view.quarantine.if_active().is_some();
     for (partition, placement) in (0..layout.partitions()).zip(view.topology.partitions()).skip(usize::from(first.0)) {
         if known.iter().any(|known| known.replicas == placement.replicas && known.next == placement.next) {
             continue;
@@ -48,7 +50,7 @@ pub(super) fn next_window(
             _ => return Ok(ScanWindow { end_slot: partition * layout.slots_per_partition(), nodes }),
         }
         nodes.extend(requirement.nodes_of(more));
-        if known.len() < CACHED_LISTS {
+        if known.len() < CACHED_LISTS && !has_quarantine {
             known.push(placement);
         }
     }

@@ -2,15 +2,16 @@
 //!
 //! Each member has a queue that syncs one partition at a time, with one request in flight; a member in another data
 //! centre has several. The priority order is: partitions being rebalanced ([`Rebalancer`]); partitions for which hints
-//! to that member were dropped; ranges whose hashes differ ([`SuspectRanges`]); and a full *round* over all shared
-//! partitions. A round starts immediately if this node may have lost data. Otherwise the member with the lower number
-//! starts one daily, and after a cluster recovery.
+//! to that member were dropped; ranges whose hashes differ ([`SuspectRanges`]); partitions in which this node may
+//! have lost data ([`LossRepair`]); and a *round* over all shared partitions. A round starts immediately after a crash,
+//! which may have lost hints. Otherwise the member with the lower number starts one daily, and after a cluster recovery.
 //!
 //! Invariant: a dirty mark is cleared, and a round advances, only after the partition was compared from start to end
 //! with unchanged replica lists. No partial progress is stored: after a failure the partition restarts, and only
 //! records that are still missing are transferred.
 
 pub(crate) mod locality;
+mod loss_repair;
 pub(crate) mod message;
 mod missing_collections;
 pub(crate) mod peer_queue;
@@ -37,6 +38,7 @@ use tokio::time::Instant;
 use crate::hints::{DirtyMark, HintStore};
 use crate::ledger::SuspectData;
 use crate::peer::CallContext;
+use crate::repair::anti_entropy::loss_repair::LossRepair;
 use crate::repair::anti_entropy::peer_queue::{MOVE_BACKOFF, PeerQueue, SyncReason};
 use crate::repair::anti_entropy::suspect_ranges::SuspectRanges;
 use crate::repair::anti_entropy::sync_job::{SyncContext, SyncJob, SyncProgress};
@@ -56,8 +58,6 @@ const PUBLISH_INTERVAL: Duration = Duration::from_millis(50);
 /// While other partitions are moving, those that were handed over are kept for this long and then dropped together. A
 /// drop briefly blocks all writes, and compaction then rewrites every SSTable that it cuts.
 const DROP_DELAY: Duration = Duration::from_secs(30);
-/// Time from the end of one round to the next.
-const ROUND_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 /// Time from a clean start to the first round.
 const FIRST_ROUND_DELAY: Duration = Duration::from_secs(3600);
 
@@ -83,7 +83,7 @@ pub struct AntiEntropyParts {
     pub move_bandwidth: Arc<AtomicU64>,
     /// The maximum allowed clock skew.
     pub max_skew: Duration,
-    /// Whether to compare all partitions immediately, because the last incarnation did not stop cleanly or lost data.
+    /// Whether to compare all partitions immediately, because the last incarnation did not stop cleanly.
     pub is_suspect: bool,
 }
 
@@ -106,6 +106,8 @@ pub struct AntiEntropyStats {
     pub failed: AtomicU64,
     /// Partitions still to be compared, by member.
     pub pending: Mutex<BTreeMap<NodeNumber, u64>>,
+    /// The estimated time until a local loss of data is repaired.
+    pub repair_time_left: Mutex<Option<Duration>>,
     /// The progress of rebalancing.
     pub moves: Mutex<RebalanceProgress>,
 }
@@ -135,6 +137,8 @@ pub struct AntiEntropy {
     jobs_in_progress: BTreeSet<(NodeNumber, PartitionId)>,
     /// The data loss that the local replica must repair by comparing with all other members.
     data_loss: Option<SuspectData>,
+    /// Its repair. `None` while a salvage has yet to remove the data.
+    loss_repair: Option<LossRepair>,
     /// The last topology epoch seen.
     known_epoch: Epoch,
     limiter: BandwidthLimiter,
@@ -168,6 +172,7 @@ impl AntiEntropy {
             dropping: None,
             jobs_in_progress: BTreeSet::new(),
             data_loss: None,
+            loss_repair: None,
             known_epoch: Epoch(u64::MAX),
             limiter: BandwidthLimiter::default(),
             move_limiter: BandwidthLimiter::default(),
@@ -203,7 +208,7 @@ impl AntiEntropy {
         self.extra_queues.retain(|(node, _), _| topology.member(*node).is_some());
         let members = topology.members().iter().map(|member| member.number);
         for (index, node) in members.enumerate().filter(|(_, node)| *node != me) {
-            let round_at = match is_suspect || self.data_loss.is_some() {
+            let round_at = match is_suspect {
                 true => now,
                 false if me < node => now + FIRST_ROUND_DELAY,
                 false => Duration::MAX,
@@ -280,6 +285,11 @@ impl AntiEntropy {
         if let Some(part) = &queue.range {
             return Some((part.partition, SyncReason::HashMismatch));
         }
+        if let Some(repair) = self.loss_repair.as_ref().filter(|_| !queue.is_extra)
+            && let Some(partition) = repair.left_with(node, topology).find(|it| self.is_ready(*it, node, queue, now))
+        {
+            return Some((partition, SyncReason::DataLoss));
+        }
         let position = self.next_in_round(node, queue, topology, now)?;
         Some((queue.partition_at(position, topology.layout().partitions()), SyncReason::Round(position)))
     }
@@ -299,10 +309,7 @@ impl AntiEntropy {
         let mut retries = std::mem::take(&mut queue.retries);
         let is_shared =
             |position: &u16| self.is_shared(topology.partition(queue.partition_at(*position, partitions)), node);
-        let is_ready = |position: &u16| {
-            let partition = queue.partition_at(*position, partitions);
-            !queue.is_postponed(partition, now) && !self.is_refilled_by_other(partition, node)
-        };
+        let is_ready = |position: &u16| self.is_ready(queue.partition_at(*position, partitions), node, queue, now);
         let next = (from..partitions).filter(is_shared).find(is_ready);
         let reached = next.unwrap_or(partitions);
         retries.extend(from..reached);
@@ -310,10 +317,13 @@ impl AntiEntropy {
         let position = next.or_else(|| retries.remove(retries.iter().position(is_ready)?));
         (queue.round, queue.retries) = (Some(reached), retries);
         if position.is_none() && queue.retries.is_empty() {
-            queue.round_at = if self.parts.me < node { now + ROUND_INTERVAL } else { Duration::MAX };
-            (queue.round, queue.round_complete) = (None, true);
+            queue.end_round(self.parts.me < node, now);
         }
         position
+    }
+
+    fn is_ready(&self, partition: PartitionId, node: NodeNumber, queue: &PeerQueue, now: Duration) -> bool {
+        !queue.is_postponed(partition, now) && !self.is_refilled_by_other(partition, node)
     }
 
     /// Whether this node has lost data and is syncing `partition` with a member other than `node`. Only one member can
@@ -397,6 +407,9 @@ impl AntiEntropy {
             }
             SyncProgress::Failed => {
                 AntiEntropyStats::add(&self.stats.failed, 1);
+                if let (SyncReason::DataLoss, Some(repair)) = (*reason, &mut self.loss_repair) {
+                    repair.retry_last(node, job.partition);
+                }
                 queue.fail(now)
             }
         }
@@ -418,6 +431,7 @@ impl AntiEntropy {
             SyncReason::DroppedHints(number) => {
                 self.parts.hints.clear_mark(DirtyMark { node, partition: job.partition }, number)
             }
+            SyncReason::DataLoss => self.loss_repair.iter_mut().for_each(|it| it.mark_synced(node, job.partition, now)),
             SyncReason::Round(position) => queue.advance_round(position),
             // The replicas still differ, so the range is found again until their fences are equal.
             SyncReason::HashMismatch if job.was_fenced() => queue.range = None,
@@ -456,38 +470,29 @@ impl AntiEntropy {
         }
     }
 
-    /// Restarts all rounds after a local data loss, and clears the loss once they are all complete.
-    fn track_data_loss(&mut self, topology: &Topology) {
-        let data_loss = self.parts.replica.data_loss();
+    /// Starts the repair of each local loss of data, and ends the quarantine as it proceeds.
+    fn track_data_loss(&mut self, topology: &Topology, now: Duration) {
+        let AntiEntropyParts { me, ref replica, .. } = self.parts;
+        let data_loss = replica.data_loss();
         if data_loss != self.data_loss {
             self.data_loss = data_loss;
+            let repairable = data_loss.filter(|loss| !replica.is_salvage_pending(*loss));
+            self.loss_repair = repairable.map(|loss| LossRepair::new(replica, me, loss));
             if data_loss.is_some() {
                 self.rebalancer.reset(topology);
-                self.parts.replica.reopen_bootstraps();
+                replica.reopen_bootstraps();
             }
-            for queue in self.queues.values_mut().filter(|_| data_loss.is_some()) {
-                (queue.job, queue.round, queue.round_complete) = (None, Some(0), false);
-                queue.retries.clear();
+            for (node, queue) in self.queues.iter_mut().filter(|_| data_loss.is_some()) {
+                if let Some((_, reason)) = queue.job.take() {
+                    queue.requeue(reason);
+                }
+                if self.loss_repair.as_ref().is_some_and(|repair| repair.covers_all(topology)) {
+                    queue.end_round(me < *node, now);
+                }
             }
         }
-        let Some(data_loss) = data_loss.filter(|loss| !self.parts.replica.is_salvage_pending(*loss)) else { return };
-        let compared = self.queues.iter().filter(|(_, queue)| queue.round_complete).map(|(node, _)| *node);
-        self.parts.replica.update_repair_progress(data_loss, |progress| progress.compared.extend(compared));
-        // A member that shares no partition with this node cannot supply anything.
-        let shares = |node| {
-            topology.partitions().iter().any(|placement| placement.includes(node) && placement.includes(self.parts.me))
-        };
-        let is_through = |(node, queue): (&NodeNumber, &PeerQueue)| queue.round_complete || !shares(*node);
-        let awaits_log = topology.stores_global_log(self.parts.me) && self.parts.replica.global_log_loss().is_some();
-        if !self.queues.is_empty() && self.queues.iter().all(is_through) && !awaits_log {
-            match self.parts.replica.mark_repaired(data_loss) {
-                Ok(()) => {
-                    tracing::info!("quarantine ended: anti-entropy has repaired this node from all other replicas")
-                }
-                Err(error) => {
-                    tracing::warn!(%error, "this node is repaired, but cannot record that in the ledger")
-                }
-            }
+        if let Some(Err(error)) = self.loss_repair.as_mut().map(|repair| repair.track(&self.parts, topology, now)) {
+            tracing::warn!(%error, "cannot record the progress of this node's repair in the ledger");
         }
     }
 
@@ -546,7 +551,7 @@ impl AntiEntropy {
     }
 
     /// Publishes the number of partitions left for each member.
-    fn publish_pending(&self, topology: &Topology) {
+    fn publish_pending(&self, topology: &Topology, now: Duration) {
         let partitions = topology.layout().partitions();
         let in_round = |node, queue: &PeerQueue, position| {
             (position..partitions)
@@ -555,9 +560,12 @@ impl AntiEntropy {
         };
         let left = self.queues.iter().map(|(node, queue)| {
             let marked = self.parts.hints.dirty_partitions(*node).len() as u64;
-            (*node, marked + queue.round.map_or(0, |position| in_round(*node, queue, position)))
+            let lost = self.loss_repair.as_ref().map_or(0, |repair| repair.left_with(*node, topology).count() as u64);
+            (*node, marked + lost + queue.round.map_or(0, |position| in_round(*node, queue, position)))
         });
         *self.stats.pending.lock() = left.filter(|(_, left)| *left > 0).collect();
+        *self.stats.repair_time_left.lock() =
+            self.loss_repair.as_ref().and_then(|repair| repair.time_left(topology, now));
     }
 }
 
@@ -575,7 +583,7 @@ impl Worker for AntiEntropy {
         let topology = Arc::clone(&self.parts.topology.borrow());
         self.update_queues(&topology, now);
         self.rebalancer.apply_topology(&topology, |partition| self.parts.replica.has_data(partition).unwrap_or(true));
-        self.track_data_loss(&topology);
+        self.track_data_loss(&topology, now);
         if now >= self.polled_copies_at + POLL_INTERVAL {
             self.polled_copies_at = now;
             for node in self.rebalancer.awaited() {
@@ -599,7 +607,7 @@ impl Worker for AntiEntropy {
         if !pause.is_zero() || now.saturating_sub(self.published_at) >= PUBLISH_INTERVAL {
             self.published_at = now;
             self.finish_moves((&topology, now));
-            self.publish_pending(&topology);
+            self.publish_pending(&topology, now);
         }
         if pause.is_zero() { WorkState::Busy } else { WorkState::Idle(pause) }
     }

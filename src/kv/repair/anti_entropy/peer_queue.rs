@@ -8,6 +8,9 @@ use annulus_base::types::PartitionId;
 use crate::repair::anti_entropy::suspect_ranges::SuspectRange;
 use crate::repair::anti_entropy::sync_job::SyncJob;
 
+/// Time from the end of one round to the next.
+const ROUND_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+
 /// The queue's backoff after one failure, and its maximum after many.
 const BASE_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
@@ -44,8 +47,6 @@ pub(crate) struct PeerQueue {
     pub(crate) round_at: Duration,
     pub(crate) not_before: Duration,
     pub(crate) failures: u32,
-    /// Whether a round has completed since the last local data loss.
-    pub(crate) round_complete: bool,
     /// Whether this is an additional queue for the same member, which runs no rounds.
     pub(crate) is_extra: bool,
     /// The range that the job covers, if it is not the whole partition.
@@ -61,6 +62,8 @@ pub(crate) enum SyncReason {
     DroppedHints(u64),
     /// The hashes of one of its ranges differ.
     HashMismatch,
+    /// This node may have lost some of its writes.
+    DataLoss,
     /// It is at this position in a round.
     Round(u16),
 }
@@ -79,7 +82,6 @@ impl PeerQueue {
             round_at,
             not_before,
             failures: 0,
-            round_complete: false,
             is_extra: false,
             range: None,
         }
@@ -88,6 +90,13 @@ impl PeerQueue {
     /// Creates an additional queue for a member.
     pub(crate) fn extra(first: u16, now: Duration) -> Self {
         PeerQueue { is_extra: true, ..PeerQueue::new(first, (Duration::MAX, now)) }
+    }
+
+    /// Ends the round, if one is running or due. The member with the lower number starts the next.
+    pub(crate) fn end_round(&mut self, is_lower: bool, now: Duration) {
+        self.round_at = if is_lower { now + ROUND_INTERVAL } else { Duration::MAX };
+        self.round = None;
+        self.retries.clear();
     }
 
     /// Advances the round past position `position`.
@@ -103,7 +112,7 @@ impl PeerQueue {
         let pause = match reason {
             SyncReason::Move => MOVE_BACKOFF,
             SyncReason::DroppedHints(_) | SyncReason::HashMismatch => MAX_BACKOFF,
-            SyncReason::Round(_) => Duration::ZERO,
+            SyncReason::DataLoss | SyncReason::Round(_) => Duration::ZERO,
         };
         self.backed_off.insert(job.partition, now + pause);
         self.requeue(reason);

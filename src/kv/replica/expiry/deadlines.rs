@@ -8,6 +8,7 @@ use crate::replica::cell_op::CellOp;
 use crate::replica::cells::SingleKeyCells;
 use crate::replica::expiry::fields::field_expiry;
 use crate::replica::expiry::index::NEAR_MS;
+use crate::replica::key::decode_key;
 use crate::replica::write::WriteContext;
 use crate::replica::{Failure, Outcome, Replica};
 
@@ -47,26 +48,38 @@ pub(super) fn next_visit(at_ms: u64, until_ms: u64) -> u64 {
     if at_ms > until_ms { at_ms } else { (until_ms + 1).next_multiple_of(1000) }
 }
 
+/// Rounds a deadline down by at most an eighth of the TTL, so that a key whose TTL is set again and again reuses its entry.
+/// The steps are shifted by the key's hash, or many keys would be due at once.
+fn round_down(cell: &[u8], at_ms: u64, now_ms: u64) -> u64 {
+    let step_ms = 1_u64 << (at_ms.saturating_sub(now_ms) / 8).max(1).ilog2();
+    let shift_ms = decode_key(cell).map_or(0, |cell| u64::from(cell.hash));
+    at_ms.saturating_sub(at_ms.wrapping_add(shift_ms) % step_ms)
+}
+
 impl WriteContext<'_> {
-    /// Handles a write that leaves `versions` at the engine key `cell`. Returns the time of the index entry that it needs, or 0.
+    /// Handles a write that leaves `versions` at the engine key `cell`. Returns the time of the index entry that it needs.
     #[inline(never)]
-    pub(in crate::replica) fn reschedule(&self, cell: &[u8], versions: &[Version<'_>]) -> u64 {
+    pub(in crate::replica) fn reschedule(&self, cell: &[u8], versions: &[Version<'_>]) -> Option<u64> {
         let before = Deadlines::of(self.raw.after_flush(self.flushed).versions());
         let after = Deadlines::of(versions.iter().copied());
         if before == after || self.is_overlay {
-            return 0;
+            return None;
         }
         let now_ms = self.replica.clock.expiry_time(self.now).own_ms();
         if let Some(at_ms) = before.key.filter(|_| before.key != after.key) {
             self.replace_expiring(cell, at_ms, now_ms);
         }
-        let Some(first_ms) = after.first else { return 0 };
+        let first_ms = after.first?;
         // The timer has yet to reach the key's entry, and then moves it.
         let is_extended =
             before.first.is_some_and(|at_ms| (self.replica.engine.due_sealed_ms()..=first_ms).contains(&at_ms));
         // A key that has no entry yet would have to wait for the indexer.
         let is_urgent = !self.replica.expiry.index.is_complete() && first_ms < now_ms.saturating_add(NEAR_MS);
-        if is_extended && !is_urgent { 0 } else { first_ms.max(1) }
+        if is_extended && !is_urgent {
+            return None;
+        }
+        let is_new_key = self.raw.entries().len() == 0;
+        Some(if is_new_key { first_ms } else { round_down(cell, first_ms, now_ms) })
     }
 }
 

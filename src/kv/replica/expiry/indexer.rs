@@ -83,6 +83,10 @@ impl Indexer {
 
     fn prune_page(&mut self, replica: &Replica, now_ms: u64) -> Result<bool, Failure> {
         let (engine, progress) = (&*replica.engine, &replica.expiry.index.progress);
+        // The reserve of a full disk is for deletes.
+        if engine.check_space().is_err() {
+            return Ok(false);
+        }
         let keys: u64 = (0..DATABASES).map(|database| replica.count(Database(database))).sum();
         let entries = progress.lock().entries(engine);
         if self.pruning.is_none() && entries > 2 * keys + SPARE_ENTRIES {

@@ -250,7 +250,7 @@ impl Leadership {
 
 impl Replica {
     /// Promises a ballot above any that this node can have promised before it lost data, which forces every leader to
-    /// obtain a new promise from it for the selected partitions. Blocks on disk.
+    /// obtain a new promise from it for the selected partitions, unless they are intact. Blocks on disk.
     ///
     /// *Breaks otherwise:* b has a promise from c, and a result that no other node has; c is restored from a backup; a,
     /// which never saw b's ballot, continues with c; b returns, and its result hides all of those updates.
@@ -258,11 +258,12 @@ impl Replica {
     /// # Errors
     /// Fails if the ledger cannot be written.
     pub fn fence_lost_promises(&self, is_selected: impl Fn(PartitionId) -> bool) -> Result<(), Failure> {
-        let now_ms = self.clock.time_source().own_ms();
+        let (now_ms, facts) = (self.clock.time_source().own_ms(), self.ledger.facts());
+        let is_due = |partition: PartitionId| is_selected(partition) && !facts.intact.contains(&partition);
         let owned = (0..)
             .map(PartitionId)
             .zip(&self.ownership)
-            .filter(|(partition, state)| is_selected(*partition) && state.is_owned.load(Ordering::Acquire));
+            .filter(|(partition, state)| is_due(*partition) && state.is_owned.load(Ordering::Acquire));
         let beyond = |(partition, state): (PartitionId, &PartitionState)| {
             Some((partition, Ballot::above_all(Epoch(state.lists_epoch.load(Ordering::Acquire)), now_ms)?))
         };

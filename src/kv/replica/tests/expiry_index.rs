@@ -89,6 +89,20 @@ fn only_a_new_or_earlier_ttl_adds_an_entry() {
 }
 
 #[test]
+fn ttl_that_is_jittered_or_set_separately_reuses_its_entry() {
+    let mut node = at_level(ProtocolLevel::LATEST);
+    for round in 0..300 {
+        set_keys(&node, "jittered", 0..1, Some(300_000 + round % 2 * 30_000));
+        set_keys(&node, "separate", 0..1, None);
+        set_keys(&node, "separate", 0..1, Some(300_000));
+        node.advance(10);
+    }
+    assert!(entries(&node).len() <= 6, "{:?}", entries(&node));
+    assert_eq!((after(&mut node, 300_089), after(&mut node, 1)), ((2, 2), (1, 2)));
+    assert_eq!((after(&mut node, 60_000), entries(&node)), ((0, 0), vec![]));
+}
+
+#[test]
 fn key_that_is_set_again_before_it_is_reaped_expires_on_time() {
     let mut node = at_level(ProtocolLevel::LATEST);
     for expired in 1..=3 {
@@ -220,7 +234,8 @@ fn old_store_is_indexed_by_one_resumable_scan() {
     node = node.restart();
     assert_eq!(node.reaper_field("unindexed_partitions"), partitions - 100);
     node.run_timer();
-    assert!((1001..1010).contains(&(scanned + node.scanned())), "{scanned} + {}", node.scanned());
+    // A page that meets backpressure is partly read again.
+    assert!((1001..1100).contains(&(scanned + node.scanned())), "{scanned} + {}", node.scanned());
     assert_eq!((node.reaper_field("unindexed_partitions"), after(&mut node, HOUR_MS + 10_000)), (0, (0, 0)));
 }
 

@@ -6,19 +6,21 @@
 //!   data.
 //!
 //! - When its data is suspect: it was salvaged, restored from a copy, or lost power with unsynced writes. The
-//!   quarantine of a partition lasts until anti-entropy ([`annulus_kv::repair::AntiEntropy`]) has compared the node with
+//!   quarantine of a partition lasts until anti-entropy ([`annulus_kv::repair::AntiEntropy`]) has compared it with
 //!   its other replicas, or until `RING UNQUARANTINE`.
 //!
-//! - When an SSTable or a large collection is damaged. Once all other members are reachable and complete, the node
-//!   quarantines itself, removes the damaged data, and fetches it from them.
+//! - When an SSTable or a large collection is damaged. Once all other members are reachable, and none is quarantined for
+//!   the damaged partitions, the node quarantines those, removes the damaged data, and fetches it from the others.
 //!
 //! *Breaks otherwise:* X and Y acknowledge a `SET`; X is restored from a copy; {X, Z} is a majority that does not know
 //! the value.
 //!
 //! This file keeps the coordinator's [`Quarantine`] current, from the local replica and from gossip.
 //!
-//! Invariant: a node gossips that it knows of a suspect only once its coordinator does.
+//! Invariant: a node gossips that it knows of a suspect only once its coordinator does. That counts only for the same
+//! loss, because an earlier one may have concerned other partitions.
 
+mod report;
 mod salvage;
 
 use std::collections::BTreeSet;
@@ -38,10 +40,10 @@ use annulus_model::membership::{Key, ProtocolLevel};
 use annulus_model::quorum::NodeNames as _;
 use annulus_model::ring::{Member, Topology};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
+use crate::node::wiring::quarantine::report::QuarantineReport;
 use crate::status::HintsStatus;
 
 /// Polling intervals: the initial and maximum ones while confirmations or repairs are outstanding, and the usual one.
@@ -60,14 +62,6 @@ const OVERRIDE_TIMEOUT: Duration = Duration::from_secs(10);
 const QUARANTINED: &[u8] = &[1];
 const NOT_QUARANTINED: &[u8] = &[2];
 
-/// The value of [`Key::QUARANTINE`].
-#[derive(Default, PartialEq, Serialize, Deserialize)]
-struct QuarantineReport {
-    /// `None` unless the node's own data is suspect.
-    progress: Option<RepairProgress>,
-    known_suspects: BTreeSet<NodeNumber>,
-}
-
 /// What the monitor remembers between polls.
 #[derive(Default)]
 struct MonitorState {
@@ -78,6 +72,8 @@ struct MonitorState {
     /// The last state that was applied, and the epoch of the topology then.
     applied: Option<(Quarantine, Epoch)>,
     report: QuarantineReport,
+    /// The damaged partitions, while their salvage waits for another member's quarantine.
+    damaged: BTreeSet<PartitionId>,
 }
 
 impl MonitorState {
@@ -168,10 +164,10 @@ impl QuarantineMonitor {
             self.collect_confirmations(&topology, &mut state).await;
             let is_confirmed = state.is_confirmed(&topology);
             if is_confirmed && Instant::now() >= next_repair && self.should_salvage(&topology) {
-                let is_repaired = self.salvage(&mut state).await;
-                next_repair = Instant::now() + if is_repaired { Duration::ZERO } else { REPAIR_RETRY_DELAY };
+                let may_retry = self.salvage(&mut state).await;
+                next_repair = Instant::now() + if may_retry { Duration::ZERO } else { REPAIR_RETRY_DELAY };
             }
-            let is_idle = is_confirmed && state.report.known_suspects.is_empty();
+            let is_idle = is_confirmed && state.report.known_losses.is_empty();
             pause = if is_idle { POLL_IDLE } else { POLL_MAX.min(2 * pause) };
             sleep(pause).await;
         }
@@ -185,8 +181,7 @@ impl QuarantineMonitor {
         if std::mem::replace(&mut state.loss, loss) != loss {
             (state.fenced, state.applied) = Default::default();
         }
-        let mut quarantine = self.read_reports(&topology);
-        quarantine.suspects.extend(loss.map(|loss| (me, self.replica.repair_progress(loss))));
+        let mut quarantine = self.read_reports(&topology, loss);
         let was_confirmed = self.cluster.quarantine().confirmed_by.is_none();
         let is_confirmed = was_confirmed || state.is_confirmed(&topology);
         quarantine.confirmed_by = (!is_confirmed).then(|| state.confirmed_by.clone());
@@ -217,19 +212,22 @@ impl QuarantineMonitor {
         self.publish_report(&topology, state);
     }
 
-    /// Collects what the other members gossip.
-    fn read_reports(&self, topology: &Topology) -> Quarantine {
-        let mut quarantine = Quarantine::default();
-        for member in topology.members().iter().filter(|member| member.number != self.cluster.me()) {
+    /// Collects what the other members gossip, and this node's progress since its own `loss`.
+    fn read_reports(&self, topology: &Topology, loss: Option<SuspectData>) -> Quarantine {
+        let (me, mut quarantine, mut known) = (self.cluster.me(), Quarantine::default(), Vec::new());
+        quarantine.suspects.extend(loss.map(|loss| (me, self.replica.repair_progress(loss))));
+        for member in topology.members().iter().filter(|member| member.number != me) {
             let value = self.gossip.value(member.id, Key::QUARANTINE);
-            let report: QuarantineReport =
-                value.and_then(|value| postcard::from_bytes(&value).ok()).unwrap_or_default();
+            let report = value.and_then(|value| QuarantineReport::decode(&value)).unwrap_or_default();
             // The previous release gossips only the summary.
             if report.progress.is_some() || self.is_quarantined(member) {
                 quarantine.suspects.insert(member.number, report.progress.unwrap_or_default());
             }
-            if !report.known_suspects.is_empty() {
-                quarantine.known_suspects.insert(member.number, report.known_suspects);
+            known.extend(report.known_losses.into_iter().map(|(suspect, id)| (member.number, suspect, id)));
+        }
+        for (member, suspect, id) in known {
+            if quarantine.suspects.get(&suspect).is_some_and(|progress| progress.loss_id == id) {
+                quarantine.known_suspects.entry(member).or_default().insert(suspect);
             }
         }
         quarantine
@@ -244,7 +242,8 @@ impl QuarantineMonitor {
     fn publish_report(&self, topology: &Topology, state: &mut MonitorState) {
         let quarantine = self.cluster.quarantine();
         let progress = quarantine.suspects.get(&self.cluster.me()).cloned();
-        let report = QuarantineReport { progress, known_suspects: quarantine.suspects.keys().copied().collect() };
+        let known_losses = quarantine.suspects.iter().map(|(node, progress)| (*node, progress.loss_id)).collect();
+        let report = QuarantineReport { progress, known_losses };
         if report == state.report {
             return;
         }
@@ -253,7 +252,7 @@ impl QuarantineMonitor {
             Some(_) if quarantine.has_own_partitions => QUARANTINED,
             Some(_) => NOT_QUARANTINED,
         };
-        let value = postcard::to_allocvec(&report).expect("sets of numbers can be encoded");
+        let value = report.encode();
         if self
             .gossip
             .set_value(Key::QUARANTINE, &value)
@@ -263,7 +262,7 @@ impl QuarantineMonitor {
             state.applied = None;
             return;
         }
-        let is_affected = |node| report.progress != state.report.progress || report.known_suspects.contains(&node);
+        let is_affected = |node| report.progress != state.report.progress || report.known_losses.contains_key(&node);
         let others = topology.members().iter().filter(|member| member.number != self.cluster.me());
         self.gossip.exchange_soon(others.filter(|member| is_affected(member.number)).map(|member| member.id));
         state.report = report;
@@ -325,7 +324,7 @@ impl QuarantineMonitor {
         let terms = CallContext { epoch, time, now, deadline: now + REPLY_TIMEOUT };
         let Ok(call) = peer.call(&incarnation_request(self.incarnations.1), &terms) else { return false };
         let Some(before) = call.await.ok().as_ref().and_then(decode_incarnation) else { return false };
-        if before <= self.incarnations.0 || self.replica.data_loss().is_some() {
+        if before <= self.incarnations.0 || self.replica.is_repairing_all() {
             return true;
         }
         let replica = Arc::clone(&self.replica);
@@ -371,9 +370,16 @@ impl QuarantineMonitor {
 
     /// Runs `job` on the blocking pool and returns whether it succeeded. A failed job is retried at the next poll.
     async fn on_pool(&self, job: impl FnOnce() -> Result<(), Failure> + Send + 'static) -> bool {
+        self.result_on_pool(job).await.is_some()
+    }
+
+    async fn result_on_pool<T: Send + 'static>(
+        &self,
+        job: impl FnOnce() -> Result<T, Failure> + Send + 'static,
+    ) -> Option<T> {
         let (sender, receiver) = oneshot::channel();
-        let queued = self.pool.run(Box::new(move || drop(sender.send(job()))));
-        queued.is_ok() && matches!(receiver.await, Ok(Ok(())))
+        self.pool.run(Box::new(move || drop(sender.send(job())))).ok()?;
+        receiver.await.ok()?.ok()
     }
 }
 
@@ -389,14 +395,19 @@ pub(crate) fn notices(replica: &Replica, cluster: &Cluster, hints: &HintsStatus)
     };
     let suspect = replica.data_loss().map(|suspect_data| {
         let value = suspect_data.cause.description();
-        match cluster.quarantine().has_own_partitions {
-            true => format!(
-                "this node's data {value} and may be missing writes: it is quarantined and joins no quorum of a \
-                 partition until it has been compared with the other replicas, or until RING UNQUARANTINE; {left}"
-            ),
-            false => format!(
+        let (me, quarantine) = (cluster.me(), cluster.quarantine());
+        let count = view.topology.partitions().iter().filter(|placement| quarantine.contains(me, placement)).count();
+        let minutes = hints.anti_entropy.repair_time_left.map(|time| time.as_secs().div_ceil(60).max(1));
+        let time = minutes.map_or_else(String::new, |minutes| format!("; about {minutes} min left"));
+        match count {
+            0 => format!(
                 "this node's data {value} and may be missing writes, but it counts towards quorums: reads may be stale \
-                 until anti-entropy completes; {left}"
+                 until anti-entropy completes; {left}{time}"
+            ),
+            _ => format!(
+                "this node's data {value} and may be missing writes: it is quarantined and joins no quorum of {count} \
+                 partitions until they have been compared with the other replicas, or until RING UNQUARANTINE; \
+                 {left}{time}"
             ),
         }
     });
