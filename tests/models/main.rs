@@ -2,5 +2,6 @@
 //!
 //! Change a rule here before changing it in `src`. Each rejected alternative must keep failing, which shows that the check can.
 
+mod incremental_sync;
 mod replacing_writes;
 mod search;
