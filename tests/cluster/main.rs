@@ -135,6 +135,9 @@
 //! | a version that the fence rejects does not remove the one that it replaces | `write_behind_the_fence_does_not_remove_the_value_that_it_replaces`, `restored_replica_takes_back_a_value_whose_replacement_is_fenced` |
 //! | a handover skips results that the new replicas cannot accept | `unaccepted_edit_of_a_large_collection_does_not_block_the_handover` |
 //! | a starting node does not treat itself as cut off | `starting_node_fails_no_forwarded_command`, `starting_node_answers_no_quorum_read_from_restored_data` |
+//! | a sync skips the records up to the floor only between replicas that have fenced there and lost nothing | `sync_skips_records_below_the_floor_only_if_both_sides_have_fenced_and_lost_nothing`, `crash_purge_and_flipped_bit_cost_no_more_on_ten_times_the_data` |
+//! | a floor LSN waits until the floor has passed its records | `incremental_syncs_find_writes_and_deletes_whose_hints_were_lost` |
+//! | a WAL that ends before a floor LSN counts as a restore | `store_that_ends_before_a_floor_lsn_is_quarantined` |
 //! | a partition's new replica refuses old hints | `pending_replica_rejects_delayed_writes` |
 //! | old context entries are pruned even if the key is written constantly | `entry_stays_until_floor_reaches_horizon` |
 //! | **8 Topology** | |
@@ -215,6 +218,8 @@
 //! | a node that cannot load its locks is quarantined | `node_that_cannot_load_its_locks_is_quarantined` |
 //! | a salvage forgets the collections that it may damage, durably and first | `older_chunks_do_not_reappear`, `any_block_may_be_damaged`, `salvage_survives_a_power_loss_at_any_point` |
 //! | of nodes that find damage together, only one forgets | `replicas_that_are_damaged_together_keep_the_collection` |
+//! | a salvage waits only for the replicas that are quarantined for its partitions | `nodes_with_damage_in_different_partitions_both_repair_it` |
+//! | repaired partitions stay so after a restart, and not after a restore | `progress_of_a_quarantine_survives_a_restart_but_not_a_restore` |
 //! | replicas compare the elements of collections at a common version | `stale_chunks_are_outvoted_and_restored`, `busy_collections_are_compared_without_false_alarms` |
 //! | quarantined replicas make up no quorum without the intact ones | `restored_replica_does_not_count_in_a_minority`, `restored_majority_waits_for_the_intact_replica` |
 //! | commands wait behind a lock for as long as its batch makes progress, and no longer | `commands_wait_for_a_transaction_that_makes_progress`, `updates_of_a_hot_key_outlast_a_long_transaction_and_run_once`, `stored_write_waits_for_a_long_transaction_and_stays_one_version`, `commands_time_out_and_name_the_script_once_no_progress_is_known` |

@@ -123,7 +123,7 @@ pub fn salvage(env: &Env, dir: &Path, (mode, lost): (SalvageMode, LostLedger)) -
         ledger.mark_salvaged(env.clock.wall_ms())?;
     }
     if done.lost_hints {
-        // Make the next start run a full anti-entropy pass, as after an unclean shutdown.
+        // Make the next start run an anti-entropy round, as after an unclean shutdown.
         ledger.forget_end()?;
         move_hints_to_backup(env, dir, &backup_dir)?;
     }

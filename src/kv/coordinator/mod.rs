@@ -155,6 +155,7 @@ impl Coordinator {
     pub fn clustered(replica: Arc<Replica>, pool: Arc<dyn Pool>, cluster: Arc<Cluster>) -> Result<Self, Failure> {
         replica.join_cluster();
         replica.clock().set_max_skew(cluster.options().max_skew);
+        replica.check_floor_lsns()?;
         if let Err(failure) = replica.load_locks(cluster::MAX_REQUEST_TIMEOUT) {
             tracing::error!(%failure, "cannot restore the locks of transactions; this node is quarantined");
             replica.begin_salvage(&replica.all_partitions())?;

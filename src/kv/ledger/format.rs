@@ -17,7 +17,8 @@
 //!           0 u8, or 1 u8 | boot u64 | may lose u8                                         since version 6
 //!           count, varint | count x (node u16, last incarnation u64, previous u64)  nodes ascending   since version 6
 //!           formats of the protocol level u64                                              since version 6
-//!           count, varint | count x (intact partition u16)                     ascending   in version 9, unless there are none
+//!           count, varint | count x (intact partition u16)                     ascending   in version 9, unless both are empty
+//!           count, varint | count x (partition u16) | count x (floor LSN u64)  ascending   likewise
 //! ```
 //!
 //! Integers are little-endian. The length is that of the body, and the CRC covers everything but itself. Every version
@@ -34,7 +35,9 @@
 use std::collections::BTreeSet;
 
 use annulus_base::codec::{Crc64, DecodeError, Reader, put_bytes, put_u16, put_u32, put_u64, put_varint};
-use annulus_base::types::{DATABASES, Database, Epoch, Incarnation, NodeId, NodeNumber, PartitionId, PartitionLayout};
+use annulus_base::types::{
+    DATABASES, Database, Epoch, Incarnation, Lsn, NodeId, NodeNumber, PartitionId, PartitionLayout,
+};
 use annulus_model::causality::{Ballot, MAX_INCARNATION, Time};
 use annulus_model::membership::ProtocolLevel;
 use annulus_model::paxos::PaxosAcceptor;
@@ -115,7 +118,7 @@ pub(super) fn encode(facts: &Facts, sequence: u64) -> Vec<u8> {
         put_bytes(&mut body, &bytes);
     }
     put_suspect_data(&mut body, facts.suspect_data);
-    put_partitions(&mut body, &facts.stale);
+    put_partitions(&mut body, facts.stale.iter());
     body.push(u8::from(facts.has_store));
     put_u64(&mut body, sequence);
     put_incarnations(&mut body, facts);
@@ -209,23 +212,28 @@ fn read_incarnations(reader: &mut Reader<'_>, facts: &mut Facts) -> Result<(), L
 }
 
 fn has_repair_state(facts: &Facts) -> bool {
-    facts.level() >= ProtocolLevel::INTACT_PARTITIONS && !facts.intact.is_empty()
+    facts.level() >= ProtocolLevel::INTACT_PARTITIONS && !(facts.intact.is_empty() && facts.floor_lsns.is_empty())
 }
 
 fn put_repair_state(body: &mut Vec<u8>, facts: &Facts) {
     if has_repair_state(facts) {
-        put_partitions(body, &facts.intact);
+        put_partitions(body, facts.intact.iter());
+        put_partitions(body, facts.floor_lsns.keys());
+        facts.floor_lsns.values().for_each(|lsn| put_u64(body, lsn.0));
     }
 }
 
 fn read_repair_state(reader: &mut Reader<'_>, facts: &mut Facts) -> Result<(), LedgerDecodeError> {
     facts.intact = read_partitions(reader, facts.layout)?;
+    for partition in read_partitions(reader, facts.layout)? {
+        facts.floor_lsns.insert(partition, Lsn(reader.u64().map_err(short)?));
+    }
     check(reader, has_repair_state(facts), "trailing bytes")
 }
 
-fn put_partitions(body: &mut Vec<u8>, partitions: &BTreeSet<PartitionId>) {
+fn put_partitions<'a>(body: &mut Vec<u8>, partitions: impl ExactSizeIterator<Item = &'a PartitionId>) {
     put_varint(body, partitions.len() as u64);
-    partitions.iter().for_each(|partition| put_u16(body, partition.0));
+    partitions.for_each(|partition| put_u16(body, partition.0));
 }
 
 fn read_partitions(

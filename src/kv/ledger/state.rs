@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use annulus_base::types::{ClusterId, Database, Epoch, Incarnation, NodeId, NodeNumber, PartitionId, PartitionLayout};
+use annulus_base::types::{
+    ClusterId, Database, Epoch, Incarnation, Lsn, NodeId, NodeNumber, PartitionId, PartitionLayout,
+};
 use annulus_model::causality::{Actor, Ballot, Time};
 use annulus_model::membership::ProtocolLevel;
 use annulus_model::paxos::PaxosAcceptor;
@@ -114,6 +116,9 @@ pub struct Facts {
     pub flushes: BTreeMap<Database, Flush>,
     /// The fences of each partition that has ever had any.
     pub partitions: BTreeMap<PartitionId, PartitionFacts>,
+    /// The *floor LSN* of each partition that has one: no record that was written up to it has a dot above the partition's
+    /// floor. The WAL is fsynced that far. Empty below [`ProtocolLevel::INCREMENTAL_SYNCS`].
+    pub floor_lsns: BTreeMap<PartitionId, Lsn>,
     /// This node's current topology. `None` only in a directory created before topologies existed.
     pub topology: Option<TopologyValue>,
     /// This node's promise and accepted value for the next topology. Its instance never decreases.
@@ -193,6 +198,7 @@ impl Facts {
             hlc_floor: Time::ZERO,
             flushes: BTreeMap::new(),
             partitions: BTreeMap::new(),
+            floor_lsns: BTreeMap::new(),
             topology,
             acceptor: None,
             suspect_data: None,
@@ -274,6 +280,10 @@ impl Facts {
     pub(crate) fn mark_suspect(&mut self, cause: Cause, wall_ms: u64) {
         self.suspect_data = Some(SuspectData { cause, wall_ms });
         self.intact.clear();
+        // A rebuilt store may use LSNs again. A power loss removes only what was not fsynced.
+        if cause != Cause::PowerLost {
+            self.floor_lsns.clear();
+        }
     }
 
     /// Records that a salvage at wall time `wall_ms` may remove writes from the `damaged` partitions.
@@ -325,6 +335,12 @@ impl Facts {
         self.partitions.get(&partition).copied().unwrap_or_default()
     }
 
+    /// Returns the floor LSN of `partition`, or zero.
+    #[must_use]
+    pub(crate) fn floor_lsn(&self, partition: PartitionId) -> Lsn {
+        self.floor_lsns.get(&partition).copied().unwrap_or_default()
+    }
+
     /// Closes `partition` up to `time`.
     pub(crate) fn close(&mut self, partition: PartitionId, time: Time) {
         let facts = self.partitions.entry(partition).or_default();
@@ -356,6 +372,7 @@ impl Facts {
         if let Some(facts) = self.partitions.get_mut(&partition) {
             (facts.fence, facts.floor) = (Time::ZERO, Time::ZERO);
         }
+        self.floor_lsns.remove(&partition);
     }
 
     /// Returns the invariant that a change from `old` to this state would violate, if any.

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
-use annulus_base::types::{Database, Epoch, Incarnation, NodeId, NodeNumber, PartitionId, PartitionLayout};
+use annulus_base::types::{Database, Epoch, Incarnation, Lsn, NodeId, NodeNumber, PartitionId, PartitionLayout};
 use annulus_env::os::OsDisk;
 use annulus_env::sim::{Fault, OperationKind, SeededRandom, SimDisk, Survival};
 use annulus_env::{Disk, OpenMode};
@@ -151,6 +151,20 @@ fn each_level_has_the_version_of_its_release() {
         assert_eq!(written, golden.trim());
         assert_eq!(format::decode(&bytes), Ok((at_level(level), SEQUENCE)));
     }
+}
+
+#[test]
+fn repair_state_follows_the_body_of_version_8() {
+    let plain = Facts { formats: ProtocolLevel(3).formats(), ..sample() };
+    let mut facts =
+        Facts { intact: [PartitionId(7)].into(), floor_lsns: [(PartitionId(5), Lsn(258))].into(), ..plain.clone() };
+    let bytes = format::encode(&facts, SEQUENCE);
+    assert_eq!(bytes[format::encode(&plain, SEQUENCE).len()..], [1, 7, 0, 1, 5, 0, 2, 1, 0, 0, 0, 0, 0, 0]);
+    assert_eq!(format::decode(&bytes), Ok((facts.clone(), SEQUENCE)));
+    facts.mark_suspect(Cause::PowerLost, 1);
+    assert_eq!((facts.floor_lsn(PartitionId(5)), facts.intact.len()), (Lsn(258), 0));
+    facts.mark_suspect(Cause::Salvaged, 2);
+    assert_eq!(facts.floor_lsn(PartitionId(5)), Lsn(0));
 }
 
 #[test]

@@ -6,12 +6,14 @@
 //!   and `anti_entropy/service.rs` (the responding side). `anti_entropy/locality.rs` makes missing data cross to another data centre only once.
 //! - Range hashes (`repair/range_hash/mod.rs`) detect within seconds where replicas differ, and queue those ranges for anti-entropy.
 //! - Rebalancing (`rebalance.rs`) tracks the partitions that change owners, which are synced before all others.
-//! - Tombstone GC (`tombstone_gc.rs`) drops the tombstones that every replica has stored.
+//! - Tombstone GC (`tombstone_gc.rs`) drops the tombstones that every replica has stored. `floor_lsn.rs` finds the SSTables
+//!   that syncs need not read any more.
 //!
 //! `pending_requests.rs` tracks the requests of all of these, and `rate_limit.rs` limits bandwidth. Which partitions move, and when a
 //! move is complete, is decided in [`annulus_model::ring`] and [`crate::topology`].
 
 mod anti_entropy;
+mod floor_lsn;
 mod handoff;
 mod pending_requests;
 mod range_hash;

@@ -12,7 +12,8 @@
 //! If a fence rejected a record during the sync, the partition gets no floor until the next pass.
 //!
 //! A round covers partitions with the same replicas, all of which must be reachable; an unreachable member delays GC
-//! for its partitions. A partition is worth a round if much of it is tombstones, or if there is little data to read.
+//! for its partitions. Its syncs are incremental, and the floor that it sets is what keeps later ones short. So every
+//! partition that was written gets a round in each pass. After its rounds, the pass advances the local [`FloorLsns`].
 //!
 //! Each replica's part of a step is in [`Replica::purge_step`].
 //!
@@ -35,6 +36,7 @@ use crate::hints::HintStore;
 use crate::peer::CallContext;
 use crate::repair::anti_entropy::message::{PurgeRequest, RepairRequest};
 use crate::repair::anti_entropy::sync_job::{SyncContext, SyncJob, SyncProgress};
+use crate::repair::floor_lsn::FloorLsns;
 use crate::repair::pending_requests::{PendingRequests, ResponseWaker};
 use crate::repair::{AntiEntropyStats, RepairTransport};
 use crate::replica::{Failure, PurgeStep, Replica};
@@ -48,9 +50,9 @@ const PARTITIONS_PER_ROUND: usize = 64;
 const MAX_RESTARTS: u32 = 4;
 /// Response timeout.
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// How often a partition gets a round only to prune contexts.
+/// Without incremental syncs, how often a partition gets a round only to prune contexts.
 const CONTEXT_GC_INTERVAL: Duration = Duration::from_secs(24 * 3600);
-/// A node that stores less than this reads all partitions in every pass.
+/// Without them, a node that stores less than this reads all partitions in every pass.
 const SMALL_STORE_BYTES: u64 = 64 << 20;
 
 /// The dependencies and settings of the tombstone GC worker.
@@ -82,6 +84,7 @@ pub struct TombstoneGc {
     /// Counters of its sync jobs, which are not reported.
     sync_stats: AntiEntropyStats,
     round: Option<GcRound>,
+    floor_lsns: FloorLsns,
     /// The next partition to consider.
     next: u16,
     /// When each partition had its last round, or was first considered.
@@ -140,6 +143,7 @@ impl TombstoneGc {
             waker,
             sync_stats,
             round: None,
+            floor_lsns: FloorLsns::default(),
             next: 0,
             last_attempt,
             small_store_bytes: SMALL_STORE_BYTES,
@@ -163,13 +167,17 @@ impl TombstoneGc {
 
     /// Builds a round from the next partitions that are due. Returns `None` when the pass is complete.
     fn next_round(&mut self, topology: &Topology, now: Duration) -> Option<GcRound> {
-        let is_small = self.parts.replica.stored_bytes() < self.small_store_bytes;
+        if self.next >= topology.layout().partitions() {
+            return None;
+        }
+        let replica = &self.parts.replica;
+        let is_cheap = replica.has_incremental_syncs() || replica.stored_bytes() < self.small_store_bytes;
         let (mut partitions, mut members): (Vec<PartitionId>, BTreeSet<NodeNumber>) = (Vec::new(), BTreeSet::new());
         while self.next < topology.layout().partitions() && partitions.len() < PARTITIONS_PER_ROUND {
             let partition = PartitionId(self.next);
             let placement = topology.partition(partition);
             let waited = now.saturating_sub(*self.last_attempt.entry(partition).or_insert(now));
-            let is_due = self.is_runner(placement) && self.is_due(partition, is_small || waited >= CONTEXT_GC_INTERVAL);
+            let is_due = self.is_runner(placement) && self.is_due(partition, is_cheap || waited >= CONTEXT_GC_INTERVAL);
             if is_due && !self.parts.hints.has_pending_for(&[partition]) {
                 let nodes: BTreeSet<NodeNumber> = placement.nodes().collect();
                 if partitions.is_empty() {
@@ -211,7 +219,7 @@ impl TombstoneGc {
             && placement.nodes().all(is_available)
     }
 
-    /// Whether a partition needs a round. With `is_cheap`, pruning contexts is reason enough.
+    /// Whether a partition needs a round. With `is_cheap`, any write is reason enough.
     fn is_due(&self, partition: PartitionId, is_cheap: bool) -> bool {
         let replica = &self.parts.replica;
         let gc = replica.gc();
@@ -271,7 +279,8 @@ impl TombstoneGc {
                         return Ok(GcProgress::Work(0));
                     };
                     let target = (partition, topology.partition(partition).changed);
-                    *job = Some((Box::new(SyncJob::new(&self.parts.replica, target, false)), node));
+                    let new = SyncJob::new(&self.parts.replica, target, false).incremental(&self.parts.replica);
+                    *job = Some((Box::new(new), node));
                 }
                 let Some((work, node)) = job else { return Ok(GcProgress::Failed) };
                 let context = SyncContext {
@@ -287,7 +296,15 @@ impl TombstoneGc {
                     SyncProgress::Busy(bytes) => GcProgress::Work(bytes),
                     SyncProgress::Waiting => GcProgress::Wait,
                     SyncProgress::Later(pause) => GcProgress::Later(pause),
-                    SyncProgress::Refused | SyncProgress::Failed => GcProgress::Failed,
+                    SyncProgress::Failed => GcProgress::Failed,
+                    // The other partitions go on, or one busy key would keep the floors of all from rising.
+                    SyncProgress::Refused => {
+                        let refused = work.partition;
+                        round.partitions.retain(|partition| *partition != refused);
+                        left.retain(|(partition, _)| *partition != refused);
+                        *job = None;
+                        if round.partitions.is_empty() { GcProgress::Failed } else { GcProgress::Work(0) }
+                    }
                     SyncProgress::Done => {
                         round.unsynced.extend(work.was_fenced().then_some(work.partition));
                         *job = None;
@@ -296,6 +313,25 @@ impl TombstoneGc {
                 })
             }
         }
+    }
+
+    /// Runs one step of the end of a pass.
+    fn finish_pass(&mut self, now: Duration) -> WorkState {
+        match self.floor_lsns.step(&self.parts.replica) {
+            Ok(Some(bytes)) => {
+                self.throttle(bytes, now);
+                return WorkState::Busy;
+            }
+            Ok(None) => {}
+            Err(failure) => tracing::debug!(%failure, "cannot store the floor LSNs now"),
+        }
+        self.next = 0;
+        WorkState::Idle(self.parts.interval)
+    }
+
+    fn throttle(&mut self, bytes: usize, now: Duration) {
+        let seconds = bytes as f64 / self.parts.bandwidth.load(Ordering::Relaxed).max(1) as f64;
+        self.free_at = self.free_at.max(now) + Duration::from_secs_f64(seconds);
     }
 
     /// Continues a round after all replicas have answered a step.
@@ -350,16 +386,12 @@ impl Worker for TombstoneGc {
                 Some(mut round) => {
                     self.request_step(&mut round, PurgeStep::Close).map(|()| (round, GcProgress::Work(0)))
                 }
-                None => {
-                    self.next = 0;
-                    return WorkState::Idle(self.parts.interval);
-                }
+                None => return self.finish_pass(now),
             },
         };
         match next {
             Ok((round, GcProgress::Work(bytes))) => {
-                let seconds = bytes as f64 / self.parts.bandwidth.load(Ordering::Relaxed).max(1) as f64;
-                self.free_at = self.free_at.max(now) + Duration::from_secs_f64(seconds);
+                self.throttle(bytes, now);
                 self.round = Some(round);
                 WorkState::Busy
             }

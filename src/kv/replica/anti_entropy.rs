@@ -1,17 +1,55 @@
 //! Scans a partition's records with their hashes, for comparison with another replica during anti-entropy.
 
-use annulus_base::types::Lsn;
-use annulus_model::causality::{HashBounds, RecordView, record_hash};
+use annulus_base::types::{Lsn, PartitionId};
+use annulus_model::causality::{HashBounds, RecordView, Time, record_hash};
+use annulus_model::membership::ProtocolLevel;
 use annulus_storage::{ScanLimit, ScanRange};
 
 use crate::replica::cell_op::view;
 use crate::replica::key::{is_chunk_key, key_head, skip_chunks};
 use crate::replica::{Failure, Replica};
 
+/// The end of a page of [`Replica::scan_hashed`].
+pub(crate) struct HashedPage {
+    /// The key to resume from, if any.
+    pub(crate) next: Option<Vec<u8>>,
+    /// The bytes that an incremental scan has read and left out.
+    pub(crate) skipped_bytes: usize,
+}
+
 impl Replica {
+    /// Whether this replica is sure to have every write of `partition` up to `floor`, the purge floor of any replica, and
+    /// may therefore leave those out of a sync. It is if it has fenced in that round, and has lost nothing since.
+    #[must_use]
+    pub(crate) fn is_complete_until(&self, partition: PartitionId, floor: Time) -> bool {
+        floor > Time::ZERO && self.advertised_fence(partition) >= floor
+    }
+
+    /// Whether all members understand incremental syncs.
+    #[must_use]
+    pub(crate) fn has_incremental_syncs(&self) -> bool {
+        self.ledger.facts().level() >= ProtocolLevel::INCREMENTAL_SYNCS
+    }
+
+    /// Quarantines this node if its WAL ends before an LSN that was fsynced. Call it before any write. Blocks on disk.
+    ///
+    /// *Breaks otherwise:* new records get LSNs below a floor LSN, and no sync finds them.
+    ///
+    /// # Errors
+    /// Fails if the ledger cannot be written.
+    pub(crate) fn check_floor_lsns(&self) -> Result<(), Failure> {
+        let end = self.visible_lsn();
+        if self.ledger.facts().floor_lsns.values().any(|lsn| *lsn > end) {
+            tracing::error!("the store is older than the ledger; this node is quarantined");
+            self.mark_restored()?;
+        }
+        Ok(())
+    }
+
     /// Calls `visit` with the engine key, record and record hash of each record in `range`, tombstones included, in key
-    /// order. Returns the key to resume from, if any. May block on disk, so call it only on the blocking pool or from a
-    /// worker.
+    /// order. If `is_incremental`, the range must lie in one partition, and records without a dot above the floor of `common`
+    /// are left out, as may be those without one above the local floor. May block on disk, so call it only on the blocking
+    /// pool or from a worker.
     ///
     /// # Errors
     /// Fails on a storage error or an undecodable record.
@@ -19,16 +57,22 @@ impl Replica {
         &self,
         range: &ScanRange,
         (limit, common): (ScanLimit, HashBounds),
+        is_incremental: bool,
         visit: &mut dyn FnMut(&[u8], &RecordView<'_>, u64),
-    ) -> Result<Option<Vec<u8>>, Failure> {
-        let (mut bytes, mut failure) = (Vec::new(), None);
-        let next = self.engine.scan(range, limit, &mut |key, value| {
+    ) -> Result<HashedPage, Failure> {
+        let (mut bytes, mut failure, mut skipped_bytes) = (Vec::new(), None, 0);
+        let lsn =
+            if is_incremental { self.ledger.facts().floor_lsn(self.partition_at_key(&range.from)) } else { Lsn(0) };
+        let next = self.engine.scan_after(lsn, range, limit, &mut |key, value| {
             // Chunk layout is local to each replica.
             if is_chunk_key(key) {
                 return;
             }
             let flushed = self.flush_time(key_head(key).unwrap_or_default().1);
             match view(Some(value), flushed) {
+                Ok(record) if is_incremental && record.newest_time() <= common.floor => {
+                    skipped_bytes += key.len() + value.len();
+                }
                 Ok(record) => {
                     if let Some(mark) = record_hash(key, &record, common, &mut bytes) {
                         visit(key, &record, mark);
@@ -37,7 +81,8 @@ impl Replica {
                 Err(error) => failure = Some(error),
             }
         })?;
-        failure.map_or(Ok(next.map(skip_chunks).filter(|next| *next < range.to)), Err)
+        failure
+            .map_or(Ok(HashedPage { next: next.map(skip_chunks).filter(|next| *next < range.to), skipped_bytes }), Err)
     }
 
     /// Waits until everything accepted or exposed here is on stable storage, regardless of the durability mode. Call it

@@ -8,7 +8,7 @@
 
 use std::collections::BTreeSet;
 
-use annulus_base::types::{PartitionId, SLOTS, Slot};
+use annulus_base::types::PartitionId;
 use annulus_model::causality::{RecordDraft, RecordView};
 use annulus_model::membership::ProtocolLevel;
 use annulus_storage::{ScanLimit, ScanRange, TableRepair};
@@ -48,12 +48,11 @@ impl Replica {
     }
 
     fn partitions_affected_by(&self, lost: &[ScanRange]) -> BTreeSet<PartitionId> {
-        let slot = |key: &[u8]| u16::from_be_bytes([0, 1].map(|index| key.get(index).copied().unwrap_or_default()));
+        let number = |bound: &[u8]| self.partition_at_key(bound).0;
         // The locks on the keys of all partitions are stored after the last slot.
-        if lost.iter().any(|range| slot(&range.to) >= SLOTS) {
+        if lost.iter().any(|range| number(&range.to) >= self.layout().partitions()) {
             return self.all_partitions();
         }
-        let number = |key: &[u8]| self.layout().partition_of(Slot(slot(key))).0;
         lost.iter().flat_map(|range| number(&range.from)..=number(&range.to)).map(PartitionId).collect()
     }
 

@@ -26,6 +26,7 @@ mod range_hash;
 mod range_view;
 mod read;
 mod read_view;
+mod recent;
 mod rejection;
 mod repair;
 mod reserve;

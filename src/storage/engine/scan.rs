@@ -12,7 +12,7 @@ use crate::engine::{Engine, EngineShared};
 use crate::error::Error;
 use crate::memtable::{HashedKey, MemtableEntry, Shard};
 use crate::types::{ScanLimit, ScanRange};
-use crate::view::Replacements;
+use crate::view::{Replacements, TableView};
 
 /// Minimum number of shards in the first pass of a page.
 const FIRST_SHARDS: usize = 4;
@@ -25,6 +25,9 @@ const COPY_BYTES: usize = 56 << 10;
 
 /// A callback that receives a key and its record.
 pub type VisitEntry<'a> = &'a mut dyn FnMut(&[u8], &[u8]);
+
+/// Returns a cursor over the tables of a view, from one key to another.
+pub(super) type TablesCursor<'a> = &'a dyn Fn(&TableView, &[u8], &[u8]) -> Box<dyn Cursor>;
 
 impl Engine {
     /// Passes one page of the range to the callback, in key order. Returns the key to continue from, or `None` at the
@@ -44,12 +47,23 @@ impl Engine {
         replacements: &Replacements,
         visit: VisitEntry<'_>,
     ) -> Result<Option<Vec<u8>>, Error> {
+        self.scan_with(range, limit, &|view, from, to| view.cursor_replacing(from, to, replacements), visit)
+    }
+
+    /// Like [`Engine::scan`], with `tables` in place of all tables.
+    pub(super) fn scan_with(
+        &self,
+        range: &ScanRange,
+        limit: ScanLimit,
+        tables: TablesCursor<'_>,
+        visit: VisitEntry<'_>,
+    ) -> Result<Option<Vec<u8>>, Error> {
         let mut page = Page { limit, entries: 0, bytes: 0 };
         let mut part = range.clone();
         let mut shards = FIRST_SHARDS.max(limit.entries / SHARD_ENTRIES);
         while part.from < part.to {
             let memory = self.shared.copy_memtables(&part, limit, shards);
-            let visited = self.shared.visit_part(&part, &memory, replacements, &mut page, visit);
+            let visited = self.shared.visit_part(&part, &memory, tables, &mut page, visit);
             if let Some(next) = visited.inspect_err(|error| self.shared.record_corruption(error))? {
                 return Ok(Some(next));
             }
@@ -132,11 +146,11 @@ impl EngineShared {
         &self,
         part: &ScanRange,
         memory: &MemtableCopy,
-        replacements: &Replacements,
+        tables: TablesCursor<'_>,
         page: &mut Page,
         visit: VisitEntry<'_>,
     ) -> Result<Option<Vec<u8>>, Error> {
-        let tables = self.view().cursor_replacing(&part.from, &memory.end, replacements);
+        let tables = tables(&self.view(), &part.from, &memory.end);
         let mut merge = PageMerge { tables: PeekedCursor::begin(tables)?, memory, next: 0 };
         while let Some((key, value)) = merge.current() {
             if page.is_full() {

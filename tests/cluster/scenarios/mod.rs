@@ -81,6 +81,7 @@ pub(crate) mod read_only;
 mod readiness;
 pub(crate) mod rebalance;
 pub(crate) mod receipts;
+mod repair_cost;
 mod replacing_writes;
 pub(crate) mod replication_factor;
 mod restarts;

@@ -1,5 +1,5 @@
 //! The scrub: a slow pass over all stored data, which finds damage that no read has met. Anti-entropy would not find it,
-//! because it compares records and skips their chunks.
+//! because it reads mostly recent records, and skips their chunks.
 //!
 //! A pass first audits the large collections (`compare.rs`), and then verifies the checksums of all SSTables. It only
 //! records what it finds; the node's quarantine monitor has it repaired.

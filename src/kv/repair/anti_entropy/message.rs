@@ -5,6 +5,8 @@
 //! request   1 u8 | diff request
 //! request   2 u8 | step u8 | time u64 | partitions u16 each    response: per partition, 1 if the purge step is done, else 0
 //! request   5 u8 | diff request                           the response ends with a u8: 1 if the member is quarantined
+//! request   6 u8 | diff request                           like 5, for the records with a dot above the purge floor; if the
+//!                                                         response's fence is below that floor, it contains no records
 //! request   3 and 4 u8                                    range hashes: see `repair/range_hash/message.rs`
 //! diff request   partition u16 | purge floor u64 | reaped until u64 | from, prefixed | to, prefixed | count, varint | count x hash u64
 //! diff response  purge floor u64 | fence u64 | next, prefixed; empty at the end of the range
@@ -33,6 +35,8 @@ pub(crate) const MAX_HASHES: usize = 1 << 16;
 pub(crate) struct DiffRequest {
     /// Whether the response should say if the member is quarantined.
     pub(crate) wants_quarantine: bool,
+    /// Whether both sides leave out the records without a dot above the purge floor. Implies `wants_quarantine`.
+    pub(crate) is_incremental: bool,
     pub(crate) partition: PartitionId,
     pub(crate) common: HashBounds,
     pub(crate) range: ScanRange,
@@ -64,9 +68,13 @@ pub(crate) struct DiffRecord<'a> {
 
 impl DiffRequest {
     fn encode(&self) -> Vec<u8> {
-        let DiffRequest { wants_quarantine, partition, common, range, hashes } = self;
+        let DiffRequest { wants_quarantine, is_incremental, partition, common, range, hashes } = self;
         let mut bytes = Vec::with_capacity(64 + range.from.len() + range.to.len() + 8 * hashes.len());
-        bytes.push(if *wants_quarantine { 5 } else { 1 });
+        bytes.push(match (is_incremental, wants_quarantine) {
+            (true, _) => 6,
+            (false, true) => 5,
+            (false, false) => 1,
+        });
         put_u16(&mut bytes, partition.0);
         put_u64(&mut bytes, common.floor.0);
         put_u64(&mut bytes, common.reaped_until_ms);
@@ -77,11 +85,11 @@ impl DiffRequest {
         bytes
     }
 
-    fn decode(bytes: &[u8], wants_quarantine: bool) -> Option<DiffRequest> {
+    fn decode(bytes: &[u8], tag: u8) -> Option<DiffRequest> {
         let mut reader = Reader::new(bytes);
         let question = DiffRequest::read(&mut reader).ok()??;
         reader.end().ok()?;
-        Some(DiffRequest { wants_quarantine, ..question })
+        Some(DiffRequest { wants_quarantine: tag != 1, is_incremental: tag == 6, ..question })
     }
 
     fn read(reader: &mut Reader<'_>) -> Result<Option<DiffRequest>, DecodeError> {
@@ -93,7 +101,7 @@ impl DiffRequest {
             return Ok(None);
         }
         let hashes = (0..count).map(|_| reader.u64()).collect::<Result<_, _>>()?;
-        Ok(Some(DiffRequest { wants_quarantine: false, partition, common, range, hashes }))
+        Ok(Some(DiffRequest { wants_quarantine: false, is_incremental: false, partition, common, range, hashes }))
     }
 }
 
@@ -159,7 +167,7 @@ impl RepairRequest {
             (0, incarnation) => {
                 Some(RepairRequest::Incarnation(Incarnation(u64::from_le_bytes(incarnation.try_into().ok()?))))
             }
-            (tag @ (1 | 5), question) => DiffRequest::decode(question, *tag == 5).map(RepairRequest::Compare),
+            (tag @ (1 | 5 | 6), question) => DiffRequest::decode(question, *tag).map(RepairRequest::Compare),
             (2, purge) => PurgeRequest::decode(purge).map(RepairRequest::Purge),
             (&(range_hash::PARTITIONS_TAG | range_hash::LEAVES_TAG), _) => {
                 range_hash::HashRequest::decode(bytes).map(RepairRequest::Hashes)
@@ -276,6 +284,7 @@ mod tests {
     fn sample_request() -> RepairRequest {
         RepairRequest::Compare(DiffRequest {
             wants_quarantine: false,
+            is_incremental: false,
             partition: PartitionId(0x0102),
             common: HashBounds { floor: Time(3), reaped_until_ms: 4 },
             range: ScanRange { from: b"from".into(), to: b"to".into() },
@@ -286,8 +295,11 @@ mod tests {
     #[test]
     fn requests_and_responses_round_trip() {
         let RepairRequest::Compare(plain) = sample_request() else { panic!("it is one") };
-        let asks_more = RepairRequest::Compare(DiffRequest { wants_quarantine: true, ..plain });
-        for request in [sample_request(), asks_more, RepairRequest::Incarnation(Incarnation(7))] {
+        let asks_more = |is_incremental| {
+            RepairRequest::Compare(DiffRequest { wants_quarantine: true, is_incremental, ..plain.clone() })
+        };
+        for request in [sample_request(), asks_more(false), asks_more(true), RepairRequest::Incarnation(Incarnation(7))]
+        {
             assert_eq!(RepairRequest::decode(&request.encode()), Some(request));
         }
         let entry = [("a", "record"), ("b", "")].map(|(key, record)| DiffRecord {

@@ -457,14 +457,13 @@ impl AntiEntropy {
             let (target, push_only) =
                 ((partition, topology.partition(partition).changed), self.rebalancer.is_outgoing(partition));
             let job = SyncJob::new(&self.parts.replica, target, push_only);
-            let part = queue.range.as_ref().filter(|_| matches!(reason, SyncReason::HashMismatch));
-            queue.job = Some((
-                match part {
-                    Some(part) => job.within(part.range.clone()),
-                    None => job,
-                },
-                reason,
-            ));
+            let job = match (reason, &queue.range) {
+                (SyncReason::HashMismatch, Some(part)) => job.within(part.range.clone()),
+                (SyncReason::DroppedHints(_), _) => job.incremental(&self.parts.replica),
+                (SyncReason::Round(_), _) if !queue.is_full_round() => job.incremental(&self.parts.replica),
+                _ => job,
+            };
+            queue.job = Some((job, reason));
         } else if queue.job.is_none() && queue.is_extra {
             queue.not_before = now + POLL_INTERVAL;
         }

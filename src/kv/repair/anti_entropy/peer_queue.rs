@@ -11,6 +11,9 @@ use crate::repair::anti_entropy::sync_job::SyncJob;
 /// Time from the end of one round to the next.
 const ROUND_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 
+/// One in this many rounds compares the records up to the purge floor too, in case a fault has made them differ.
+const FULL_ROUND_EVERY: u32 = 30;
+
 /// The queue's backoff after one failure, and its maximum after many.
 const BASE_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
@@ -45,6 +48,8 @@ pub(crate) struct PeerQueue {
     pub(crate) deferred: BTreeMap<PartitionId, Duration>,
     /// When the next round starts.
     pub(crate) round_at: Duration,
+    /// The rounds that have ended since the start.
+    rounds: u32,
     pub(crate) not_before: Duration,
     pub(crate) failures: u32,
     /// Whether this is an additional queue for the same member, which runs no rounds.
@@ -80,6 +85,7 @@ impl PeerQueue {
             postponed: BTreeMap::new(),
             deferred: BTreeMap::new(),
             round_at,
+            rounds: 0,
             not_before,
             failures: 0,
             is_extra: false,
@@ -95,8 +101,13 @@ impl PeerQueue {
     /// Ends the round, if one is running or due. The member with the lower number starts the next.
     pub(crate) fn end_round(&mut self, is_lower: bool, now: Duration) {
         self.round_at = if is_lower { now + ROUND_INTERVAL } else { Duration::MAX };
-        self.round = None;
+        (self.round, self.rounds) = (None, self.rounds + 1);
         self.retries.clear();
+    }
+
+    /// Whether the current round leaves out no records.
+    pub(crate) fn is_full_round(&self) -> bool {
+        (self.rounds + 1).is_multiple_of(FULL_ROUND_EVERY)
     }
 
     /// Advances the round past position `position`.

@@ -30,6 +30,8 @@ const MAX_KEY_BYTES: usize = 8 << 20;
 pub(crate) struct RangeDiff {
     partition: PartitionId,
     common: HashBounds,
+    /// Whether the records up to the floor are left out.
+    is_incremental: bool,
     /// The start of the range, and how far the local records have been scanned.
     range: ScanRange,
     /// The end of the partition.
@@ -56,11 +58,30 @@ impl RangeDiff {
     pub(crate) fn new(partition: PartitionId, range: ScanRange, common: HashBounds) -> Self {
         let end = range.to;
         let range = ScanRange { from: range.from.clone(), to: range.from };
-        RangeDiff { partition, common, range, end, hashes: Vec::new(), keys: Vec::new(), ends: Vec::new() }
+        RangeDiff {
+            partition,
+            common,
+            is_incremental: false,
+            range,
+            end,
+            hashes: Vec::new(),
+            keys: Vec::new(),
+            ends: Vec::new(),
+        }
     }
 
     pub(crate) fn common(&self) -> HashBounds {
         self.common
+    }
+
+    pub(crate) fn is_incremental(&self) -> bool {
+        self.is_incremental
+    }
+
+    /// Sets whether the records up to the floor are left out, and repeats the current range.
+    pub(crate) fn set_incremental(&mut self, is_incremental: bool) {
+        self.is_incremental = is_incremental;
+        self.begin_at(self.range.from.clone());
     }
 
     /// Returns the range still to be scanned, or `None` once there are enough hashes for a request.
@@ -88,7 +109,8 @@ impl RangeDiff {
 
     pub(crate) fn request(&self) -> DiffRequest {
         let (range, hashes) = (self.range.clone(), self.hashes.clone());
-        DiffRequest { wants_quarantine: true, partition: self.partition, common: self.common, range, hashes }
+        let RangeDiff { partition, common, is_incremental, .. } = *self;
+        DiffRequest { wants_quarantine: true, is_incremental, partition, common, range, hashes }
     }
 
     /// Returns the number of hashes in the request.

@@ -30,7 +30,7 @@ const SPARE_BYTES: usize = 64 << 10;
 /// How long a request waits for a transaction to release its locks.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum total size of the pages scanned for one response.
-const MAX_SCANNED_BYTES: usize = 32 << 20;
+pub(super) const MAX_SCANNED_BYTES: usize = 32 << 20;
 
 /// Answers anti-entropy requests from this node's replica.
 pub struct AntiEntropyService {
@@ -171,8 +171,9 @@ fn diff_response(
     if from >= to {
         replica.sync_to_disk()?;
     }
-    if bounds.0 > request.common.floor {
-        // Record hashes depend on the purge floor, so the requester must recompute them first.
+    // Record hashes depend on the purge floor, and only a replica that has fenced there is sure to have all records up to it.
+    // The requester sees either reason in the response, and asks again.
+    if bounds.0 > request.common.floor || request.is_incremental && bounds.1 < request.common.floor {
         return Ok(reply.finish(bounds, Some(&request.range.from), &matcher.unknown));
     }
     let whole = replica.partition_range(partition);
@@ -185,20 +186,25 @@ fn diff_response(
         };
         // The elements of collections can fill the response before the page ends.
         let mut first_left_out = None;
-        let next = replica.scan_hashed(&range, (page, request.common), &mut |cell_key, record, hash| {
-            if reply.bytes() >= response_bytes {
-                first_left_out.get_or_insert_with(|| cell_key.to_vec());
-            } else if let Some(cell) = decode_key(cell_key).filter(|_| !matcher.matches(hash)) {
-                bytes.clear();
-                replica.put_for_repair(cell_key, record, &mut bytes);
-                reply.reserve(response_bytes + SPARE_BYTES);
-                reply.push(DiffRecord { database: cell.database, key: cell.key, record: &bytes });
-            }
-        })?;
+        let hashed = replica.scan_hashed(
+            &range,
+            (page, request.common),
+            request.is_incremental,
+            &mut |cell_key, record, hash| {
+                if reply.bytes() >= response_bytes {
+                    first_left_out.get_or_insert_with(|| cell_key.to_vec());
+                } else if let Some(cell) = decode_key(cell_key).filter(|_| !matcher.matches(hash)) {
+                    bytes.clear();
+                    replica.put_for_repair(cell_key, record, &mut bytes);
+                    reply.reserve(response_bytes + SPARE_BYTES);
+                    reply.push(DiffRecord { database: cell.database, key: cell.key, record: &bytes });
+                }
+            },
+        )?;
         scanned += page_bytes;
         // A last, short page is not worth another seek in every SSTable.
         let has_room = reply.bytes() < response_bytes - page_bytes / 2;
-        match first_left_out.or(next) {
+        match first_left_out.or(hashed.next) {
             Some(next) if has_room && scanned < MAX_SCANNED_BYTES => range.from = next,
             next => break next,
         }

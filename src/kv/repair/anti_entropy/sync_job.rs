@@ -10,6 +10,9 @@
 //! close   the member confirms that it has everything on disk
 //! ```
 //!
+//! An *incremental* job leaves out the records up to the purge floor, which a purge round has found on all replicas. It
+//! compares everything as soon as either side is not sure to have them still.
+//!
 //! If the local replica may have gaps, or may have been restored with records that others have deleted and purged, this
 //! node defers to each complete member: a local version up to that member's fence that the member does not know is
 //! dropped.
@@ -30,6 +33,7 @@ use crate::peer::CallContext;
 use crate::repair::anti_entropy::message::{self, DiffRecord, RepairRequest};
 use crate::repair::anti_entropy::missing_collections::{MissingCollection, MissingCollections};
 use crate::repair::anti_entropy::range_diff::{DiffProgress, RangeDiff};
+use crate::repair::anti_entropy::service::MAX_SCANNED_BYTES;
 use crate::repair::pending_requests::{PendingRequests, ResponseWaker};
 use crate::repair::{AntiEntropyStats, RepairTransport};
 use crate::replica::{
@@ -210,6 +214,13 @@ impl SyncJob {
         SyncJob { diff: RangeDiff::new(self.partition, range, self.diff.common()), has_gaps: false, ..self }
     }
 
+    /// Leaves out the records up to the purge floor, as far as that is safe. Call it before the first step.
+    pub(crate) fn incremental(mut self, replica: &Replica) -> Self {
+        let is_complete = !self.has_gaps && replica.is_complete_until(self.partition, self.diff.common().floor);
+        self.diff.set_incremental(is_complete && replica.has_incremental_syncs());
+        self
+    }
+
     /// Whether the member reported that it is quarantined, so that it does not count towards a majority of the
     /// partition's replicas.
     pub(crate) fn peer_quarantined(&self) -> bool {
@@ -246,13 +257,13 @@ impl SyncJob {
         let Some(range) = self.diff.unscanned() else { return Ok(self.request_diff(context, SyncStep::Await)) };
         let limit = ScanLimit { entries: STEP_LIMIT.entries.min(self.diff.room()), ..STEP_LIMIT };
         let (diff, mut bytes) = (&mut self.diff, 0);
-        let common = diff.common();
-        let next = context.replica.scan_hashed(&range, (limit, common), &mut |key, record, hash| {
+        let (common, is_incremental) = (diff.common(), diff.is_incremental());
+        let page = context.replica.scan_hashed(&range, (limit, common), is_incremental, &mut |key, record, hash| {
             diff.add(key, hash);
             bytes += key.len() + record.versions().map(|version| version.payload.len()).sum::<usize>();
         })?;
-        diff.scanned_to(next);
-        Ok(SyncProgress::Busy(bytes))
+        diff.scanned_to(page.next);
+        Ok(SyncProgress::Busy(bytes + page.skipped_bytes))
     }
 
     /// Sends the diff request for the current range, which is empty for the closing request.
@@ -290,6 +301,14 @@ impl SyncJob {
                 if closes {
                     return Ok(SyncProgress::Done);
                 }
+                let common_floor = answer.floor.max(self.diff.common().floor);
+                if self.diff.is_incremental()
+                    && !(answer.fence >= common_floor
+                        && context.replica.is_complete_until(self.partition, common_floor))
+                {
+                    self.diff.set_incremental(false);
+                    return Ok(SyncProgress::Busy(0));
+                }
                 if answer.floor > self.diff.common().floor {
                     self.diff.advance(answer.floor, None);
                     return Ok(SyncProgress::Busy(0));
@@ -297,8 +316,10 @@ impl SyncJob {
                 let (floor, fence, next) = (answer.floor, answer.fence, answer.next.map(<[u8]>::to_vec));
                 let keys = self.diff.keys_to_send(&answer).into_iter().map(|key| (key, PeerRecord::Missing)).collect();
                 let (count, left) = (answer.records().count(), SendState { keys, sent: 0, floor, fence, next });
+                // The local scan paces a full sync. In an incremental one, the member may have far more to read.
+                let has_read_far = self.diff.is_incremental() && count == 0 && left.next.is_some();
                 self.step = SyncStep::Merge(MergeState { frame, merged: 0, count, to_send: left });
-                Ok(SyncProgress::Busy(0))
+                Ok(SyncProgress::Busy(if has_read_far { MAX_SCANNED_BYTES } else { 0 }))
             }
             // One of the two nodes has adopted another topology meanwhile.
             Ok(PeerResponse::Cold { .. }) => Ok(self.on_refusal(context, (RefusalReason::Busy, &[]), closes)),

@@ -12,7 +12,7 @@
 //! ```
 //!
 //! Of two members, the one with the lower number starts the comparison; the other does so only if the difference
-//! persists. Tombstones and values with a TTL do not contribute to the hashes; full anti-entropy rounds compare them.
+//! persists. Tombstones and values with a TTL do not contribute to the hashes; anti-entropy rounds and purge rounds compare them.
 //!
 //! Invariant: two replicas count as in sync up to a time only if every partition was found equal at that time or later.
 

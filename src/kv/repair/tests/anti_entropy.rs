@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use annulus_base::types::Database;
 use annulus_env::worker::Worker;
+use annulus_model::causality::Time;
+use annulus_model::membership::ProtocolLevel;
 use annulus_model::ring::Topology;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -15,6 +17,7 @@ use crate::repair::anti_entropy::sync_job::{SyncContext, SyncJob, SyncProgress};
 use crate::repair::range_hash::tests::TestMember;
 use crate::repair::tests::AWAY;
 use crate::repair::{AntiEntropyStats, ResponseWaker};
+use crate::replica::PurgeStep;
 
 const KEY: &str = "k";
 const MAX_STEPS: usize = 100;
@@ -35,7 +38,7 @@ fn run_job(members: &[TestMember; 2], topology: &Topology, is_interrupted: impl 
         stats: &stats,
     };
     let partition = replica.partition_of(Database(0), KEY.as_bytes());
-    let mut job = SyncJob::new(replica, (partition, topology.partition(partition).changed), false);
+    let mut job = SyncJob::new(replica, (partition, topology.partition(partition).changed), false).incremental(replica);
     for _ in 0..MAX_STEPS {
         let progress = job.work(&context).expect("a sound disk");
         assert_ne!(progress, SyncProgress::Failed);
@@ -71,6 +74,29 @@ fn retried_sync_fsyncs_what_was_sent_before() {
 #[test]
 fn retried_sync_fsyncs_what_was_received_before() {
     assert_retry_fsyncs_the_copy(1);
+}
+
+/// The first member has a record below its floor, which the second does not have. Only a loss of data can cause that.
+#[test]
+fn sync_skips_records_below_the_floor_only_if_both_sides_have_fenced_and_lost_nothing() {
+    for (level, has_fenced, has_lost, transferred) in
+        [(3, true, false, 0), (2, true, false, 1), (3, false, false, 1), (3, true, true, 1)]
+    {
+        let topology = Topology::uniform(2, 2);
+        let members = [1, 2].map(|number| TestMember::new(number, &topology));
+        members[0].put(KEY, 5);
+        for member in &members[..=usize::from(has_fenced)] {
+            let (replica, formats) = (&member.replica, ProtocolLevel(level).formats());
+            replica.ledger().update(|facts| facts.formats = formats).unwrap();
+            let partition = replica.partition_of(Database(0), KEY.as_bytes());
+            replica.purge_step((PurgeStep::Floor, AWAY, Time::from_ms(10)), &[partition]).unwrap();
+        }
+        if has_lost {
+            members[1].replica.mark_restored().unwrap();
+        }
+        assert_eq!(run_job(&members, &topology, || false), transferred, "{level} {has_fenced} {has_lost}");
+        assert_eq!(members[1].has(KEY), transferred > 0);
+    }
 }
 
 #[test]

@@ -145,7 +145,8 @@ fn anti_entropy_skips_chunks() {
     let (source, _) = source_and_empty_target();
     let mut range = source.replica.partition_range(source.replica.partition_of_cell(&cell()));
     let (limits, mut pages) = ((ScanLimit { entries: 10, bytes: 1 << 20 }, HashBounds::default()), 1);
-    while let Some(next) = source.replica.scan_hashed(&range, limits, &mut |_, _, _| ()).expect("readable") {
+    while let Some(next) = source.replica.scan_hashed(&range, limits, false, &mut |_, _, _| ()).expect("readable").next
+    {
         (range.from, pages) = (next, pages + 1);
     }
     assert!(pages <= 2, "{pages} pages");
