@@ -13,12 +13,18 @@ Limit = Callable[[str], contextlib.AbstractContextManager[list[str]]]
 
 
 class LimitedMembers(Members):
-    """Nodes that fsync before they reply. `limit` creates the cgroup for a name, and `binary` is another build."""
+    """Nodes that fsync before they reply, unless `flags` name another durability. `limit` creates the cgroup for a name, and `binary` is another build."""
 
     def __init__(self, directory: pathlib.Path, count: int, flags: Sequence[str], limit: Limit | None, binary: pathlib.Path | None) -> None:
         self.limit, self.binary, self.groups = limit, binary, contextlib.ExitStack()
+        durability, flags = "sync", list(flags)
+        # A node refuses a flag that it gets twice.
+        if "--durability" in flags:
+            place = flags.index("--durability")
+            durability = flags[place + 1]
+            del flags[place : place + 2]
         with self.groups:
-            super().__init__(directory, count, "sync", list(flags))
+            super().__init__(directory, count, durability, flags)
             self.groups = self.groups.pop_all()
 
     def add(self) -> trios.AnnulusNode:
