@@ -13,11 +13,16 @@ use crate::peer::{Options, RequestClass};
 use crate::thresholds::Threshold;
 use crate::wire::Frame;
 
+/// A connection whose peer awaits responses is active far more often, so the rest of a longer gap is a pause.
+const MAX_ACTIVE_GAP: Duration = Duration::from_millis(300);
+
 /// A request that has not started.
 pub(super) struct Arrival {
     pub(super) frame: Frame,
     pub(super) class: RequestClass,
     pub(super) time: Instant,
+    /// [`Admission::active_time`] at that time.
+    pub(super) active_time: Duration,
 }
 
 impl Arrival {
@@ -54,6 +59,8 @@ pub(super) struct Admission {
     /// A large request counts as this fraction of its size, so that a few of them do not make all others wait.
     large_divisor: usize,
     classes: [ClassState; RequestClass::COUNT],
+    active_time: Duration,
+    last_turn: Instant,
 }
 
 impl Admission {
@@ -65,7 +72,20 @@ impl Admission {
             max_backlog_bytes: limit(options.backlog_bytes),
             large_divisor: options.large_serving_factor(),
             classes: Default::default(),
+            active_time: Duration::ZERO,
+            last_turn: Instant::now(),
         }
+    }
+
+    /// Call it whenever the connection's task runs.
+    pub(super) fn begin_turn(&mut self) {
+        let now = Instant::now();
+        self.active_time += (now - std::mem::replace(&mut self.last_turn, now)).min(MAX_ACTIVE_GAP);
+    }
+
+    /// A clock that nearly stands still while this node is paused or the peer is silent.
+    pub(super) fn active_time(&self) -> Duration {
+        self.active_time
     }
 
     fn has_room(&self, state: &ClassState) -> bool {

@@ -141,6 +141,7 @@ impl<'a> InboundLink<'a> {
     }
 
     fn poll_link(&mut self, context: &mut Context<'_>) -> Poll<LinkError> {
+        self.admission.begin_turn();
         loop {
             if let Poll::Ready(broken) = self.receive(context) {
                 return Poll::Ready(broken);
@@ -221,7 +222,7 @@ impl<'a> InboundLink<'a> {
         }
         Stats::add(&self.stats.requests, 1);
         let class = self.service.classify(&frame);
-        let arrival = Arrival { frame, class, time: self.last_received };
+        let arrival = Arrival { frame, class, time: self.last_received, active_time: self.admission.active_time() };
         if self.admission.may_start(class) {
             return self.start_request(arrival, context);
         }
@@ -268,10 +269,11 @@ impl<'a> InboundLink<'a> {
 
     fn start_request(&mut self, arrival: Arrival, context: &mut Context<'_>) {
         let deadline = arrival.deadline();
+        let queued = self.admission.active_time().saturating_sub(arrival.active_time);
         let Arrival { frame, class, .. } = arrival;
         let FrameHeader { kind, request, .. } = frame.header;
         let bytes = frame.body.len();
-        let mut future = self.service.serve(IncomingRequest { from: self.from, deadline, frame });
+        let mut future = self.service.serve(IncomingRequest { from: self.from, deadline, queued, frame });
         // Most reads complete at once and need no tracking.
         if kind == MessageKind::Read
             && let Poll::Ready(response) = future.as_mut().poll(context)

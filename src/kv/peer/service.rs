@@ -2,6 +2,7 @@
 
 use std::future::Future;
 use std::pin::Pin;
+use std::time::Duration;
 
 use annulus_base::types::Epoch;
 use annulus_model::causality::Time;
@@ -17,6 +18,8 @@ pub struct IncomingRequest {
     pub from: RemoteNode,
     /// When the sender gives up, estimated as the arrival time plus the time left in the header.
     pub deadline: Instant,
+    /// How long it has waited for earlier requests of its class, without pauses of this node.
+    pub queued: Duration,
     /// The request, to be decoded with [`crate::wire::PeerRequest::decode`].
     pub frame: Frame,
 }

@@ -191,10 +191,9 @@ impl ForwardedService {
     ) -> PeerMessage {
         let progress = CommandProgress::start_if_awaited(&request.frame.header);
         let sender = self.sender(request, is_shared);
-        let is_txn = is_txn(commands);
-        let execution = pin!(self.execute(commands, self.deadline(request, is_txn), sender, progress.clone()));
+        let execution = pin!(self.execute(commands, self.deadline(request), sender, progress.clone()));
         // A transaction may take any time, and its sender looks out for a hung disk.
-        let watched = progress.filter(|_| !is_txn).zip(self.services.coordinator.cluster());
+        let watched = progress.filter(|_| !is_txn(commands)).zip(self.services.coordinator.cluster());
         let Some((progress, cluster)) = watched else { return execution.await };
         progress.watch(cluster.options().timeout, execution).await.unwrap_or_else(|| {
             let mut items = Items::new(MessageKind::ForwardAnswer);
@@ -278,7 +277,7 @@ impl ForwardedService {
     /// When the sender gives up. The message carries the time that was left when it was sent, but that is counted from when it is
     /// read, and it may have waited in a buffer while this node or the network hung. Only its send time reveals that, so its age is
     /// subtracted, unless clock skew could explain the age.
-    fn deadline(&self, request: &IncomingRequest, is_txn: bool) -> Instant {
+    fn deadline(&self, request: &IncomingRequest) -> Instant {
         let Some(cluster) = self.services.coordinator.cluster() else { return request.deadline };
         // A sender may wait for much longer, but only for what has begun.
         let deadline = request.deadline.min(Instant::now() + cluster.options().timeout + TIMEOUT_MARGIN);
@@ -290,14 +289,8 @@ impl ForwardedService {
         let skew = cluster.options().max_skew;
         let now = self.services.coordinator.replica().clock().hlc_now();
         let age = Duration::from_millis(now.wall_ms().saturating_sub(sent.wall_ms()));
-        // A transaction may queue behind others for any time. If its sender gives up, it has the attempt fenced.
-        let time_left = Duration::from_millis(request.frame.header.time_left_ms.into());
-        let queued = (Instant::now() + time_left).saturating_duration_since(request.deadline);
-        let age = if is_txn && !self.services.is_below_level(ProtocolLevel::NUMBERED_ATTEMPTS) {
-            age.saturating_sub(queued)
-        } else {
-            age
-        };
+        // A sender without a fixed deadline has not given up while this node was answering it and working off earlier commands.
+        let age = age.saturating_sub(request.queued);
         let deadline = if age > skew { deadline.checked_sub(age) } else { Some(deadline) };
         deadline.unwrap_or_else(Instant::now)
     }

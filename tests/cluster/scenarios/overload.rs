@@ -59,3 +59,23 @@ fn transactions_that_queue_for_longer_than_the_timeout_all_run_once() {
     );
     assert!(time > 3 * SECOND, "the queue was short: {time:?}");
 }
+
+/// The connection serves four of them at a time, and each takes a round trip.
+#[test]
+fn forwarded_commands_wait_for_their_turn_without_a_timeout() {
+    let limit = Threshold::ServedBytes.least();
+    Threshold::ServedBytes.set(limit);
+    let mut trio = Trio::found(6804);
+    trio.world.advance(10 * SECOND);
+    let tag = find_key(&mut trio, |list| list[0] == 1);
+    trio.ask(0, &format!("INCR {tag}"));
+    (0..3).for_each(|node| trio.inject(Fault::Delay(node, (node + 1) % 3, 60)));
+    let (begun, value) = (trio.world.elapsed(), "x".repeat(limit / 4));
+    let pending = Vec::from_iter((0..140).map(|client| trio.send(0, &format!("APPEND {tag}{client} {value}"))));
+    let replies = Vec::from_iter(pending.iter().map(|pending| trio.await_reply(pending).unwrap()));
+    let time = trio.world.elapsed() - begun;
+    drop(trio);
+    Threshold::ServedBytes.set(Threshold::ServedBytes.production());
+    assert_eq!(replies.iter().find(|reply| is_error(reply)), None);
+    assert!(time > 3 * SECOND, "the queue was short: {time:?}");
+}
