@@ -39,8 +39,9 @@ pub const TIMEOUT_MARGIN: Duration = Duration::from_millis(250);
 /// The longest that the reply of a member with signs of life is awaited.
 pub(super) const LONGEST_WAIT: Duration = Duration::from_secs(24 * 3600);
 
-/// How often the member whose reply takes long is checked.
-const LIVENESS_POLL: Duration = Duration::from_millis(50);
+/// The least and the most time between two checks of a member whose reply takes long.
+const MIN_LIVENESS_POLL: Duration = Duration::from_millis(20);
+const MAX_LIVENESS_POLL: Duration = Duration::from_millis(500);
 
 /// Pause before retrying members that did not execute the command.
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
@@ -623,17 +624,17 @@ async fn await_while_alive(
             return answer;
         }
         let pace = cluster.members().pace(node);
-        let hangs = match hang_timeout {
-            Some(hang_timeout) => {
-                pace.is_unresponsive() && pace.ping_overdue >= hang_timeout || cluster.has_slow_disk(node)
-            }
+        let limit = match hang_timeout {
+            Some(hang_timeout) => hang_timeout.max(pace.liveness_timeout()),
             // A short stall must not end the wait for a command that has already run for long.
-            None => pace.ping_overdue >= cluster.options().timeout / 2,
+            None => cluster.options().timeout / 2,
         };
-        if hangs {
+        if pace.ping_overdue >= limit || hang_timeout.is_some() && cluster.has_slow_disk(node) {
             return Err(CallError::TimedOut);
         }
-        next_check = Instant::now() + LIVENESS_POLL;
+        // It cannot count as hung any sooner, and under overload thousands of commands wait here.
+        next_check =
+            Instant::now() + limit.saturating_sub(pace.ping_overdue).clamp(MIN_LIVENESS_POLL, MAX_LIVENESS_POLL);
     }
 }
 
