@@ -12,6 +12,7 @@ mod conformance;
 mod path_error;
 pub mod sim;
 mod syscall;
+mod urgent;
 
 // Deprecated name of the released API.
 #[doc(hidden)]
@@ -20,6 +21,8 @@ pub use sim as memory;
 pub mod os;
 pub mod tls;
 pub mod worker;
+
+pub use urgent::spawn_urgent;
 
 use std::future::{Future, poll_fn};
 use std::io;

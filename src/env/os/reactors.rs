@@ -4,6 +4,9 @@
 //!
 //! Measured: without pipelining, multi-threaded tokio uses 25-50 % more CPU time per command.
 
+use std::future::{pending, poll_fn};
+use std::pin::pin;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread::JoinHandle;
@@ -15,6 +18,7 @@ use tokio::task::LocalSet;
 
 use crate::os::platform::native::{cores, process_cpu_time, thread_cpu_time, thread_id};
 use crate::os::pool::spawn;
+use crate::urgent::URGENT_TASKS;
 use crate::{Effort, MakeReactor, Reactors};
 
 /// Placeholder for a thread id until the thread has stored it.
@@ -64,7 +68,18 @@ impl Reactors for OsReactors {
             let runtime =
                 Builder::new_current_thread().enable_all().build().expect("failed to create the async runtime");
             let local = LocalSet::new();
-            runtime.block_on(local.run_until(async move { make().await }));
+            let urgent = Rc::new(LocalSet::new());
+            URGENT_TASKS.set(Rc::downgrade(&urgent));
+            // The outer set polls this future before each few dozen of its own tasks.
+            runtime.block_on(local.run_until(async {
+                let mut urgent = pin!(urgent.run_until(pending::<()>()));
+                let mut main = make();
+                poll_fn(|context| {
+                    let _never_ready = urgent.as_mut().poll(context);
+                    main.as_mut().poll(context)
+                })
+                .await;
+            }));
         });
         self.threads.lock().push(thread);
     }
@@ -86,11 +101,32 @@ impl Reactors for OsReactors {
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
     use std::rc::Rc;
     use std::sync::mpsc;
 
     use super::OsReactors;
     use crate::Reactors;
+
+    #[test]
+    fn urgent_task_does_not_wait_for_all_that_are_ready() {
+        let reactors = OsReactors::named("test", 1);
+        let (send, receive) = mpsc::channel();
+        let make = move || -> crate::LocalFuture {
+            Box::pin(async move {
+                let done = Rc::new(Cell::new(0));
+                let start = |done: Rc<Cell<usize>>| tokio::task::spawn_local(async move { done.set(done.get() + 1) });
+                let tasks = Vec::from_iter((0..5000).map(|_| start(Rc::clone(&done))));
+                crate::spawn_urgent(async move { send.send(done.get()).unwrap() });
+                for task in tasks {
+                    task.await.unwrap();
+                }
+            })
+        };
+        reactors.run(0, Box::new(make));
+        reactors.join();
+        assert!(receive.recv().unwrap() < 200);
+    }
 
     #[test]
     fn every_reactor_runs_its_local_tasks_on_its_own_thread() {

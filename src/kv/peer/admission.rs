@@ -16,6 +16,9 @@ use crate::wire::Frame;
 /// A connection whose peer awaits responses is active far more often, so the rest of a longer gap is a pause.
 const MAX_ACTIVE_GAP: Duration = Duration::from_millis(300);
 
+/// The messages of forwarded commands that start in one turn. More would keep pings unanswered for too long.
+const COMMANDS_PER_TURN: usize = 64;
+
 /// A request that has not started.
 pub(super) struct Arrival {
     pub(super) frame: Frame,
@@ -49,6 +52,8 @@ struct ClassState {
     running_bytes: usize,
     backlog: VecDeque<Arrival>,
     backlog_bytes: usize,
+    /// How many more may start in this turn of the connection's task, if that is limited.
+    starts_left: Option<usize>,
 }
 
 /// The requests of one connection that are in progress or wait to start.
@@ -81,6 +86,12 @@ impl Admission {
     pub(super) fn begin_turn(&mut self) {
         let now = Instant::now();
         self.active_time += (now - std::mem::replace(&mut self.last_turn, now)).min(MAX_ACTIVE_GAP);
+        self.classes[RequestClass::Command as usize].starts_left = Some(COMMANDS_PER_TURN);
+    }
+
+    /// Whether requests may be waiting only for the next turn.
+    pub(super) fn needs_turn(&self) -> bool {
+        self.classes.iter().any(|state| state.starts_left == Some(0) && !state.backlog.is_empty())
     }
 
     /// A clock that nearly stands still while this node is paused or the peer is silent.
@@ -89,7 +100,7 @@ impl Admission {
     }
 
     fn has_room(&self, state: &ClassState) -> bool {
-        state.running < self.max_requests && state.running_bytes < self.max_bytes
+        state.running < self.max_requests && state.running_bytes < self.max_bytes && state.starts_left != Some(0)
     }
 
     /// Whether a new request of `class` need not wait.
@@ -136,6 +147,7 @@ impl Admission {
     pub(super) fn acquire(&mut self, class: RequestClass, bytes: usize) -> Permit {
         let bytes = if bytes > Threshold::LargeBodyBytes.get() { bytes / self.large_divisor } else { bytes };
         let state = &mut self.classes[class as usize];
+        state.starts_left = state.starts_left.map(|left| left.saturating_sub(1));
         state.running += 1;
         state.running_bytes += bytes;
         Permit { class, bytes }
@@ -145,5 +157,31 @@ impl Admission {
         let state = &mut self.classes[permit.class as usize];
         state.running -= 1;
         state.running_bytes -= permit.bytes;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::{Admission, COMMANDS_PER_TURN, MAX_ACTIVE_GAP};
+    use crate::peer::{Options, RequestClass};
+
+    #[test]
+    fn a_turn_starts_few_commands_and_counts_little_of_a_pause() {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
+        runtime.block_on(async {
+            let mut admission = Admission::new(&Options::default(), false);
+            for turn in 0..3 {
+                admission.begin_turn();
+                assert_eq!(admission.active_time(), turn * MAX_ACTIVE_GAP);
+                for _ in 0..COMMANDS_PER_TURN {
+                    assert!(admission.may_start(RequestClass::Command));
+                    admission.acquire(RequestClass::Command, 1);
+                }
+                assert!(!admission.may_start(RequestClass::Command) && admission.may_start(RequestClass::Replica));
+                tokio::time::sleep(Duration::from_secs(5)).await;
+            }
+        });
     }
 }

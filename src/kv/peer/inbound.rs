@@ -158,6 +158,9 @@ impl<'a> InboundLink<'a> {
                 // There is room again, and input that arrived meanwhile causes no second wakeup.
                 continue;
             }
+            if self.admission.needs_turn() {
+                resume_later(context);
+            }
             let timeout = self.idle_timeout * self.idle_factor();
             if self.timer.deadline() < self.last_received + timeout {
                 let next = self.last_received + timeout;

@@ -11,7 +11,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use annulus_env::{Listener as _, Unattached};
+use annulus_env::{Listener as _, Unattached, spawn_urgent};
 use annulus_kv::coordinator::MemberService;
 use annulus_kv::peer::{
     AcceptorState, IncomingRequest, PeerAcceptor, PeerService, RemoteNode, RequestClass, ResponseFuture,
@@ -100,10 +100,11 @@ impl PeerReactor {
             match job {
                 Job::Connection(connection, counted) => {
                     let served = Box::pin(Rc::clone(&acceptor).serve_until(connection, stopping.clone()));
-                    serving.spawn_local(async move {
+                    // Behind thousands of clients, its pongs would come so late that peers take this node for hung.
+                    spawn_urgent(serving.track_future(async move {
                         served.await;
                         drop(counted);
-                    });
+                    }));
                 }
                 Job::Request(request, sender) => {
                     serving.spawn_local(Rc::clone(&service).serve_moved(request, sender));
