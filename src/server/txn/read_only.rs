@@ -24,6 +24,8 @@ use crate::session::SessionSettings;
 const MAX_ATTEMPTS: usize = 8;
 /// How often one command runs again with chunks from disk.
 const MAX_FETCHES: usize = 8;
+/// A pipeline with more bytes of records is split.
+const MAX_PIPELINE_BYTES: usize = 16 << 20;
 /// A script that needs longer goes to an executor, which gives it a thread.
 const SCRIPT_TIME: Duration = Duration::from_millis(20);
 /// After this long, other connections get a turn before the next command.
@@ -64,7 +66,10 @@ impl<'a> ExecContext<'a> {
             Err(ReadSnapshotError::TooLarge) if txn.on_failure() == OnFailure::Split => {
                 txn.refuse(self, &COMMAND_TOO_LARGE, FailureCause::TooLarge)
             }
-            Err(ReadSnapshotError::TooLarge | ReadSnapshotError::NeedsLocks) => {
+            Err(ReadSnapshotError::TooManyValues) if txn.on_failure() != OnFailure::Reply => {
+                txn.refuse(self, &COMMAND_TOO_LARGE, FailureCause::TooLarge)
+            }
+            Err(ReadSnapshotError::TooLarge | ReadSnapshotError::TooManyValues | ReadSnapshotError::NeedsLocks) => {
                 reader.snapshot.count_fallback();
                 return None;
             }
@@ -96,6 +101,9 @@ impl<'a> ExecContext<'a> {
         let services = self.services;
         let mut snapshot = ReadSnapshot::new(&services.coordinator, txn.levels.read, &with_values)?;
         snapshot.add_without_values(&without_values);
+        if txn.on_failure() == OnFailure::Split {
+            snapshot.limit_records(MAX_PIPELINE_BYTES);
+        }
         Some(snapshot)
     }
 

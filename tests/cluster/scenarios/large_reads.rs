@@ -182,9 +182,12 @@ fn mget_of_more_than_a_transaction_holds_runs_in_parts() {
     let copies = (cluster.world.network.sent_bytes() - before) / (COUNT * PAGE_BYTES);
     let values = format!("${PAGE_BYTES}\r\n{}\r\n", "x".repeat(PAGE_BYTES)).repeat(COUNT);
     assert!(reply == format!("*{}\r\n{values}$-1\r\n", COUNT + 1), "{reply:.200}");
-    assert!(copies < 7, "each value was sent {copies} times");
+    assert!(copies < 4, "each value was sent {copies} times");
     assert_eq!(statistic(&mut cluster, 1, "commands_in_parts"), 1);
     assert_eq!(statistic(&mut cluster, 1, "total_error_replies"), 0);
+    assert_eq!(cluster.ask(1, &format!("MGET{}", pages(30))).matches('$').count(), 30);
+    assert_eq!(statistic(&mut cluster, 1, "commands_in_parts"), 1, "a smaller one is atomic");
+    assert_eq!(coordinator_counter(&mut cluster, 1, "read_only_fallbacks"), 0, "neither has held up an executor");
 }
 
 #[test]

@@ -24,7 +24,7 @@ pub(super) struct CellRead {
     fence: Option<Time>,
     /// Whether any of its operations needs the value. Otherwise the result may be an outline.
     pub(super) needs_value: bool,
-    /// The size of the values that an outline has left out, once a replica has sent one.
+    /// The size of the whole record, once a replica has sent an outline of it.
     pub(super) outlined_bytes: Option<usize>,
     /// The size of the largest record for which its round has reserved memory.
     pub(super) reserved_bytes: usize,
@@ -235,7 +235,7 @@ impl CellRead {
         value_bytes: usize,
     ) -> QuorumAction {
         let ReadProtocol::Read(read) = &mut self.protocol else { return self.on_failure(node) };
-        self.outlined_bytes = self.outlined_bytes.max(Some(value_bytes));
+        self.outlined_bytes = self.outlined_bytes.max(Some(response.record.as_bytes().len() + value_bytes));
         if !self.needs_value {
             read.accept_outline();
         }

@@ -3,10 +3,12 @@
 //! A replica sends a large value only if the round has reserved memory for it. Otherwise it sends an outline with the value's
 //! size, and is asked again once there is a reservation.
 
+use annulus_model::causality::Record;
 use annulus_model::membership::ProtocolLevel;
 
 use crate::coordinator::replicated::quorum_read::CellRead;
 use crate::coordinator::replicated::read_round::ReadRound;
+use crate::replica::Failure;
 use crate::thresholds::Threshold;
 use crate::wire::ReadExtent;
 
@@ -60,23 +62,42 @@ impl ReadRound<'_, '_> {
         false
     }
 
-    /// The size of the largest value that the local replica copies for `read`.
-    pub(super) fn local_limit(read: &CellRead) -> usize {
-        if read.needs_value || read.outlined_bytes.is_some() { usize::MAX } else { Threshold::UnneededValueBytes.get() }
+    /// The size of the largest value that `read` takes now, if there is a limit.
+    fn value_limit(&self, read: &CellRead) -> Option<usize> {
+        if read.outlined_bytes.is_some() {
+            None
+        } else if read.needs_value {
+            self.memory.reserves.then(|| self.batch.reserved_value_bytes().max(Threshold::UnreservedAnswerBytes.get()))
+        } else {
+            Some(Threshold::UnneededValueBytes.get())
+        }
+    }
+
+    /// Like [`ReadRound::read_locally`], with a reservation before a large value is copied. Returns `None` if there is none.
+    pub(super) async fn read_reserved(&mut self, job: usize) -> Option<Result<(Record, usize), Failure>> {
+        let mut limit = self.value_limit(&self.reads[job]).unwrap_or(usize::MAX);
+        loop {
+            let (record, outlined_bytes) = match self.read_locally(job, limit).await {
+                Ok(found) => found,
+                Err(failure) => return Some(Err(failure)),
+            };
+            let missing_bytes = if self.reads[job].needs_value { outlined_bytes } else { 0 };
+            if !self.reserve(job, record.as_bytes().len() + missing_bytes) {
+                return None;
+            }
+            if missing_bytes == 0 {
+                return Some(Ok((record, outlined_bytes)));
+            }
+            limit = usize::MAX;
+        }
     }
 
     /// How much of the record of `read` another replica is asked for.
     pub(super) fn record_extent(&self, read: &CellRead) -> ReadExtent {
         if !self.wants_header(read) {
-            ReadExtent::Record
-        } else if read.outlined_bytes.is_some() || self.cluster.level() < ProtocolLevel::LIMITED_READS {
-            ReadExtent::Header
-        } else if !read.needs_value {
-            ReadExtent::Limited(Threshold::UnneededValueBytes.get())
-        } else if self.memory.reserves {
-            ReadExtent::Limited(self.batch.reserved_value_bytes().max(Threshold::UnreservedAnswerBytes.get()))
-        } else {
-            ReadExtent::Header
+            return ReadExtent::Record;
         }
+        let limit = self.value_limit(read).filter(|_| self.cluster.level() >= ProtocolLevel::LIMITED_READS);
+        limit.map_or(ReadExtent::Header, ReadExtent::Limited)
     }
 }

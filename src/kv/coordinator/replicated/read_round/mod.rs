@@ -364,12 +364,7 @@ impl ReadRound<'_, '_> {
 
     /// Answers a read from the local replica.
     async fn answer_locally(&mut self, job: usize) -> QuorumAction {
-        let record = self.read_locally(job, Self::local_limit(&self.reads[job])).await;
-        if let Ok((record, _)) = &record
-            && !self.reserve(job, record.as_bytes().len())
-        {
-            return QuorumAction::Wait;
-        }
+        let Some(record) = self.read_reserved(job).await else { return QuorumAction::Wait };
         let replica = &self.coordinator.replica;
         let partition = replica.partition_of_cell(&self.cell);
         if let Some(recorder) = &self.recorder {

@@ -29,11 +29,11 @@ use crate::coordinator::replicated::SegmentRun;
 use crate::coordinator::replicated::quorum_read::QuorumResult;
 use crate::coordinator::replicated::segment::{LocalOp, OpPlan};
 use crate::coordinator::{Batch, ConsistencyLevels, Coordinator, NoMemory};
-use crate::replica::{Action, Failure, GRACE_MS, Moment, Replica, has_unconfirmed_expiry};
+use crate::replica::{Action, Failure, GRACE_MS, MAX_TXN_BYTES, Moment, Replica, has_unconfirmed_expiry};
 use crate::thresholds::Threshold;
 
-/// Maximum memory for the keys and records of a snapshot.
-const MAX_BYTES: usize = 16 << 20;
+/// Maximum memory for the keys of a snapshot.
+const MAX_KEY_BYTES: usize = 16 << 20;
 /// Keys that fail this many validations change too often to be read without locks.
 const MAX_VALIDATIONS: usize = 2;
 
@@ -44,6 +44,8 @@ pub enum ReadSnapshotError {
     NeedsLocks,
     /// It needs too much memory, or would keep other clients waiting.
     TooLarge,
+    /// It needs more values than an executor would read either.
+    TooManyValues,
     /// A key cannot be read at the requested level.
     Failed(Failure),
 }
@@ -126,6 +128,7 @@ pub struct ReadSnapshot<'a> {
     cells: Vec<u8>,
     /// In the replication encoding, without the elements of large collections.
     records: Vec<u8>,
+    max_record_bytes: usize,
     scratch: Vec<u8>,
     loader: CellLoader<'a>,
     /// The local position that must be durable before the records are revealed.
@@ -160,6 +163,7 @@ impl<'a> ReadSnapshot<'a> {
             indexes: HashMap::with_capacity_and_hasher(capacity, FixedState::default()),
             cells: Vec::new(),
             records: Vec::new(),
+            max_record_bytes: MAX_TXN_BYTES,
             scratch: Vec::new(),
             loader: CellLoader::new(coordinator),
             position: Lsn(0),
@@ -183,6 +187,11 @@ impl<'a> ReadSnapshot<'a> {
                 break;
             }
         }
+    }
+
+    /// Lowers the limit on the size of the records, which is that of a transaction.
+    pub fn limit_records(&mut self, bytes: usize) {
+        self.max_record_bytes = bytes;
     }
 
     /// Whether commands have used keys that [`ReadSnapshot::read`] has not read yet. They have seen them as absent.
@@ -225,7 +234,7 @@ impl<'a> ReadSnapshot<'a> {
     /// Drops all records, and waits for enough memory, given that those up to the first unread one take `bytes`.
     async fn await_memory(&mut self, batch: &mut Batch, bytes: usize) -> Result<(), NoMemory> {
         let read_keys = 1 + self.keys.iter().filter(|key| key.state != KeyState::Unread || key.record.len > 0).count();
-        let expected_bytes = (bytes / read_keys).saturating_mul(self.keys.len()).min(MAX_BYTES);
+        let expected_bytes = (bytes / read_keys).saturating_mul(self.keys.len()).min(self.max_record_bytes);
         batch.set_missing_values(Some(expected_bytes.max(bytes)));
         self.forget_records();
         self.records.shrink_to_fit();
@@ -284,8 +293,8 @@ impl<'a> ReadSnapshot<'a> {
             self.error = Some(ReadSnapshotError::NeedsLocks);
             return None;
         }
-        if let Err(error) = self.check_room(name.len()) {
-            self.error = Some(error);
+        if size_of_val(&self.keys[..]) + self.cells.len() + name.len() > MAX_KEY_BYTES {
+            self.error = Some(ReadSnapshotError::TooLarge);
             return None;
         }
         Replica::encode_cell((database, name), &mut self.scratch);
@@ -323,9 +332,14 @@ impl<'a> ReadSnapshot<'a> {
         }
     }
 
-    fn check_room(&self, more_bytes: usize) -> Result<(), ReadSnapshotError> {
-        let bytes = size_of_val(&self.keys[..]) + self.cells.len() + self.records.len();
-        if bytes + more_bytes > MAX_BYTES { Err(ReadSnapshotError::TooLarge) } else { Ok(()) }
+    /// Checks that a further record of `bytes` may follow at offset `start`.
+    fn check_record_room(&self, start: usize, bytes: usize) -> Result<(), ReadSnapshotError> {
+        if start + bytes <= self.max_record_bytes {
+            return Ok(());
+        }
+        // The records of keys that have changed take room twice.
+        let current_bytes = bytes + self.keys.iter().map(|key| key.record.len as usize).sum::<usize>();
+        Err(if current_bytes > MAX_TXN_BYTES { ReadSnapshotError::TooManyValues } else { ReadSnapshotError::TooLarge })
     }
 
     fn deadline(&self) -> Instant {
@@ -401,8 +415,9 @@ impl<'a> ReadSnapshot<'a> {
             changes.last = *index;
             changes.has_writes |= state != KeyState::Expired || record.view().winner(self.time.own_ms()).is_some();
             key.digest = digest;
-            key.record = Span::new(self.records.len(), record.as_bytes().len());
-            self.check_room(record.as_bytes().len())?;
+            key.record = Span::default();
+            self.check_record_room(self.records.len(), record.as_bytes().len())?;
+            self.keys[*index].record = Span::new(self.records.len(), record.as_bytes().len());
             self.records.extend_from_slice(record.as_bytes());
         }
         self.position = self.position.max(run.batch.position());

@@ -65,11 +65,9 @@ impl ReadSnapshot<'_> {
         self.forget_records();
         for index in 0..self.keys.len() {
             let start = self.records.len();
-            let Some(digest) = self.read_locally(index).await? else { return Ok(()) };
-            self.check_room(0)?;
-            if !batch.reserve_values(self.coordinator.client_memory(), self.records.len()) {
-                batch.set_missing_values(Some(self.records.len()));
-                return Err(Failure::from(NoMemory).into());
+            let Some(digest) = self.copy_locally(index, batch).await? else { return Ok(()) };
+            if start / Threshold::SegmentReadBytes.get() != self.records.len() / Threshold::SegmentReadBytes.get() {
+                yield_now().await;
             }
             self.cluster.record_read();
             let key = &mut self.keys[index];
@@ -83,6 +81,30 @@ impl ReadSnapshot<'_> {
         self.time = self.coordinator.replica.clock().txn_time();
         self.mark_expired();
         self.validate_locally().await
+    }
+
+    /// Appends a key's local record to `records`, with a reservation before a large value is copied. Returns its digest, or
+    /// `None` if it is unreadable.
+    async fn copy_locally(&mut self, index: usize, batch: &mut Batch) -> Result<Option<CellDigest>, ReadSnapshotError> {
+        let start = self.records.len();
+        let needs_value = self.keys[index].needs_value;
+        let mut limit =
+            if needs_value { Threshold::UnreservedAnswerBytes } else { Threshold::UnneededValueBytes }.get();
+        loop {
+            let Some((digest, outlined_bytes)) = self.read_locally(index, Some(limit)).await? else { return Ok(None) };
+            let missing_bytes = if needs_value { outlined_bytes } else { 0 };
+            let bytes = self.records.len() + missing_bytes;
+            self.check_record_room(start, bytes - start)?;
+            if !batch.reserve_values(self.coordinator.client_memory(), bytes) {
+                batch.set_missing_values(Some(bytes));
+                return Err(Failure::from(NoMemory).into());
+            }
+            if missing_bytes == 0 {
+                return Ok(Some(digest));
+            }
+            self.records.truncate(start);
+            limit = usize::MAX;
+        }
     }
 
     /// Asks the nearest quorum of each key that has been read whether it is unchanged.
@@ -163,9 +185,9 @@ impl ReadSnapshot<'_> {
             if state != KeyState::Read || awaited_peers > 0 {
                 continue;
             }
-            let local = if awaits_local { self.read_locally(index).await? } else { None };
+            let local = if awaits_local { self.read_locally(index, None).await? } else { None };
             let key = &mut self.keys[index];
-            if !awaits_local || local.is_some_and(|digest| key.is_unchanged(&digest)) {
+            if !awaits_local || local.is_some_and(|(digest, _)| key.is_unchanged(&digest)) {
                 key.state = KeyState::Valid;
             }
         }
@@ -173,9 +195,13 @@ impl ReadSnapshot<'_> {
         Ok(())
     }
 
-    /// Returns the digest of a key's local record once no transaction has locked it, or `None` if it is unreadable. Appends the
-    /// record of an unread key to `records`.
-    async fn read_locally(&mut self, index: usize) -> Result<Option<CellDigest>, ReadSnapshotError> {
+    /// Returns the digest of a key's local record once no transaction has locked it, or `None` if it is unreadable. With a
+    /// `limit`, appends the record to `records` without the values above that, and also returns their size.
+    async fn read_locally(
+        &mut self,
+        index: usize,
+        limit: Option<usize>,
+    ) -> Result<Option<(CellDigest, usize)>, ReadSnapshotError> {
         if (index + 1).is_multiple_of(KEYS_PER_YIELD) {
             yield_now().await;
         }
@@ -193,13 +219,10 @@ impl ReadSnapshot<'_> {
         }
         let upcoming = || Vec::from_iter(keys[index..].iter().take(FETCH_KEYS).map(|key| key.cell.of(cells).to_vec()));
         let records = &mut self.records;
-        let mut digest = None;
+        let mut found = None;
         let mut visit = |record: &RecordView<'_>| {
-            digest = Some(CellDigest::from_record(record, coordinator.replica.gc().floor(key.partition), Time::ZERO));
-            if key.state == KeyState::Unread {
-                let limit = if key.needs_value { usize::MAX } else { Threshold::UnneededValueBytes.get() };
-                put_limited(record, limit, records);
-            }
+            let digest = CellDigest::from_record(record, coordinator.replica.gc().floor(key.partition), Time::ZERO);
+            found = Some((digest, limit.map_or(0, |limit| put_limited(record, limit, records))));
         };
         let Ok(position) = self.loader.read(cell, &upcoming, &mut visit).await else { return Ok(None) };
         self.position = self.position.max(position);
@@ -208,6 +231,6 @@ impl ReadSnapshot<'_> {
         if let Some(blockers) = coordinator.blockers(cell) {
             Box::pin(coordinator.await_release(blockers, self.deadline())).await?;
         }
-        Ok(digest)
+        Ok(found)
     }
 }
