@@ -8,11 +8,13 @@ use annulus_base::codec::put_item;
 use annulus_base::types::{Lsn, NodeNumber, Span};
 use annulus_model::causality::Time;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use tokio::task::yield_now;
 use tokio::time::{Instant, timeout_at};
 
-use crate::coordinator::{Batch, Cluster, Coordinator};
+use crate::coordinator::{Batch, Cluster, Coordinator, PendingResponse};
 use crate::peer::CallContext;
 use crate::replica::{Answer, Failure, Operand, Outcome, WriteTraces};
+use crate::thresholds::Threshold;
 use crate::wire::{self, BODY_LIMIT, PeerMessage, topic};
 
 /// What one transaction publishes when it commits.
@@ -29,34 +31,71 @@ pub struct TxnMessages {
 
 type DeliverFn = Box<dyn Fn(&[u8]) + Send + Sync>;
 
+/// What a request takes of a window beside its bytes, so that a window of short ones fits into a peer's queue too.
+const REQUEST_BYTES: usize = 256;
+
+/// Messages that are sent without a wait. All those of a large transaction would overflow the queues to other members.
+struct Window {
+    context: CallContext,
+    bytes: usize,
+    /// A member serves these requests in order, so its last answer confirms all.
+    last_answers: BTreeMap<NodeNumber, PendingResponse>,
+}
+
+impl Window {
+    fn new(context: CallContext) -> Window {
+        Window { context, bytes: 0, last_answers: BTreeMap::new() }
+    }
+
+    fn send(&mut self, cluster: &Cluster, request: &[u8]) {
+        self.bytes += request.len() + REQUEST_BYTES;
+        if request.len() >= BODY_LIMIT {
+            return;
+        }
+        let message = PeerMessage::cold(topic::BROADCAST, request);
+        for node in reachable_peers(cluster) {
+            match cluster.members().request(node, &message, &self.context) {
+                Ok(answer) => drop(self.last_answers.insert(node, answer)),
+                Err(error) => tracing::debug!(%error, node = node.0, "dropped a pub/sub message for another node"),
+            }
+        }
+    }
+
+    /// Waits for the responsive members, except for `slow_nodes`, and adds to those the ones that do not answer in time.
+    async fn await_answers(self, cluster: &Cluster, slow_nodes: &mut Vec<NodeNumber>) {
+        for (node, answer) in self.last_answers {
+            let is_awaited = cluster.is_responsive(node) && !slow_nodes.contains(&node);
+            if is_awaited && !matches!(timeout_at(self.context.deadline, answer).await, Ok(Ok(_))) {
+                slow_nodes.push(node);
+            }
+        }
+    }
+}
+
 impl Coordinator {
     /// Delivers the messages of `transactions` on all members, in order, and waits until the responsive ones have them.
     pub async fn publish(&self, transactions: Vec<TxnMessages>) {
         let Some(cluster) = self.cluster().filter(|_| !transactions.is_empty()) else { return };
-        let terms = self.broadcast_terms(cluster);
-        // A member serves these requests in order, so its last answer confirms all.
-        let mut last_answers = BTreeMap::new();
+        let mut messages = Vec::with_capacity(transactions.len());
         for TxnMessages { requests, deliver, events, hold } in transactions {
             self.replica.changes().append_events(&events);
             drop(hold);
-            requests.iter().for_each(|request| deliver(request));
-            for request in requests.iter().filter(|request| request.len() < BODY_LIMIT) {
-                let message = PeerMessage::cold(topic::BROADCAST, request);
-                for node in reachable_peers(cluster) {
-                    match cluster.members().request(node, &message, &terms) {
-                        Ok(answer) => drop(last_answers.insert(node, answer)),
-                        Err(error) => {
-                            tracing::debug!(%error, node = node.0, "dropped a pub/sub message for another node")
-                        }
-                    }
+            messages.push((requests, deliver));
+        }
+        let mut window = Window::new(self.broadcast_terms(cluster));
+        let mut slow_nodes = Vec::new();
+        for (requests, deliver) in messages {
+            for request in requests {
+                if window.bytes >= Threshold::FrameBytes.get() {
+                    window.await_answers(cluster, &mut slow_nodes).await;
+                    yield_now().await;
+                    window = Window::new(self.broadcast_terms(cluster));
                 }
+                deliver(&request);
+                window.send(cluster, &request);
             }
         }
-        for (node, answer) in last_answers {
-            if cluster.is_responsive(node) {
-                drop(timeout_at(terms.deadline, answer).await);
-            }
-        }
+        window.await_answers(cluster, &mut slow_nodes).await;
     }
 
     /// Sends `read` to all other members. The outcome is a list with one item per answer.

@@ -61,6 +61,19 @@ fn messages_reach_subscribers_on_all_nodes_in_order() {
     assert!(heard.iter().all(|heard| trio.world.events.count("listener", heard) == 1), "{}", trio.world.events.text());
 }
 
+#[test]
+fn transaction_publishes_more_messages_than_a_queue_to_a_peer_holds() {
+    let mut trio = Trio::found(92);
+    for (name, node) in [("first", 1), ("second", 2)] {
+        trio.world.add_host(name, move |host| subscriber(host, node));
+        trio.world.advance_until(Duration::from_secs(5), |events| events.count(name, "listens") == 1);
+    }
+    let script = "for i = 1, 20000 do redis.call('publish', 'news', 'x') end return 1";
+    assert_eq!(trio.ask(0, &format!("EVAL \"{script}\" 1 k")), ":1\r\n");
+    trio.world.advance(Duration::from_secs(1));
+    assert_eq!(["first", "second"].map(|name| trio.world.events.count(name, "heard $1 x ")), [20_000; 2]);
+}
+
 /// Publishes in a transaction that watches a key with the channel's name.
 async fn publish_in_watched_txn(host: Host) {
     let mut stream = connect(&host, 1).await;
