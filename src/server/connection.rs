@@ -31,6 +31,7 @@ use crate::server::buffer_budget::{BufferAdmission, BufferBudget, BufferShare};
 use crate::server::buffer_pool::{BufferPool, BufferSet, READ_BYTES};
 use crate::server::forward::ForwardBatcher;
 use crate::server::pause_detector::PauseDetector;
+use crate::server::pipeline::crowding::BatchRoom;
 use crate::server::pipeline::group::RunLimits;
 use crate::server::pipeline::sampling::KeySampler;
 use crate::server::scripts::ScriptRuntime;
@@ -239,11 +240,15 @@ impl Connection {
             if self.reactor.buffers.is_full() && self.pending_login.is_none() {
                 Box::pin(self.wait_for_budget(&mut work)).await?;
             }
+            let mut room = BatchRoom::full();
+            if self.reactor.buffers.memory.is_crowded() && self.pending_login.is_none() {
+                room = Box::pin(self.await_batch_room(&mut work)).await?;
+            }
             if self.is_fence_due() {
                 Box::pin(self.check_fence(&mut work)).await?;
             }
             // The box reuses the allocation that the previous connection just freed, so it is already in the CPU cache.
-            let executed = Box::pin(self.execute_next(&mut work)).await?;
+            let executed = Box::pin(self.execute_next(&mut work, room)).await?;
             self.session.client.end_execution();
             self.session.release_unused_memory();
             if let Some(executed) = executed {

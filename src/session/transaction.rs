@@ -29,6 +29,12 @@ impl CommandQueue {
         self.ends.len()
     }
 
+    /// Number of arguments of all commands.
+    #[must_use]
+    pub(crate) fn argument_count(&self) -> usize {
+        self.spans.len()
+    }
+
     /// Copies a command to the end of the queue. Returns `false` if the queue would exceed `MAX_QUEUE_BYTES`.
     #[must_use]
     pub(crate) fn push(&mut self, args: Args<'_>) -> bool {

@@ -84,7 +84,7 @@ topics! {
             &[],
             "Memory reserved for transactions, scripts, subscriptions and client names."
         );
-        MEMORY_WAITS = counter("annulus_memory_waits_total", &[], "Reads of large values that waited for memory.");
+        MEMORY_WAITS = counter("annulus_memory_waits_total", &[], "Requests for large values or many keys that waited for memory.");
         MEMORY_REFUSALS = counter("annulus_memory_refusals_total", &[], "Requests refused for lack of memory.");
         RECEIVED_BYTES = counter("annulus_received_bytes_total", &[], "Bytes received from clients.");
         LONG_COMMANDS = counter(

@@ -6,6 +6,8 @@
 //! | [`ReadClass::Long`] | buffers and such reads take less than three quarters of the limit | it waits, in order of arrival |
 //! | [`ReadClass::Short`] | such reads take less than half of the limit, and buffers less than all | likewise |
 //! | [`ReadClass::Forwarded`] | such reads take less than half of the limit | likewise |
+//! | [`MemoryUse::Batch`] | such batches take less than the limit | it runs in short parts, or waits |
+//! | [`MemoryUse::ShortBatch`] | likewise | it runs in parts that need no reservation, or waits as a long one |
 //! | [`MemoryUse::Session`] | sessions and transactions fit into twice the limit | it is refused |
 //! | [`MemoryUse::Txn`] | the other sessions and transactions take less than three times the limit | it is refused |
 //!
@@ -59,6 +61,10 @@ pub enum ReadClass {
 pub enum MemoryUse {
     /// The records and values that a read or an update copies on their way to its reply.
     Read(ReadClass),
+    /// The state of each command and key of a batch while that runs.
+    Batch,
+    /// The same for a short batch while there is no room for others, which may be waiting for a lock.
+    ShortBatch,
     /// What a connection keeps between its commands, such as its name and subscriptions.
     Session,
     /// The replies and messages of a transaction, or the Lua memory of a script.
@@ -70,7 +76,7 @@ pub enum MemoryUse {
 pub struct ClientMemoryStats {
     /// Bytes of sessions and transactions.
     pub state_bytes: u64,
-    /// How often a read has waited.
+    /// How often a request has waited.
     pub waits: u64,
     /// How often a request has got [`NoMemory`].
     pub refusals: u64,
@@ -81,15 +87,17 @@ pub struct ClientMemoryStats {
 pub struct ClientMemory {
     limit: usize,
     buffer_bytes: AtomicUsize,
-    reads: [ReadQueue; 3],
+    reads: [WaitQueue; 3],
+    batches: WaitQueue,
+    short_batch_bytes: AtomicUsize,
     state_bytes: AtomicUsize,
     waits: AtomicU64,
     refusals: AtomicU64,
 }
 
-/// The reads of one class.
+/// The reads of one class, or the batches.
 #[derive(Debug, Default)]
-struct ReadQueue {
+struct WaitQueue {
     /// The sum of their reservations.
     bytes: AtomicUsize,
     /// The number of those that wait.
@@ -100,7 +108,7 @@ struct ReadQueue {
     released: Notify,
 }
 
-impl ReadQueue {
+impl WaitQueue {
     fn bytes(&self) -> usize {
         self.bytes.load(Ordering::SeqCst)
     }
@@ -145,6 +153,35 @@ impl ClientMemory {
         self.buffer_bytes() + read_bytes >= self.limit - self.limit / 4
     }
 
+    /// Whether a batch that needs a reservation has to wait.
+    #[inline]
+    #[must_use]
+    pub fn is_crowded(&self) -> bool {
+        self.batches.has_waiters() || !self.has_room_for_batch()
+    }
+
+    /// Waits, in order of arrival, until there is room for a batch. The caller must have no reservation, and makes that for
+    /// its batch before it waits again.
+    pub async fn await_room_for_batch(&self) {
+        self.waits.fetch_add(1, Ordering::Relaxed);
+        let _waiter = Waiter::new(&self.batches);
+        let _turn = self.batches.last_admission.lock().await;
+        while !self.has_room_for_batch() {
+            self.batches.released.notified().await;
+        }
+    }
+
+    #[inline]
+    fn has_room_for_batch(&self) -> bool {
+        self.batches.bytes() < self.limit
+    }
+
+    /// Whether a [`MemoryUse::ShortBatch`] may start.
+    #[must_use]
+    pub fn has_room_for_short_batch(&self) -> bool {
+        self.short_batch_bytes.load(Ordering::SeqCst) < self.limit
+    }
+
     /// Records that the buffers of a connection have changed their size.
     #[inline]
     pub fn resize_buffers(&self, before: usize, after: usize) {
@@ -168,7 +205,7 @@ impl ClientMemory {
     }
 
     #[inline]
-    fn queue(&self, class: ReadClass) -> &ReadQueue {
+    fn queue(&self, class: ReadClass) -> &WaitQueue {
         &self.reads[class as usize]
     }
 
@@ -223,10 +260,10 @@ impl ClientMemory {
 }
 
 /// Counts a waiting read until it is dropped.
-struct Waiter<'a>(&'a ReadQueue);
+struct Waiter<'a>(&'a WaitQueue);
 
 impl<'a> Waiter<'a> {
-    fn new(queue: &'a ReadQueue) -> Waiter<'a> {
+    fn new(queue: &'a WaitQueue) -> Waiter<'a> {
         queue.waiting.fetch_add(1, Ordering::SeqCst);
         Waiter(queue)
     }
@@ -268,7 +305,9 @@ impl Reservation {
             MemoryUse::Read(class) if !self.may_read_now(class, bytes) => return Err(NoMemory),
             MemoryUse::Session if (others() + bytes).div_ceil(2) > memory.limit => return Err(memory.refuse()),
             MemoryUse::Txn if others() / 3 >= memory.limit => return Err(memory.refuse()),
-            MemoryUse::Read(_) | MemoryUse::Session | MemoryUse::Txn => self.grow(bytes),
+            MemoryUse::Read(_) | MemoryUse::Batch | MemoryUse::ShortBatch | MemoryUse::Session | MemoryUse::Txn => {
+                self.grow(bytes)
+            }
         }
         Ok(())
     }
@@ -283,9 +322,7 @@ impl Reservation {
         if bytes < self.bytes {
             self.counter().fetch_sub(self.bytes - bytes, Ordering::SeqCst);
             self.bytes = bytes;
-            if let MemoryUse::Read(class) = self.purpose {
-                self.memory.queue(class).wake();
-            }
+            self.queue().into_iter().for_each(WaitQueue::wake);
         }
     }
 
@@ -306,9 +343,18 @@ impl Reservation {
     }
 
     fn counter(&self) -> &AtomicUsize {
+        match self.queue() {
+            Some(queue) => &queue.bytes,
+            None if self.purpose == MemoryUse::ShortBatch => &self.memory.short_batch_bytes,
+            None => &self.memory.state_bytes,
+        }
+    }
+
+    fn queue(&self) -> Option<&WaitQueue> {
         match self.purpose {
-            MemoryUse::Read(class) => &self.memory.queue(class).bytes,
-            MemoryUse::Session | MemoryUse::Txn => &self.memory.state_bytes,
+            MemoryUse::Read(class) => Some(self.memory.queue(class)),
+            MemoryUse::Batch => Some(&self.memory.batches),
+            MemoryUse::ShortBatch | MemoryUse::Session | MemoryUse::Txn => None,
         }
     }
 }

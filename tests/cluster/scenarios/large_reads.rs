@@ -1,4 +1,4 @@
-//! Reads of large values: what they send between nodes, and the memory that many of them take at once.
+//! Reads of large values and of many keys: what they send between nodes, and the memory that many of them take at once.
 
 use allocation_counter::measure;
 use annulus_kv::coordinator::ClientMemoryStats;
@@ -6,6 +6,7 @@ use annulus_kv::coordinator::ClientMemoryStats;
 use crate::scenarios::anti_entropy::coordinator_counter;
 use crate::scenarios::key_locks_cluster::{MS, SECOND, preference_list};
 use crate::scenarios::ordering::statistic;
+use crate::sim::client::PendingReply;
 use crate::sim::cluster::{Cluster, Overrides};
 use crate::sim::cluster_shape::SETTLE_TIME;
 use crate::sim::faults::{Fault, node_name};
@@ -138,6 +139,36 @@ fn concurrent_requests_keep_few_large_records_in_memory() {
             }
         }
     }
+}
+
+#[test]
+fn many_clients_execute_few_keys_at_once() {
+    let gets = String::from_iter((0..200).map(|key| format!("\nEXISTS k{key}")));
+    let keys = String::from_iter((0..300).map(|key| format!(" k{key}")));
+    let requests = [
+        (format!("CONSISTENCY READ LOCAL_QUORUM{gets}"), ":0\r\n".repeat(200)),
+        (format!("EXISTS{keys}"), ":0\r\n".to_owned()),
+        (format!("MULTI{gets}\nEXEC"), ":0\r\n".repeat(200)),
+    ];
+    let mut cluster = with_pages(5, SMALL_BUDGET, 0, 0);
+    for (request, reply) in &requests {
+        let peak = measure(|| check_all(&mut cluster, &[(0, &request[..]); 300], reply)).bytes_max as usize;
+        assert!(peak < 70 * MB, "{request:.40}: {} MB", peak / MB);
+    }
+}
+
+#[test]
+fn large_commands_behind_a_lock_leave_room_for_short_ones() {
+    let mut cluster = with_pages(3, SMALL_BUDGET, 0, 0);
+    (0..3).for_each(|node| cluster.world.machine(node_name(node)).cpu().set_script_time(SECOND));
+    cluster.send(1, "EVAL \"for i = 1, 400000 do end return redis.call('incr', KEYS[1])\" 1 locked");
+    cluster.world.advance(200 * MS);
+    let stuck = Vec::from_iter((0..20).map(|_| cluster.send(0, &format!("EXISTS locked{}", pages(1100)))));
+    cluster.world.advance(100 * MS);
+    assert_eq!(cluster.ask(0, &format!("EXISTS{}", pages(50))), ":0\r\n");
+    let waits = memory_stats(&mut cluster)[0].waits;
+    assert!(waits > 0 && !stuck.iter().any(PendingReply::is_finished), "{waits} waits");
+    stuck.iter().for_each(|pending| assert_eq!(cluster.await_reply(pending).unwrap(), ":1\r\n"));
 }
 
 #[test]

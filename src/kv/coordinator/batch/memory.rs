@@ -30,6 +30,7 @@ const SHORT_READ_DIVISOR: usize = 64;
 pub struct BatchMemory {
     read: Option<Reservation>,
     txn: Option<Reservation>,
+    commands: Option<Reservation>,
     /// The size of the reservation that the next operation has to wait for, or zero.
     missing_bytes: usize,
 }
@@ -39,13 +40,14 @@ impl BatchMemory {
     /// reservation only keeps a waiting read from going ahead as if it were the only one.
     pub fn shrink_read(&mut self) {
         self.read.iter_mut().for_each(|read| read.shrink_to(1));
+        self.commands = None;
     }
 
     /// Whether there is no reservation.
     #[inline]
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.read.is_none() && self.txn.is_none()
+        self.read.is_none() && self.txn.is_none() && self.commands.is_none()
     }
 
     /// Lets waiting reads go ahead.
@@ -113,6 +115,11 @@ impl Batch {
     #[inline]
     pub fn set_memory(&mut self, memory: BatchMemory) {
         self.memory = memory;
+    }
+
+    /// Reserves `bytes` for the state of its commands, which have been admitted already.
+    pub fn reserve_for_commands(&mut self, memory: &Arc<ClientMemory>, purpose: MemoryUse, bytes: usize) {
+        self.memory.commands.get_or_insert_with(|| Reservation::new(memory, purpose)).grow(bytes);
     }
 
     /// Reserves `bytes` in total for the replies and messages of the running transaction.

@@ -1,0 +1,111 @@
+//! Bounds the commands and keys that all connections execute at once. Each takes far more memory while it runs than its
+//! request does, so the budget for buffers does not bound them.
+//!
+//! While the node is crowded, a pipeline goes on in short batches, and if those have no room either, in batches that need no
+//! reservation. Only a command or a `MULTI` block with more arguments than such a batch waits.
+
+use std::time::Duration;
+
+use annulus_kv::coordinator::{FREE_BYTES, MemoryUse};
+use annulus_kv::thresholds::Threshold;
+use tokio::time::Instant;
+
+use crate::command::CommandFlags;
+use crate::server::buffer_pool::BufferSet;
+use crate::server::connection::{Connection, ConnectionClosed};
+use crate::server::pipeline::Gathered;
+use crate::session::CommandQueue;
+
+/// What a running command takes for each of its arguments on a standalone node.
+const LOCAL_ARGUMENT_BYTES: usize = 128;
+/// The same in a cluster, where each key has a quorum read.
+const CLUSTER_ARGUMENT_BYTES: usize = 1 << 10;
+/// A batch reserves at most this fraction of the limit. The keys of a larger command take turns.
+const LARGEST_BATCH_DIVISOR: usize = 8;
+/// A short batch takes at most this fraction of the limit.
+const SHORT_BATCH_DIVISOR: usize = 128;
+/// After a shorter wait, the end of the input is that of a client which has only closed its sending side.
+const LONG_WAIT: Duration = Duration::from_secs(1);
+
+/// How large the next batch of a connection may be.
+#[derive(Clone, Copy)]
+pub(in crate::server) struct BatchRoom {
+    pub(super) max_commands: usize,
+    /// What it reserves memory as, if at all.
+    purpose: Option<MemoryUse>,
+}
+
+impl BatchRoom {
+    /// That on a node which is not crowded.
+    #[inline]
+    pub(in crate::server) fn full() -> BatchRoom {
+        BatchRoom { max_commands: Threshold::BatchCommands.get(), purpose: Some(MemoryUse::Batch) }
+    }
+}
+
+impl Connection {
+    /// Returns the room for the next batch on a crowded node. Waits if that is too little for one command.
+    pub(in crate::server) async fn await_batch_room(
+        &mut self,
+        work: &mut BufferSet,
+    ) -> Result<BatchRoom, ConnectionClosed> {
+        drop(work.batch.take_memory());
+        let memory = self.reactor.services.coordinator.client_memory();
+        let purpose = memory.has_room_for_short_batch().then_some(MemoryUse::ShortBatch);
+        let max_bytes = purpose.map_or(0, |_| memory.limit() / SHORT_BATCH_DIVISOR).max(FREE_BYTES);
+        if let Some(max_commands) = self.count_fitting_commands(work, max_bytes) {
+            return Ok(BatchRoom { max_commands, purpose });
+        }
+        let begun = Instant::now();
+        self.reactor.services.coordinator.client_memory().await_room_for_batch().await;
+        self.time_slice.end();
+        // A client that has given up meanwhile may have repeated its request elsewhere.
+        if self.session.client.is_closing() || begun.elapsed() >= LONG_WAIT && self.is_closed(work).await {
+            return Err(ConnectionClosed);
+        }
+        Ok(BatchRoom::full())
+    }
+
+    /// The number of the next commands and `MULTI` blocks that take at most `max_bytes`, or `None` if the first takes more.
+    fn count_fitting_commands(&mut self, work: &mut BufferSet, max_bytes: usize) -> Option<usize> {
+        let mut arguments = 0;
+        let mut count = 0;
+        let mut is_in_block = false;
+        for index in 0.. {
+            let Some(request) = self.peek_request(work, index) else { break };
+            let is_exec = request.has(CommandFlags::RUNS_QUEUE);
+            arguments += request.spans.len() + if is_exec { self.queued_arguments() } else { 0 };
+            if arguments * self.argument_bytes() > max_bytes {
+                return (count > 0).then_some(count);
+            }
+            is_in_block = request.is_multi() || is_in_block && !is_exec;
+            count += usize::from(!is_in_block);
+        }
+        Some(count.max(1))
+    }
+
+    /// Reserves memory for the requests that have been gathered, and for those that have been scanned with them.
+    #[inline]
+    pub(super) fn reserve_for_commands(&self, work: &mut BufferSet, gathered: &Gathered, room: BatchRoom) {
+        let (first_span, queued) = match gathered {
+            Gathered::Nothing | Gathered::Held | Gathered::Wait(..) => return,
+            Gathered::Batch => (work.entries.first().map_or(0, |entry| entry.spans.start), 0),
+            Gathered::Atomic(_, spans) => (spans.start, self.queued_arguments()),
+            Gathered::Run(run) => (run.requests.first().map_or(0, |request| request.spans.start), 0),
+        };
+        let bytes = (work.spans.len() - first_span + queued) * self.argument_bytes();
+        if let Some(purpose) = room.purpose.filter(|_| bytes > FREE_BYTES) {
+            let memory = self.reactor.services.coordinator.client_memory();
+            work.batch.reserve_for_commands(memory, purpose, bytes.min(memory.limit() / LARGEST_BATCH_DIVISOR));
+        }
+    }
+
+    fn queued_arguments(&self) -> usize {
+        self.session.queue.as_ref().map_or(0, CommandQueue::argument_count)
+    }
+
+    #[inline]
+    fn argument_bytes(&self) -> usize {
+        if self.reactor.services.coordinator.is_standalone() { LOCAL_ARGUMENT_BYTES } else { CLUSTER_ARGUMENT_BYTES }
+    }
+}
