@@ -116,7 +116,7 @@ thresholds! {
     /// A batch that holds more bytes is processed on the pool.
     LargeOverlayBytes: 16, 1 << 20;
     /// Processing more keys without a pause would block a reactor for so long that other nodes take this one for dead.
-    ShortTxnKeys: 1, 16_384;
+    ShortTxnKeys: 1, 8192;
     /// The keys that one message locks. They take a small part of a request timeout.
     LockedKeysPerMessage: 1, 32_768;
     /// The strings in one message of grants, or of those that they have omitted.
@@ -145,6 +145,8 @@ thresholds! {
     ShortChangedChunks: 1, 4096;
     /// A delta that removes more elements is long. One that adds elements is bounded by a client's arguments.
     ShortRemovedElements: 1, 4096;
+    /// So is one with more edits, each of which may rewrite a chunk.
+    ShortDeltaEdits: 1, 2048;
     /// A delta that has started again more often than this for chunks on disk is long. One edit needs no more.
     MergeFetches: 0, 6;
     /// Larger records of deltas are not merged, to avoid copying their edits again.

@@ -121,10 +121,15 @@ async fn take_turn(
     })
 }
 
-/// Runs the commands on the reactor, and lets its other tasks run between groups of scripts.
+/// Runs the commands on the reactor, and lets its other tasks run between groups of scripts. Gives up once they have read or
+/// written so much that they are long.
 async fn run_in_slices(exec: &mut ExecContext<'_>, txn: &Txn<'_>, turn: &mut TxnTurn) -> Result<TxnOutcome, Abort> {
     let mut result = Ok(TxnOutcome::Done);
+    let max_bytes = turn.held_bytes() + Threshold::ShortTxnBytes.get();
     for (index, commands) in txn.commands.chunks(COMMANDS_PER_SLICE).enumerate() {
+        if turn.held_bytes() > max_bytes {
+            return Err(Abort::Long);
+        }
         if index > 0 && !txn.scripts.is_out_of_time() && commands.iter().any(ParsedCommand::is_script) {
             tokio::task::yield_now().await;
             txn.scripts.set_time_left(TxnScope::Locking(None).limits().script_time);

@@ -55,6 +55,22 @@ fn replicas_apply_many_changes_of_a_cold_hash_in_one_pass() {
 }
 
 #[test]
+fn many_small_changes_of_a_large_hash_are_long() {
+    const FIELDS: usize = 2500;
+    let (mut cluster, executor) = found(3, &[]);
+    let fill = repeat(FIELDS, "redis.call('hset', KEYS[1], i, string.rep('x', 2000))", &["users"]);
+    assert_eq!(cluster.ask(executor, &fill), ":1\r\n");
+    let before = statistic(&mut cluster, executor, "coordinated_txn_long");
+    let changes = String::from_iter((1..=FIELDS).map(|field| format!("HSET users {field} new\n")));
+    let replies = cluster.ask(executor, &format!("MULTI\n{changes}INCR version\nEXEC"));
+    assert!(replies.ends_with(":0\r\n:1\r\n"));
+    assert_eq!(statistic(&mut cluster, executor, "coordinated_txn_long") - before, 1);
+    for node in cluster.nodes() {
+        assert_eq!(cluster.ask_at(node, "ALL", &format!("HGET users {FIELDS}")), "$3\r\nnew\r\n");
+    }
+}
+
+#[test]
 fn script_that_pops_a_remote_queue_runs_a_logarithmic_number_of_times() {
     let (mut cluster, executor) = found(5, &[]);
     let queue = find_key(&mut cluster, |list| !list.contains(&executor));

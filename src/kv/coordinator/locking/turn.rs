@@ -37,6 +37,12 @@ impl TxnTurn {
         batch.assigned_us = Some(self.first_us..self.first_us);
     }
 
+    /// Bytes of records and chunks that its batch has in memory.
+    #[must_use]
+    pub fn held_bytes(&self) -> usize {
+        self.overlay.bytes()
+    }
+
     /// Returns the outcome of a request about whole databases, or `None` if the attempt has to run again.
     fn run_global(
         &mut self,

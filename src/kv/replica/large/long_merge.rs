@@ -19,7 +19,7 @@ use crate::replica::large::blocking::BlockingCells;
 use crate::replica::large::chunk_store::ChunkStore;
 use crate::replica::large::delta::{Delta, DeltaBase, is_delta, is_large};
 use crate::replica::large::edit_log::EditStep;
-use crate::replica::large::merge::finish_edits;
+use crate::replica::large::merge::{decode_edits, finish_edits};
 use crate::replica::large::rewrite::Rewrite;
 use crate::replica::large::write::ChunkCell;
 use crate::replica::{LargeStore, Replica};
@@ -67,7 +67,9 @@ fn is_long_delta(delta: &Delta<'_>, mine: &RecordView<'_>) -> bool {
         DeltaBase::Version(dot) => {
             let count =
                 mine.versions().find(|own| own.dot == dot).and_then(|base| large_count(base.kind, base.payload));
+            let max_edits = Threshold::ShortDeltaEdits.get();
             count > Some(delta.count.saturating_add(Threshold::ShortRemovedElements.get()))
+                || delta.edits.len() > max_edits && decode_edits(delta.edits).nth(max_edits).is_some()
         }
     }
 }
