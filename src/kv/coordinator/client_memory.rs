@@ -6,6 +6,7 @@
 //! | [`ReadClass::Long`] | buffers and such reads take less than three quarters of the limit | it waits, in order of arrival |
 //! | [`ReadClass::Short`] | such reads take less than half of the limit, and buffers less than all | likewise |
 //! | [`ReadClass::Forwarded`] | such reads take less than half of the limit | likewise |
+//! | [`ReadClass::ShortForwarded`] | such reads take less than a quarter of the limit | likewise |
 //! | [`MemoryUse::Batch`] | such batches take less than the limit | it runs in short parts, or waits |
 //! | [`MemoryUse::ShortBatch`] | likewise | it runs in parts that need no reservation, or waits as a long one |
 //! | [`MemoryUse::Session`] | sessions and transactions fit into twice the limit | it is refused |
@@ -19,6 +20,7 @@
 //! Invariant: nodes cannot deadlock on each other's reservations. A client's request may wait for a forwarded command, which
 //! has its own class and is not forwarded again. Replicas and executors wait for none.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -26,13 +28,14 @@ use std::time::Duration;
 use tokio::sync::{Mutex, Notify};
 use tokio::time::{Instant, timeout_at};
 
+use crate::coordinator::CommandProgress;
 use crate::replica::Failure;
 use crate::thresholds::Threshold;
 
 /// Each use may take this much without being counted.
 pub const FREE_BYTES: usize = 32 << 10;
 /// Waiting reads fail once none has been admitted for this long.
-const MAX_STALL: Duration = Duration::from_secs(10);
+pub(super) const MAX_STALL: Duration = Duration::from_secs(10);
 
 /// A request has got no memory, and has had no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -52,7 +55,9 @@ pub enum ReadClass {
     Short,
     /// The others of this node's clients.
     Long,
-    /// Those of commands that other nodes have forwarded.
+    /// Like `Short`, for commands that other nodes have forwarded.
+    ShortForwarded,
+    /// Like `Long`, for those commands.
     Forwarded,
 }
 
@@ -71,6 +76,14 @@ pub enum MemoryUse {
     Txn,
 }
 
+/// How long a read waits for its reservation.
+#[derive(Clone, Copy)]
+pub(super) enum WaitLimit<'a> {
+    Until(Instant),
+    /// Until its queue has admitted nobody for this long. Admissions count as the command's progress.
+    Stall(Duration, Option<&'a CommandProgress>),
+}
+
 /// The figures of a [`ClientMemory`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ClientMemoryStats {
@@ -87,7 +100,7 @@ pub struct ClientMemoryStats {
 pub struct ClientMemory {
     limit: usize,
     buffer_bytes: AtomicUsize,
-    reads: [WaitQueue; 3],
+    reads: [WaitQueue; 4],
     batches: WaitQueue,
     short_batch_bytes: AtomicUsize,
     state_bytes: AtomicUsize,
@@ -103,7 +116,8 @@ struct WaitQueue {
     /// The number of those that wait.
     waiting: AtomicUsize,
     /// They wait for this lock, in order of arrival.
-    last_admission: Mutex<Option<Instant>>,
+    turn: Mutex<()>,
+    last_admission: parking_lot::Mutex<Option<Instant>>,
     /// Wakes the first of them.
     released: Notify,
 }
@@ -165,7 +179,7 @@ impl ClientMemory {
     pub async fn await_room_for_batch(&self) {
         self.waits.fetch_add(1, Ordering::Relaxed);
         let _waiter = Waiter::new(&self.batches);
-        let _turn = self.batches.last_admission.lock().await;
+        let _turn = self.batches.turn.lock().await;
         while !self.has_room_for_batch() {
             self.batches.released.notified().await;
         }
@@ -217,6 +231,7 @@ impl ClientMemory {
         match class {
             ReadClass::Short => others < self.limit / 2 && buffers < self.limit || is_only_one,
             ReadClass::Long => others + buffers < self.limit - self.limit / 4 || is_only_one,
+            ReadClass::ShortForwarded => others < self.limit / 4,
             ReadClass::Forwarded => others < self.limit / 2,
         }
     }
@@ -226,12 +241,12 @@ impl ClientMemory {
         NoMemory
     }
 
-    /// Waits for a reservation of `bytes` for reading, until `deadline` at most.
+    /// Waits for a reservation of `bytes` for reading.
     pub(super) async fn await_read(
         self: &Arc<Self>,
         class: ReadClass,
         bytes: usize,
-        deadline: Option<Instant>,
+        limit: WaitLimit<'_>,
     ) -> Result<Reservation, NoMemory> {
         let mut reservation = Reservation::new(self, MemoryUse::Read(class));
         if reservation.try_grow(bytes).is_ok() {
@@ -240,22 +255,30 @@ impl ClientMemory {
         self.waits.fetch_add(1, Ordering::Relaxed);
         let queue = self.queue(class);
         let _waiter = Waiter::new(queue);
-        let arrived = Instant::now();
-        let admission = async {
-            let mut last_admission = queue.last_admission.lock().await;
-            let stalled_at = last_admission.map_or(arrived, |last| last.max(arrived)) + MAX_STALL;
+        let mut admission = pin!(async move {
+            let _turn = queue.turn.lock().await;
             while !self.has_room_to_read(class, 0) {
-                timeout_at(stalled_at, queue.released.notified()).await.ok()?;
+                queue.released.notified().await;
             }
-            *last_admission = Some(Instant::now());
+            *queue.last_admission.lock() = Some(Instant::now());
             reservation.grow(bytes);
-            Some(())
+            reservation
+        });
+        let (max_stall, progress) = match limit {
+            WaitLimit::Until(deadline) => return timeout_at(deadline, admission).await.map_err(|_| self.refuse()),
+            WaitLimit::Stall(max_stall, progress) => (max_stall, progress),
         };
-        let admitted = match deadline {
-            Some(deadline) => timeout_at(deadline, admission).await.ok().flatten(),
-            None => admission.await,
-        };
-        admitted.map(|()| reservation).ok_or_else(|| self.refuse())
+        let mut moved_at = Instant::now();
+        loop {
+            if let Some(progress) = progress {
+                progress.record(moved_at);
+            }
+            if let Ok(reservation) = timeout_at(moved_at + max_stall, &mut admission).await {
+                return Ok(reservation);
+            }
+            let last_admission = *queue.last_admission.lock();
+            moved_at = last_admission.filter(|last| *last > moved_at).ok_or_else(|| self.refuse())?;
+        }
     }
 }
 
@@ -374,9 +397,10 @@ mod tests {
     use tokio::time::Instant;
 
     use super::ReadClass::{Forwarded, Long, Short};
-    use super::{ClientMemory, FREE_BYTES, MAX_STALL, MemoryUse, NoMemory, Reservation};
+    use super::{ClientMemory, FREE_BYTES, MAX_STALL, MemoryUse, NoMemory, Reservation, WaitLimit};
 
     const MB: usize = 1 << 20;
+    const PATIENT: WaitLimit<'static> = WaitLimit::Stall(MAX_STALL, None);
 
     fn reserve(memory: &Arc<ClientMemory>, purpose: MemoryUse, bytes: usize) -> Result<Reservation, NoMemory> {
         let mut reservation = Reservation::new(memory, purpose);
@@ -388,7 +412,7 @@ mod tests {
         let memory = ClientMemory::new(4 * MB);
         let mut holder = reserve(&memory, MemoryUse::Read(Long), 3 * MB).unwrap();
         let (mut first, mut second) =
-            (pin!(memory.await_read(Long, 3 * MB, None)), pin!(memory.await_read(Long, MB, None)));
+            (pin!(memory.await_read(Long, 3 * MB, PATIENT)), pin!(memory.await_read(Long, MB, PATIENT)));
         assert!(first.as_mut().now_or_never().is_none() && second.as_mut().now_or_never().is_none());
         assert!(reserve(&memory, MemoryUse::Read(Short), FREE_BYTES).is_ok() && holder.try_grow(5 * MB).is_ok());
         drop(holder);
@@ -405,15 +429,27 @@ mod tests {
     async fn full_buffers_admit_one_read_at_a_time_and_a_stall_fails_all() {
         let memory = ClientMemory::new(4 * MB);
         memory.resize_buffers(0, 5 * MB);
-        let only = memory.await_read(Long, MB, None).await.unwrap();
+        let only = memory.await_read(Long, MB, PATIENT).await.unwrap();
         let begun = Instant::now();
-        assert!(memory.await_read(Long, MB, Some(begun + MAX_STALL / 2)).await.is_err());
+        assert!(memory.await_read(Long, MB, WaitLimit::Until(begun + MAX_STALL / 2)).await.is_err());
         assert_eq!(begun.elapsed(), MAX_STALL / 2);
         drop(only);
         memory.resize_buffers(5 * MB, 12 * MB);
-        let (first, second) = tokio::join!(memory.await_read(Long, MB, None), memory.await_read(Long, MB, None));
+        let (first, second) = tokio::join!(memory.await_read(Long, MB, PATIENT), memory.await_read(Long, MB, PATIENT));
         assert!(first.is_err() && second.is_err());
         assert_eq!((begun.elapsed(), memory.stats().refusals), (MAX_STALL / 2 + MAX_STALL, 3));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn reads_wait_for_as_long_as_their_queue_moves() {
+        let memory = ClientMemory::new(4 * MB);
+        let read = async || {
+            let _reservation = memory.await_read(Long, 3 * MB, PATIENT).await.unwrap();
+            tokio::time::sleep(MAX_STALL * 3 / 4).await;
+        };
+        let begun = Instant::now();
+        futures_util::future::join_all([read(), read(), read(), read()]).await;
+        assert_eq!(begun.elapsed(), 3 * MAX_STALL);
     }
 
     #[test]

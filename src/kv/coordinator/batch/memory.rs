@@ -14,7 +14,9 @@ use std::sync::Arc;
 use annulus_storage::Fetched;
 use tokio::time::Instant;
 
-use crate::coordinator::client_memory::{ClientMemory, FREE_BYTES, MemoryUse, NoMemory, ReadClass, Reservation};
+use crate::coordinator::client_memory::{
+    ClientMemory, FREE_BYTES, MAX_STALL, MemoryUse, NoMemory, ReadClass, Reservation, WaitLimit,
+};
 use crate::coordinator::{Batch, Cluster, Coordinator};
 use crate::thresholds::Threshold;
 
@@ -185,12 +187,11 @@ impl Batch {
     }
 
     fn read_class(&self, memory: &ClientMemory, bytes: usize) -> ReadClass {
-        if self.is_forwarded {
-            ReadClass::Forwarded
-        } else if bytes <= memory.limit() / SHORT_READ_DIVISOR {
-            ReadClass::Short
-        } else {
-            ReadClass::Long
+        match (self.is_forwarded, bytes <= memory.limit() / SHORT_READ_DIVISOR) {
+            (false, true) => ReadClass::Short,
+            (false, false) => ReadClass::Long,
+            (true, true) => ReadClass::ShortForwarded,
+            (true, false) => ReadClass::Forwarded,
         }
     }
 
@@ -266,16 +267,19 @@ impl Coordinator {
     /// Replaces the batch's reservation for reading with the one that it is missing.
     pub(in crate::coordinator) async fn await_reservation(&self, batch: &mut Batch) -> Result<(), NoMemory> {
         batch.shrink();
-        // The answer has to reach the sender of a forwarded command before that gives up, and an update must not take
-        // effect long after its client has.
         let is_update = batch.cell(batch.done()).is_some_and(|operation| operation.action.is_write());
-        let cluster = self.cluster().filter(|_| batch.is_forwarded || is_update);
-        let deadline = cluster.map(|cluster| Instant::now() + cluster.options().timeout * 3 / 4);
+        let progress = batch.progress.clone();
+        // The error has to come before the command counts as timed out, with an unknown effect.
+        let limit = match self.cluster().map(|cluster| cluster.options().timeout * 3 / 4) {
+            Some(time) if batch.is_forwarded && progress.is_none() => WaitLimit::Until(Instant::now() + time),
+            Some(time) if batch.is_forwarded || is_update => WaitLimit::Stall(time, progress.as_ref()),
+            _ => WaitLimit::Stall(MAX_STALL, None),
+        };
         // Doubling bounds how often a read of values that keep growing starts again.
         let held_bytes = batch.memory.read.take().map_or(0, |read| read.bytes());
         let bytes = take(&mut batch.memory.missing_bytes).max(2 * held_bytes);
         let class = batch.read_class(&self.client_memory, bytes);
-        batch.memory.read = Some(self.client_memory.await_read(class, bytes, deadline).await?);
+        batch.memory.read = Some(self.client_memory.await_read(class, bytes, limit).await?);
         Ok(())
     }
 }

@@ -214,14 +214,18 @@ impl<'a> ReadSnapshot<'a> {
     /// # Errors
     /// Fails if the keys keep changing, are too large, get no memory or cannot be read.
     pub async fn read(&mut self, batch: &mut Batch) -> Result<(), ReadSnapshotError> {
+        let mut has_met_lock = false;
         loop {
-            let result = self.read_until_valid(batch).await;
+            let unlocked = if has_met_lock { Box::pin(self.await_local_locks()).await } else { Ok(()) };
+            let result = if unlocked.is_ok() { self.read_until_valid(batch).await } else { unlocked };
             if let Some(bytes) = batch.missing_values().filter(|_| result.is_err()) {
                 Box::pin(self.await_memory(batch, bytes)).await.map_err(Failure::from)?;
             } else if let Err(ReadSnapshotError::Failed(failure)) = result {
+                self.free_records();
+                batch.release_read_memory();
                 let query = HolderQuery::of_cells(self.keys.iter().map(|key| key.cell.of(&self.cells)));
                 self.coordinator.check_progress(self.cluster, query, self.begun, failure).await?;
-                self.forget_records();
+                has_met_lock = true;
             } else {
                 return result;
             }
@@ -236,10 +240,23 @@ impl<'a> ReadSnapshot<'a> {
         let read_keys = 1 + self.keys.iter().filter(|key| key.state != KeyState::Unread || key.record.len > 0).count();
         let expected_bytes = (bytes / read_keys).saturating_mul(self.keys.len()).min(self.max_record_bytes);
         batch.set_missing_values(Some(expected_bytes.max(bytes)));
+        self.free_records();
+        self.coordinator.await_reservation(batch).await
+    }
+
+    /// Waits for the transactions that have locked keys on this node, before other keys' records take memory.
+    async fn await_local_locks(&mut self) -> Result<(), ReadSnapshotError> {
+        let deadline = self.deadline();
+        for key in &self.keys {
+            self.coordinator.await_readable(key.cell.of(&self.cells), deadline).await?;
+        }
+        Ok(())
+    }
+
+    fn free_records(&mut self) {
         self.forget_records();
         self.records.shrink_to_fit();
         self.loader.drop_large_fetch();
-        self.coordinator.await_reservation(batch).await
     }
 
     fn forget_records(&mut self) {
