@@ -22,6 +22,8 @@ use crate::thresholds::Threshold;
 
 /// How many copies of a value exist at once: in the record and the arena, and then in the arena and the reply.
 const COPIES: usize = 2;
+/// The same for the replies of a forwarded transaction, which are also written to its log and sent to that log's replicas.
+const LOGGED_COPIES: usize = 4;
 /// A read whose reply may have any size reserves this fraction of the limit.
 const LONG_READ_DIVISOR: usize = 8;
 /// A reservation of up to this fraction of the limit does not wait behind larger ones.
@@ -130,8 +132,9 @@ impl Batch {
     /// The transaction has to be aborted.
     pub fn reserve_for_txn(&mut self, memory: &Arc<ClientMemory>, bytes: usize) -> Result<(), NoMemory> {
         let reservation = self.memory.txn.get_or_insert_with(|| Reservation::new(memory, MemoryUse::Txn));
+        let copies = if self.is_forwarded { LOGGED_COPIES } else { 1 };
         // Rounded up, so that a long series of short replies rarely touches shared state.
-        reservation.try_grow(bytes.next_multiple_of(FREE_BYTES))
+        reservation.try_grow(copies * bytes.next_multiple_of(FREE_BYTES))
     }
 
     /// Reserves memory for values of `bytes` in total. Returns `false` if the caller must drop them.
