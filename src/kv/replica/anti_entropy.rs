@@ -6,7 +6,7 @@ use annulus_model::membership::ProtocolLevel;
 use annulus_storage::{ScanLimit, ScanRange};
 
 use crate::replica::cell_op::view;
-use crate::replica::key::{is_chunk_key, key_head, skip_chunks};
+use crate::replica::key::{is_chunk_key, key_head, skip_chunks, slot_at};
 use crate::replica::{Failure, Replica};
 
 /// The end of a page of [`Replica::scan_hashed`].
@@ -61,8 +61,11 @@ impl Replica {
         visit: &mut dyn FnMut(&[u8], &RecordView<'_>, u64),
     ) -> Result<HashedPage, Failure> {
         let (mut bytes, mut failure, mut skipped_bytes) = (Vec::new(), None, 0);
-        let lsn =
-            if is_incremental { self.ledger.facts().floor_lsn(self.partition_at_key(&range.from)) } else { Lsn(0) };
+        let lsn = if is_incremental {
+            self.ledger.facts().floor_lsn(self.layout().partition_of(slot_at(&range.from)))
+        } else {
+            Lsn(0)
+        };
         let next = self.engine.scan_after(lsn, range, limit, &mut |key, value| {
             // Chunk layout is local to each replica.
             if is_chunk_key(key) {

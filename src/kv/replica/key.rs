@@ -69,6 +69,11 @@ pub(super) fn is_chunk_key(cell: &[u8]) -> bool {
     cell.get(2).is_some_and(|database| *database >= CHUNK_DATABASE_OFFSET)
 }
 
+/// Returns the slot in which a range that starts at `bound` begins. A bound may be shorter than any key.
+pub(super) fn slot_at(bound: &[u8]) -> Slot {
+    Slot(u16::from_be_bytes([0, 1].map(|index| bound.get(index).copied().unwrap_or_default())))
+}
+
 /// Returns the engine key of the collection that a chunk belongs to, and the chunk set.
 #[must_use]
 pub(super) fn parse_chunk_key(cell: &[u8]) -> Option<(Vec<u8>, u64)> {

@@ -17,7 +17,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use annulus_base::types::{Epoch, NodeNumber, PartitionId, Slot};
+use annulus_base::types::{Epoch, NodeNumber, PartitionId};
 use annulus_model::causality::{Actor, Time};
 use annulus_model::ring::{PartitionPlacement, Topology};
 use annulus_storage::{ScanLimit, ScanRange};
@@ -203,12 +203,6 @@ impl Replica {
 
     pub(super) fn partition_state(&self, partition: PartitionId) -> Option<&PartitionState> {
         self.ownership.get(usize::from(partition.0))
-    }
-
-    /// Returns the partition in which a range that starts at `bound` begins. A bound may be shorter than any key.
-    pub(super) fn partition_at_key(&self, bound: &[u8]) -> PartitionId {
-        let slot = u16::from_be_bytes([0, 1].map(|index| bound.get(index).copied().unwrap_or_default()));
-        self.options.layout.partition_of(Slot(slot))
     }
 
     /// Returns the engine key range of `partition`.

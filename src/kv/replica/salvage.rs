@@ -8,16 +8,19 @@
 
 use std::collections::BTreeSet;
 
-use annulus_base::types::PartitionId;
+use annulus_base::types::{PartitionId, PartitionLayout, SLOTS};
 use annulus_model::causality::{RecordDraft, RecordView};
 use annulus_model::membership::ProtocolLevel;
 use annulus_storage::{ScanLimit, ScanRange, TableRepair};
 
-use crate::replica::key::{is_chunk_key, records_affected_by, skip_chunks};
+use crate::replica::key::{is_chunk_key, records_affected_by, skip_chunks, slot_at};
 use crate::replica::large::delta::is_large;
 use crate::replica::{Failure, Replica};
 
 const PAGE: ScanLimit = ScanLimit { entries: 4096, bytes: 1 << 20 };
+/// The locks on the keys of all partitions and the voters' logs lie between the last slot and this one. From here on lies
+/// the expiry index, which the node rebuilds from its own records.
+const FIRST_DERIVED_SLOT: u16 = SLOTS + 255;
 
 /// Whether the entry is a record with a version whose elements are in chunks.
 pub(super) fn refers_to_chunks(key: &[u8], value: &[u8]) -> bool {
@@ -33,6 +36,24 @@ fn range_of_cell(cell: &[u8]) -> ScanRange {
     ScanRange { from: cell.to_vec(), to: [cell, &[0]].concat() }
 }
 
+/// The partitions that may lose writes or locks with the `lost` ranges.
+fn affected_partitions(layout: PartitionLayout, lost: &[ScanRange]) -> BTreeSet<PartitionId> {
+    let mut partitions = BTreeSet::new();
+    for range in lost {
+        if slot_at(&range.from).0 >= FIRST_DERIVED_SLOT {
+            // The index shares the last partition's shard, which its repair blocks.
+            partitions.insert(PartitionId(layout.partitions() - 1));
+            continue;
+        }
+        let (first, last) = (layout.partition_of(slot_at(&range.from)), layout.partition_of(slot_at(&range.to)));
+        if last.0 >= layout.partitions() {
+            return (0..layout.partitions()).map(PartitionId).collect();
+        }
+        partitions.extend((first.0..=last.0).map(PartitionId));
+    }
+    partitions
+}
+
 impl Replica {
     /// Returns the partitions that a salvage has to quarantine. Blocks on disk.
     ///
@@ -44,16 +65,7 @@ impl Replica {
         }
         let mut lost = self.engine.damaged_ranges()?;
         lost.extend(self.damaged_collections().repairable().iter().map(|cell| range_of_cell(cell)));
-        Ok(self.partitions_affected_by(&lost))
-    }
-
-    fn partitions_affected_by(&self, lost: &[ScanRange]) -> BTreeSet<PartitionId> {
-        let number = |bound: &[u8]| self.partition_at_key(bound).0;
-        // The locks on the keys of all partitions are stored after the last slot.
-        if lost.iter().any(|range| number(&range.to) >= self.layout().partitions()) {
-            return self.all_partitions();
-        }
-        lost.iter().flat_map(|range| number(&range.from)..=number(&range.to)).map(PartitionId).collect()
+        Ok(affected_partitions(self.layout(), &lost))
     }
 
     pub(crate) fn all_partitions(&self) -> BTreeSet<PartitionId> {
@@ -72,7 +84,7 @@ impl Replica {
         for cell in &damaged {
             repair.add_lost(range_of_cell(cell));
         }
-        if !self.partitions_affected_by(repair.lost()).is_subset(quarantined) {
+        if !affected_partitions(self.layout(), repair.lost()).is_subset(quarantined) {
             return Ok(false);
         }
         let is_lost = !repair.lost().is_empty();
@@ -106,4 +118,21 @@ fn forget_collections(repair: &mut TableRepair<'_>, mut range: ScanRange) -> Res
         range.from = next.map_or_else(|| range.to.clone(), skip_chunks);
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use annulus_base::types::{PartitionLayout, SLOTS};
+    use annulus_storage::{DueEntry, ScanRange};
+
+    use super::affected_partitions;
+
+    #[test]
+    fn lost_locks_affect_all_partitions_and_lost_index_entries_one() {
+        let count = |range: ScanRange| affected_partitions(PartitionLayout::default(), &[range]).len();
+        let slots = |from: u16, to: u16| ScanRange { from: from.to_be_bytes().into(), to: to.to_be_bytes().into() };
+        let ranges =
+            [slots(17, 18), slots(15, 32), slots(SLOTS - 1, SLOTS), slots(SLOTS, SLOTS + 256), DueEntry::range()];
+        assert_eq!(ranges.map(count), [1, 3, 1024, 1024, 1]);
+    }
 }
