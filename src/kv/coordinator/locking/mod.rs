@@ -7,7 +7,7 @@
 //! ```text
 //! recover   once per ballot: read the log from a majority and write it again       term.rs, log.rs, store
 //! lock      lock and read the keys of all waiting transactions                     locker.rs, quorum.rs
-//! run       each in turn, on an overlay; if they missed keys, lock those and rerun batch.rs, txn.rs, turn.rs
+//! run       each in turn, on an overlay; if they missed keys, lock those and rerun batch.rs, txn, turn.rs
 //! commit    write the batch's records to the log, on a majority; reply             batch.rs, outcome.rs
 //! release   send the records to the replicas, which then unlock                    delivery.rs
 //! ```

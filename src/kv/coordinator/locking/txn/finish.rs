@@ -1,0 +1,282 @@
+//! The end of a transaction's turn: it joins the batch and waits for the commit, or obtains what it has lacked.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use tokio::sync::OwnedMutexGuard;
+use tokio::time::{Instant, sleep};
+
+use crate::coordinator::cluster::ClusterStats;
+use crate::coordinator::locking::TxnTurn;
+use crate::coordinator::locking::batch::{Admission, BatchOutcome, OpenBatch, Ticket, TurnRequest, TxnOutcome};
+use crate::coordinator::locking::completions::Completion;
+use crate::coordinator::locking::long::LogRole;
+use crate::coordinator::locking::message::Blob;
+use crate::coordinator::locking::outcome::timed_out;
+use crate::coordinator::locking::txn::{LockError, LockingTxn, Position, TurnResult};
+use crate::coordinator::locking::values::FetchedValues;
+use crate::coordinator::replicated::is_at_most_a_majority;
+use crate::coordinator::{Batch, Cluster, Coordinator, TxnMessages};
+use crate::planted::Bug;
+use crate::replica::{Attempt, Failure, MAX_TXN_BYTES, Overlay, Replica, ValueFetches};
+use crate::thresholds::Threshold;
+
+const UNDECIDED: &str = "too few replicas of the transaction log answered in time; the command may still take effect, entirely or not at all";
+/// How many changes of executor a transaction goes through before it returns to its origin.
+const MAX_ABORTS: usize = 2;
+/// A shared batch fetches as many strings as this many transactions may before they are long.
+const SHORT_TXNS_PER_BATCH: usize = 4;
+const READ_AHEAD_GROWTH: usize = 4;
+
+impl LockingTxn {
+    /// Retries an aborted attempt here, or returns the transaction to its client's node. A retry takes the log back, so
+    /// two executors with a slow script each would depose each other for ever.
+    fn after_abort(&mut self, coordinator: &Coordinator) -> Result<TurnResult, LockError> {
+        self.aborts += 1;
+        if self.aborts > MAX_ABORTS || !coordinator.is_log_leader(self.log) {
+            return Err(Failure::NotFirst.into());
+        }
+        Ok(TurnResult::Retry)
+    }
+
+    /// The engine keys of `attempt` that have to reach more than a majority.
+    fn unconfirmed(&self, attempt: &Attempt) -> Vec<Blob> {
+        if is_at_most_a_majority(self.level) { Vec::new() } else { attempt.written().map(Blob::from).collect() }
+    }
+
+    /// Takes what its batch needs if the current `attempt` finishes.
+    fn take_result(&mut self, attempt: &Attempt, used_us: Range<u64>) -> AttemptResult {
+        let reply = std::mem::take(&mut self.reply);
+        let id = self.id.filter(|_| attempt.has_written() || self.messages.is_some());
+        AttemptResult {
+            completion: id.map(|id| Completion { id, reply: reply[..].into(), unconfirmed: self.unconfirmed(attempt) }),
+            messages: self.messages.take(),
+            has_undeclared_keys: self.has_scripts && !attempt.cells.keys().all(|cell| self.is_declared(cell)),
+            used_us,
+        }
+    }
+
+    /// Plans the fetch of the `missing` strings, and takes room for them in `overlay`. Returns `None` if it needs another batch.
+    fn plan_value_fetches(
+        &mut self,
+        overlay: &mut Overlay,
+        missing: &BTreeSet<Vec<u8>>,
+    ) -> Result<Option<ValueFetches>, LockError> {
+        if missing.is_empty() {
+            return Ok(Some(ValueFetches::default()));
+        }
+        // A script that fails on each guess runs again for every fetch.
+        let read_ahead = READ_AHEAD_GROWTH.saturating_pow(self.value_fetches.saturating_sub(1)) - 1;
+        let fetches = overlay.plan_value_fetches(missing.iter().map(Vec::as_slice), read_ahead);
+        let short = Threshold::ShortTxnBytes.get();
+        let is_apart = self.runs_alone || self.role == LogRole::Long;
+        let room = if is_apart { MAX_TXN_BYTES } else { SHORT_TXNS_PER_BATCH * short };
+        let fits = overlay.value_bytes + fetches.bytes <= room;
+        if fetches.bytes > MAX_TXN_BYTES || !fits && self.runs_alone {
+            return Err(LockError::TooLarge);
+        }
+        let needs_own_batch = if is_apart { !fits } else { self.fetched_bytes + fetches.bytes > short };
+        if needs_own_batch {
+            self.run_alone();
+            return Ok(None);
+        }
+        if fits {
+            overlay.value_bytes += fetches.bytes;
+            self.fetched_bytes += fetches.bytes;
+            self.value_fetches += 1;
+        }
+        Ok(fits.then_some(fetches))
+    }
+}
+
+/// What a finished attempt adds to its batch, apart from its writes.
+struct AttemptResult {
+    completion: Option<Completion>,
+    messages: Option<TxnMessages>,
+    has_undeclared_keys: bool,
+    used_us: Range<u64>,
+}
+
+impl AttemptResult {
+    /// Like [`Replica::finish_attempt`], and adds the result in the same step. The transaction's task may be gone by the time
+    /// this has run, and writes without their reply would be repeated.
+    fn join_batch(
+        self,
+        replica: &Replica,
+        overlay: &mut Overlay,
+        open: &OpenBatch,
+    ) -> Result<Option<Attempt>, Failure> {
+        let Some(attempt) = replica.finish_attempt(overlay)? else { return Ok(None) };
+        overlay.micros.record_finished(&self.used_us);
+        open.completions.lock().extend(self.completion);
+        open.messages.lock().extend(self.messages);
+        open.has_undeclared_keys.fetch_or(self.has_undeclared_keys, Ordering::Relaxed);
+        Ok(Some(attempt))
+    }
+}
+
+impl Coordinator {
+    /// Ends a turn. If the attempt had all that it needs, commits it or rolls it back, as `commits` says.
+    ///
+    /// # Errors
+    /// Why the transaction cannot go on here, or was not acknowledged.
+    pub async fn end_turn(
+        &self,
+        txn: &mut LockingTxn,
+        turn: (TxnTurn, bool),
+        batch: &Batch,
+    ) -> Result<TurnResult, LockError> {
+        match self.finish_turn(txn, turn, batch).await {
+            // Other transactions of the batch may have used up the room.
+            Err(LockError::Failed(failure)) if failure.is_txn_too_large() && !txn.runs_alone => {
+                txn.run_alone();
+                Ok(TurnResult::Retry)
+            }
+            result => result,
+        }
+    }
+
+    async fn finish_turn(
+        &self,
+        txn: &mut LockingTxn,
+        (TxnTurn { mut overlay, ticket, .. }, commits): (TxnTurn, bool),
+        batch: &Batch,
+    ) -> Result<TurnResult, LockError> {
+        let cluster = self.cluster().ok_or(Failure::Stopping)?;
+        if !matches!(std::mem::replace(&mut txn.position, Position::Outside), Position::Admitted(_)) {
+            return Ok(TurnResult::Retry);
+        }
+        txn.deadline = Instant::now() + cluster.options().timeout;
+        let is_valid = !overlay.attempt.is_speculative && !overlay.attempt.has_missing_data();
+        let has_guessed = overlay.attempt.is_speculative || !overlay.attempt.missing_values.is_empty();
+        if let Some(failure) = overlay.attempt.refusal.take().filter(|_| !has_guessed) {
+            return Err(failure.into());
+        }
+        let used_us = batch.assigned_us.clone().unwrap_or_default();
+        overlay.micros.record_attempt(&used_us);
+        if is_valid && commits {
+            let written_bytes = overlay.attempt.written_bytes() + overlay.rewritten_bytes();
+            if written_bytes > Threshold::ShortTxnBytes.get() && overlay.attempt.databases.is_empty() {
+                txn.leave_ordinary_log(self, cluster).inspect_err(|_| overlay.attempt = Attempt::default())?;
+            }
+            let result = txn.take_result(&overlay.attempt, used_us);
+            let finished;
+            (overlay, finished) = self.finish_attempt(overlay, &ticket.0, result).await?;
+            if let Some(attempt) = finished {
+                self.fill_receipt(batch, (&overlay, &attempt), txn.level);
+                let open = Arc::clone(&ticket.0);
+                let unconfirmed = txn.unconfirmed(&attempt);
+                drop((overlay, ticket, attempt));
+                return self.await_commit(cluster, &open, txn, &unconfirmed).await;
+            }
+        } else if is_valid {
+            self.fill_receipt(batch, (&overlay, &overlay.attempt), txn.level);
+            txn.position = Position::Admitted(Admission::unordered(ticket));
+            // A watched key may expire only at the attempt's time, which can lie ahead.
+            let now_ms = self.replica.clock().txn_time().own_ms().max(overlay.time.chosen_ms());
+            let early_ms = overlay.time.own_ms().saturating_sub(now_ms);
+            drop(overlay);
+            if early_ms > 0 {
+                sleep(Duration::from_millis(early_ms)).await;
+            }
+            return Ok(TurnResult::RolledBack);
+        }
+        self.prepare_rerun(cluster, txn, overlay, ticket).await.map(|()| TurnResult::Retry)
+    }
+
+    /// Ends an attempt that has lacked keys or data, and obtains them.
+    async fn prepare_rerun(
+        &self,
+        cluster: &Cluster,
+        txn: &mut LockingTxn,
+        mut overlay: OwnedMutexGuard<Overlay>,
+        ticket: Ticket,
+    ) -> Result<(), LockError> {
+        ClusterStats::add(&cluster.stats().txn_reruns, 1);
+        let last_turn = Some(ticket.0.turns.fetch_add(1, Ordering::Relaxed));
+        let mut attempt = overlay.abandon();
+        let chunks = overlay.plan_fetches(std::mem::take(&mut attempt.missing_chunks), &mut txn.fetches);
+        let values = txn.plan_value_fetches(&mut overlay, &attempt.missing_values)?;
+        drop(overlay);
+        txn.has_replaced_keys = !txn.used.iter().all(|cell| attempt.cells.contains_key(cell));
+        txn.replacements += usize::from(txn.has_replaced_keys);
+        (txn.used, txn.databases) = (attempt.cells.into_keys().collect(), txn.databases.union(attempt.databases));
+        if attempt.flushes_after_read && !txn.reads_all_replicas {
+            // This batch has read only majorities, so the transaction leaves it.
+            txn.reads_all_replicas = true;
+            return Ok(());
+        }
+        let Some(values) = values else { return Ok(()) };
+        txn.fetched_chunks += chunks.iter().map(|fetch| fetch.request.chunks.len()).sum::<usize>();
+        if txn.fetched_chunks > Threshold::ShortTxnChunks.get() {
+            txn.leave_ordinary_log(self, cluster)?;
+        }
+        let FetchedValues { replaced, is_unanswered } = Box::pin(self.fetch_values(cluster, &ticket.0, values)).await?;
+        let has_values = replaced.is_empty() && !is_unanswered;
+        txn.whole_cells.extend(replaced);
+        let is_current =
+            has_values && self.fetch_missing(cluster, &ticket.0, (chunks, attempt.missing_listing)).await?;
+        if is_current && attempt.is_speculative {
+            let request = txn.request(&self.replica, cluster)?;
+            match txn.reserve(self, cluster, &request) {
+                None => ticket.0.retries.lock().push(TurnRequest { last_turn, ..request }),
+                Some(_) => txn.position = Position::Outside,
+            }
+        } else if is_current {
+            txn.position = Position::Admitted(Admission::unordered(ticket));
+        }
+        Ok(())
+    }
+
+    /// Runs [`AttemptResult::join_batch`], on the pool if the overlay is large.
+    async fn finish_attempt(
+        &self,
+        mut overlay: OwnedMutexGuard<Overlay>,
+        open: &Arc<OpenBatch>,
+        mut result: AttemptResult,
+    ) -> Result<(OwnedMutexGuard<Overlay>, Option<Attempt>), Failure> {
+        if !overlay.is_large() {
+            return result.join_batch(&self.replica, &mut overlay, open).map(|attempt| (overlay, attempt));
+        }
+        let (replica, ticket) = (Arc::clone(&self.replica), Ticket::new(open));
+        let late_reply = result.completion.take_if(|_| Bug::ReplyJoinsBatchLate.is_planted());
+        let join = move || result.join_batch(&replica, &mut overlay, &ticket.0).map(|attempt| (overlay, attempt));
+        let (overlay, attempt) = self.on_pool(join).await?;
+        if let Some(completion) = late_reply.filter(|_| attempt.is_some()) {
+            open.completions.lock().push(completion);
+        }
+        Ok((overlay, attempt))
+    }
+
+    async fn await_commit(
+        &self,
+        cluster: &Cluster,
+        open: &OpenBatch,
+        txn: &mut LockingTxn,
+        unconfirmed: &[Blob],
+    ) -> Result<TurnResult, LockError> {
+        let outcome = match open.outcome.wait().await {
+            BatchOutcome::Committed => TxnOutcome::Committed,
+            BatchOutcome::Aborted => TxnOutcome::Aborted,
+            BatchOutcome::Undecided if Bug::UndecidedBatchRetried.is_planted() => TxnOutcome::Aborted,
+            BatchOutcome::Undecided if Bug::UndecidedBatchAcked.is_planted() => TxnOutcome::Committed,
+            BatchOutcome::Undecided => self.decide_batch(cluster, open).await,
+            BatchOutcome::Incomplete(failure) => return Err(LockError::Unknown(failure.clone())),
+            BatchOutcome::Failed(failure) => return Err(failure.clone().into()),
+        };
+        match outcome {
+            TxnOutcome::Aborted => {
+                txn.deadline = Instant::now() + cluster.options().timeout;
+                txn.after_abort(self)
+            }
+            TxnOutcome::Unknown => Err(LockError::Unknown(timed_out(cluster, UNDECIDED))),
+            TxnOutcome::Committed => {
+                self.confirm_level(cluster, unconfirmed, txn.level).await.map_err(LockError::Unknown)?;
+                Ok(TurnResult::Committed)
+            }
+        }
+    }
+}

@@ -1,0 +1,174 @@
+//! A transaction's wait for its turn: in the executor's queue, behind reservations, and after its locks were refused.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio_util::sync::CancellationToken;
+
+use crate::coordinator::large_copy::pause_after_keys;
+use crate::coordinator::locking::TxnTurn;
+use crate::coordinator::locking::batch::{Refusal, Ticket};
+use crate::coordinator::locking::long::LogRole;
+use crate::coordinator::locking::txn::{LockError, LockingTxn, Position};
+use crate::coordinator::{Batch, Cluster, Coordinator};
+use crate::replica::{Attempt, Failure, MAX_TXN_BYTES};
+use crate::thresholds::Threshold;
+
+const LOCK_TIMEOUT: &str = "the keys could not be locked in time; the command was not executed";
+const IN_TRANSFER: &str =
+    "a collection is being copied to a replica that has missed changes; the command was not executed";
+const RETRY_PAUSE: Duration = Duration::from_millis(5);
+/// How long a transaction on a long log waits for the batches that had its keys before it reserved them.
+const LONG_LOG_CONFLICT_TIMEOUT: Duration = Duration::from_millis(100);
+/// After how long a waiting transaction checks whether a script holds up the executor.
+const BUSY_POLL: Duration = Duration::from_millis(100);
+
+impl Coordinator {
+    /// Waits until the known keys of `txn` are locked and it may run. End the turn with [`Coordinator::end_turn`].
+    ///
+    /// # Errors
+    /// Why it cannot run here. Nothing was done.
+    pub async fn await_turn(&self, txn: &mut LockingTxn, batch: &Batch) -> Result<TxnTurn, LockError> {
+        let cluster = self.cluster().ok_or(Failure::Stopping)?;
+        let executor = cluster.executors().get(txn.log).ok_or(Failure::Moved)?;
+        loop {
+            match &mut txn.position {
+                Position::Outside => {
+                    pause_after_keys(txn.declared.len()).await;
+                    if txn.runs_alone {
+                        txn.leave_ordinary_log(self, cluster)?;
+                    }
+                    let request = txn.request(&self.replica, cluster)?;
+                    match txn.reserve(self, cluster, &request) {
+                        None => {
+                            executor.submit(cluster, batch.commit_queue(), |queue| queue.waiting.push_back(request))
+                        }
+                        Some(end) => Box::pin(self.await_earlier(cluster, txn, &end)).await?,
+                    }
+                }
+                Position::Queued(receiver) => {
+                    // Under overload thousands wait here, and their checks must not take the time that the executor needs.
+                    let pause = txn.begun.elapsed().min(cluster.options().timeout / 4).max(BUSY_POLL);
+                    let answer = timeout_at(txn.deadline.min(Instant::now() + pause), receiver).await;
+                    if answer.is_err() && executor.is_running_turns.load(Ordering::Relaxed) {
+                        if let Some(kind) = self.overdue_script() {
+                            return Err(Failure::ScriptBusy(kind).into());
+                        }
+                        txn.deadline = Instant::now() + cluster.options().timeout;
+                    }
+                    if !txn.was_refused
+                        && Instant::now() >= txn.deadline
+                        && let Some(turn) = executor.last_turn_time()
+                    {
+                        // The queue is moving, so it only takes long.
+                        txn.deadline = txn.deadline.max(turn + cluster.options().timeout);
+                    }
+                    let is_late = Instant::now() >= txn.deadline;
+                    match answer {
+                        Ok(Ok(Err(refusal))) => Box::pin(self.on_refusal(cluster, txn, refusal)).await?,
+                        late if is_late => {
+                            drop(late);
+                            self.on_timeout(cluster, txn, LOCK_TIMEOUT).await?;
+                        }
+                        Ok(Ok(Ok(admission))) => txn.position = Position::Admitted(admission),
+                        Ok(Err(_)) => return Err(Failure::Stopping.into()),
+                        Err(_) => {}
+                    }
+                }
+                Position::Admitted(admission) => {
+                    let mut overlay = admission.lock_overlay().await;
+                    let Ticket(open) = &admission.ticket;
+                    let is_full = overlay.record_bytes() >= Threshold::TxnBatchRecordBytes.get()
+                        || overlay.bytes() >= MAX_TXN_BYTES;
+                    if !is_full || overlay.finished == 0 {
+                        // A cancelled transaction may have left its attempt.
+                        overlay.attempt = Attempt::default();
+                        executor.record_turn(open.sequence, &txn.label);
+                        let first = txn.first_micro.insert(overlay.micros.first(txn.first_micro));
+                        return Ok(TxnTurn { overlay, first_us: first.own_us, ticket: Ticket::new(open) });
+                    }
+                    txn.position = Position::Outside;
+                }
+            }
+        }
+    }
+
+    /// Waits for the `end` of a transaction that has reserved a key of `txn`. As in a queue, that takes none of its time.
+    async fn await_earlier(
+        &self,
+        cluster: &Cluster,
+        txn: &mut LockingTxn,
+        end: &CancellationToken,
+    ) -> Result<(), LockError> {
+        txn.position = Position::Outside;
+        while timeout(BUSY_POLL, end.cancelled()).await.is_err() {
+            if let Some(kind) = self.overdue_script() {
+                return Err(Failure::ScriptBusy(kind).into());
+            }
+        }
+        txn.deadline = Instant::now() + cluster.options().timeout;
+        Ok(())
+    }
+
+    /// Fails, or prepares the next request for the locks.
+    async fn on_refusal(&self, cluster: &Cluster, txn: &mut LockingTxn, refusal: Refusal) -> Result<(), LockError> {
+        txn.position = Position::Outside;
+        // Slow replicas may still be sending the strings.
+        txn.reads_values &= matches!(refusal, Refusal::Deferred);
+        txn.was_refused |= txn.has_prefetched || !matches!(refusal, Refusal::Deferred);
+        let text = match refusal {
+            Refusal::Deferred if !txn.has_prefetched => {
+                txn.has_prefetched = true;
+                let cells = txn.cells().collect();
+                if self.prefetch_on_replicas(cluster, cells).await {
+                    txn.leave_ordinary_log(self, cluster)?;
+                }
+                txn.deadline = Instant::now() + cluster.options().timeout;
+                return Ok(());
+            }
+            // Another transaction was the first to ask for that key.
+            Refusal::Deferred => LOCK_TIMEOUT,
+            Refusal::Conflict
+                if txn.role == LogRole::Long
+                    && txn.first_conflict.get_or_insert_with(Instant::now).elapsed() < LONG_LOG_CONFLICT_TIMEOUT =>
+            {
+                sleep(RETRY_PAUSE).await;
+                txn.deadline = Instant::now() + cluster.options().timeout;
+                return Ok(());
+            }
+            Refusal::Conflict => return Err(LockError::NeedsGlobalLog),
+            Refusal::TooLarge => return Err(LockError::TooLarge),
+            Refusal::Failed(Failure::TimedOut(_) | Failure::Deposed | Failure::Moved) | Refusal::Later
+                if self.log_ballot(cluster, txn.log).is_none() && !self.is_log_leader(txn.log) =>
+            {
+                return Err(Failure::NotFirst.into());
+            }
+            // Only the next recovery of the log has failed, which is no reason to say that this transaction may have run.
+            Refusal::Failed(Failure::TimedOut(_) | Failure::Deposed | Failure::Moved) | Refusal::Later => LOCK_TIMEOUT,
+            Refusal::Failed(failure) => return Err(failure.into()),
+            Refusal::Lagging(keys) => {
+                if let Ok(Err(failure)) = timeout_at(txn.deadline, self.repropose_urgently(cluster, keys)).await {
+                    tracing::debug!(%failure, "cannot reconcile keys that differ between replicas now");
+                }
+                IN_TRANSFER
+            }
+        };
+        if txn.declared.len() + txn.used.len() > Threshold::LockedKeysPerMessage.get() {
+            // Otherwise the locks of its first keys would extend the deadline in every attempt.
+            txn.deadline = *txn.first_refusal.get_or_insert_with(Instant::now) + cluster.options().timeout;
+        }
+        sleep(RETRY_PAUSE).await;
+        if Instant::now() >= txn.deadline { self.on_timeout(cluster, txn, text).await } else { Ok(()) }
+    }
+
+    /// Fails, unless the work that `txn` waits for has made progress.
+    async fn on_timeout(&self, cluster: &Cluster, txn: &mut LockingTxn, text: &str) -> Result<(), LockError> {
+        // A ticket would hold up its batch meanwhile.
+        txn.position = Position::Outside;
+        let progress = self.check_progress(cluster, txn.holder_query(), txn.begun, Failure::not_executed(text)).await?;
+        txn.deadline = progress + cluster.options().timeout;
+        txn.first_refusal = None;
+        Ok(())
+    }
+}
