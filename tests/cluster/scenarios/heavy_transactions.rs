@@ -90,6 +90,23 @@ fn script_that_pops_a_remote_queue_runs_a_logarithmic_number_of_times() {
 }
 
 #[test]
+fn buckets_of_a_remote_hash_that_split_or_merge_are_fetched_together() {
+    let (mut cluster, executor) = found(5, &[]);
+    let hash = find_key(&mut cluster, |list| !list.contains(&executor));
+    let fill = repeat(50, "redis.call('hset', KEYS[1], i, string.rep('x', 2000))", &[&hash]);
+    assert_eq!(cluster.ask(executor, &fill), ":1\r\n");
+    let add = "for i = 51, 100 do table.insert(args, i) table.insert(args, string.rep('x', 2000)) end";
+    let remove = "for i = 1, 90 do args[i] = i end";
+    for (command, arguments, count) in [("hset", add, 50), ("hdel", remove, 90)] {
+        let before = statistic(&mut cluster, executor, "coordinated_txn_reruns");
+        let script = format!("local args = {{}} {arguments} return redis.call('{command}', KEYS[1], unpack(args))");
+        assert_eq!(cluster.ask(executor, &format!("EVAL \"{script}\" 2 {hash} other")), format!(":{count}\r\n"));
+        let reruns = statistic(&mut cluster, executor, "coordinated_txn_reruns") - before;
+        assert!((1..8).contains(&reruns), "{command}: {reruns}");
+    }
+}
+
+#[test]
 fn scan_in_a_script_examines_about_as_many_keys_as_it_asks_for() {
     let (mut cluster, executor) = found(3, &[]);
     assert_eq!(cluster.ask(executor, &repeat(3000, "redis.call('set', 'key' .. i, i)", &[])), ":1\r\n");

@@ -15,6 +15,8 @@ use crate::replica::overlay::{ChunkRequest, Overlay, large_versions_hash};
 /// One operation may need this many fetches, such as for a bucket and a node of a tree.
 const FETCHES_WITHOUT_READ_AHEAD: u32 = 2;
 const READ_AHEAD_GROWTH: usize = 4;
+/// Buckets are numbered by hash, so their neighbours do not exist. This many misses per existing chunk end the read-ahead.
+const MAX_ABSENT_PER_CHUNK: usize = 16;
 /// Limits the engine keys that one request reads ahead.
 const MAX_READ_AHEAD_KEY_BYTES: usize = 1 << 20;
 /// Beyond this size of the overlay, guesses could use up the room that its transactions need.
@@ -66,6 +68,7 @@ impl Overlay {
 
     /// The chunks on both sides of the `missing` ones that the overlay lacks. The missing ones share `distance`.
     fn neighbours(&self, cell: &[u8], missing: &[Vec<u8>], distance: usize) -> Vec<Vec<u8>> {
+        let distance = distance.min(self.remaining_misses(cell, missing));
         let mut found = BTreeSet::new();
         for chunk in missing {
             let Some(((_, chunk_set), number)) = parse_chunk_key(chunk).zip(chunk_number(chunk)) else { continue };
@@ -75,6 +78,17 @@ impl Overlay {
         }
         found.retain(|chunk| missing.binary_search(chunk).is_err() && !self.batch.cells.contains_key(chunk));
         Vec::from_iter(found)
+    }
+
+    /// How many more absent chunks may be read from the chunk set of the `missing` ones.
+    fn remaining_misses(&self, cell: &[u8], missing: &[Vec<u8>]) -> usize {
+        let Some((_, chunk_set)) = missing.first().and_then(|chunk| parse_chunk_key(chunk)) else { return 0 };
+        let (mut existing, mut absent) = (0, 0);
+        let all = chunk_key(cell, chunk_set, i64::MIN)..=chunk_key(cell, chunk_set, i64::MAX);
+        for (_, chunk) in self.batch.cells.range(all) {
+            if chunk.is_empty() { absent += 1 } else { existing += 1 }
+        }
+        (MAX_ABSENT_PER_CHUNK * existing).saturating_sub(absent)
     }
 
     /// Whether chunks that no attempt has needed yet may be added.

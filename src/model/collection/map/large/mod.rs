@@ -74,6 +74,8 @@ pub(crate) struct BucketWalk {
 
 /// A change to one element: its bucket, its name, and its new state or `None` to remove it.
 type BucketEdit<'a> = (i64, &'a [u8], Option<Element<'a>>);
+/// [`Buckets::split`] or [`Buckets::merge`].
+type ResizeStep = fn(&mut Buckets) -> Option<(i64, i64)>;
 
 impl<F: ElementCodec> LargeMap<F> {
     /// Converts the inline `value` to a large collection in a new chunk set.
@@ -519,14 +521,22 @@ impl<F: ElementCodec> LargeMap<F> {
         (bytes / BUCKET_BYTES.min(self.inline_max / 2)).min(count) as u64
     }
 
+    /// The buckets of the next `count` splits or merges. They are requested together, because each miss restarts the operation.
+    fn next_steps(&self, count: u64, step: ResizeStep) -> impl Iterator<Item = (i64, i64)> + use<F> {
+        let mut buckets = self.buckets;
+        (0..MAX_RESIZE_STEPS).zip(0..count).map_while(move |_| step(&mut buckets))
+    }
+
     /// Splits or merges buckets towards the target number. Later changes finish any remaining work.
     fn resize(&mut self, chunks: &mut impl ChunkAccess) -> Result<(), MissingChunk> {
         for _ in 0..MAX_RESIZE_STEPS {
-            if self.buckets.count() >= self.buckets_for(self.count, self.bytes) {
+            let steps = self.buckets_for(self.count, self.bytes).saturating_sub(self.buckets.count());
+            if steps == 0 {
                 break;
             }
             let Some((number, new)) = self.buckets.split() else { break };
-            let cell = chunks.get_owned(number)?;
+            let later = self.next_steps(steps - 1, Buckets::split).map(|(number, _)| number);
+            let cell = chunks.get_owned(number).inspect_err(|_| chunks.request(later))?;
             let bucket = decode_bucket::<F>(cell.as_deref())?;
             let (mut low, mut high) = (Vec::with_capacity(bucket.len()), Vec::with_capacity(bucket.len()));
             for element in bucket.elements() {
@@ -539,11 +549,15 @@ impl<F: ElementCodec> LargeMap<F> {
             }
         }
         for _ in 0..MAX_RESIZE_STEPS {
-            if self.buckets.count() <= SHRINK_FACTOR * self.buckets_for(self.count, self.bytes).max(1) {
+            let target = SHRINK_FACTOR * self.buckets_for(self.count, self.bytes).max(1);
+            let steps = self.buckets.count().saturating_sub(target);
+            if steps == 0 {
                 break;
             }
             let Some((number, old)) = self.buckets.merge() else { break };
-            let (cell, other) = (chunks.get_owned(number)?, chunks.get_owned(old)?);
+            let later = self.next_steps(steps - 1, Buckets::merge).flat_map(<[i64; 2]>::from);
+            let both = chunks.get_owned(number).and_then(|cell| Ok((cell, chunks.get_owned(old)?)));
+            let (cell, other) = both.inspect_err(|_| chunks.request(std::iter::once(old).chain(later)))?;
             let elements =
                 [&cell, &other].map(|cell| decode_bucket::<F>(cell.as_deref()).map(|named| named.elements()));
             let mut joined = Vec::new();
