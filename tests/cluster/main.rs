@@ -158,7 +158,7 @@
 //! | a replica that is filling or has lost data receives deletes too | `delete_reaches_member_that_never_saw_the_value` |
 //! | no write planned under an older preference list is applied | `write_planned_with_older_replica_lists_is_rejected` |
 //! | nodes need to agree only on the lists of a request's partition | `epoch_is_accepted_only_if_lists_are_equal`, `unrelated_epoch_change_delays_no_reads_or_writes` |
-//! | a leaving node remains a member until all its hints are delivered | `joining_node_is_filled_in_steps_and_leaver_is_removed` |
+//! | a leaving node remains a member until all its hints are delivered | `joining_node_is_filled_in_steps_and_leaver_is_removed`, `a_leaver_hands_over_its_last_write`, `leaver_that_goes_down_is_awaited_and_a_dead_node_is_not` |
 //! | a node that has dropped a partition writes under a new actor | `write_after_partition_drop_does_not_cover_old_versions`, `regained_partition_renews_the_actor` |
 //! | a node that regains a partition drops its old data for it | `reassigned_partition_drops_stale_data` |
 //! | **10 Blocked clients and scripts** | |

@@ -21,8 +21,8 @@ use annulus_model::ring::{MoveId, PartitionPlacement, RebalanceStep, ReplicaEntr
 
 /// How long a move's new list may lack a live majority before the move is cancelled.
 const NO_QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long an incoming replica may be down before the moves that wait only for it are cancelled. It loses the data
-/// that it has received.
+/// How long an incoming replica may be down before the moves that wait only for it are cancelled, and a leaving member before it is
+/// taken for dead. The former loses the data that it has received, the latter the writes that it has not handed over.
 const NODE_AWAY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Moves without progress for this long no longer count against the limit on concurrent moves.
 const STUCK_TIMEOUT: Duration = Duration::from_secs(60);
@@ -79,6 +79,8 @@ pub struct Controller {
     last_join: Duration,
     /// Nodes whose incoming moves were cancelled.
     probation: BTreeMap<NodeNumber, Probation>,
+    /// When each leaving member was last seen up. One that has been down since before it was told to leave is absent.
+    leavers_seen: BTreeMap<NodeNumber, Duration>,
 }
 
 /// A period in which a node gets no partitions.
@@ -91,6 +93,16 @@ struct Probation {
 }
 
 impl Controller {
+    /// For a node that starts at time zero with `topology`. It cannot know for how long a leaving member has been down.
+    #[must_use]
+    pub fn new(topology: &Topology) -> Controller {
+        let leavers = topology.members().iter().filter(|member| member.is_leaving);
+        Controller {
+            leavers_seen: leavers.map(|member| (member.number, Duration::ZERO)).collect(),
+            ..Controller::default()
+        }
+    }
+
     /// Returns the next change to propose, if `me` is the controller and there is one.
     #[must_use]
     pub fn next_change(
@@ -106,7 +118,7 @@ impl Controller {
         let change = view.moves.as_ref().and_then(|moves| {
             self.cancel_stalled(topology, view)
                 .or_else(|| self.next_step(topology, view, moves))
-                .or_else(|| remove_departed(topology, moves))
+                .or_else(|| self.remove_departed(topology, view.now, moves))
                 .or_else(|| update_voters(topology, moves))
         });
         change.or_else(|| self.reorder(topology, view))
@@ -119,6 +131,10 @@ impl Controller {
             self.last_join = view.now;
         }
         self.known_members = members;
+        let is_seen = |node| view.live.contains(&node);
+        let leavers = topology.members().iter().filter(|member| member.is_leaving).map(|member| member.number);
+        let last_seen = |node| if is_seen(node) { Some(view.now) } else { self.leavers_seen.get(&node).copied() };
+        self.leavers_seen = leavers.filter_map(|node| Some((node, last_seen(node)?))).collect();
         for (node, probation) in &mut self.probation {
             probation.up_since = view.live.contains(node).then(|| probation.up_since.unwrap_or(view.now));
         }
@@ -201,6 +217,17 @@ impl Controller {
         has_effect.then_some(change)
     }
 
+    fn remove_departed(&self, topology: &Topology, now: Duration, moves: &MoveStatus) -> Option<TopologyChange> {
+        let holds = |node| topology.partitions().iter().any(|partition| partition.includes(node));
+        let may_return =
+            |node| self.leavers_seen.get(&node).is_some_and(|seen| now.saturating_sub(*seen) < NODE_AWAY_TIMEOUT);
+        let has_left = |node| moves.drained.contains(&node) || moves.down.contains(&node) && !may_return(node);
+        let mut leavers = topology.members().iter().filter(|member| member.is_leaving);
+        leavers
+            .find(|member| has_left(member.number) && !holds(member.number) && !topology.is_log_acceptor(member.number))
+            .map(|member| TopologyChange::Gone(member.id))
+    }
+
     fn reorder(&mut self, topology: &Topology, view: &ControllerView) -> Option<TopologyChange> {
         let are_all_live = topology.members().iter().all(|member| view.live.contains(&member.number));
         if !are_all_live || topology.is_moving() || self.ordered == topology.epoch() {
@@ -230,15 +257,6 @@ fn moving_partitions(topology: &Topology) -> impl Iterator<Item = (PartitionId, 
 
 fn changes_topology(topology: &Topology, change: &TopologyChange) -> bool {
     topology.apply(change).is_ok_and(|next| next.epoch() != topology.epoch())
-}
-
-fn remove_departed(topology: &Topology, moves: &MoveStatus) -> Option<TopologyChange> {
-    let holds = |node: NodeNumber| topology.partitions().iter().any(|partition| partition.includes(node));
-    let has_left = |node: NodeNumber| moves.drained.contains(&node) || moves.down.contains(&node);
-    let mut leavers = topology.members().iter().filter(|member| member.is_leaving);
-    leavers
-        .find(|member| has_left(member.number) && !holds(member.number) && !topology.is_log_acceptor(member.number))
-        .map(|member| TopologyChange::Gone(member.id))
 }
 
 /// Proposes a better set of voters, if there is one. A voter that is only briefly disconnected stays a voter.
@@ -355,6 +373,23 @@ mod tests {
         fixture.advance(2 * SECOND);
         assert!(fixture.topology.was_removed(leaver.id));
         assert!(fixture.topology.is_placed() && fixture.topology.voters().len() == 3);
+    }
+
+    #[test]
+    fn leaver_that_goes_down_is_awaited_and_a_dead_node_is_not() {
+        for was_up in [true, false] {
+            let mut fixture = Fixture::new(4);
+            fixture.moves().max_moves_per_node = u32::MAX;
+            let leaver = fixture.topology.members()[3].clone();
+            fixture.apply(&TopologyChange::Absent(leaver.id));
+            fixture.advance(if was_up { SECOND } else { Duration::ZERO });
+            fixture.view.live.remove(&leaver.number);
+            fixture.moves().down.insert(leaver.number);
+            fixture.advance(NODE_AWAY_TIMEOUT - SECOND);
+            assert_eq!((fixture.partitions_of(leaver.number), fixture.topology.is_member(leaver.id)), (0, was_up));
+            fixture.advance(SECOND);
+            assert!(fixture.topology.was_removed(leaver.id));
+        }
     }
 
     #[test]

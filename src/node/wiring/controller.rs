@@ -35,7 +35,8 @@ pub(crate) struct ControllerTask {
 impl ControllerTask {
     /// Runs forever.
     pub(crate) async fn run(self) {
-        let (mut controller, mut scale, begun) = (Controller::default(), AutoscaleTask::default(), Instant::now());
+        let mut controller = Controller::new(&self.agreement.current().topology());
+        let (mut scale, begun) = (AutoscaleTask::default(), Instant::now());
         let (mut published, mut known) = (None, Epoch(0));
         for poll in 1_u32.. {
             sleep(POLL_INTERVAL).await;

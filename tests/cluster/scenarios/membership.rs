@@ -282,8 +282,7 @@ fn a_leaver_hands_over_its_last_write() {
     let is_taken = |key: &usize| cluster.ask_at(3, "ONE", &format!("SET k{key} {key}")) == "+OK\r\n";
     let written: Vec<usize> = (0..8).filter(is_taken).collect();
     assert!(written.len() > 3, "{written:?}");
-    // It must reconnect before the last move completes: a leaver that is down then is removed as a dead node.
-    cluster.world.advance(SECOND);
+    cluster.world.advance(30 * SECOND);
     cluster.inject(Fault::Heal);
     cluster.wait_until_ended(3, LEAVE_TIMEOUT);
     for key in written {
