@@ -141,6 +141,31 @@ fn replica_that_lacks_an_omitted_string_gets_it() {
 }
 
 #[test]
+fn siblings_move_only_for_a_transaction_that_keeps_or_reads_them() {
+    let (mut cluster, executor) = found(5, ROOMY);
+    let key = find_key(&mut cluster, |list| !list.contains(&executor));
+    let values = ["a", "b"].map(|letter| letter.repeat(BYTES));
+    // Two spaces are an empty token.
+    for (count, value) in (1..).zip(&values) {
+        let pending = cluster.send_long(executor, &format!("VSET {key}  {value}"));
+        assert!(cluster.await_reply(&pending).unwrap().ends_with(&format!(":{count}\r\n")));
+    }
+    cluster.world.advance(SECOND);
+    let keys = [key.clone(), "other".into()];
+    let (replies, bytes) = ask_counting(&mut cluster, executor, &for_each("EXPIRE K 1000", &keys));
+    assert!(replies.ends_with(":1\r\n:0\r\n") && bytes > 2 * BYTES, "{replies} after {bytes} bytes");
+    assert!(cluster.ask(executor, &format!("VGET {key}")).contains(&values[1]));
+    for node in preference_list(&mut cluster, &key) {
+        assert!(cluster.local_get(node, &key).as_ref() == Some(&values[1]), "on {node}");
+    }
+    let pending = cluster.send_long(executor, &format!("VSET {key}  {}", values[0]));
+    assert!(!cluster.await_reply(&pending).unwrap().ends_with(":1\r\n"));
+    cluster.world.advance(SECOND);
+    let (replies, bytes) = ask_counting(&mut cluster, executor, &format!("DEL {key} other"));
+    assert!(replies == ":1\r\n" && bytes < BYTES, "{replies} after {bytes} bytes");
+}
+
+#[test]
 fn transaction_that_reads_an_omitted_string_finishes_beside_its_writers() {
     let (mut cluster, executor) = found(5, ROOMY);
     let key = find_key(&mut cluster, |list| !list.contains(&executor));

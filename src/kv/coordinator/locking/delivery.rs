@@ -41,7 +41,7 @@ impl LoggedRecord {
 
     /// The room that it takes in a message. A replica has to store an omitted string again.
     fn cost(&self) -> usize {
-        self.bytes() + RECORD_OVERHEAD + OmittedString::in_record(&self.record.0).map_or(0, |omitted| omitted.len)
+        self.bytes() + RECORD_OVERHEAD + OmittedString::bytes_in(&self.record.0)
     }
 
     /// This record with only those lock holders that are among `nodes`, if there are any.

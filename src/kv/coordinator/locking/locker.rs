@@ -312,10 +312,8 @@ impl BatchKeys {
                 }
                 Err(_) if is_last => Refusal::Later,
                 result @ Err(_) => {
-                    let is_certain =
-                        strings == StringNeed::Certain || matches!(result, Err(NotLocked::NeedsWholeRecord));
                     // A replica that is slow to answer would otherwise send the string once for each round.
-                    let strings = if is_certain { StringNeed::Certain } else { StringNeed::OnDemand };
+                    let strings = if strings == StringNeed::Certain { strings } else { StringNeed::OnDemand };
                     let votes = Vec::new();
                     self.wanted.push(WantedKey { cell, partition, strings, may_defer, votes, declined, result });
                     continue;

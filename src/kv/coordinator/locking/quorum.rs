@@ -37,8 +37,6 @@ pub(super) enum NotLocked {
     /// No majority has the current version of a large collection. A delta could not be applied on the others, and the
     /// only replica that has the version may die.
     Lagging,
-    /// The merged record has siblings, of which a grant has omitted one.
-    NeedsWholeRecord,
     /// A replica has deferred it.
     Deferred,
     TooLarge,
@@ -81,14 +79,11 @@ pub(super) fn count_votes(
         return Err(NotLocked::NoQuorum(Some(source.ballot)));
     }
     let omitted = OmittedString::in_record(&merged);
-    if omitted.is_some() && newest.versions().count() > 1 {
-        return Err(NotLocked::NeedsWholeRecord);
-    }
     let has_all = |grant: &Grant| {
         let record = view(grant);
         newest.entries().all(|dot| dot.time <= floor || record.covers(dot))
             && newest.values().all(|version| record.covers(version.dot))
-            && omitted.is_none_or(|omitted| record.values().any(|version| version.dot == omitted.dot))
+            && omitted.iter().all(|omitted| record.values().any(|version| version.dot == omitted.dot))
     };
     let in_sync: Nodes =
         agreeing().filter(|(_, grant)| common.is_some() || has_all(grant)).map(|(node, _)| node).collect();
@@ -105,11 +100,13 @@ pub(super) fn count_votes(
         source = if holders.contains(&me) { me } else { leader };
         record = grants().find(|(node, _)| *node == source).map(|(_, grant)| Arc::clone(&grant.record.0));
     }
-    if omitted.is_some() {
-        // A replica that has omitted nothing may be of release 0.3.0, which cannot be asked for the string.
-        let omitting = grants().filter(|(_, grant)| OmittedString::in_record(&grant.record.0) == omitted);
-        source = omitting.map(|(node, _)| node).max_by_key(|node| (*node == me, *node == leader)).unwrap_or(leader);
-    }
+    // A replica that has omitted nothing may be of release 0.3.0, which cannot be asked for the string.
+    let with_source = |omitted| {
+        let omitting = grants().filter(|(_, grant)| OmittedString::in_record(&grant.record.0).contains(&omitted));
+        let source = omitting.map(|(node, _)| node).max_by_key(|node| (*node == me, *node == leader));
+        (omitted, Some(source.unwrap_or(leader)).filter(|node| *node != me))
+    };
+    let omitted = record.as_deref().map_or(omitted, OmittedString::in_record).into_iter().map(with_source).collect();
     let full = || votes.iter().filter(|vote| holders.contains(&vote.node) && vote.disk_full.is_some());
     let is_full = 2 * full().count() > holders.len() || full().any(|vote| vote.node == leader);
     let disk_full = full().find_map(|vote| vote.disk_full.clone()).filter(|_| is_full);

@@ -189,7 +189,7 @@ impl Coordinator {
             if index.is_multiple_of(LOOK_AHEAD) {
                 self.replica.prefetch_cells(request.records[index..].iter().map(|(cell, _)| &*cell.0));
             }
-            pacer.after_record(OmittedString::in_record(record).map_or(record.len(), |omitted| omitted.len)).await;
+            pacer.after_record(record.len() + OmittedString::bytes_in(record)).await;
             let record = RecordView::decode(record).map_err(|error| Failure::Refused(error.to_string().into()))?;
             let is_locked = are_locked[index];
             // A lock has kept tombstone collection away from the key, however old the record is.

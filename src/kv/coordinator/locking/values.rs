@@ -81,9 +81,9 @@ impl Coordinator {
                 return Ok(FetchedValues { is_unanswered: true, ..fetched });
             };
             let mut overlay = open.overlay.lock().await;
-            for ((cell, _), value) in page.iter().zip(values) {
+            for ((cell, omitted), value) in page.iter().zip(values) {
                 match value {
-                    Some(Blob(value)) => overlay.add_value(cell, &value),
+                    Some(Blob(value)) => overlay.add_value(cell, *omitted, &value),
                     None => fetched.replaced.push(cell[..].into()),
                 }
             }

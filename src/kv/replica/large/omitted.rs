@@ -7,6 +7,7 @@ use annulus_base::types::ValueKind;
 use annulus_model::causality::{Dot, RecordDraft, RecordView, Version, has_kinds};
 
 use crate::replica::large::delta::{Delta, DeltaBase};
+use crate::thresholds::Threshold;
 
 /// A string that a record only refers to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,13 +31,24 @@ impl OmittedString {
         }
     }
 
-    /// The first one in an encoded record.
+    /// Those of an encoded record.
     #[inline]
-    pub(crate) fn in_record(record: &[u8]) -> Option<OmittedString> {
+    pub(crate) fn in_record(record: &[u8]) -> Vec<OmittedString> {
         if !has_kinds(record) {
-            return None;
+            return Vec::new();
         }
-        RecordView::decode(record).ok()?.versions().find_map(|version| OmittedString::of_version(&version))
+        let record = RecordView::decode(record).unwrap_or_default();
+        record.versions().filter_map(|version| OmittedString::of_version(&version)).collect()
+    }
+
+    /// The length of those of an encoded record.
+    #[inline]
+    pub(crate) fn bytes_in(record: &[u8]) -> usize {
+        OmittedString::in_record(record).iter().map(|omitted| omitted.len).sum()
+    }
+
+    fn encode(self) -> Vec<u8> {
+        Delta { count: self.len, bytes: 0, base: DeltaBase::Version(self.dot), edits: &[] }.encode()
     }
 
     /// Its bytes, if the stored `record` has them.
@@ -46,26 +58,28 @@ impl OmittedString {
     }
 }
 
-/// Appends a stored record. If its only version is a string of more than `max_bytes`, that is omitted.
+/// Appends a stored record without the strings that exceed their share of `max_bytes`.
 pub(crate) fn put_omitting(record: &RecordView<'_>, max_bytes: usize, out: &mut Vec<u8>) {
-    let is_long = |version: &Version<'_>| version.kind == ValueKind::String && version.payload.len() > max_bytes;
-    let mut versions = record.versions();
-    let Some(Version { dot, payload, .. }) = versions.next().filter(|only| is_long(only) && versions.next().is_none())
-    else {
-        return RecordDraft::from_record(record).encode(out);
+    let is_long = |version: &Version<'_>| {
+        let len = version.payload.len();
+        version.kind == ValueKind::String
+            && len > Threshold::GrantedStringBytes.get()
+            && len > max_bytes / record.values().count().max(1)
     };
-    let reference = Delta { count: payload.len(), bytes: 0, base: DeltaBase::Version(dot), edits: &[] }.encode();
+    let reference = |Version { dot, payload, .. }| (dot, OmittedString { dot, len: payload.len() }.encode());
+    let references = Vec::from_iter(record.versions().filter(is_long).map(reference));
     let mut plan = RecordDraft::from_record(record);
-    plan.replace_value(dot, ValueKind::ChunkedString, &reference);
+    references.iter().for_each(|(dot, reference)| plan.replace_value(*dot, ValueKind::ChunkedString, reference));
     plan.encode(out);
 }
 
-/// Returns `record` with `value` in place of its omitted string, or `None` if it omits none.
-pub(in crate::replica) fn with_value(record: &[u8], value: &[u8]) -> Option<Vec<u8>> {
+/// Returns `record` with `value` in place of the references to `omitted`, or `None` if it has none.
+pub(in crate::replica) fn with_value(record: &[u8], omitted: OmittedString, value: &[u8]) -> Option<Vec<u8>> {
     let record = RecordView::decode(record).ok()?;
-    let version = record.versions().find(|version| OmittedString::of_version(version).is_some())?;
+    let mut references = record.versions().filter(|it| OmittedString::of_version(it) == Some(omitted)).peekable();
+    references.peek()?;
     let mut plan = RecordDraft::from_record(&record);
-    plan.replace_value(version.dot, ValueKind::String, value);
+    references.for_each(|version| plan.replace_value(version.dot, ValueKind::String, value));
     Some(plan.to_record().into_bytes())
 }
 
@@ -88,16 +102,20 @@ mod tests {
     }
 
     #[test]
-    fn only_a_long_string_without_siblings_is_omitted() {
+    fn strings_that_exceed_their_share_are_omitted() {
         let (none, context) = (RecordView::default(), Context::new());
-        let stored = overwrite(&none, &context, Time::ZERO, version(5)).expect("room").to_record();
-        assert_eq!(omitting(&stored.view(), 300), stored.as_bytes());
-        let short = omitting(&stored.view(), 299);
-        let omitted = OmittedString::in_record(&short).expect("a reference");
-        assert!(short.len() < 64 && omitted == OmittedString { dot: version(5).dot, len: 300 });
-        let value = omitted.find_in(&stored.view()).expect("the version");
-        assert_eq!(with_value(&short, value).as_deref(), Some(stored.as_bytes()));
-        let siblings = replace_covered(&stored.view(), &context, Time::ZERO, version(6)).expect("room").to_record();
-        assert_eq!(omitting(&siblings.view(), 0), siblings.as_bytes());
+        let single = overwrite(&none, &context, Time::ZERO, version(5)).expect("room").to_record();
+        let siblings = replace_covered(&single.view(), &context, Time::ZERO, version(6)).expect("room").to_record();
+        for (stored, times) in [(single, &[5][..]), (siblings, &[5, 6])] {
+            assert_eq!(omitting(&stored.view(), 300 * times.len()), stored.as_bytes());
+            let mut record = omitting(&stored.view(), 300 * times.len() - 1);
+            let all = Vec::from_iter(times.iter().map(|time| OmittedString { dot: version(*time).dot, len: 300 }));
+            assert!(record.len() < 64 * times.len() && OmittedString::in_record(&record) == all);
+            for omitted in all {
+                let value = omitted.find_in(&stored.view()).expect("the version");
+                record = with_value(&record, omitted, value).expect("a reference");
+            }
+            assert_eq!(record, stored.as_bytes());
+        }
     }
 }

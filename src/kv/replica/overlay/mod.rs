@@ -66,9 +66,9 @@ pub(crate) struct LockedKey {
     pub holders: SmallVec<[NodeNumber; 4]>,
     /// Whether all of those store the whole record.
     pub is_in_sync: bool,
-    /// The string that the record omits.
-    pub omitted: Option<OmittedString>,
-    /// The replica whose chunks or omitted string the record refers to, or `None` for the local one.
+    /// The strings that the record omits, each with a replica that has it, or `None` for the local one.
+    pub omitted: Vec<(OmittedString, Option<NodeNumber>)>,
+    /// The replica whose chunks the record refers to, or `None` for the local one.
     pub source: Option<NodeNumber>,
     /// The error for writes that need space, if the replicas have none.
     pub disk_full: Option<Arc<str>>,
@@ -257,7 +257,7 @@ impl Overlay {
         self.changed.reserve(keys.len());
         for (cell, key) in keys {
             self.batch.bytes += key.record.len();
-            self.omitted_keys += usize::from(key.omitted.is_some());
+            self.omitted_keys += usize::from(!key.omitted.is_empty());
             self.keys.insert(cell, key);
         }
     }
