@@ -145,14 +145,30 @@ fn concurrent_reads_of_a_large_value_take_turns() {
 }
 
 #[test]
+fn transactions_and_scripts_that_get_no_memory_wait_and_run_once() {
+    let flags = ["--connection-buffers-max", "16MB", "--query-buffer-max", "8MB", "--request-timeout", "5s"];
+    let (single, cluster) = (Server::with(&flags), start_cluster(&flags));
+    let value = value_of(1).repeat(40);
+    let script = b"local kept = ('x'):rep(12 * 2^20) for _ = 1, 1e6 do end redis.call('INCR', KEYS[2]) \
+        return redis.call('GET', KEYS[1])";
+    for servers in [std::slice::from_ref(&single), &cluster] {
+        let mut client = servers[0].connect();
+        wait_until("that writes succeed", || servers[0].connect().call(&[b"SET", b"page", &value]) == OK.as_bytes());
+        let mut clients: Vec<Connection> = servers.iter().cycle().take(24).map(Server::connect).collect();
+        clients.iter_mut().for_each(|client| client.send(&[b"EVAL", script, b"2", b"page", b"count"]));
+        for client in &mut clients {
+            let reply = client.reply();
+            assert!(reply == bulk(&value), "{:.200}", String::from_utf8_lossy(&reply));
+        }
+        client.check(&[("GET count", "$2\r\n24\r\n")]);
+    }
+}
+
+#[test]
 fn scripts_and_transactions_share_one_budget() {
     let server = Server::with(&[&SMALL_BUFFERS[..], &["--busy-reply-threshold", "0"]].concat());
     let (mut client, mut script) = (server.connect(), server.connect());
     assert_eq!(client.call(&[b"SET", b"row", &value_of(1)]), OK.as_bytes());
-    let read_in_txn = |client: &mut Connection| {
-        client.check(&[("MULTI", OK), ("GET row", "+QUEUED\r\n")]);
-        client.line("EXEC")
-    };
     // One script alone cannot use up the budget.
     let mut named: Vec<Connection> = (0..10).map(|_| server.connect()).collect();
     for client in &mut named {
@@ -160,11 +176,16 @@ fn scripts_and_transactions_share_one_budget() {
     }
     script.send(&[b"EVAL", b"local kept = ('x'):rep(8 * 2^20) while true do end", b"0"]);
     wait_until("that the script has its memory", || metric(&server, "annulus_client_state_bytes") >= 6 << 20);
-    let refused = read_in_txn(&mut client);
+    client.check(&[("MULTI", OK), ("GET row", "+QUEUED\r\n")]);
+    let refused = client.line("EXEC");
     assert!(refused.contains(NO_MEMORY), "{refused:.200}");
-    client.check(&[("STRLEN row", ":98007\r\n"), ("SCRIPT KILL", OK)]);
+    let waits = metric(&server, "annulus_memory_waits_total");
+    client.check(&[("MULTI", OK), ("GET row", "+QUEUED\r\n")]);
+    client.send(&[b"EXEC"]);
+    wait_until("that it waits", || metric(&server, "annulus_memory_waits_total") > waits);
+    server.connect().check(&[("STRLEN row", ":98007\r\n"), ("SCRIPT KILL", OK)]);
     assert!(script.reply().starts_with(b"-"));
-    assert!(read_in_txn(&mut client).starts_with("*1\r\n$98007\r\n"));
+    assert!(client.reply().starts_with(b"*1\r\n$98007\r\n"));
     drop(named);
     wait_until("that all is released", || metric(&server, "annulus_client_state_bytes") == 0);
 }

@@ -10,15 +10,15 @@
 //! | [`MemoryUse::Batch`] | such batches take less than the limit | it runs in short parts, or waits |
 //! | [`MemoryUse::ShortBatch`] | likewise | it runs in parts that need no reservation, or waits as a long one |
 //! | [`MemoryUse::Session`] | sessions and transactions fit into twice the limit | it is refused |
-//! | [`MemoryUse::Txn`] | the other sessions and transactions take less than three times the limit | it is refused |
+//! | [`MemoryUse::Txn`] | the other sessions and transactions take less than three times the limit | it is rolled back, and waits |
 //!
-//! The last two may be held for long, so nobody waits for them. Uses of up to [`FREE_BYTES`] touch no shared state.
+//! Sessions may keep their memory for ever, so none waits for another. Uses of up to [`FREE_BYTES`] touch no shared state.
 //!
 //! Invariant: a request releases its read reservation before it waits for a larger one.
 //! Invariant: waiting reads cannot deadlock on their own connections' buffers, because one may go if no other of its class
 //! has a reservation.
 //! Invariant: nodes cannot deadlock on each other's reservations. A client's request may wait for a forwarded command, which
-//! has its own class and is not forwarded again. Replicas and executors wait for none.
+//! has its own class and is not forwarded again. Replicas wait for none, and transactions only without their locks.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -34,7 +34,7 @@ use crate::thresholds::Threshold;
 
 /// Each use may take this much without being counted.
 pub const FREE_BYTES: usize = 32 << 10;
-/// Waiting reads fail once none has been admitted for this long.
+/// Waiting reads and transactions fail once none of their queue has been admitted for this long.
 pub(super) const MAX_STALL: Duration = Duration::from_secs(10);
 
 /// A request has got no memory, and has had no effect.
@@ -76,7 +76,7 @@ pub enum MemoryUse {
     Txn,
 }
 
-/// How long a read waits for its reservation.
+/// How long a request waits for its reservation.
 #[derive(Clone, Copy)]
 pub(super) enum WaitLimit<'a> {
     Until(Instant),
@@ -103,12 +103,13 @@ pub struct ClientMemory {
     reads: [WaitQueue; 4],
     batches: WaitQueue,
     short_batch_bytes: AtomicUsize,
-    state_bytes: AtomicUsize,
+    /// Sessions and transactions.
+    state: WaitQueue,
     waits: AtomicU64,
     refusals: AtomicU64,
 }
 
-/// The reads of one class, or the batches.
+/// The reads of one class, the batches, or the transactions.
 #[derive(Debug, Default)]
 struct WaitQueue {
     /// The sum of their reservations.
@@ -212,7 +213,7 @@ impl ClientMemory {
     #[must_use]
     pub fn stats(&self) -> ClientMemoryStats {
         ClientMemoryStats {
-            state_bytes: self.state_bytes.load(Ordering::Relaxed) as u64,
+            state_bytes: self.state.bytes() as u64,
             waits: self.waits.load(Ordering::Relaxed),
             refusals: self.refusals.load(Ordering::Relaxed),
         }
@@ -236,6 +237,11 @@ impl ClientMemory {
         }
     }
 
+    /// Whether a transaction that has reserved `own_bytes` may take more.
+    fn has_room_for_txn(&self, own_bytes: usize) -> bool {
+        (self.state.bytes() - own_bytes) / 3 < self.limit
+    }
+
     fn refuse(&self) -> NoMemory {
         self.refusals.fetch_add(1, Ordering::Relaxed);
         NoMemory
@@ -252,12 +258,27 @@ impl ClientMemory {
         if reservation.try_grow(bytes).is_ok() {
             return Ok(reservation);
         }
+        self.await_turn(self.queue(class), || self.has_room_to_read(class, 0), (reservation, bytes), limit).await
+    }
+
+    /// Waits for a reservation of `bytes` for a transaction that has no locks.
+    pub(super) async fn await_txn(self: &Arc<Self>, bytes: usize) -> Result<Reservation, NoMemory> {
+        let wanted = (Reservation::new(self, MemoryUse::Txn), bytes);
+        self.await_turn(&self.state, || self.has_room_for_txn(0), wanted, WaitLimit::Stall(MAX_STALL, None)).await
+    }
+
+    async fn await_turn(
+        &self,
+        queue: &WaitQueue,
+        has_room: impl Fn() -> bool,
+        (mut reservation, bytes): (Reservation, usize),
+        limit: WaitLimit<'_>,
+    ) -> Result<Reservation, NoMemory> {
         self.waits.fetch_add(1, Ordering::Relaxed);
-        let queue = self.queue(class);
         let _waiter = Waiter::new(queue);
         let mut admission = pin!(async move {
             let _turn = queue.turn.lock().await;
-            while !self.has_room_to_read(class, 0) {
+            while !has_room() {
                 queue.released.notified().await;
             }
             *queue.last_admission.lock() = Some(Instant::now());
@@ -282,7 +303,7 @@ impl ClientMemory {
     }
 }
 
-/// Counts a waiting read until it is dropped.
+/// Counts a waiting request until it is dropped.
 struct Waiter<'a>(&'a WaitQueue);
 
 impl<'a> Waiter<'a> {
@@ -323,11 +344,11 @@ impl Reservation {
             return Ok(());
         }
         let memory = &*self.memory;
-        let others = || memory.state_bytes.load(Ordering::SeqCst) - self.bytes;
+        let others = || memory.state.bytes() - self.bytes;
         match self.purpose {
             MemoryUse::Read(class) if !self.may_read_now(class, bytes) => return Err(NoMemory),
             MemoryUse::Session if (others() + bytes).div_ceil(2) > memory.limit => return Err(memory.refuse()),
-            MemoryUse::Txn if others() / 3 >= memory.limit => return Err(memory.refuse()),
+            MemoryUse::Txn if !memory.has_room_for_txn(self.bytes) => return Err(NoMemory),
             MemoryUse::Read(_) | MemoryUse::Batch | MemoryUse::ShortBatch | MemoryUse::Session | MemoryUse::Txn => {
                 self.grow(bytes)
             }
@@ -366,18 +387,15 @@ impl Reservation {
     }
 
     fn counter(&self) -> &AtomicUsize {
-        match self.queue() {
-            Some(queue) => &queue.bytes,
-            None if self.purpose == MemoryUse::ShortBatch => &self.memory.short_batch_bytes,
-            None => &self.memory.state_bytes,
-        }
+        self.queue().map_or(&self.memory.short_batch_bytes, |queue| &queue.bytes)
     }
 
     fn queue(&self) -> Option<&WaitQueue> {
         match self.purpose {
             MemoryUse::Read(class) => Some(self.memory.queue(class)),
             MemoryUse::Batch => Some(&self.memory.batches),
-            MemoryUse::ShortBatch | MemoryUse::Session | MemoryUse::Txn => None,
+            MemoryUse::Session | MemoryUse::Txn => Some(&self.memory.state),
+            MemoryUse::ShortBatch => None,
         }
     }
 }
@@ -479,6 +497,17 @@ mod tests {
         assert!(reserve(&memory, MemoryUse::Txn, MB).is_err() && txn.try_grow(100 * MB).is_ok());
         assert!(reserve(&memory, MemoryUse::Txn, FREE_BYTES).is_ok() && !memory.is_scarce());
         drop((session, txn));
-        assert_eq!((memory.stats().state_bytes, memory.stats().refusals), (0, 2));
+        assert_eq!((memory.stats().state_bytes, memory.stats().refusals), (0, 1));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn transactions_wait_for_each_other_until_none_moves() {
+        let memory = ClientMemory::new(4 * MB);
+        let first = reserve(&memory, MemoryUse::Txn, 12 * MB).unwrap();
+        let mut second = pin!(memory.await_txn(12 * MB));
+        assert!(second.as_mut().now_or_never().is_none());
+        drop(first);
+        let (_second, begun) = (second.await.unwrap(), Instant::now());
+        assert!(memory.await_txn(MB).await.is_err() && begun.elapsed() == MAX_STALL);
     }
 }

@@ -350,7 +350,7 @@ impl ExecContext<'_> {
         FinishResult::Done
     }
 
-    /// Reserves memory for the replies and messages of the running transaction, if any. It cannot wait, because it has locks.
+    /// Reserves memory for the replies and messages of the running transaction, if any. It cannot wait here, because it has locks.
     #[inline]
     pub(crate) fn reserve_txn_memory(&mut self) -> Result<(), CommandError> {
         let bytes = self.output.len() + self.batch.deferred_bytes();

@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_env::Clock;
-use annulus_kv::coordinator::{LookupCounts, MemoryUse, NoMemory, Reservation, TxnView};
+use annulus_kv::coordinator::{LookupCounts, MemoryUse, Reservation, TxnView};
 use annulus_kv::wire::{ErrorClass, ErrorKind, ErrorReply};
 use annulus_resp::{AuthState, Reply};
 use annulus_script::{Interpreter, Options, ScriptLimits, StopReason};
@@ -90,17 +90,20 @@ impl ScriptVm {
         ScriptVm { interpreter, clock, session, generation }
     }
 
-    /// Makes the interpreter reserve the memory that it uses, because the number of script threads has no limit. The
-    /// result gets the error if that stops a script.
-    fn reserve_memory(&self, services: &Services) -> Rc<Cell<Option<NoMemory>>> {
+    /// Makes the interpreter reserve the memory that it uses beyond `reserved_bytes`, because the number of script threads has no
+    /// limit. If that stops a script, the result gets the size that it has needed.
+    fn reserve_memory(&self, services: &Services, reserved_bytes: usize) -> Rc<Cell<Option<usize>>> {
         let mut reservation = Reservation::new(services.coordinator.client_memory(), MemoryUse::Txn);
         // With more, the script's own replies would find no room.
         let max_bytes = services.coordinator.client_memory().limit().saturating_mul(2);
         let refusal = Rc::new(Cell::new(None));
         let reported = Rc::clone(&refusal);
         self.interpreter.set_memory_hook(Box::new(move |bytes| {
-            let reserved = reservation.try_grow(max_bytes.min(bytes / LUA_STEP_BYTES * LUA_STEP_BYTES));
-            reserved.inspect_err(|error| reported.set(Some(*error))).is_ok()
+            let bytes = max_bytes.min(bytes / LUA_STEP_BYTES * LUA_STEP_BYTES);
+            reservation
+                .try_grow(bytes.saturating_sub(reserved_bytes))
+                .inspect_err(|_| reported.set(Some(bytes)))
+                .is_ok()
         }));
         refusal
     }

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use annulus_env::Clock;
-use annulus_kv::coordinator::TxnTurn;
+use annulus_kv::coordinator::{NoMemory, TxnTurn};
 use annulus_script::{RunningScript, ScriptLimits};
 use parking_lot::Mutex;
 use tokio::time::timeout;
@@ -89,11 +89,14 @@ impl ScriptThread {
         let locks = turn.map_or(ScriptLocks::Exclusive, |turn| ScriptLocks::locked(turn, true));
         let begun = self.clock.monotonic();
         let mut vm = runtime.vm(command);
-        let refusal = vm.reserve_memory(&self.services);
+        let refusal = vm.reserve_memory(&self.services, exec.batch.reserved_script_bytes());
         let result = exec.evaluate(&mut vm, locks, (command, call.function.clone()), (limits, call.seed, begun));
         self.end();
         match refusal.get() {
-            Some(error) => Err(Abort::Refused(error.into())),
+            Some(bytes) => {
+                exec.batch.set_missing_script_bytes(bytes);
+                Err(Abort::Refused(NoMemory.into()))
+            }
             None => result.map(drop).inspect(|()| exec.reserve_script_reply()),
         }
     }

@@ -16,7 +16,7 @@ use crate::server::txn::cause::{FailureCause, OnFailure};
 use crate::server::txn::keys::{command_keys, selected_database, touches_keys, uses_databases};
 use crate::server::txn::policy::COMMAND_TOO_LARGE;
 use crate::server::txn::route::ClusterTxn;
-use crate::server::txn::runner::{Abort, Txn, TxnOutcome};
+use crate::server::txn::runner::{Abort, OutputMark, Txn, TxnOutcome};
 use crate::server::txn::{local, watch};
 use crate::session::SessionSettings;
 
@@ -149,7 +149,7 @@ impl ReadOnlyTxn<'_> {
             if attempted.is_ok() && !self.snapshot.has_unread_keys() {
                 self.count(exec);
                 if !replies.is_on() {
-                    exec.output.truncate(start.output_bytes);
+                    exec.output.truncate(start.output.output_bytes);
                 }
                 return attempted;
             }
@@ -190,8 +190,8 @@ impl ReadOnlyTxn<'_> {
             }
             if !command.is_script() {
                 self.lookups += exec.batch.lookups(start.operations, exec.batch.done());
-                if exec.output.get(start.output_bytes) == Some(&b'-') {
-                    self.errors.push((start.output_bytes, command.resolved.index));
+                if exec.output.get(start.output.output_bytes) == Some(&b'-') {
+                    self.errors.push((start.output.output_bytes, command.resolved.index));
                 }
             } else if !self.snapshot.has_unread_keys() {
                 self.counted_until = self.counted_until.max(index + 1);
@@ -233,35 +233,26 @@ impl ReadOnlyTxn<'_> {
 
 /// What commands that only read can change.
 struct Savepoint {
-    output_bytes: usize,
+    output: OutputMark,
     operations: usize,
     arena_bytes: usize,
-    deferred_bytes: usize,
-    denials: usize,
-    trace_bytes: usize,
     settings: SessionSettings,
 }
 
 impl Savepoint {
     fn new(exec: &ExecContext<'_>) -> Savepoint {
         Savepoint {
-            output_bytes: exec.output.len(),
+            output: OutputMark::new(exec),
             operations: exec.batch.len(),
             arena_bytes: exec.batch.arena_bytes(),
-            deferred_bytes: exec.batch.deferred_bytes(),
-            denials: exec.session.script_denials.len(),
-            trace_bytes: exec.session.script_trace.as_ref().map_or(0, |trace| trace.as_bytes().len()),
             settings: exec.session.settings(),
         }
     }
 
     fn roll_back(&self, exec: &mut ExecContext<'_>) {
-        exec.output.truncate(self.output_bytes);
+        self.output.roll_back(exec);
         exec.batch.discard_from(self.operations);
         exec.batch.truncate_arena(self.arena_bytes);
-        exec.batch.truncate_deferred(self.deferred_bytes);
-        exec.session.script_denials.truncate(self.denials);
-        exec.session.script_trace.iter_mut().for_each(|trace| trace.truncate(self.trace_bytes));
         exec.session.restore(self.settings);
     }
 }

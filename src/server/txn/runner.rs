@@ -173,10 +173,7 @@ impl<'a> Txn<'a> {
 
     /// Runs the transaction, starting in `scope`, and appends its replies to the output.
     pub(super) async fn run(&mut self, stage: &mut ExecContext<'_>, mut scope: TxnScope) -> TxnOutcome {
-        let (replies, messages) = (stage.output.len(), stage.batch.deferred_bytes());
-        let denials = stage.session.script_denials.len();
-        let traced = stage.session.script_trace.as_ref().map_or(0, |trace| trace.as_bytes().len());
-        let settings = stage.session.settings();
+        let (start, settings) = (OutputMark::new(stage), stage.session.settings());
         let mut retries = RetryCounts::default();
         stage.session.txn_error = None;
         stage.session.remote_subscribers = None;
@@ -189,6 +186,7 @@ impl<'a> Txn<'a> {
             }
             self.scripts.begin_attempt();
             stage.batch.begin_attempt(self.scripts.seed());
+            stage.batch.clear_missing_txn_memory();
             self.scripts.speculates = retries.should_speculate(&limits);
             let was_limited = stage.batch.limit_txn_work(!self.is_long);
             // Boxing keeps the rarer scopes out of every connection's future.
@@ -205,22 +203,22 @@ impl<'a> Txn<'a> {
             if matches!(attempted, Ok(TxnOutcome::Done)) {
                 debug_assert!(error.is_none(), "a transaction has committed although one of its commands was refused");
             } else {
-                stage.output.truncate(replies);
                 channels.add_attempt(stage);
-                stage.batch.truncate_deferred(messages);
+                start.roll_back(stage);
                 stage.batch.traces().roll_back();
-                stage.session.script_denials.truncate(denials);
                 match attempted {
                     Err(Abort::Unknown(_)) => stage.session.flushes.mark_uncertain(),
                     _ => stage.session.flushes = Flushes::default(),
                 }
-                stage.session.script_trace.iter_mut().for_each(|trace| trace.truncate(traced));
             }
             let abort = match attempted {
                 Ok(outcome) => return outcome,
                 Err(abort) => abort,
             };
             stage.session.restore(settings);
+            if matches!(abort, Abort::Refused(_)) && Box::pin(stage.await_missing_memory()).await {
+                continue;
+            }
             match retries.recover(scope, &abort) {
                 AfterAbort::Retry => {}
                 AfterAbort::RetryExclusive => {
@@ -240,7 +238,42 @@ impl<'a> Txn<'a> {
     }
 }
 
+/// The end of the replies, messages, denials and trace before an attempt.
+pub(super) struct OutputMark {
+    pub(super) output_bytes: usize,
+    deferred_bytes: usize,
+    denials: usize,
+    trace_bytes: usize,
+}
+
+impl OutputMark {
+    pub(super) fn new(exec: &ExecContext<'_>) -> OutputMark {
+        OutputMark {
+            output_bytes: exec.output.len(),
+            deferred_bytes: exec.batch.deferred_bytes(),
+            denials: exec.session.script_denials.len(),
+            trace_bytes: exec.session.script_trace.as_ref().map_or(0, |trace| trace.as_bytes().len()),
+        }
+    }
+
+    pub(super) fn roll_back(&self, exec: &mut ExecContext<'_>) {
+        exec.output.truncate(self.output_bytes);
+        exec.batch.truncate_deferred(self.deferred_bytes);
+        exec.session.script_denials.truncate(self.denials);
+        exec.session.script_trace.iter_mut().for_each(|trace| trace.truncate(self.trace_bytes));
+    }
+}
+
 impl ExecContext<'_> {
+    /// Returns whether the aborted attempt has lacked memory, and has got it now.
+    async fn await_missing_memory(&mut self) -> bool {
+        if !self.batch.lacks_txn_memory() {
+            return false;
+        }
+        self.output.shrink_to_fit();
+        self.batch.await_txn_memory(self.services.coordinator.client_memory()).await.is_ok()
+    }
+
     /// Aborts the attempt if a command has met an error that Redis would not give. Call it only if the attempt has had all its data.
     #[inline]
     pub(super) fn check_not_refused(&self) -> Result<(), Abort> {

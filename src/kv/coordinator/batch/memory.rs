@@ -6,6 +6,8 @@
 //! In a cluster, a read round also reserves memory for the records that it collects. It leaves the operations that get none,
 //! updates too, to a later segment (`replicated/read_round`).
 //!
+//! A transaction that gets no memory is rolled back as a whole, and reserves what it has needed before its next attempt.
+//!
 //! Invariant: only reads are undone. An operation waits only between segments, when the batch has no lock.
 
 use std::mem::take;
@@ -37,6 +39,16 @@ pub struct BatchMemory {
     commands: Option<Reservation>,
     /// The size of the reservation that the next operation has to wait for, or zero.
     missing_bytes: usize,
+    /// What the current attempt of a transaction has asked for and not got.
+    missing_for_txn: TxnBytes,
+    /// The part of `txn` that is for Lua.
+    script_bytes: usize,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+struct TxnBytes {
+    replies: usize,
+    script: usize,
 }
 
 impl BatchMemory {
@@ -134,7 +146,49 @@ impl Batch {
         let reservation = self.memory.txn.get_or_insert_with(|| Reservation::new(memory, MemoryUse::Txn));
         let copies = if self.is_forwarded { LOGGED_COPIES } else { 1 };
         // Rounded up, so that a long series of short replies rarely touches shared state.
-        reservation.try_grow(copies * bytes.next_multiple_of(FREE_BYTES))
+        let bytes = copies * bytes.next_multiple_of(FREE_BYTES);
+        reservation
+            .try_grow(bytes + self.memory.script_bytes)
+            .inspect_err(|_| self.memory.missing_for_txn.replies = bytes)
+    }
+
+    /// The Lua memory for which the batch has a reservation.
+    #[must_use]
+    pub fn reserved_script_bytes(&self) -> usize {
+        self.memory.script_bytes
+    }
+
+    /// Records that a script has been stopped, because it could not get `bytes` of Lua memory in total.
+    pub fn set_missing_script_bytes(&mut self, bytes: usize) {
+        self.memory.missing_for_txn.script = bytes;
+    }
+
+    /// Forgets what earlier attempts of transactions have lacked.
+    #[inline]
+    pub fn clear_missing_txn_memory(&mut self) {
+        self.memory.missing_for_txn = TxnBytes::default();
+    }
+
+    /// Whether the last attempt of a transaction has lacked memory.
+    #[must_use]
+    pub fn lacks_txn_memory(&self) -> bool {
+        self.memory.missing_for_txn != TxnBytes::default()
+    }
+
+    /// Waits for the memory that the last attempt has lacked. Its locks must have been released.
+    ///
+    /// # Errors
+    /// Other transactions keep theirs.
+    pub async fn await_txn_memory(&mut self, memory: &Arc<ClientMemory>) -> Result<(), NoMemory> {
+        self.shrink();
+        let (missing, script) = (self.memory.missing_for_txn, take(&mut self.memory.script_bytes));
+        let replies = self.memory.txn.take().map_or(0, |txn| txn.bytes() - script);
+        // Doubling bounds how often a transaction that keeps growing starts again.
+        let wanted = |held: usize, missing: usize| if missing > 0 { missing.max(2 * held) } else { held };
+        let (replies, script) = (wanted(replies, missing.replies), wanted(script, missing.script));
+        self.memory.txn = Some(memory.await_txn(replies + script).await?);
+        self.memory.script_bytes = script;
+        Ok(())
     }
 
     /// Reserves memory for values of `bytes` in total. Returns `false` if the caller must drop them.
