@@ -54,6 +54,7 @@
 //! | no request waits for room that is held by requests which wait for it | `commands_that_two_nodes_forward_to_each_other_do_not_block_their_writes`, `full_class_refuses_requests_and_holds_up_no_other`, `forwarded_commands_leave_room_for_other_requests` |
 //! | nothing times out in a queue that moves | `transactions_that_queue_for_longer_than_the_timeout_all_run_once`, `forwarded_commands_wait_for_their_turn_without_a_timeout` |
 //! | a node with thousands of ready commands answers pings in time | `urgent_task_does_not_wait_for_all_that_are_ready`, `a_turn_starts_few_commands_and_counts_little_of_a_pause` |
+//! | a write waits for its transfer, and a replica that has restarted meanwhile does not count | `plain_write_that_outlasts_the_timeout_is_sent_once`, `slow_write_does_not_count_a_replica_that_has_restarted` |
 //! | the receiver of a forwarded command times it out | `command_that_is_forwarded_to_a_hung_disk_times_out` |
 //! | the dots of a pipeline are drawn in its order | `pipelined_writes_apply_in_order` |
 //! | under `slot`, commands on different slots execute concurrently, on whichever nodes | `pipeline_on_many_keys_runs_concurrently` |

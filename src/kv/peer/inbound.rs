@@ -248,12 +248,16 @@ impl<'a> InboundLink<'a> {
         put_frame(&mut self.output, &header, &[]);
     }
 
-    /// Reports the requests that have been here for their whole timeout. Only urgent ones are timed by progress. No timer is needed,
+    /// Reports the requests that have been here for their whole timeout. Only writes and urgent ones are timed by progress. No timer is needed,
     /// because a connection on which nothing arrives soon has no transfer either.
     fn report_overdue(&mut self) {
         let since = std::mem::replace(&mut self.overdue_until, self.last_received);
-        let running = self.serving.iter().filter(|it| it.permit.class == RequestClass::Urgent);
-        let waiting = self.admission.waiting(RequestClass::Urgent).map(|it| (it.frame.header.request, it.deadline()));
+        let is_reported = |kind, class| kind == MessageKind::Write || class == RequestClass::Urgent;
+        let running = self.serving.iter().filter(|it| is_reported(it.kind, it.permit.class));
+        let classes = [RequestClass::Replica, RequestClass::Shared, RequestClass::Urgent];
+        let waiting = classes.into_iter().flat_map(|class| self.admission.waiting(class));
+        let waiting = waiting.filter(|it| is_reported(it.frame.header.kind, it.class));
+        let waiting = waiting.map(|it| (it.frame.header.request, it.deadline()));
         let requests = running.map(|it| (it.request, it.deadline)).chain(waiting);
         let overdue =
             Vec::from_iter(requests.filter(|(_, deadline)| since < *deadline && *deadline <= self.overdue_until));

@@ -6,6 +6,8 @@
 
 use std::time::Duration;
 
+use tokio::time::Instant;
+
 /// A response within this time is never a stall.
 const MIN_STALL_TIMEOUT: Duration = Duration::from_millis(20);
 /// A pong within this time never makes a peer unresponsive: a process may wait to be scheduled, or a machine may pause
@@ -27,6 +29,8 @@ pub struct Responsiveness {
     pub ping_overdue: Duration,
     /// Time since a long transfer to or from the peer last made progress, if there has been one.
     pub since_progress: Option<Duration>,
+    /// When the connection was established.
+    pub connected_at: Option<Instant>,
 }
 
 impl Responsiveness {
@@ -84,6 +88,7 @@ mod tests {
                 overdue: silent,
                 ping_overdue: silent,
                 since_progress: None,
+                connected_at: None,
             };
             assert_eq!(
                 (responsiveness.is_stalled(), responsiveness.is_unresponsive()),

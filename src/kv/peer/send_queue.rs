@@ -65,6 +65,7 @@ pub(super) struct SendQueue {
 #[derive(Default)]
 struct State {
     is_open: bool,
+    opened_at: Option<Instant>,
     buffer: Vec<u8>,
     /// Bytes of `buffer` that belong to large requests.
     large_bytes: usize,
@@ -187,7 +188,7 @@ impl SendQueue {
     /// Starts admitting requests, once a connection is established.
     pub(super) fn open(&self) {
         let mut state = self.state.lock();
-        state.is_open = true;
+        (state.is_open, state.opened_at) = (true, Some(Instant::now()));
         state.taken = 0;
         (state.last_received, state.due_since, state.pinged_at) = (Some(Instant::now()), None, None);
         Stats::add(&self.stats.connected, 1);
@@ -315,14 +316,15 @@ impl SendQueue {
     pub(super) fn responsiveness(&self) -> Responsiveness {
         let state = self.state.lock();
         let (heard, due, pinged) = (state.last_received, state.due_since, state.pinged_at);
-        let last_progress = state.last_progress;
+        let (last_progress, connected_at) = (state.last_progress, state.opened_at);
         drop(state);
         let now = Instant::now();
         let since = |begun: Option<Instant>| begun.map_or(Duration::ZERO, |begun| now.saturating_duration_since(begun));
         let (silence, overdue, ping_overdue) = (since(heard), since(due).max(since(pinged)), since(pinged));
         let since_progress = last_progress.map(|progress| now.saturating_duration_since(progress));
         let latency = self.latency.lock();
-        Responsiveness { median: latency.median(), p99: latency.p99(), silence, overdue, ping_overdue, since_progress }
+        let (median, p99) = (latency.median(), latency.p99());
+        Responsiveness { median, p99, silence, overdue, ping_overdue, since_progress, connected_at }
     }
 
     /// Returns the queued bytes and the number of requests in flight.

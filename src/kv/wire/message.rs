@@ -28,7 +28,7 @@ impl PeerMessage {
 
     /// Makes the timeout of this request start again whenever a transfer on its connection makes progress. That may be the
     /// request, its response, or anything that they wait behind. It still times out once its receiver has had it for that long,
-    /// which is reported for the urgent class.
+    /// which is reported for writes and for the urgent class.
     pub(crate) fn timed_by_progress(self) -> Self {
         PeerMessage { is_timed_by_progress: true, ..self }
     }

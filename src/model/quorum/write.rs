@@ -71,6 +71,14 @@ impl WriteQuorum {
         self.answer()
     }
 
+    /// Counts the members that `may_have_lost` the write as failed, even if they have acknowledged it.
+    pub fn revoke(&mut self, may_have_lost: impl Fn(NodeNumber) -> bool) {
+        let nodes = self.requirement.nodes_of(self.acknowledged).filter(|node| may_have_lost(*node));
+        let revoked = self.requirement.set_of(nodes);
+        self.acknowledged = self.acknowledged.without(revoked);
+        self.failed = self.failed.union(revoked);
+    }
+
     /// Clears the failures of `nodes`, to which the record is being resent.
     pub fn retry(&mut self, nodes: &[NodeNumber]) {
         self.failed = self.failed.without(self.requirement.set_of(nodes.iter().copied()));

@@ -195,7 +195,7 @@ impl ForwardedService {
         // A transaction may take any time, and its sender looks out for a hung disk.
         let watched = progress.filter(|_| !is_txn(commands)).zip(self.services.coordinator.cluster());
         let Some((progress, cluster)) = watched else { return execution.await };
-        progress.watch(cluster.options().timeout, execution).await.unwrap_or_else(|| {
+        progress.watch(cluster, execution).await.unwrap_or_else(|| {
             let mut items = Items::new(MessageKind::ForwardAnswer);
             let text = "the key's coordinator did not answer in time";
             refuse_rest(&mut items, commands.len(), Refusal { reason: RefusalReason::Failed, text });

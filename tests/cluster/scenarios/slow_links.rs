@@ -1,4 +1,4 @@
-//! Transactions whose records take longer than the request timeout to cross a link.
+//! Writes and transactions whose records take longer than the request timeout to cross a link.
 
 use std::time::Duration;
 
@@ -107,6 +107,50 @@ fn record_that_outlasts_the_timeout_is_sent_once() {
         let large = test.send_large(2, MB * 3 / 5);
         assert_eq!(test.reply(&large), ":1\r\n");
         test.assert_delivered(2, MB * 3 / 5, 3 * MB);
+    }
+}
+
+/// The value crosses a link three times: from the client, for the SET, and for the EXPIRE, which the holder forwards.
+#[test]
+fn plain_write_that_outlasts_the_timeout_is_sent_once() {
+    let mut test = SlowLink::found(false, MB / 5);
+    let set = format!("SET {} {}", test.key(0), "x".repeat(MB * 3 / 5));
+    let pending = test.cluster.send_long(test.executor, &set);
+    assert_eq!(test.reply(&pending), "+OK\r\n");
+    let pending = test.cluster.send(test.holder, &format!("EXPIRE {} 1000", test.key(0)));
+    assert_eq!(test.reply(&pending), ":1\r\n");
+    test.assert_delivered(1, MB * 3 / 5, 2 * MB);
+}
+
+#[test]
+fn slow_write_does_not_count_a_replica_that_has_restarted() {
+    for restarts in [false, true] {
+        let mut cluster = Cluster::with_nodes(3, 6803, &[("memtable-bytes", "64MB"), ("write-consistency", "ALL")]);
+        cluster.world.advance(SETTLE_TIME);
+        // The request arrives before the links slow down, because the client waits for eight seconds only.
+        [1, 2].into_iter().for_each(|other| cluster.inject(Fault::Delay(0, other, 60)));
+        let pending = cluster.send_long(0, &format!("SET page {}", "x".repeat(MB * 3 / 5)));
+        cluster.world.advance(100 * MS);
+        cluster.world.network.limit_bandwidth(MB as u32 / 10);
+        let await_copy = |cluster: &mut Cluster, node| {
+            while cluster.ask_at(node, "ONE", "EXISTS page") != ":1\r\n" {
+                assert!(!pending.is_finished(), "{:?}", cluster.await_reply(&pending));
+                cluster.world.advance(20 * MS);
+            }
+        };
+        await_copy(&mut cluster, 0);
+        cluster.world.advance(5400 * MS);
+        cluster.inject(Fault::Hold(0, 2));
+        await_copy(&mut cluster, 1);
+        cluster.world.advance(100 * MS);
+        if restarts {
+            cluster.inject(Fault::Die(1, CrashKind::Kill));
+            cluster.inject(Fault::Start(1));
+        }
+        cluster.world.advance(200 * MS);
+        cluster.inject(Fault::Release(0, 2));
+        let reply = cluster.await_reply(&pending).unwrap();
+        assert!(reply.starts_with(if restarts { "-TIMEOUT" } else { "+OK" }), "{reply}");
     }
 }
 

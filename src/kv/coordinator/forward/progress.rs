@@ -9,7 +9,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
-use crate::coordinator::cluster::MAX_REQUEST_TIMEOUT;
+use crate::coordinator::cluster::{Cluster, MAX_REQUEST_TIMEOUT};
 use crate::coordinator::forward::TIMEOUT_MARGIN;
 use crate::wire::FrameHeader;
 
@@ -37,15 +37,28 @@ impl CommandProgress {
         *last = time.max(*last);
     }
 
-    /// Awaits `work`. Returns `None` if it has made no progress for `timeout` and has not failed by itself, as on a hung disk.
-    pub async fn watch<T>(&self, timeout: Duration, mut work: Pin<&mut impl Future<Output = T>>) -> Option<T> {
+    /// Awaits `work`. Returns `None` if it has made no progress for a request timeout and has not failed by itself, as on a hung disk.
+    pub async fn watch<T>(&self, cluster: &Cluster, mut work: Pin<&mut impl Future<Output = T>>) -> Option<T> {
+        let timeout = cluster.options().timeout;
         let deadline = || *self.0.lock() + timeout + TIMEOUT_MARGIN;
         loop {
-            match timeout_at(deadline(), &mut work).await {
-                Ok(result) => return Some(result),
-                Err(_) if Instant::now() >= deadline() => return None,
-                Err(_) => {}
+            if let Ok(result) = timeout_at(deadline(), &mut work).await {
+                return Some(result);
+            }
+            // Its writes may be waiting for a transfer, and time out by themselves.
+            if let Some(progress) = last_transfer(cluster).filter(|_| !cluster.has_bad_disk(cluster.me())) {
+                self.record(progress);
+            }
+            if Instant::now() >= deadline() {
+                return None;
             }
         }
     }
+}
+
+/// When a transfer to or from any member last made progress.
+fn last_transfer(cluster: &Cluster) -> Option<Instant> {
+    let view = cluster.view();
+    let paces = view.topology.members().iter().filter_map(|member| cluster.members().pace_if_reachable(member.number));
+    Instant::now().checked_sub(paces.filter_map(|pace| pace.since_progress).min()?)
 }

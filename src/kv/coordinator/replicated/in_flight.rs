@@ -11,7 +11,7 @@ use smallvec::SmallVec;
 use tokio::time::Instant;
 
 use crate::coordinator::cluster::{Cluster, PendingResponse};
-use crate::peer::CallContext;
+use crate::peer::{CallContext, CallError};
 use crate::thresholds::Threshold;
 use crate::wire::{
     Frame, ITEMS_LIMIT, MessageBuilder, MessageItems, MessageKind, PeerMessage, PeerResponse, ReadAnswer,
@@ -61,6 +61,8 @@ pub(super) struct CompletedMessage {
     epoch: Epoch,
     /// Whether the answer came from another epoch.
     has_epoch_mismatch: bool,
+    /// Whether it was not sent because the connection's queue is full.
+    pub(super) is_queue_full: bool,
     /// The answer, or `None` if the request failed.
     pub(super) frame: Option<Frame>,
 }
@@ -162,8 +164,16 @@ impl<'a> InFlight<'a> {
             Ok(answering) => {
                 self.sent.push(SentMessage { node, requests, sent_at, hedged: 0, epoch, sent_epoch, answering })
             }
-            Err(_) => {
-                self.unsent.push(CompletedMessage { node, requests, epoch, has_epoch_mismatch: false, frame: None })
+            Err(error) => {
+                let (has_epoch_mismatch, is_queue_full) = (false, matches!(error, CallError::Overloaded));
+                self.unsent.push(CompletedMessage {
+                    node,
+                    requests,
+                    epoch,
+                    has_epoch_mismatch,
+                    is_queue_full,
+                    frame: None,
+                })
             }
         }
     }
@@ -206,7 +216,15 @@ pub(super) async fn next_completed_of(sent: &mut Vec<SentMessage>) -> CompletedM
             if let Poll::Ready(result) = sent[index].answering.as_mut().poll(context) {
                 let SentMessage { node, requests, epoch, sent_epoch, .. } = sent.remove(index);
                 let has_epoch_mismatch = result.as_ref().is_ok_and(|frame| frame.header.epoch != sent_epoch);
-                return Poll::Ready(CompletedMessage { node, requests, epoch, has_epoch_mismatch, frame: result.ok() });
+                let (is_queue_full, frame) = (false, result.ok());
+                return Poll::Ready(CompletedMessage {
+                    node,
+                    requests,
+                    epoch,
+                    has_epoch_mismatch,
+                    is_queue_full,
+                    frame,
+                });
             }
         }
         Poll::Pending
@@ -238,9 +256,10 @@ fn encode_messages(
 fn finish_message(builder: MessageBuilder) -> (usize, PeerMessage) {
     let count = builder.count();
     let message = builder.finish();
-    // A read or write of a log that timed out would be repeated by the next executor, and take as long.
-    let is_for_log = first_database(message.kind(), message.body()) == Some(Database::TXN_LOGS);
-    (count, if is_for_log { message.timed_by_progress() } else { message })
+    // After a timeout, a hint would repeat a write, and the next executor the read of a log. They would take as long.
+    let is_repeated = message.kind() == MessageKind::Write
+        || first_database(message.kind(), message.body()) == Some(Database::TXN_LOGS);
+    (count, if is_repeated { message.timed_by_progress() } else { message })
 }
 
 impl ReplicaRequest {

@@ -6,6 +6,8 @@
 //! replicas, the write is resent for a short time, because most reconnect at once. To overloaded replicas it is resent
 //! until the deadline. If the waiting task is cancelled, for example when the connection of a forwarded command closes, all
 //! replicas that have not acknowledged get a hint immediately.
+//!
+//! The time that a write spends behind a transfer that makes progress, its own too, does not count.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -18,7 +20,9 @@ use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
-use crate::coordinator::cluster::{Cluster, ClusterStats, ClusterView, NodeOrder, UNSEEN_WRITE_WAIT};
+use crate::coordinator::cluster::{
+    Cluster, ClusterStats, ClusterView, MAX_REQUEST_TIMEOUT, NodeOrder, UNSEEN_WRITE_WAIT,
+};
 use crate::coordinator::receipt::{Receipt, ReplicaAnswer};
 use crate::coordinator::replicated::in_flight::{
     CompletedMessage, InFlight, ReplicaOp, ReplicaRequest, ReplicaRequests, ReplicaResponse, SentMessage,
@@ -416,6 +420,7 @@ impl<'a> WriteRound<'a> {
         while self.writes.all.iter().any(|write| write.is_pending() && !write.is_locked) {
             match flight.next_completed(retry_at).await {
                 Some(completed) => {
+                    self.follow_transfers(&completed, &mut flight);
                     self.writes.receive(&completed, self.cluster, self.terms.epoch);
                     let is_retrying = self.retry_disconnected();
                     if self.writes.all.iter().any(PendingWrite::needs_resend) {
@@ -452,6 +457,25 @@ impl<'a> WriteRound<'a> {
         };
         self.finish_in_background(flight.into_sent());
         unfinished
+    }
+
+    /// Gives a message that has found no room behind a transfer a new timeout. Once the writes have outlasted
+    /// any timeout, a replica may have been restored from a backup, and have synced, since it acknowledged.
+    fn follow_transfers(&mut self, completed: &CompletedMessage, flight: &mut InFlight<'_>) {
+        let (cluster, begun, now) = (self.cluster, self.begun, Instant::now());
+        if completed.is_queue_full && cluster.members().pace(completed.node).is_transferring() {
+            (self.terms.now, self.terms.deadline) = (now, now + cluster.options().timeout);
+            flight.terms = self.terms;
+        }
+        if now > begun + MAX_REQUEST_TIMEOUT {
+            let has_kept_running = |node| {
+                let pace = cluster.members().pace_if_reachable(node);
+                pace.is_some_and(|pace| pace.connected_at <= Some(begun) && pace.silence < MAX_REQUEST_TIMEOUT)
+            };
+            for write in self.writes.all.iter_mut().filter(|write| write.is_pending()) {
+                write.quorum.revoke(|node| node != cluster.me() && !has_kept_running(node));
+            }
+        }
     }
 
     /// Schedules a resend of the writes that can reach too few replicas, and returns whether there are any.
