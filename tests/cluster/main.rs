@@ -80,6 +80,7 @@
 //! | a delete leaves a marker, which hides replaced values that it had not seen | `replaced_value_stays_hidden_after_concurrent_delete`, `overwritten_value_arriving_after_delete_stays_hidden` |
 //! | a delete of a key that a majority knows to be deleted adds nothing | `delete_of_absent_key_does_not_trigger_watch`, `redundant_delete_replicates_nothing` |
 //! | a delete's reply reflects the merged state of all queried replicas | `repeated_delete_through_stale_node_finds_nothing` |
+//! | each segment of a long batch runs at the present time | `last_part_of_a_long_command_runs_at_the_present_time` |
 //! | nothing is written after its deadline | `timed_out_write_is_dropped_after_a_pause`, `no_write_after_pause_past_the_deadline` |
 //! | RENAME deletes what it has read | `set_during_rename_lands_under_one_name` |
 //! | RENAME leaves a delete marker for the values that this had replaced | `replaced_value_stays_hidden_after_rename` |

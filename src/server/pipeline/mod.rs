@@ -532,6 +532,7 @@ impl Connection {
                 (is_partly_sent, before) = (true, 0);
                 run.reset_reply_start();
             }
+            work.batch.refresh_time(self.reactor.services.coordinator.replica());
         }
         self.end_entry(work, index, before);
         Ok(())

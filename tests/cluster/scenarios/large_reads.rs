@@ -1,7 +1,10 @@
 //! Reads of large values and of many keys: what they send between nodes, and the memory that many of them take at once.
 
 use allocation_counter::measure;
+use annulus_base::types::Database;
 use annulus_kv::coordinator::ClientMemoryStats;
+use annulus_kv::replica::Replica;
+use annulus_model::causality::RecordView;
 
 use crate::scenarios::anti_entropy::coordinator_counter;
 use crate::scenarios::key_locks_cluster::{MS, SECOND, preference_list};
@@ -155,6 +158,22 @@ fn many_clients_execute_few_keys_at_once() {
         let peak = measure(|| check_all(&mut cluster, &[(0, &request[..]); 300], reply)).bytes_max as usize;
         assert!(peak < 70 * MB, "{request:.40}: {} MB", peak / MB);
     }
+}
+
+#[test]
+fn last_part_of_a_long_command_runs_at_the_present_time() {
+    let mut cluster = with_pages(3, &[], 0, 0);
+    [1, 2].into_iter().for_each(|other| cluster.inject(Fault::Delay(0, other, 100)));
+    let commands = "\nSET slow 1\nGET slow".repeat(8);
+    let replies = cluster.ask(0, &format!("CONSISTENCY ORDERING SLOT{commands}\nSET slow last"));
+    assert!(replies.ends_with("+OK\r\n") && !replies.contains('-'), "{replies}");
+    let age_ms = cluster.world.with_coordinator(node_name(0), |coordinator| async move {
+        let (replica, mut written) = (coordinator.replica(), 0);
+        let visit = &mut |record: &RecordView<'_>| written = record.newest_time().wall_ms();
+        replica.read_record(&Replica::cell(Database(0), b"slow"), &[], visit).unwrap();
+        replica.clock().hlc_now().wall_ms().saturating_sub(written)
+    });
+    assert!(age_ms < 1000, "the write is {age_ms} ms old, and a purge round may reject it");
 }
 
 #[test]

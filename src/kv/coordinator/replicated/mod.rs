@@ -118,6 +118,8 @@ impl Coordinator {
             // The caller first checks whether later writes are still wanted.
             batch.segment_limit = Some(1);
         }
+        // A write with the time at which a long batch has arrived would be older than the replicas accept.
+        batch.refresh_time(&self.replica);
         let limit = batch.segment_limit.unwrap_or(Threshold::SegmentOperations.get());
         let end = segment_end(batch, input, until.min(begun + limit));
         self.replicate_segment(cluster, batch, input, end).await;
