@@ -1,11 +1,13 @@
-//! Bounds the commands and keys that all connections execute at once. Each takes far more memory while it runs than its
-//! request does, so the budget for buffers does not bound them.
+//! Bounds the commands, keys and values that all connections execute at once. Each takes far more memory while it runs than its
+//! request does, so the budget for buffers does not bound them. That also keeps short the queues for peers and for the disk, in
+//! which other commands would time out.
 //!
 //! While the node is crowded, a pipeline goes on in short batches, and if those have no room either, in batches that need no
-//! reservation. Only a command or a `MULTI` block with more arguments than such a batch waits.
+//! reservation. Only a command or a `MULTI` block that is larger than such a batch waits.
 
 use std::time::Duration;
 
+use annulus_base::types::Span;
 use annulus_kv::coordinator::{FREE_BYTES, MemoryUse};
 use annulus_kv::thresholds::Threshold;
 use tokio::time::Instant;
@@ -22,6 +24,10 @@ const LOCAL_ARGUMENT_BYTES: usize = 128;
 const CLUSTER_ARGUMENT_BYTES: usize = 1 << 10;
 /// A batch reserves at most this fraction of the limit. The keys of a larger command take turns.
 const LARGEST_BATCH_DIVISOR: usize = 8;
+/// How often a cluster copies a value on its way to the replicas' disks.
+const CLUSTER_VALUE_COPIES: usize = 16;
+/// The values of a batch reserve at most this fraction of the limit, so that a few that wait for locks leave room for others.
+const LARGEST_VALUES_DIVISOR: usize = 4;
 /// A short batch takes at most this fraction of the limit.
 const SHORT_BATCH_DIVISOR: usize = 128;
 /// After a shorter wait, the end of the input is that of a client which has only closed its sending side.
@@ -68,17 +74,19 @@ impl Connection {
 
     /// The number of the next commands and `MULTI` blocks that take at most `max_bytes`, or `None` if the first takes more.
     fn count_fitting_commands(&mut self, work: &mut BufferSet, max_bytes: usize) -> Option<usize> {
-        let mut arguments = 0;
+        let mut bytes = 0;
         let mut count = 0;
         let mut is_in_block = false;
         for index in 0.. {
             let Some(request) = self.peek_request(work, index) else { break };
             let is_exec = request.has(CommandFlags::RUNS_QUEUE);
-            arguments += request.spans.len() + if is_exec { self.queued_arguments() } else { 0 };
-            if arguments * self.argument_bytes() > max_bytes {
+            let (spans, is_multi) = (request.spans.clone(), request.is_multi());
+            bytes += (spans.len() + if is_exec { self.queued_arguments() } else { 0 }) * self.argument_bytes();
+            bytes += self.value_bytes(&work.spans[spans]);
+            if bytes > max_bytes {
                 return (count > 0).then_some(count);
             }
-            is_in_block = request.is_multi() || is_in_block && !is_exec;
+            is_in_block = is_multi || is_in_block && !is_exec;
             count += usize::from(!is_in_block);
         }
         Some(count.max(1))
@@ -94,10 +102,22 @@ impl Connection {
             Gathered::Run(run) => (run.requests.first().map_or(0, |request| request.spans.start), 0),
         };
         let bytes = (work.spans.len() - first_span + queued) * self.argument_bytes();
-        if let Some(purpose) = room.purpose.filter(|_| bytes > FREE_BYTES) {
+        let value_bytes = self.value_bytes(&work.spans[first_span..]);
+        if let Some(purpose) = room.purpose.filter(|_| bytes + value_bytes > FREE_BYTES) {
             let memory = self.reactor.services.coordinator.client_memory();
-            work.batch.reserve_for_commands(memory, purpose, bytes.min(memory.limit() / LARGEST_BATCH_DIVISOR));
+            let bytes = bytes.min(memory.limit() / LARGEST_BATCH_DIVISOR);
+            let bytes = (bytes + value_bytes).min(memory.limit() / LARGEST_VALUES_DIVISOR);
+            work.batch.reserve_for_commands(memory, purpose, bytes);
         }
+    }
+
+    /// What the copies of `arguments` take. A standalone node makes them one at a time.
+    #[inline]
+    fn value_bytes(&self, arguments: &[Span]) -> usize {
+        if self.reactor.services.coordinator.is_standalone() {
+            return 0;
+        }
+        CLUSTER_VALUE_COPIES * arguments.iter().map(|span| span.len as usize).sum::<usize>()
     }
 
     fn queued_arguments(&self) -> usize {

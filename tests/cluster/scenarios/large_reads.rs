@@ -145,6 +145,20 @@ fn concurrent_requests_keep_few_large_records_in_memory() {
 }
 
 #[test]
+fn large_writes_take_turns_and_small_ones_pass_them() {
+    let mut cluster = with_pages(3, SMALL_BUDGET, 0, 0);
+    cluster.world.network.limit_bandwidth(4 * MB as u32);
+    let value = "x".repeat(200_000);
+    let writes = Vec::from_iter((0..30).map(|page| cluster.send_long(0, &format!("SET page{page} {value}"))));
+    cluster.world.advance(200 * MS);
+    let begun = cluster.world.elapsed();
+    assert_eq!(cluster.ask(0, "SET small 1"), "+OK\r\n");
+    let waited = cluster.world.elapsed() - begun;
+    assert!(waited < 600 * MS && !writes.iter().all(PendingReply::is_finished), "{waited:?}");
+    writes.iter().for_each(|write| assert_eq!(cluster.await_reply(write).unwrap(), "+OK\r\n"));
+}
+
+#[test]
 fn many_clients_execute_few_keys_at_once() {
     let gets = String::from_iter((0..200).map(|key| format!("\nEXISTS k{key}")));
     let keys = String::from_iter((0..300).map(|key| format!(" k{key}")));
