@@ -352,7 +352,7 @@ pub(super) fn check_pair_size(limit: usize, bytes: usize) -> Result<(), Failure>
 
 impl Action {
     /// Returns the parameters of an update or examination, and defaults for other actions.
-    pub(super) fn params(&self) -> Params {
+    pub(crate) fn params(&self) -> Params {
         match self {
             Action::Examine(_, params) | Action::Change(_, params) => *params,
             Action::Read => Params::default(),

@@ -2,7 +2,7 @@
 
 use allocation_counter::measure;
 use annulus_base::types::Database;
-use annulus_kv::coordinator::ClientMemoryStats;
+use annulus_kv::coordinator::{ClientMemoryStats, MemoryUse, ReadClass, Reservation};
 use annulus_kv::replica::Replica;
 use annulus_model::causality::RecordView;
 
@@ -142,6 +142,23 @@ fn concurrent_requests_keep_few_large_records_in_memory() {
             }
         }
     }
+}
+
+#[test]
+fn read_of_a_large_element_waits_for_memory_before_it_begins() {
+    let mut cluster = with_pages(3, SMALL_BUDGET, 0, 0);
+    assert_eq!(ask_long(&mut cluster, 0, &format!("HSET hash field {}", "x".repeat(PAGE_BYTES))), ":1\r\n");
+    cluster.world.advance(SECOND);
+    let held = cluster.world.with_coordinator(node_name(0), |coordinator| async move {
+        let mut held = Reservation::new(coordinator.client_memory(), MemoryUse::Read(ReadClass::Long));
+        held.try_grow(8 * MB).map(|()| held).unwrap()
+    });
+    let pending = cluster.send(0, "HSTRLEN hash field");
+    cluster.world.advance(3 * SECOND);
+    assert_eq!(cluster.ask(0, "HLEN hash"), ":1\r\n");
+    assert!(!pending.is_finished(), "{:?}", cluster.await_reply(&pending));
+    cluster.world.with_coordinator(node_name(0), |_| async move { drop(held) });
+    assert_eq!(cluster.await_reply(&pending).unwrap(), format!(":{PAGE_BYTES}\r\n"));
 }
 
 #[test]

@@ -211,6 +211,19 @@ impl<'a> SegmentRun<'a> {
         }
     }
 
+    /// Reserves memory for elements of `bytes` before they are read. Without any the segment ends, as it does at a lock, and
+    /// the operation waits outside its timeout.
+    fn reserve_elements(&mut self, bytes: usize) -> Result<(), Failure> {
+        if !self.batch.uses_client_memory || self.batch.reserve_values(self.coordinator.client_memory(), bytes) {
+            return Ok(());
+        }
+        if !self.stops_at_lock {
+            self.batch.set_missing_values(Some(bytes));
+            self.stops_at_lock = true;
+        }
+        Err(Failure::Locked)
+    }
+
     /// Answers a read from the chunks, given the `merged` record of a majority. Returns [`Failure::Moved`] if the replicas
     /// have to be read again.
     pub(super) async fn read_large(&mut self, turn: CurrentOp, merged: &RecordView<'_>) -> Result<Outcome, Failure> {
@@ -226,8 +239,10 @@ impl<'a> SegmentRun<'a> {
         }
         let cell = Replica::cell(turn.operation.database, self.batch.operand(turn.operation.key, self.input));
         while !self.is_past_deadline() {
-            let mut own = None;
+            let (mut own, mut expected_bytes) = (None, 0);
+            let operand = self.batch.operand(turn.operation.action.params().operand, self.input);
             let visit = &mut |record: &RecordView<'_>| {
+                expected_bytes = record.greatest().map_or(0, |it| turn.operation.action.expected_bytes(operand, &it));
                 let is_complete = !reads_siblings || merged.values().all(|version| record.covers(version.dot));
                 own = record.greatest().filter(|_| is_complete).as_ref().map(LiveDot::from_version);
             };
@@ -235,6 +250,7 @@ impl<'a> SegmentRun<'a> {
                 self.fetch_cold_from(turn.index).await?;
                 continue;
             }
+            self.reserve_elements(expected_bytes)?;
             let (dot, kept) = (own.map(|own| own.dot), self.batch.arena_bytes());
             let is_held = dot == held.map(|held| held.dot);
             if !is_held && !descends_from(own, held) {

@@ -6,13 +6,14 @@
 //! A transaction is also long if its operations together copy or scan too many bytes of large values.
 
 use annulus_base::types::{Lsn, ValueKind};
+use annulus_model::causality::Version;
 use annulus_model::collection::{element_bytes, large_count};
 
 use crate::replica::apply::{Applied, Workspace, detached_operand};
 use crate::replica::key::chunk_set_prefix;
 use crate::replica::large::snapshot::CollectionSnapshot;
 use crate::replica::large::{CellAccess, InitialState, LargeError, UpdateResult};
-use crate::replica::operation::{Action, Operation, Params, Reach};
+use crate::replica::operation::{Action, Inputs, Operation, Params, Reach};
 use crate::replica::read::OwnedValue;
 use crate::replica::{Failure, Replica, Retry};
 use crate::thresholds::Threshold;
@@ -23,6 +24,8 @@ const MIN_READ_BYTES: usize = 512 << 10;
 const READ_ELEMENTS: usize = 8192;
 /// It may read this many elements of any size.
 const MIN_READ_ELEMENTS: usize = 4;
+/// How many elements a read is expected to copy if its parameters do not tell.
+const ASSUMED_ELEMENTS: usize = 16;
 /// An intersection may probe this many bytes of names, whatever it has to read for them.
 const MAX_SHORT_PROBE_BYTES: usize = 16 << 10;
 /// The bytes that the operations of a transaction may copy or scan together. They take about a tenth of a second.
@@ -117,6 +120,29 @@ impl WorkLimit {
     pub(super) fn is_cause_of(&self, action: &Action, error: &LargeError) -> bool {
         matches!(error, LargeError::Failed(Failure::ReadTooLarge | Failure::Retry(Retry::Long)))
             && self.applies_to(action)
+    }
+}
+
+impl Action {
+    /// Estimates the bytes of elements that a read of the stored `version` of a collection copies.
+    pub(crate) fn expected_bytes(&self, operand: &[u8], version: &Version<'_>) -> usize {
+        let Action::Examine(_, Params { reach, numbers: [first, second, third], .. }) = *self else { return 0 };
+        let count = large_count(version.kind, version.payload).filter(|_| version.kind != ValueKind::ChunkedString);
+        let Some(count) = count.filter(|count| *count > 0) else { return 0 };
+        let average = element_bytes(version.kind, version.payload) / count;
+        let elements = |number: i64| usize::try_from(number).unwrap_or(ASSUMED_ELEMENTS);
+        let wanted = match reach {
+            Reach::Nothing | Reach::Size | Reach::AllIfSmall | Reach::RangeCount | Reach::Find => 0,
+            Reach::Name | Reach::Rank | Reach::Index => 1,
+            // No work limit applies to these.
+            Reach::Names => return average * Inputs { operand, ..Inputs::default() }.items().count().min(count),
+            Reach::Page => elements(second),
+            Reach::Random => elements(first.saturating_abs()),
+            Reach::Range { .. } => elements(third),
+            Reach::IndexRange => elements(second.saturating_sub(first)).saturating_add(1),
+            _ => ASSUMED_ELEMENTS,
+        };
+        (average * wanted.min(count)).min(Threshold::ShortReadBytes.get().max(MIN_READ_ELEMENTS * average))
     }
 }
 
