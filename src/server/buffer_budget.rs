@@ -4,17 +4,20 @@
 //! The budget covers requests, replies and the state of MULTI and WATCH. A connection is counted only once it uses more
 //! than [`FREE_BYTES`], so small requests touch no shared state. There are two thresholds. At
 //! [`BufferBudget::is_scarce`], connections send replies in small parts, and spill those that wait for their client.
-//! At [`BufferBudget::is_full`], connections with large buffers wait, and one that neither reads its replies nor
-//! completes its request is closed after [`BufferBudget::stall_timeout`] rather than after a minute.
+//! At [`BufferShare::is_full`], connections with large buffers wait, and one that neither reads its replies nor
+//! completes its request is closed after [`BufferShare::stall_timeout`] rather than after a minute.
 //!
 //! Partly sent transactions free nothing by waiting for each other. One connection at a time therefore gets *priority*:
 //! it may exceed the limit until its buffers are empty. Uncounted connections do not wait at all as long as an extra
 //! quarter of the limit is available to them, and never with a request such as PING.
 //!
+//! A client may leave a large `MULTI` block open for long. Such connections therefore have a [`Pool`] of their own, with the same limit
+//! and rules, and keep only each other waiting.
+//!
 //! Connections that wait for the end of `CLIENT PAUSE` cannot free their buffers. They give up priority and take nothing
 //! from that quarter, so that `CLIENT UNPAUSE` gets through. Once they fill the limit alone, nobody gets priority.
 //!
-//! Invariant: the usage is the sum of all live [`BufferShare`]s. It exceeds the limit only by the usage of the priority
+//! Invariant: the usage of a pool is the sum of its live [`BufferShare`]s. It exceeds the limit only by the usage of the priority
 //! connection (a transaction is bounded), that extra quarter, and one read or reply per reactor. Paused connections may
 //! add as much as the limit and one request.
 
@@ -38,14 +41,29 @@ const STALL_TIMEOUT_WHEN_FULL: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub(crate) struct BufferBudget {
     pub(crate) memory: Arc<ClientMemory>,
+    pools: [PoolState; 2],
+    /// The usage of [`Pool::OpenBlocks`]. That of the other is in `memory`.
+    open_block_bytes: AtomicUsize,
+    closed: AtomicU64,
+    /// The separate budget of unauthenticated connections.
+    pub(super) unauthenticated: Arc<LoginBudget>,
+}
+
+/// The connections that share one limit.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Pool {
+    Ordinary,
+    /// The counted ones between `MULTI` and `EXEC`.
+    OpenBlocks,
+}
+
+#[derive(Debug, Default)]
+struct PoolState {
     /// Bytes used by the connection that has priority.
     priority_bytes: AtomicUsize,
     priority_taken: AtomicBool,
     /// Bytes used by paused connections.
     paused_bytes: AtomicUsize,
-    closed: AtomicU64,
-    /// The separate budget of unauthenticated connections.
-    pub(super) unauthenticated: Arc<LoginBudget>,
 }
 
 impl BufferBudget {
@@ -54,9 +72,8 @@ impl BufferBudget {
     pub(crate) fn new(limit: usize) -> Arc<Self> {
         Arc::new(BufferBudget {
             memory: ClientMemory::new(limit),
-            priority_bytes: AtomicUsize::new(0),
-            priority_taken: AtomicBool::new(false),
-            paused_bytes: AtomicUsize::new(0),
+            pools: Default::default(),
+            open_block_bytes: AtomicUsize::new(0),
             closed: AtomicU64::new(0),
             unauthenticated: Arc::default(),
         })
@@ -65,7 +82,23 @@ impl BufferBudget {
     /// Returns the bytes in use, excluding connections within their free allowance.
     #[must_use]
     pub(crate) fn used_bytes(&self) -> usize {
-        self.memory.buffer_bytes()
+        self.bytes_of(Pool::Ordinary) + self.bytes_of(Pool::OpenBlocks)
+    }
+
+    #[inline]
+    fn bytes_of(&self, pool: Pool) -> usize {
+        match pool {
+            Pool::Ordinary => self.memory.buffer_bytes(),
+            Pool::OpenBlocks => self.open_block_bytes.load(Ordering::Relaxed),
+        }
+    }
+
+    #[inline]
+    fn resize(&self, pool: Pool, before: usize, after: usize) {
+        match pool {
+            Pool::Ordinary => self.memory.resize_buffers(before, after),
+            Pool::OpenBlocks => _ = self.open_block_bytes.fetch_add(after.wrapping_sub(before), Ordering::Relaxed),
+        }
     }
 
     /// Returns the number of connections closed for stalling while the budget was full.
@@ -81,28 +114,21 @@ impl BufferBudget {
 
     /// Whether three quarters of the budget are used. The rest is reserved for requests in progress and replies.
     pub(super) fn is_scarce(&self) -> bool {
-        self.used_bytes() >= self.memory.limit() - self.memory.limit() / 4
-    }
-
-    pub(super) fn is_full(&self) -> bool {
-        self.used_bytes() >= self.memory.limit()
+        self.memory.buffer_bytes() >= self.memory.limit() - self.memory.limit() / 4
     }
 
     /// Whether even uncounted connections have to wait.
     fn is_exhausted(&self) -> bool {
-        let exempt = self.priority_bytes.load(Ordering::Relaxed) + self.paused_bytes.load(Ordering::Relaxed);
-        self.used_bytes().saturating_sub(exempt) >= self.memory.limit() + self.memory.limit() / 4
-    }
-
-    /// Returns how long a client may occupy buffers without making progress.
-    pub(super) fn stall_timeout(&self) -> Duration {
-        if self.is_full() { STALL_TIMEOUT_WHEN_FULL } else { STALL_TIMEOUT }
+        let PoolState { priority_bytes, paused_bytes, .. } = &self.pools[Pool::Ordinary as usize];
+        let exempt = priority_bytes.load(Ordering::Relaxed) + paused_bytes.load(Ordering::Relaxed);
+        self.memory.buffer_bytes().saturating_sub(exempt) >= self.memory.limit() + self.memory.limit() / 4
     }
 }
 
 /// One connection's share of the budget, released on drop.
 pub(super) struct BufferShare {
     buffers: Arc<BufferBudget>,
+    pool: Pool,
     bytes: usize,
     /// When the connection got priority, if it has it.
     priority_since: Option<Duration>,
@@ -122,20 +148,50 @@ pub(super) enum BufferAdmission {
 
 impl BufferShare {
     pub(super) fn new(buffers: &Arc<BufferBudget>) -> Self {
-        BufferShare { buffers: Arc::clone(buffers), bytes: 0, priority_since: None, is_paused: false }
+        BufferShare {
+            buffers: Arc::clone(buffers),
+            pool: Pool::Ordinary,
+            bytes: 0,
+            priority_since: None,
+            is_paused: false,
+        }
     }
 
-    /// Updates the number of bytes that the connection uses.
-    pub(super) fn set_bytes(&mut self, bytes: usize) {
+    fn state(&self) -> &PoolState {
+        &self.buffers.pools[self.pool as usize]
+    }
+
+    /// Whether the connection's pool has reached the limit.
+    #[inline]
+    pub(super) fn is_full(&self) -> bool {
+        self.buffers.bytes_of(self.pool) >= self.buffers.memory.limit()
+    }
+
+    /// Returns how long the client may occupy buffers without making progress.
+    pub(super) fn stall_timeout(&self) -> Duration {
+        if self.is_full() { STALL_TIMEOUT_WHEN_FULL } else { STALL_TIMEOUT }
+    }
+
+    /// Updates the number of bytes that the connection uses, and whether it is between `MULTI` and `EXEC`.
+    pub(super) fn update(&mut self, bytes: usize, has_open_block: bool) {
+        let pool = if has_open_block && bytes > FREE_BYTES { Pool::OpenBlocks } else { Pool::Ordinary };
+        if pool != self.pool {
+            self.set_bytes(0);
+            self.pool = pool;
+        }
+        self.set_bytes(bytes);
+    }
+
+    fn set_bytes(&mut self, bytes: usize) {
         let bytes = if bytes <= FREE_BYTES { 0 } else { bytes };
-        self.buffers.memory.resize_buffers(self.bytes, bytes);
+        self.buffers.resize(self.pool, self.bytes, bytes);
         if self.is_paused {
-            self.buffers.paused_bytes.fetch_add(bytes, Ordering::Relaxed);
-            self.buffers.paused_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+            self.state().paused_bytes.fetch_add(bytes, Ordering::Relaxed);
+            self.state().paused_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
         }
         self.bytes = bytes;
         if self.priority_since.is_some() {
-            self.buffers.priority_bytes.store(bytes, Ordering::Relaxed);
+            self.state().priority_bytes.store(bytes, Ordering::Relaxed);
             if bytes == 0 {
                 self.release_priority();
             }
@@ -146,11 +202,11 @@ impl BufferShare {
     pub(super) fn set_paused(&mut self, is_paused: bool) {
         match (std::mem::replace(&mut self.is_paused, is_paused), is_paused) {
             (false, true) => {
-                self.buffers.paused_bytes.fetch_add(self.bytes, Ordering::Relaxed);
+                self.state().paused_bytes.fetch_add(self.bytes, Ordering::Relaxed);
                 self.release_priority();
             }
             (true, false) => {
-                self.buffers.paused_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+                self.state().paused_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
             }
             _ => {}
         }
@@ -159,7 +215,7 @@ impl BufferShare {
     /// Decides whether the connection may proceed at `now`. If the budget is full and no connection has priority, a
     /// counted connection takes it.
     pub(super) fn admission(&mut self, now: Duration) -> BufferAdmission {
-        if !self.buffers.is_full() {
+        if !self.is_full() {
             self.release_priority();
             return BufferAdmission::Now;
         }
@@ -173,13 +229,13 @@ impl BufferShare {
                     BufferAdmission::Now
                 }
             }
-            None if self.buffers.paused_bytes.load(Ordering::Relaxed) >= self.buffers.memory.limit() => {
+            None if self.state().paused_bytes.load(Ordering::Relaxed) >= self.buffers.memory.limit() => {
                 BufferAdmission::Later
             }
-            None if self.buffers.priority_taken.swap(true, Ordering::Relaxed) => BufferAdmission::Later,
+            None if self.state().priority_taken.swap(true, Ordering::Relaxed) => BufferAdmission::Later,
             None => {
                 self.priority_since = Some(now);
-                self.buffers.priority_bytes.store(self.bytes, Ordering::Relaxed);
+                self.state().priority_bytes.store(self.bytes, Ordering::Relaxed);
                 BufferAdmission::Now
             }
         }
@@ -188,8 +244,8 @@ impl BufferShare {
     /// Gives up priority, if the connection has it.
     fn release_priority(&mut self) {
         if self.priority_since.take().is_some() {
-            self.buffers.priority_bytes.store(0, Ordering::Relaxed);
-            self.buffers.priority_taken.store(false, Ordering::Relaxed);
+            self.state().priority_bytes.store(0, Ordering::Relaxed);
+            self.state().priority_taken.store(false, Ordering::Relaxed);
         }
     }
 
@@ -220,12 +276,27 @@ mod tests {
         shares[1].set_bytes(3 * FREE_BYTES);
         assert!(!buffers.is_scarce());
         shares[2].set_bytes(FREE_BYTES + 1);
-        assert!(buffers.is_scarce() && !buffers.is_full());
+        assert!(buffers.is_scarce() && !shares[0].is_full());
         shares[2].set_bytes(2 * FREE_BYTES);
-        assert!(buffers.is_full() && buffers.stall_timeout() < BufferBudget::new(1).stall_timeout());
+        assert!(shares[0].is_full() && shares[0].stall_timeout() < super::STALL_TIMEOUT);
         assert_eq!(buffers.used_bytes(), 5 * FREE_BYTES);
         drop(shares);
         assert_eq!((buffers.is_scarce(), buffers.used_bytes()), (false, 0));
+    }
+
+    #[test]
+    fn open_blocks_keep_only_each_other_waiting() {
+        let buffers = BufferBudget::new(8 * FREE_BYTES);
+        let mut shares = [(); 3].map(|()| BufferShare::new(&buffers));
+        shares.iter_mut().for_each(|share| share.update(12 * FREE_BYTES, true));
+        shares[2].update(2 * FREE_BYTES, false);
+        let admissions = shares.each_mut().map(|share| share.admission(Duration::ZERO));
+        assert_eq!(admissions, [BufferAdmission::Now, BufferAdmission::Later, BufferAdmission::Now]);
+        assert_eq!((buffers.used_bytes(), buffers.is_scarce()), (26 * FREE_BYTES, false));
+        shares[0].update(0, false);
+        assert_eq!(shares[1].admission(Duration::ZERO), BufferAdmission::Now);
+        drop(shares);
+        assert_eq!(buffers.used_bytes(), 0);
     }
 
     #[test]
@@ -270,6 +341,6 @@ mod tests {
         );
         assert_eq!(shares[1].admission(Duration::ZERO), BufferAdmission::Now, "the next one leads");
         drop(shares);
-        assert!(!buffers.priority_taken.load(std::sync::atomic::Ordering::Relaxed));
+        assert!(!buffers.pools[0].priority_taken.load(std::sync::atomic::Ordering::Relaxed));
     }
 }

@@ -237,7 +237,7 @@ impl Connection {
     /// input.
     async fn serve_input(&mut self, mut work: Box<BufferSet>) -> Result<Box<BufferSet>, ConnectionClosed> {
         loop {
-            if self.reactor.buffers.is_full() && self.pending_login.is_none() {
+            if self.share.is_full() && self.pending_login.is_none() {
                 Box::pin(self.wait_for_budget(&mut work)).await?;
             }
             let mut room = BatchRoom::full();
@@ -287,7 +287,8 @@ impl Connection {
     pub(super) fn update_share(&mut self, work: &BufferSet) {
         let messages = self.session.client.outbox.used_bytes();
         let backlog = if self.backlog.is_some() { BLOCK_BYTES } else { 0 };
-        self.share.set_bytes(work.used_bytes() + self.session.txn_bytes() + messages + backlog);
+        let bytes = work.used_bytes() + self.session.txn_bytes() + messages + backlog;
+        self.share.update(bytes, self.session.queue.is_some());
     }
 
     /// Waits until the full buffer budget admits this connection.
@@ -324,7 +325,7 @@ impl Connection {
         (self.session.queue, work.input, work.output) = (None, vec![0; READ_BYTES], Vec::new());
         drop(self.session.watched.take());
         self.backlog = None;
-        self.share.set_bytes(0);
+        self.share.update(0, false);
         let close = async {
             self.stream.write_all(BUFFERS_FULL_REPLY).await?;
             self.stream.shutdown().await?;
@@ -340,7 +341,7 @@ impl Connection {
 
     /// Whether a wait that started at `begun` has reached the stall timeout.
     pub(super) fn has_stalled(&self, begun: Duration) -> bool {
-        self.reactor.clock.monotonic().saturating_sub(begun) >= self.reactor.buffers.stall_timeout()
+        self.reactor.clock.monotonic().saturating_sub(begun) >= self.share.stall_timeout()
     }
 
     /// Waits for input, subject to the timeouts that apply to this connection.
@@ -349,7 +350,7 @@ impl Connection {
             return Box::pin(self.receive_unauthenticated(slot)).await;
         }
         let buffered = slot.as_ref().map_or(0, |work| work.used_bytes());
-        self.share.set_bytes(buffered + self.session.txn_bytes());
+        self.share.update(buffered + self.session.txn_bytes(), self.session.queue.is_some());
         if self.share.is_counted() {
             return Box::pin(self.receive_rest(slot)).await;
         }
@@ -365,7 +366,7 @@ impl Connection {
             {
                 return work;
             }
-            if self.reactor.buffers.is_full() && self.has_stalled(begun) {
+            if self.share.is_full() && self.has_stalled(begun) {
                 let work = slot.get_or_insert_with(|| self.reactor.pool.take());
                 return Err(self.evict(work).await);
             }
@@ -377,7 +378,7 @@ impl Connection {
         &mut self,
         slot: &mut Option<Box<BufferSet>>,
     ) -> Result<Box<BufferSet>, ConnectionClosed> {
-        self.share.set_bytes(0);
+        self.share.update(0, false);
         let Some(mut login) = self.pending_login.take() else { return Err(ConnectionClosed) };
         if let Some(work) = slot.take() {
             let has_room = login.save_input(&work);

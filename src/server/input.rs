@@ -80,7 +80,7 @@ impl Connection {
     /// after a waiting request is noticed.
     fn has_input_room(&self, work: &BufferSet) -> bool {
         // Such input may stay for long, so it must not make the budget scarce.
-        let is_half_free = self.reactor.buffers.used_bytes() < self.reactor.buffers.memory.limit() / 2;
+        let is_half_free = self.reactor.buffers.memory.buffer_bytes() < self.reactor.buffers.memory.limit() / 2;
         work.input.len().saturating_sub(self.scanner.consumed()) < READ_BYTES
             || work.input.len() < self.reactor.limits.query_bytes && is_half_free
     }

@@ -190,7 +190,7 @@ impl Connection {
             return Ok(());
         }
         let address = self.session.client.address;
-        if self.reactor.buffers.is_full() {
+        if self.share.is_full() {
             self.reactor.record_eviction(address);
         } else {
             tracing::warn!(%address, "a client has not read its replies for a minute: connection closed");

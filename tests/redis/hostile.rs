@@ -79,6 +79,20 @@ fn stalled_client_is_closed_when_buffers_are_full() {
 }
 
 #[test]
+fn open_transactions_that_fill_their_budget_delay_no_other_request() {
+    let limits = ["--query-buffer-max", "1MB", "--max-pair-bytes", "64KB", "--connection-buffers-max", "2MB"];
+    let server = Server::with(&limits);
+    let (mut open, mut other) = (server.connect(), server.connect());
+    open.check(&[("MULTI", "+OK\r\n")]);
+    for _ in 0..50 {
+        assert_eq!(open.call(&[b"SET", b"key", &[b'v'; 50_000]]), b"+QUEUED\r\n");
+    }
+    // If this had to wait, the idle transaction would be closed for it.
+    assert_eq!(other.call(&[b"SET", b"other", &[b'v'; 50_000]]), b"+OK\r\n");
+    assert_eq!(open.line("EXEC"), format!("*50\r\n{}", "+OK\r\n".repeat(50)));
+}
+
+#[test]
 fn queued_commands_and_watched_keys_count_as_buffers() {
     let server = Server::start();
     let mut client = server.connect();
