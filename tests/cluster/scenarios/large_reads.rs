@@ -222,6 +222,17 @@ fn large_commands_behind_a_lock_leave_room_for_short_ones() {
 }
 
 #[test]
+fn command_on_many_keys_waits_for_a_long_lock_on_its_last() {
+    let mut cluster = with_pages(3, &[("busy-reply-threshold", "0")], 0, 0);
+    (0..3).for_each(|node| cluster.world.machine(node_name(node)).cpu().set_script_time(5 * SECOND));
+    let keys = Vec::from_iter((0..300).map(|key| format!("{key:0>1000}")));
+    let last = keys.iter().max_by_key(|key| Replica::cell(Database(0), key.as_bytes())).unwrap();
+    cluster.send(1, &format!("EVAL \"for i = 1, 400000 do end return redis.call('incr', KEYS[1])\" 1 {last}"));
+    cluster.world.advance(200 * MS);
+    assert_eq!(ask_long(&mut cluster, 0, &format!("DEL {}", keys.join(" "))), ":1\r\n");
+}
+
+#[test]
 fn nodes_that_forward_to_each_other_do_not_wait_for_each_others_memory() {
     let mut cluster = with_pages(5, SMALL_BUDGET, 8, PAGE_BYTES);
     let ranges = String::from_iter((0..8).map(|page| format!("\nGETRANGE page{page} 0 0")));

@@ -27,7 +27,7 @@ use crate::wire::ErrorEffect;
 
 /// How long an error waits for the replicas. It has to fit into the margin of a forwarded command's timeout.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(100);
-/// A query takes no further key once it has this size.
+/// A query for more bytes of keys asks about all locks instead.
 const QUERY_BYTES: usize = 256 << 10;
 /// A lock is blamed if it has lasted for this part of the request timeout.
 const MIN_AGE_DIVISOR: u32 = 2;
@@ -120,8 +120,8 @@ impl HolderQuery {
         for cell in cells {
             taken.push(Blob::from(cell.as_ref()));
             bytes += cell.as_ref().len();
-            if bytes >= QUERY_BYTES {
-                break;
+            if bytes > QUERY_BYTES && taken.len() > 1 {
+                return HolderQuery::default();
             }
         }
         HolderQuery { cells: Some(taken), own_log: None }
