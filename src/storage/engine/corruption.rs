@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 
+use crate::engine::due_damage::DueDamage;
 use crate::engine::{Engine, EngineShared};
 use crate::error::Error;
 use crate::run::Run;
@@ -26,6 +27,9 @@ pub(crate) struct CorruptTables {
     pub(super) errors: Mutex<BTreeMap<PathBuf, String>>,
     /// The unreadable table that blocks the only remaining compactions.
     blocking_table: Mutex<Option<PathBuf>>,
+    pub(super) due: Mutex<DueDamage>,
+    /// Held while corrupt tables are rewritten and replaced.
+    pub(super) repair_lock: Mutex<()>,
 }
 
 impl EngineShared {

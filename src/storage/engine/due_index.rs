@@ -21,6 +21,7 @@ use crate::engine::{Engine, EngineShared, PendingInsert, growth};
 use crate::error::Error;
 use crate::memtable::{HashedKey, Shard};
 use crate::types::{Draft, ScanLimit, ScanRange, Update};
+use crate::view::TableView;
 
 const SLOT: u16 = SLOTS + 256;
 /// Later times are stored as this one, which is in the year 3084.
@@ -121,11 +122,12 @@ impl Engine {
     /// Blocks, so call it only on the pool.
     ///
     /// # Errors
-    /// A table could not be read.
+    /// A table could not be read. Later calls skip it; see [`Engine::skipped_due_tables`].
     pub fn due_page(&self, from: &DueEntry, before_ms: u64, limit: ScanLimit) -> Result<DuePage, Error> {
         let range = ScanRange { from: encode(&from.key, from.at_ms), ..DueEntry::range() };
         let mut page = DuePage::default();
-        let rest = self.scan(&range, limit, &mut |cell, value| {
+        let tables = |view: &TableView, from: &[u8], to: &[u8]| self.shared.due_cursor(view, from, to);
+        let rest = self.scan_with(&range, limit, &tables, &mut |cell, value| {
             let Some(entry) = page.next.is_none().then(|| DueEntry::decode(cell)).flatten() else { return };
             if entry.at_ms >= before_ms {
                 page.next = Some(entry);
@@ -134,7 +136,8 @@ impl Engine {
             }
         });
         if page.next.is_none() {
-            page.next = rest?.and_then(|cell| DueEntry::decode(&cell));
+            let rest = rest.inspect_err(|error| self.shared.skip_due_table(error))?;
+            page.next = rest.and_then(|cell| DueEntry::decode(&cell));
         }
         Ok(page)
     }

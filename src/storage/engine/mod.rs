@@ -15,6 +15,7 @@ mod commit;
 mod commit_delay;
 mod corruption;
 mod drop_ranges;
+mod due_damage;
 mod due_index;
 mod exclusive;
 mod flush;

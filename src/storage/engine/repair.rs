@@ -13,6 +13,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use annulus_base::types::{PartitionId, SLOTS};
+use parking_lot::MutexGuard;
 
 use crate::count_delta::CountDelta;
 use crate::engine::{DatabaseDeltas, Engine, PendingInsert, VisitEntry, growth};
@@ -31,6 +32,7 @@ pub struct TableRepair<'a> {
     tables: RewrittenTables,
     lost: Vec<ScanRange>,
     blocked: BTreeSet<usize>,
+    _one: MutexGuard<'a, ()>,
 }
 
 impl Engine {
@@ -49,9 +51,14 @@ impl Engine {
     /// # Errors
     /// The disk is full or failed.
     pub fn begin_repair(&self) -> Result<TableRepair<'_>, Error> {
-        let tables = RewrittenTables::new(&self.shared.tables);
-        let mut repair =
-            TableRepair { engine: self, paths: BTreeSet::new(), tables, lost: Vec::new(), blocked: BTreeSet::new() };
+        let mut repair = TableRepair {
+            engine: self,
+            paths: BTreeSet::new(),
+            tables: RewrittenTables::new(&self.shared.tables),
+            lost: Vec::new(),
+            blocked: BTreeSet::new(),
+            _one: self.shared.corrupt_tables.repair_lock.lock(),
+        };
         let mut counted = Ok(());
         // Counting may find further corrupt tables.
         while repair.rewrite_tables()? {

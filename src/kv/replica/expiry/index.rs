@@ -14,6 +14,8 @@
 //!
 //! Invariant: the sealed time is never before a cursor, whether in memory or stored.
 //!
+//! Invariant: once the engine skips a damaged table, no cursor is stored without all partitions as unindexed.
+//!
 //! Invariant: the progress is stored only at [`ProtocolLevel::EXPIRY_INDEX`]. *Breaks otherwise:* the node goes back to a
 //! release that ignores the index, and the keys that it writes meanwhile are never reaped.
 
@@ -69,6 +71,8 @@ pub(super) struct Progress {
     stored_ms: u64,
     /// The numbers of changes and of partitions read when the progress was stored; `None` if it has to be stored.
     stored_at: Option<(u64, u64)>,
+    /// The number of skipped tables that `unindexed` makes up for.
+    skipped_tables: usize,
 }
 
 /// A worker that reads all entries.
@@ -145,10 +149,7 @@ impl Replica {
         drop(self.engine.read(&PROGRESS_KEY, fetched.first(), &mut |value| {
             stored = value.and_then(|value| Progress::decode(value, partitions));
         }));
-        let progress = stored.unwrap_or_else(|| {
-            let used = (0..partitions).map(PartitionId).filter(|it| !self.engine.databases_of(*it).is_empty());
-            Progress { unindexed: used.map(|partition| (partition, Duration::ZERO)).collect(), ..Progress::default() }
-        });
+        let progress = stored.unwrap_or_else(|| Progress { unindexed: self.all_unindexed(), ..Progress::default() });
         // The clock may have been set back.
         let cursor_ms = progress.stored_ms.min(self.clock.now().own_ms());
         index.publish(&progress);
@@ -157,14 +158,42 @@ impl Replica {
         index.seal(&self.engine, IndexReader::Reaper, cursor_ms);
     }
 
+    fn all_unindexed(&self) -> BTreeMap<PartitionId, Duration> {
+        let partitions = (0..self.options.layout.partitions()).map(PartitionId);
+        partitions.filter(|it| !self.engine.databases_of(*it).is_empty()).map(|it| (it, Duration::ZERO)).collect()
+    }
+
+    /// Has all partitions indexed again if the engine has begun to skip another damaged table.
+    pub(super) fn reindex_if_damaged(&self, progress: &mut Progress) {
+        let skipped_tables = self.engine.skipped_due_tables();
+        if std::mem::replace(&mut progress.skipped_tables, skipped_tables) != skipped_tables {
+            tracing::warn!("a part of the expiry index cannot be read; the index is rebuilt");
+            progress.unindexed = self.all_unindexed();
+            progress.scan = None;
+            progress.stored_at = None;
+            self.expiry.index.publish(progress);
+        }
+    }
+
+    /// Like [`Replica::store_index_progress`], and then replaces a table in which only the index is damaged.
+    pub(super) fn maintain_index(&self, cursor_ms: u64) {
+        let examined = self.engine.examine_due_tables();
+        self.store_index_progress(cursor_ms);
+        let is_stored = self.expiry.index.progress.lock().stored_at.is_some() || !self.may_store_index_progress();
+        if let Err(error) = examined.and_then(|()| if is_stored { self.engine.replace_due_table() } else { Ok(()) }) {
+            tracing::warn!(%error, "cannot replace an SSTable with a damaged expiry index");
+        }
+    }
+
     fn may_store_index_progress(&self) -> bool {
         ProtocolLevel::from_formats(self.ledger.facts().formats) >= ProtocolLevel::EXPIRY_INDEX
     }
 
     /// Stores the progress if it has changed enough. No entry may be left before `cursor_ms`. After a failure, the stored
     /// progress is still valid, and the next call tries again. May block on disk.
-    pub(super) fn store_index_progress(&self, cursor_ms: u64) {
+    fn store_index_progress(&self, cursor_ms: u64) {
         let mut progress = self.expiry.index.progress.lock();
+        self.reindex_if_damaged(&mut progress);
         let DueChanges { added, removed } = self.engine.due_changes();
         let is_recent = progress.stored_at.is_some_and(|(changes, partitions_read)| {
             added + removed < changes + CHANGES_PER_SAVE && partitions_read == progress.partitions_read

@@ -1,6 +1,7 @@
 //! Keeps the [index](crate::replica::expiry::index) complete and small, while the timer has nothing else to do.
 //!
-//! It *scans* the partitions whose keys may have no entries: those written by earlier releases, and salvaged ones.
+//! It *scans* the partitions whose keys may have no entries: those written by earlier releases, salvaged ones, and all after
+//! damage to the index.
 //!
 //! It *prunes* the index if that has far more entries than the store has keys. A key that is deleted, evicted, flushed or
 //! moved away leaves its entry behind, which may not be due for years. Most entries are then outdated, so a pass reads at
@@ -56,6 +57,7 @@ impl Indexer {
 
     fn scan_page(&mut self, replica: &Replica, now_ms: u64) -> Result<bool, Failure> {
         let progress = &mut *replica.expiry.index.progress.lock();
+        replica.reindex_if_damaged(progress);
         let now = replica.clock.monotonic();
         if progress.scan.is_none() {
             let next = progress.unindexed.iter().filter(|(_, from)| **from <= now).min_by_key(|(_, from)| **from);
@@ -121,7 +123,7 @@ impl PartitionScan {
             let record = (!is_chunk_key(cell)).then(|| view(Some(value), flushed).ok()).flatten();
             let first = record.and_then(|record| Deadlines::of(record.versions()).first);
             found.extend(first.map(|at_ms| (cell.to_vec(), at_ms)));
-        })?;
+        });
         // The reserve of a full disk is only for the keys that will free space.
         let has_space = replica.engine.check_space().is_ok();
         for (cell, at_ms) in found {
@@ -132,7 +134,8 @@ impl PartitionScan {
             }
             self.rest.from = cell;
         }
-        self.rest.from = next.map_or_else(|| self.rest.to.clone(), skip_chunks);
+        // The records before a damaged block are indexed all the same.
+        self.rest.from = next?.map_or_else(|| self.rest.to.clone(), skip_chunks);
         Ok(self.rest.from < self.rest.to)
     }
 }

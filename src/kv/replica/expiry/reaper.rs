@@ -114,7 +114,7 @@ impl Reaper {
             let to = next_ms.map(|at_ms| DueTime::Exact(next_visit(at_ms, until_ms)));
             replica.move_entry(&entry.key, Some(entry.at_ms), to)
         });
-        replica.store_index_progress(self.cursor.at_ms());
+        replica.maintain_index(self.cursor.at_ms());
         self.is_behind = matches!(has_more, Ok(true)) && self.cursor.at_ms() + MAX_LAG_MS < before_ms;
         has_more
     }

@@ -1,16 +1,18 @@
 //! Tests that every key with a TTL is in the expiry index, and of what the index costs.
 
 use std::ops::Range;
+use std::path::Path;
 
 use annulus_base::types::{Database, slot_of};
 use annulus_env::worker::Worker;
+use annulus_env::{Disk as _, OpenMode};
 use annulus_model::causality::Context;
 use annulus_model::membership::ProtocolLevel;
-use annulus_storage::{DueEntry, ScanLimit};
+use annulus_storage::{DueEntry, ScanLimit, ScanRange};
 
 use crate::replica::tests::harness::{TestReplica, key_set};
 use crate::replica::tests::replication::{REPAIR, merge_record, read_record};
-use crate::replica::{Action, Operand};
+use crate::replica::{Action, Operand, Replica};
 
 const HOUR_MS: u64 = 3_600_000;
 
@@ -283,6 +285,78 @@ fn lost_entries_are_added_again_after_a_salvage() {
     repair.commit().expect("a sound disk");
     node = node.restart();
     assert_eq!((after(&mut node, 0), after(&mut node, 2 * HOUR_MS)), ((50, 50), (0, 0)));
+}
+
+const DAMAGED_KEYS: u64 = 50;
+/// The number of places at which a table is damaged.
+const PLACES: u64 = 16;
+
+/// Writes keys with a TTL and their entries to one table, and flips a bit in it. One more key stays in the WAL.
+fn with_damaged_table(place: u64) -> TestReplica {
+    let node = at_level(ProtocolLevel::LATEST);
+    set_keys(&node, "a key with a long name ", 0..DAMAGED_KEYS, Some(HOUR_MS));
+    node.compact();
+    set_keys(&node, "unflushed", 0..1, Some(HOUR_MS));
+    let (disk, dir) = (&node.machine.disk, Path::new("data"));
+    let tables = Vec::from_iter(disk.list(dir).expect("it exists").into_iter().filter(|name| name.contains(".table")));
+    assert_eq!(tables.len(), 1, "{tables:?}");
+    let table = dir.join(&tables[0]);
+    let bytes = disk.open(&table, OpenMode::Read).and_then(|file| file.len()).expect("it exists");
+    disk.flip_bit(&table, 8 * (bytes * place / PLACES));
+    node.restart()
+}
+
+/// Reads all tables, as the scrub would. Returns the number of keys with a readable record, and whether only entries are lost.
+fn find_damage(node: &TestReplica) -> (u64, bool) {
+    let engine = node.replica.engine();
+    let all = ScanRange { from: Vec::new(), to: vec![u8::MAX] };
+    drop(engine.scan(&all, ScanLimit { entries: usize::MAX, bytes: usize::MAX }, &mut |_, _| ()));
+    let is_readable = |index: &u64| {
+        node.replica
+            .fetch(vec![Replica::cell(Database(0), format!("a key with a long name {index}").as_bytes())])
+            .is_ok()
+    };
+    let lost = engine.damaged_ranges().expect("the table can be opened");
+    let is_in_index = !lost.is_empty() && lost.iter().all(|range| range.from >= DueEntry::range().from);
+    ((0..DAMAGED_KEYS).filter(is_readable).count() as u64, is_in_index)
+}
+
+#[test]
+fn keys_expire_although_any_block_of_the_index_is_damaged() {
+    let mut replaced = 0;
+    for place in 0..PLACES {
+        let (readable, is_in_index) = find_damage(&with_damaged_table(place));
+        let mut node = with_damaged_table(place);
+        for _ in 0..4 {
+            after(&mut node, HOUR_MS);
+        }
+        let (stored, damage) = (node.count(0), node.replica.engine().damage());
+        assert_eq!(node.get(0, "unflushed0"), None);
+        assert_eq!(stored, DAMAGED_KEYS - readable, "place {place}: {damage:?}");
+        assert!(!is_in_index || damage.is_empty(), "place {place}: {damage:?}");
+        assert!(readable == DAMAGED_KEYS || !damage.is_empty(), "place {place}: lost records need a salvage");
+        replaced += u64::from(is_in_index);
+    }
+    assert!(replaced > 0, "no place is in the index");
+}
+
+#[test]
+fn repair_of_the_index_survives_a_power_loss_at_any_point() {
+    let place = (0..PLACES).find(|place| find_damage(&with_damaged_table(*place)).1).expect("one is in the index");
+    let mut replaced = Vec::new();
+    for change in 0..40 {
+        let mut node = with_damaged_table(place);
+        find_damage(&node);
+        node.machine.disk.crash_at(node.machine.disk.changes() + change);
+        node.reaper.work();
+        let next = node.machine.crash();
+        drop(node);
+        let mut node = TestReplica::start(next).expect("what a crash leaves can be opened");
+        replaced.push(!find_damage(&node).1);
+        let counts = [(); 4].map(|()| after(&mut node, HOUR_MS));
+        assert_eq!((counts[3], node.replica.engine().damage()), ((0, 0), vec![]), "change {change}");
+    }
+    assert!(!replaced[0] && replaced[39], "{replaced:?}");
 }
 
 #[test]
