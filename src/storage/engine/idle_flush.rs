@@ -53,12 +53,19 @@ impl EngineShared {
         if !is_used {
             return false;
         }
-        let entries: u64 = (0..self.shards.len()).map(|index| self.shard(index).lock().active_entries() as u64).sum();
+        let mut entries = 0;
+        let mut expiring_keys = 0;
+        for shard in &self.shards {
+            let shard = shard.0.lock();
+            entries += shard.active_entries() as u64;
+            expiring_keys += shard.key_counts().client_keys().1;
+        }
         let view = self.tables.view();
         let keys: u64 = view.runs().flat_map(Run::tables).map(|table| table.info.keys).sum();
         let bytes = view.bytes();
-        // Every entry that is not a live value is either hidden or hides another.
-        let live: u64 = self.database_keys.iter().map(|keys| keys.load(Ordering::Relaxed).max(0).cast_unsigned()).sum();
+        let values = self.database_keys.iter().map(|keys| keys.load(Ordering::Relaxed).max(0).cast_unsigned());
+        // Every entry that is neither a live value nor its entry in the due index is hidden or hides another.
+        let live = values.sum::<u64>() + expiring_keys;
         let hidden = entries.min((keys + entries).saturating_sub(live)).min(keys) * (bytes / keys.max(1));
         let superseded = (self.wal.appended() - self.tables.flushed_to().0).saturating_sub(memory);
         let tolerated =

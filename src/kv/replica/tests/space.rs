@@ -45,6 +45,23 @@ fn disk_space_is_reclaimed_after_deletes_and_expiry() {
     }
 }
 
+#[test]
+fn idle_flush_is_for_overwritten_values_and_not_for_new_keys_with_a_ttl() {
+    for (second, is_flushed) in [("new", false), ("old", true)] {
+        let mut node = TestReplica::fresh(3);
+        let set_keys = |prefix: &str| {
+            let expiry = Some(node.now_ms() + 3_600_000);
+            (0..8).for_each(|index| node.set_until(0, &format!("{prefix}{index}"), (&noise(index), expiry)));
+        };
+        set_keys("old");
+        node.compact();
+        set_keys(second);
+        idle(&mut node);
+        let stats = node.replica.engine().stats();
+        assert_eq!(stats.memtable_bytes < 8 * 800, is_flushed, "{second}: {} bytes", stats.memtable_bytes);
+    }
+}
+
 /// 800 bytes that do not compress.
 fn noise(seed: u64) -> Vec<u8> {
     (0..100_u64).flat_map(|word| xxh3_64_with_seed(&word.to_le_bytes(), seed).to_le_bytes()).collect()
