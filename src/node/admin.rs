@@ -225,6 +225,12 @@ impl NodeAdmin {
         (history.misplaced(&topology), history.counts())
     }
 
+    /// Estimates how long rebalancing will still take.
+    pub(super) fn rebalance_time_left(&self) -> Option<Duration> {
+        let topology = self.agreement.current().topology();
+        self.move_history.lock().time_left(&topology, self.env.clock.wall_ms())
+    }
+
     /// Returns conditions that need an operator's attention and are not logged elsewhere.
     pub(super) fn warnings(&self) -> Vec<String> {
         let settings = self.current_settings();

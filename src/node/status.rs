@@ -332,6 +332,7 @@ fn partition_status(admin: &NodeAdmin) -> PartitionStatus {
         moving,
         to_move,
         to_move_bytes,
+        time_left: admin.rebalance_time_left(),
         completed: arrived,
         cancelled: called_off,
     }

@@ -104,6 +104,8 @@ pub(crate) struct PartitionStatus {
     pub to_move: u32,
     /// Estimated bytes to transfer until rebalancing is complete.
     pub to_move_bytes: u64,
+    /// Estimated time until then.
+    pub time_left: Option<Duration>,
     /// Moves completed since the start.
     pub completed: u64,
     /// Moves cancelled since the start.

@@ -5,6 +5,7 @@
 //! restart.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
 
 use annulus_base::types::{Epoch, NodeNumber, PartitionId};
 use annulus_model::ring::{PartitionPlacement, PreferenceList, Topology};
@@ -71,6 +72,8 @@ pub struct MoveHistory {
     names: BTreeMap<NodeNumber, String>,
     completed: u64,
     cancelled: u64,
+    /// Since when partitions have been moving without a break, and the number of moves completed before.
+    moving_since: Option<(u64, u64)>,
     /// The number of misplaced partitions, cached for the topology of this epoch.
     misplaced: (Epoch, u32),
 }
@@ -96,6 +99,14 @@ impl MoveHistory {
                 self.in_progress.insert(partition, new_move((partition, placement), next, now_ms));
             }
         }
+        self.moving_since = topology.is_moving().then(|| self.moving_since.unwrap_or((now_ms, self.completed)));
+    }
+
+    /// How long rebalancing will take at its rate so far. `None` until a move has completed, and while none is running.
+    pub fn time_left(&mut self, topology: &Topology, now_ms: u64) -> Option<Duration> {
+        let (since_ms, completed_before) = self.moving_since?;
+        let scaled_ms = now_ms.saturating_sub(since_ms).saturating_mul(u64::from(self.misplaced(topology)));
+        scaled_ms.checked_div(self.completed - completed_before).map(Duration::from_millis)
     }
 
     fn finish(&mut self, observed: ObservedMove, now: &PartitionPlacement, now_ms: u64) {
@@ -190,7 +201,10 @@ mod tests {
         let to = |one: &super::ObservedMove| one.to.iter().map(|node| begun.name(*node).to_owned()).collect::<Vec<_>>();
         assert_eq!(begun.clone().misplaced(&moving) as usize, begun.in_progress().len());
         assert!(begun.in_progress().all(|one| to(one) == ["node-5"] && one.from.len() == 1 && one.since_ms == 30));
-        let (_, history) = pass(TopologyChange::Moved(move_ids(&moving, 0..3)), 40);
+        assert_eq!(begun.clone().time_left(&moving, 35), None);
+        let (moved, history) = pass(TopologyChange::Moved(move_ids(&moving, 0..3)), 40);
+        let time_left = history.clone().time_left(&moved, 60).map(|time| time.as_millis());
+        assert_eq!(time_left, Some(10 * history.in_progress().len() as u128), "three moves took 30 ms");
         assert_eq!((history.in_progress().len(), history.counts()), (begun.in_progress().len() - 3, (3, 0)));
         let last = history.finished().next().expect("three have ended");
         assert_eq!((last.outcome, last.observed.since_ms, last.ended_ms), (MoveOutcome::Completed, 30, 40));

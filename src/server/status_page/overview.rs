@@ -30,7 +30,7 @@ pub(super) async fn render(services: Arc<Services>) -> Bytes {
     };
     // The forecast behind the lines is expensive in a large cluster.
     let is_rebalancing = status.partitions.to_move > 0 || topology.members().iter().any(|member| member.is_leaving);
-    let progress = if is_rebalancing { rebalance_lines(&topology, &status.cluster) } else { Vec::new() };
+    let progress = if is_rebalancing { rebalance_lines(&topology, &status) } else { Vec::new() };
     let overview = json!({
         "name": identity.name,
         "version": identity.version,

@@ -38,6 +38,8 @@ fn first_moves_end_early_and_their_partitions_are_dropped_together() {
     wait_until(&mut cluster, |cluster| (1..768).contains(&moving(cluster)));
     let copied = stored_keys(&mut cluster, new);
     assert!(copied < KEYS / 4, "the first move ended after {copied} keys");
+    let ring = cluster.ask(0, "RING");
+    assert!(ring.contains("rebalancing: about ") && ring.contains(" min left"), "{ring}");
     cluster.world.advance(15 * SECOND);
     assert_eq!(on_old_nodes(&mut cluster), 3 * KEYS);
     wait_until(&mut cluster, |cluster| on_old_nodes(cluster) < 3 * KEYS);

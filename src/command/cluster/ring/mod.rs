@@ -34,7 +34,7 @@ use crate::command::context::{FinishContext, FinishResult, PlanContext, finish_o
 use crate::command::error::{CommandError, Result};
 use crate::command::help::reply_help;
 use crate::command::table::{Command, CommandFlags, CommandGroup, FinishFn, PlanFn};
-use crate::status::{ClusterStatus, Concern};
+use crate::status::{Concern, NodeStatus};
 
 const COLD: CommandFlags = CommandFlags::UNBATCHED.with(CommandFlags::LOADING).with(CommandFlags::STALE);
 const ADMIN: CommandFlags =
@@ -215,7 +215,7 @@ fn finish_ring(finishing: &mut FinishContext<'_>) -> FinishResult {
     reply.array(status.refusals.len() + status.warnings.len());
     status.refusals.iter().chain(&status.warnings).for_each(|concern| reply.bulk(concern.text.as_bytes()));
     let concerns = [status.concerns(), status.cluster.concerns(topology)].concat();
-    let progress = rebalance_lines(topology, &status.cluster);
+    let progress = rebalance_lines(topology, &status);
     reply.bulk(b"progress");
     reply.array(progress.len());
     progress.iter().for_each(|line| reply.bulk(line.as_bytes()));
@@ -235,9 +235,11 @@ fn finish_ring(finishing: &mut FinishContext<'_>) -> FinishResult {
 }
 
 /// Describes the progress of rebalancing, and what holds it up.
-pub(crate) fn rebalance_lines(topology: &Topology, cluster: &ClusterStatus) -> Vec<String> {
-    let down = cluster.down(topology);
+pub(crate) fn rebalance_lines(topology: &Topology, status: &NodeStatus) -> Vec<String> {
+    let down = status.cluster.down(topology);
     let mut lines = topology.progress_lines(&down);
+    let minutes = status.partitions.time_left.map(|time| time.as_secs().div_ceil(60).max(1));
+    lines.extend(minutes.map(|minutes| format!("rebalancing: about {minutes} min left")));
     lines.extend(stalled_moves(topology, &down));
     lines
 }
