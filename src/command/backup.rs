@@ -38,7 +38,7 @@ static SUBCOMMANDS: &[Command] = &[
         "Takes a snapshot of all databases on all nodes, and returns its token.",
     ),
     Command::new(
-        "read token first-slot last-slot cursor [SIBLINGS] [THROTTLE]",
+        "read token first-slot last-slot cursor [SIBLINGS] [THROTTLE] [SINCE token]",
         -6,
         FLAGS,
         (plan_read, finish_prepared),
@@ -157,11 +157,14 @@ fn plan_read(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
         return Err(CommandError::text("ERR invalid range of slots"));
     }
     let mut options = BackupReadOptions::default();
-    for option in args.iter().skip(6) {
+    let mut words = args.iter().skip(6);
+    while let Some(option) = words.next() {
         if is_word(option, "SIBLINGS") {
             options.with_siblings = true;
         } else if is_word(option, "THROTTLE") {
             options.is_throttled = true;
+        } else if is_word(option, "SINCE") {
+            options.since = Some(parse_token(words.next().ok_or(CommandError::SYNTAX)?)?);
         } else {
             return Err(CommandError::SYNTAX);
         }
@@ -169,11 +172,12 @@ fn plan_read(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     let (slots, cursor) = ((Slot(first as u16), Slot(last as u16)), args.get(5).to_vec());
     let (coordinator, slew) = (Arc::clone(&planning.services.coordinator), planning.batch.now().slew);
     planning.batch.wait_for_bytes(async move {
+        let has_since = options.since.is_some();
         let page = coordinator.backups().read(&token, slots.0..=slots.1, &cursor, options, encode_piece).await?;
         let encode = move || {
             let mut out = Vec::new();
             // A page has only types that are the same in RESP3.
-            put_page(&page, slew, &mut Reply::new(&mut out, Protocol::Resp2))?;
+            put_page(&page, has_since, slew, &mut Reply::new(&mut out, Protocol::Resp2))?;
             Ok(out)
         };
         coordinator.backups().in_background(encode).await
@@ -181,8 +185,13 @@ fn plan_read(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     Ok(())
 }
 
-fn put_page(page: &BackupPage, slew: ClockSlew, reply: &mut Reply<'_>) -> std::result::Result<(), Failure> {
-    reply.array(3);
+fn put_page(
+    page: &BackupPage,
+    has_since: bool,
+    slew: ClockSlew,
+    reply: &mut Reply<'_>,
+) -> std::result::Result<(), Failure> {
+    reply.array(3 + usize::from(has_since));
     reply.bulk(page.next.as_deref().unwrap_or_default());
     reply.array(page.items.len());
     let mut encoded = Vec::new();
@@ -206,6 +215,10 @@ fn put_page(page: &BackupPage, slew: ClockSlew, reply: &mut Reply<'_>) -> std::r
         reply.bulk(bytes);
     }
     reply.integer(page.keys_with_siblings as i64);
+    if has_since {
+        reply.array(2 * page.unchanged.len());
+        page.unchanged.iter().flat_map(|range| [&range.from, &range.to]).for_each(|position| reply.bulk(position));
+    }
     Ok(())
 }
 

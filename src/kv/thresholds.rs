@@ -172,6 +172,8 @@ thresholds! {
     SyncPageBytes: 256, 448 << 10;
     /// The bytes of hints that are handed off together.
     HandoffPageBytes: 64, 128 << 10;
+    /// The changed key ranges that a replica reports to a backup at a time.
+    ChangedRanges: 1, 256;
     /// The keys that a scan reads per batch when replicas disagree about them.
     DisputedKeys: 1, 256;
     /// The keys that the clean-up after a flush examines per page.

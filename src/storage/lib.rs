@@ -3,6 +3,7 @@
 
 mod background_stats;
 mod cache;
+mod change_map;
 mod compaction;
 mod companions;
 mod count_delta;
@@ -44,8 +45,8 @@ pub use count_delta::{Bucket, CountDelta};
 pub use detect::has_store;
 pub use engine::SavedHashes;
 pub use engine::{
-    Change, DueChanges, DueEntry, DuePage, DueTime, DurableHook, Engine, ExclusiveLock, PrefetchHandle, RangeView,
-    ReadView, SelectRanges, Stats, TableRepair, TableScrub, Visit, VisitEntry, release_reserve,
+    Change, ChangedRanges, DueChanges, DueEntry, DuePage, DueTime, DurableHook, Engine, ExclusiveLock, PrefetchHandle,
+    RangeView, ReadView, SelectRanges, Stats, TableRepair, TableScrub, Visit, VisitEntry, release_reserve,
 };
 pub use error::Error;
 pub use filter::{Depth, Filter, FilterDecision};

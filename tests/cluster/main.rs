@@ -241,6 +241,9 @@
 //! | a replica defers the grant of a cold key | `cold_keys_delay_only_their_own_transaction` |
 //! | **13 Backups** | |
 //! | views are opened under a lock on all databases, and read from a majority | `backups_show_one_moment_under_faults`, `backups_show_one_moment_under_churn` |
+//! | a range is skipped only if every replica of the earlier snapshot reports no change | `backup_has_a_write_that_its_own_node_has_missed`, `backup_reads_everything_while_a_replica_cannot_report_its_changes` |
+//! | a flush counts as a change of its database | `backup_omits_keys_that_were_purged_reaped_or_flushed` |
+//! | a move or a step of the clocks counts as a change of everything | `backup_reads_everything_after_partitions_have_moved`, `backup_reads_everything_after_the_clocks_were_stepped` |
 //! | a snapshot that nobody reads is closed | `abandoned_snapshots_expire` |
 //! | **14 Keyspace events and invalidations** | |
 //! | events are published in the order of their writes, up to the members' watermarks | `events_of_a_key_keep_their_order_over_slow_links` |

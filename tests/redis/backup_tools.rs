@@ -9,7 +9,7 @@ use std::{io, thread};
 use crate::command_line::annulus;
 use crate::server::Server;
 
-fn run_at(server: &Server, words: &[&str]) -> String {
+pub(crate) fn run_at(server: &Server, words: &[&str]) -> String {
     let (code, text) = annulus(&[words, &["--at", &format!("127.0.0.1:{}", server.port())]].concat());
     assert_eq!(code, Some(0), "{text}");
     text

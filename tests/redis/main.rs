@@ -39,6 +39,7 @@ mod hashes;
 mod hostile;
 mod hyperloglogs;
 mod import;
+mod incremental_backups;
 mod keys;
 mod large_collections;
 mod large_lists;

@@ -28,8 +28,8 @@ const MAX_DOUBLINGS: usize = 7;
 /// Stores the large values of one range, one after the other.
 pub(super) struct ChunkWriter {
     writer: BlockWriter,
-    /// The packs of the previous backup.
-    previous: BTreeMap<String, Pack>,
+    /// Reads the packs of the previous backup.
+    previous: ChunkReader,
     /// The bytes that finished values use in each pack.
     used: HashMap<Arc<str>, u64>,
     /// The stored chunks that the current value may use.
@@ -42,6 +42,7 @@ pub(super) struct ChunkWriter {
 impl ChunkWriter {
     pub(super) fn new(destination: &Arc<Destination>, previous: BTreeMap<String, Pack>) -> Result<ChunkWriter> {
         let (writer, used, known) = (BlockWriter::new(destination, "chunks")?, HashMap::new(), HashMap::new());
+        let previous = ChunkReader::new(&destination.location, previous)?;
         Ok(ChunkWriter { writer, previous, used, known, chunks: Vec::new(), pending: Vec::new() })
     }
 
@@ -49,8 +50,23 @@ impl ChunkWriter {
     /// stored again, so that the pack can be deleted.
     pub(super) fn offer(&mut self, chunks: Vec<Chunk>) {
         let is_dense = |pack: &Pack| pack.used_bytes >= pack.bytes / 2;
-        let usable = chunks.into_iter().filter(|chunk| self.previous.get(&*chunk.block.object).is_some_and(is_dense));
+        let packs = &self.previous.packs;
+        let usable = chunks.into_iter().filter(|chunk| packs.get(&*chunk.block.object).is_some_and(is_dense));
         self.known.extend(usable.map(|chunk| (chunk.hash, chunk.block)));
+    }
+
+    /// Adds a value that has not changed since the previous backup, where it had these chunks. Returns its chunks now.
+    pub(super) async fn keep(&mut self, chunks: Vec<Chunk>) -> Result<Vec<Chunk>> {
+        self.offer(chunks.clone());
+        for chunk in chunks {
+            let block = match self.known.get(&chunk.hash) {
+                Some(block) => block.clone(),
+                None => self.writer.append(&self.previous.read(&chunk).await?).await?,
+            };
+            self.known.insert(chunk.hash, block.clone());
+            self.chunks.push(Chunk { block, ..chunk });
+        }
+        Ok(self.end_value())
     }
 
     /// Discards the bytes of the current value. Its stored chunks remain usable.
@@ -97,7 +113,7 @@ impl ChunkWriter {
     /// Uploads the rest, and returns the packs that the values use.
     pub(super) async fn finish(self) -> Result<BTreeMap<String, Pack>> {
         let new = self.writer.finish().await?.into_iter().map(|object| (object.name, object.bytes));
-        let all = self.previous.into_iter().map(|(name, pack)| (name, pack.bytes)).chain(new);
+        let all = self.previous.packs.into_iter().map(|(name, pack)| (name, pack.bytes)).chain(new);
         let in_use = |(name, bytes): (String, u64)| {
             let used_bytes = *self.used.get(name.as_str())?;
             Some((name, Pack { bytes, used_bytes }))

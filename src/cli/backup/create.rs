@@ -15,7 +15,7 @@ use crate::cli::backup::parallel::run_jobs;
 use crate::cli::backup::progress::{Progress, warn};
 use crate::cli::backup::range_writer::RangeWriter;
 use crate::cli::backup::retention::{renew_lease, write_lease};
-use crate::cli::backup::snapshot::Snapshot;
+use crate::cli::backup::snapshot::{PagePart, Snapshot};
 
 /// The number of ranges of slots, and so the most jobs that can run at once.
 pub(super) const RANGES: u16 = 8;
@@ -165,18 +165,23 @@ async fn write_range(
     options: BackupOptions,
     progress: &Progress,
 ) -> Result<SlotRange> {
-    let mut reader = snapshot.read(base.slots).for_backup(options.is_throttled);
+    let mut reader = snapshot.read(base.slots).for_backup(options.is_throttled, base.snapshot.clone());
     let mut writer = RangeWriter::new(destination, base).await?;
-    while let Some(pieces) = reader.next().await? {
+    while let Some(parts) = reader.next_parts().await? {
         let (mut keys, mut bytes) = (0, 0);
-        for piece in &pieces {
-            writer.push(piece).await?;
-            keys += u64::from(piece.is_last);
-            bytes += piece.bytes.len() as u64;
+        for part in &parts {
+            match part {
+                PagePart::Piece(piece) => {
+                    writer.push(piece).await?;
+                    keys += u64::from(piece.is_last);
+                    bytes += piece.bytes.len() as u64;
+                }
+                PagePart::Unchanged(range) => keys += writer.keep(range, snapshot.time_ms).await?,
+            }
         }
         progress.advance(keys, bytes);
     }
-    writer.finish().await
+    Ok(SlotRange { snapshot: reader.complete_copy_of(), ..writer.finish().await? })
 }
 
 async fn delete_objects(location: &Location, id: &str) -> Result<()> {

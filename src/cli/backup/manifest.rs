@@ -6,7 +6,7 @@
 //!
 //! The version covers all objects that the manifest names. Version 2 adds function libraries, and version 3 siblings.
 //! The lowest possible one is written, so that an earlier release reads other backups, and never restores a part of one.
-//! Users and settings need no version, because they are restored only on request.
+//! Users and settings need no version, because they are restored only on request. Nor do the tokens of snapshots.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -83,6 +83,9 @@ pub(super) struct SlotRange {
     pub(super) packs: BTreeMap<String, Pack>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) has_siblings: bool,
+    /// The token of the snapshot, if the range is a complete copy of it. The next backup asks what has changed since.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) snapshot: Option<String>,
 }
 
 /// A sorted run of records.

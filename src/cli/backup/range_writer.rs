@@ -3,10 +3,12 @@
 use std::sync::Arc;
 
 use annulus_kv::coordinator::BackupSibling;
+use annulus_storage::ScanRange;
 
 use crate::cli::backup::blocks::{BlockWriter, Destination};
 use crate::cli::backup::chunks::ChunkWriter;
 use crate::cli::backup::error::Result;
+use crate::cli::backup::expiry::has_ttl_passed;
 use crate::cli::backup::layers::{LayerMerge, Versions, layers_to_keep};
 use crate::cli::backup::manifest::{Layer, SlotRange};
 use crate::cli::backup::record::{Entry, Record, Value};
@@ -22,6 +24,7 @@ pub(super) struct RangeWriter {
     /// The range so far: the layers that it keeps, and the count of keys.
     range: SlotRange,
     previous: LayerMerge,
+    had_siblings: bool,
     records: RecordWriter,
     chunks: ChunkWriter,
     /// What the previous backup has for the unfinished key.
@@ -39,6 +42,7 @@ impl RangeWriter {
         Ok(RangeWriter {
             range: SlotRange { slots: previous.slots, layers: previous.layers, ..SlotRange::default() },
             previous: merge,
+            had_siblings: previous.has_siblings,
             records: RecordWriter { writer: BlockWriter::new(destination, "keys")?, block: Vec::new(), count: 0 },
             chunks: ChunkWriter::new(destination, previous.packs)?,
             current: None,
@@ -77,6 +81,37 @@ impl RangeWriter {
         Entry { database: piece.database, key: &piece.key, expiry: piece.expiry, value }.put(&mut entry);
         self.range.keys += 1;
         if versions.kept == entry { Ok(()) } else { self.records.push(&piece.position, &entry).await }
+    }
+
+    /// Adds the keys that the previous backup has in the next range of positions, except those that have expired by
+    /// `time_ms`. Returns their number.
+    pub(super) async fn keep(&mut self, unchanged: &ScanRange, time_ms: u64) -> Result<u64> {
+        let before = self.range.keys;
+        while self.previous.peek().is_some_and(|next| next[..] < unchanged.to[..]) {
+            let Some(versions) = self.previous.next().await? else { break };
+            let exists =
+                |entry: &Entry<'_>| versions.position[..] >= unchanged.from[..] && !has_ttl_passed(entry, time_ms);
+            let mut rewritten = Vec::new();
+            let entry = match versions.latest_entry().filter(exists) {
+                Some(Entry { value: Value::Inline(value), .. }) => {
+                    self.range.has_siblings |= value.starts_with(&[BackupSibling::TYPE]);
+                    &versions.latest[..]
+                }
+                Some(Entry { database, key, expiry, value: Value::Chunks(chunks) }) => {
+                    // Only its first chunk would tell.
+                    self.range.has_siblings |= self.had_siblings;
+                    let value = Value::Chunks(self.chunks.keep(chunks).await?);
+                    Entry { database, key, expiry, value }.put(&mut rewritten);
+                    &rewritten[..]
+                }
+                None => &[][..],
+            };
+            self.range.keys += u64::from(!entry.is_empty());
+            if versions.kept[..] != *entry {
+                self.records.push(&versions.position, entry).await?;
+            }
+        }
+        Ok(self.range.keys - before)
     }
 
     /// Returns what the previous backup has at `position`, and records that its keys before that were deleted. `None`

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use annulus_base::types::{hash_slot, plain};
+use annulus_storage::ScanRange;
 use redis_protocol::resp2::types::OwnedFrame;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -28,7 +29,8 @@ const RECORD_ATTEMPTS: usize = 3;
 const KEEP_INTERVAL: Duration = Duration::from_secs(60);
 const TRANSIENT_ERRORS: [&str; 5] = ["BUSY ", "LOADING ", "TIMEOUT ", "TRYAGAIN ", "UNAVAILABLE "];
 /// The errors for a request that the node does not know, or that the user may not send.
-const UNSUPPORTED_ERRORS: [&str; 3] = ["ERR unknown subcommand", "ERR wrong number of arguments", "NOPERM "];
+const UNSUPPORTED_ERRORS: [&str; 4] =
+    ["ERR unknown subcommand", "ERR wrong number of arguments", "ERR syntax error", "NOPERM "];
 
 /// An open snapshot.
 pub(super) struct Snapshot {
@@ -60,6 +62,13 @@ pub(super) struct Piece {
     pub(super) offset: u64,
     pub(super) is_last: bool,
     pub(super) bytes: Vec<u8>,
+}
+
+/// What a page says about the next positions.
+pub(super) enum PagePart {
+    Piece(Piece),
+    /// These have the same keys and values as in the earlier snapshot.
+    Unchanged(ScanRange),
 }
 
 impl Snapshot {
@@ -189,6 +198,8 @@ impl Snapshot {
             cursor,
             order,
             options: Vec::new(),
+            since: None,
+            has_lost_siblings: false,
             rewriter: self.has_unfinished_import.load(Ordering::Relaxed).then(ExpiryRewriter::default),
         }
     }
@@ -206,14 +217,19 @@ pub(super) struct SnapshotReader<'a> {
     order: PieceOrder,
     /// The options of BACKUP READ.
     options: Vec<&'static [u8]>,
+    /// The token of an earlier snapshot, whose unchanged keys are left out.
+    since: Option<String>,
+    has_lost_siblings: bool,
     rewriter: Option<ExpiryRewriter>,
 }
 
 impl SnapshotReader<'_> {
-    /// Asks for siblings too, except during an import, where their expiries would not be corrected.
-    pub(super) fn for_backup(mut self, is_throttled: bool) -> Self {
+    /// Asks for siblings too, and only for what has changed since the snapshot with the token `since`. It does neither
+    /// during an import, where all expiries must be corrected.
+    pub(super) fn for_backup(mut self, is_throttled: bool, since: Option<String>) -> Self {
         if self.rewriter.is_none() {
             self.options.push(b"SIBLINGS");
+            self.since = since;
         }
         if is_throttled {
             self.options.push(b"THROTTLE");
@@ -221,22 +237,42 @@ impl SnapshotReader<'_> {
         self
     }
 
-    /// Returns the next pieces, which may be none, or `None` at the end.
+    /// Returns the snapshot's token, unless expiries were corrected or siblings left out. A later backup must then read
+    /// these keys again, to do the same or to report it.
+    pub(super) fn complete_copy_of(&self) -> Option<String> {
+        (self.rewriter.is_none() && !self.has_lost_siblings).then(|| self.snapshot.token.clone())
+    }
+
+    /// Returns the next pieces, which may be none, or `None` at the end. Not for a reader that leaves out unchanged keys.
     pub(super) async fn next(&mut self) -> Result<Option<Vec<Piece>>> {
+        let piece = |part| match part {
+            PagePart::Piece(piece) => Ok(piece),
+            PagePart::Unchanged(_) => Err(BackupError::from(unexpected_reply())),
+        };
+        self.next_parts().await?.map(|parts| parts.into_iter().map(piece).collect()).transpose()
+    }
+
+    /// Returns the next page, which may be empty, or `None` at the end.
+    pub(super) async fn next_parts(&mut self) -> Result<Option<Vec<PagePart>>> {
         let Some(cursor) = self.cursor.take() else { return Ok(None) };
-        let (cursor, mut pieces, siblings) =
-            parse_page(self.read_with_retry(&cursor).await?).ok_or_else(unexpected_reply)?;
+        let reply = self.read_with_retry(&cursor).await?;
+        let (cursor, mut parts, siblings) = parse_page(reply, self.since.is_some()).ok_or_else(unexpected_reply)?;
         self.snapshot.keys_with_siblings.fetch_add(siblings, Ordering::Relaxed);
+        self.has_lost_siblings |= siblings > 0;
         self.cursor = Some(cursor).filter(|cursor| !cursor.is_empty());
-        let is_ordered = pieces.iter().all(|piece| self.order.accept(piece));
+        let is_ordered = parts.iter().all(|part| self.order.accept_part(part));
         if !is_ordered || (self.cursor.is_none() && self.order.next_offset.is_some()) {
             return Err(BackupError::Failed("the cluster sent a key out of order or incompletely".to_owned()));
         }
         if let Some(rewriter) = &mut self.rewriter {
-            pieces.retain(|piece| !is_checkpoint(piece));
-            pieces.iter_mut().try_for_each(|piece| rewriter.rewrite(piece))?;
+            parts.retain(|part| !matches!(part, PagePart::Piece(piece) if is_checkpoint(piece)));
+            for part in &mut parts {
+                if let PagePart::Piece(piece) = part {
+                    rewriter.rewrite(piece)?;
+                }
+            }
         }
-        Ok(Some(pieces))
+        Ok(Some(parts))
     }
 
     async fn read_with_retry(&mut self, cursor: &[u8]) -> Result<OwnedFrame> {
@@ -244,9 +280,12 @@ impl SnapshotReader<'_> {
         let [first, last] = [self.slots.0, self.slots.1].map(|slot| slot.to_string());
         let words = [b"BACKUP", &b"READ"[..], token.as_bytes(), first.as_bytes(), last.as_bytes(), cursor];
         loop {
-            let request: Vec<&[u8]> = [&words[..], &self.options[..]].concat();
+            let since = self.since.clone();
+            let mut request: Vec<&[u8]> = [&words[..], &self.options[..]].concat();
+            request.extend(since.iter().flat_map(|token| [&b"SINCE"[..], token.as_bytes()]));
             match self.call_with_retry(&request).await? {
-                // An earlier release has no options.
+                // Release 0.3.0 lacks this option, and 0.2.0 has none.
+                OwnedFrame::Error(_) if since.is_some() => self.since = None,
                 OwnedFrame::Error(_) if !self.options.is_empty() => self.options.clear(),
                 OwnedFrame::Error(why) => return Err(unreadable(&nodes[self.node], &plain(&why))),
                 reply => return Ok(reply),
@@ -298,9 +337,22 @@ struct PieceOrder {
     position: Vec<u8>,
     /// Where the unfinished value continues.
     next_offset: Option<u64>,
+    /// The end of the last unchanged range.
+    skipped_to: Vec<u8>,
 }
 
 impl PieceOrder {
+    fn accept_part(&mut self, part: &PagePart) -> bool {
+        match part {
+            PagePart::Piece(piece) => piece.position >= self.skipped_to && self.accept(piece),
+            PagePart::Unchanged(ScanRange { from, to }) => {
+                let is_next = *from > self.position && *from >= self.skipped_to && from < to;
+                self.skipped_to.clone_from(to);
+                is_next && self.next_offset.is_none()
+            }
+        }
+    }
+
     fn accept(&mut self, piece: &Piece) -> bool {
         let is_next = match self.next_offset {
             Some(offset) => piece.position == self.position && (piece.offset == offset || piece.offset == 0),
@@ -322,8 +374,11 @@ fn libraries_in(reply: &OwnedFrame) -> Option<Vec<Vec<u8>>> {
     }
 }
 
-fn parse_page(reply: OwnedFrame) -> Option<(Vec<u8>, Vec<Piece>, u64)> {
-    let [cursor, OwnedFrame::Array(items), siblings] = array(reply)? else { return None };
+fn parse_page(reply: OwnedFrame, has_since: bool) -> Option<(Vec<u8>, Vec<PagePart>, u64)> {
+    let OwnedFrame::Array(mut fields) = reply else { return None };
+    let unchanged = if has_since { parse_ranges(fields.pop()?)? } else { Vec::new() };
+    let mut unchanged = unchanged.into_iter().peekable();
+    let [cursor, OwnedFrame::Array(items), siblings] = array(OwnedFrame::Array(fields))? else { return None };
     let parse_piece = |item| {
         let [position, database, key, expiry, offset, is_last, value] = array(item)?;
         Some(Piece {
@@ -336,7 +391,23 @@ fn parse_page(reply: OwnedFrame) -> Option<(Vec<u8>, Vec<Piece>, u64)> {
             bytes: bytes(value)?,
         })
     };
-    Some((bytes(cursor)?, items.into_iter().map(parse_piece).collect::<Option<_>>()?, number(&siblings)?))
+    let mut parts = Vec::with_capacity(items.len());
+    for item in items {
+        let piece = parse_piece(item)?;
+        parts.extend(
+            std::iter::from_fn(|| unchanged.next_if(|range| range.from <= piece.position)).map(PagePart::Unchanged),
+        );
+        parts.push(PagePart::Piece(piece));
+    }
+    parts.extend(unchanged.map(PagePart::Unchanged));
+    Some((bytes(cursor)?, parts, number(&siblings)?))
+}
+
+fn parse_ranges(frame: OwnedFrame) -> Option<Vec<ScanRange>> {
+    let OwnedFrame::Array(bounds) = frame else { return None };
+    let parse =
+        |pair: &[OwnedFrame]| Some(ScanRange { from: bytes(pair[0].clone())?, to: bytes(pair.get(1)?.clone())? });
+    bounds.chunks(2).map(parse).collect()
 }
 
 fn array<const N: usize>(frame: OwnedFrame) -> Option<[OwnedFrame; N]> {
@@ -374,7 +445,9 @@ fn timed_out() -> io::Error {
 
 #[cfg(test)]
 mod tests {
-    use super::{Piece, PieceOrder};
+    use annulus_storage::ScanRange;
+
+    use super::{PagePart, Piece, PieceOrder};
 
     /// Whether pieces of two bytes each, given as position, offset and whether it is the last, are all accepted.
     fn are_accepted(pieces: &[(u8, u64, bool)]) -> bool {
@@ -393,5 +466,23 @@ mod tests {
         assert!(!are_accepted(&[(2, 0, true), (1, 0, true)]));
         assert!(!are_accepted(&[(1, 0, false), (2, 0, true)]));
         assert!(!are_accepted(&[(1, 2, true)]));
+    }
+
+    #[test]
+    fn unchanged_range_may_overlap_nothing() {
+        let range = |from, to| PagePart::Unchanged(ScanRange { from: vec![from], to: vec![to] });
+        let piece = |position, is_last| {
+            let position = vec![position];
+            PagePart::Piece(Piece { position, database: 0, key: vec![], expiry: 0, offset: 0, is_last, bytes: vec![] })
+        };
+        let are_accepted = |parts: &[PagePart]| {
+            let mut order = PieceOrder::default();
+            parts.iter().all(|part| order.accept_part(part))
+        };
+        assert!(are_accepted(&[range(0, 2), range(2, 3), piece(3, true), range(4, 5)]));
+        assert!(!are_accepted(&[range(0, 2), piece(1, true)]));
+        assert!(!are_accepted(&[piece(1, true), range(1, 2)]));
+        assert!(!are_accepted(&[piece(1, false), range(2, 3)]));
+        assert!(!are_accepted(&[range(0, 2), range(1, 3)]));
     }
 }

@@ -9,6 +9,7 @@ use annulus_base::types::SLOTS;
 use annulus_env::os::{OsClock, OsDisk};
 use annulus_env::sim::SeededRandom;
 use annulus_env::{Clock as _, Disk as _, OpenMode, Random as _};
+use annulus_storage::ScanRange;
 use object_store::memory::InMemory;
 use parking_lot::Mutex;
 
@@ -115,6 +116,26 @@ impl Fixture {
 
     async fn back_up(&mut self) -> Manifest {
         let manifest = self.write_objects().await.unwrap();
+        manifest.store(&self.location).await.unwrap();
+        self.latest.insert(manifest).clone()
+    }
+
+    /// Takes a backup in which the cluster reports that nothing has changed, except from the slot `changed` on.
+    async fn back_up_unchanged(&mut self, changed: u16) -> Manifest {
+        self.time_ms += 1;
+        let mut manifest = Manifest { id: new_id(self.time_ms, 0), ranges: Vec::new(), ..self.latest.clone().unwrap() };
+        let destination = Destination::new(self.location.clone(), manifest.id.clone());
+        for base in bases(&self.location, self.latest.as_ref(), &Progress::new("test", 0)).await.unwrap() {
+            let (first, last) = base.slots;
+            let mut writer = RangeWriter::new(&destination, base).await.unwrap();
+            let end = changed.clamp(first, last + 1);
+            let unchanged = ScanRange { from: first.to_be_bytes().to_vec(), to: end.to_be_bytes().to_vec() };
+            writer.keep(&unchanged, self.time_ms).await.unwrap();
+            for piece in self.pieces((end, last)) {
+                writer.push(&piece).await.unwrap();
+            }
+            manifest.ranges.push(writer.finish().await.unwrap());
+        }
         manifest.store(&self.location).await.unwrap();
         self.latest.insert(manifest).clone()
     }
@@ -230,6 +251,43 @@ async fn a_mostly_unused_pack_is_replaced() {
     fixture.data.values_mut().for_each(|(_, value)| value.truncate(400_000));
     assert!(fixture.back_up().await.bytes() > 2 << 20);
     assert!(fixture.back_up().await.bytes() < 410_000);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unchanged_value_leaves_a_mostly_unused_pack() {
+    let mut fixture = Fixture::new(3);
+    fixture.set(0, 2 << 20);
+    fixture.back_up().await;
+    fixture.data.values_mut().for_each(|(_, value)| value.truncate(400_000));
+    assert!(fixture.back_up().await.bytes() > 2 << 20);
+    assert!(fixture.back_up_unchanged(SLOTS).await.bytes() < 410_000);
+    // Its record is written again, because the layers are merged.
+    assert!(fixture.back_up_unchanged(SLOTS).await.new_bytes() < 1000);
+    fixture.prune(1).await;
+    assert!(contents(&fixture.location, None).await.unwrap() == fixture.data);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unchanged_keys_outlive_their_layers_until_they_expire() {
+    const CHANGED: u16 = 300;
+    let mut fixture = Fixture::new(9);
+    (0..2000).for_each(|number| fixture.set(number, if number % 500 == 0 { 50_000 } else { 50 }));
+    fixture.data.values_mut().step_by(7).zip((2..20).cycle()).for_each(|((expiry, _), time)| *expiry = time);
+    fixture.back_up().await;
+    for round in 0..20 {
+        let may_change = |number: &usize| crc64_redis(&Fixture::name(*number).1) as u16 % SLOTS >= CHANGED;
+        for number in (round % 3..2000).step_by(3).filter(may_change) {
+            match fixture.below(4) {
+                0 => drop(fixture.data.remove(&Fixture::name(number))),
+                _ => fixture.set(number, 50),
+            }
+        }
+        let now = fixture.time_ms + 1;
+        fixture.data.retain(|_, (expiry, _)| *expiry == 0 || *expiry > now);
+        fixture.back_up_unchanged(CHANGED).await;
+        fixture.prune(1).await;
+        assert!(contents(&fixture.location, None).await.unwrap() == fixture.data, "round {round}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,12 +1,12 @@
 //! A read-only view of this replica's records and chunks at one moment, from which a cluster backup reads.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::ControlFlow;
 
 use annulus_base::types::{DATABASES, Database};
 use annulus_model::causality::{RecordDraft, Time};
 use annulus_model::collection::chunks::{ChunkAccess, MissingChunk};
-use annulus_storage::{ReadView, ScanLimit, ScanRange};
+use annulus_storage::{ChangedRanges, ReadView, ScanLimit, ScanRange};
 
 use crate::replica::cell_op::view;
 use crate::replica::key::{chunk_key, key_head, renumber};
@@ -15,7 +15,7 @@ use crate::replica::{Failure, Replica};
 
 /// The number of chunks that a reader keeps. They are mostly the upper nodes of a tree.
 const CACHED_CHUNKS: usize = 256;
-/// A page also ends after this many slots with large collections, each of which needs a new cursor.
+/// A page also ends after this many ranges, or slots with large collections, each of which needs a new cursor.
 const MAX_SEEKS: usize = 256;
 
 /// The replica as it was at one moment.
@@ -36,9 +36,30 @@ impl Replica {
             }
         }
     }
+
+    /// See [`annulus_storage::Engine::changed_ranges`].
+    pub(crate) fn changed_ranges(
+        &self,
+        view: u64,
+        whole: &[Database],
+        range: ScanRange,
+        limit: usize,
+    ) -> ChangedRanges {
+        self.engine.changed_ranges(view, whole, range, limit)
+    }
 }
 
 impl ReplicaView {
+    /// See [`ReadView::number`].
+    pub(crate) fn number(&self) -> u64 {
+        self.store.number()
+    }
+
+    /// The time of each database's last flush.
+    pub(crate) fn flush_times(&self) -> &[Time] {
+        &self.flush_times
+    }
+
     /// Encodes a stored record without its flushed versions.
     fn visible(&self, database: Database, stored: &[u8]) -> Result<Vec<u8>, Failure> {
         let flushed = self.flush_times.get(usize::from(database.0)).copied().unwrap_or_default();
@@ -55,18 +76,20 @@ impl ReplicaView {
         self.store.get(cell)?.map_or(Ok(Vec::new()), |stored| self.visible(database, &stored))
     }
 
-    /// Passes a page of clients' engine keys and their records to `visit`, including tombstones. Returns the key to
-    /// continue from, which is `range.to` at the end.
+    /// Passes a page of clients' engine keys and their records in the sorted `ranges` to `visit`, including tombstones.
+    /// Returns the key to continue from, which is finally the end of the last range.
     pub(crate) fn page(
         &self,
-        mut range: ScanRange,
+        mut ranges: VecDeque<ScanRange>,
         limit: ScanLimit,
         mut visit: impl FnMut(&[u8], &[u8]),
     ) -> Result<Vec<u8>, Failure> {
         let (mut entries, mut bytes) = (0, 0);
         let is_full = |entries, bytes| entries >= limit.entries || bytes >= limit.bytes;
+        let mut reached = Vec::new();
         for _ in 0..MAX_SEEKS {
-            let stopped = self.store.scan(&range, |cell, stored| {
+            let Some(range) = ranges.front_mut() else { break };
+            let stopped = self.store.scan(range, |cell, stored| {
                 let (slot, database) = key_head(cell).unwrap_or_default();
                 if database.0 >= DATABASES {
                     // The rest of the slot has only transaction logs, locks and chunks.
@@ -83,13 +106,19 @@ impl ReplicaView {
                 }
                 ControlFlow::Continue(())
             })?;
-            let ControlFlow::Break(next) = stopped else { return Ok(range.to) };
-            range.from = next?;
-            if range.from >= range.to || is_full(entries, bytes) {
+            reached = match stopped {
+                ControlFlow::Break(next) => next?.min(range.to.clone()),
+                ControlFlow::Continue(()) => range.to.clone(),
+            };
+            range.from.clone_from(&reached);
+            if range.from == range.to {
+                ranges.pop_front();
+            }
+            if is_full(entries, bytes) {
                 break;
             }
         }
-        Ok(range.from.min(range.to))
+        Ok(reached)
     }
 
     /// Returns a reader for the chunks of the collection at the engine key `cell`.

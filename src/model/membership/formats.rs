@@ -76,6 +76,8 @@ impl ProtocolLevel {
     pub const INTACT_PARTITIONS: ProtocolLevel = ProtocolLevel(3);
     /// A sync can skip the records up to the purge floor, whose LSN is in the ledger.
     pub const INCREMENTAL_SYNCS: ProtocolLevel = ProtocolLevel(3);
+    /// Replicas tell a backup which key ranges have changed since an earlier one.
+    pub const INCREMENTAL_BACKUPS: ProtocolLevel = ProtocolLevel(3);
     /// Replicas compare digests of the elements of large collections.
     pub const ELEMENT_DIGESTS: ProtocolLevel = ProtocolLevel(3);
     /// Every write maintains the expiry index, so a node may record that its index is complete.

@@ -11,6 +11,7 @@
 //!
 //! The engine knows nothing of versions, expiry or partition ownership.
 
+mod changed_ranges;
 mod commit;
 mod commit_delay;
 mod corruption;
@@ -67,6 +68,7 @@ use crate::wal::Wal;
 pub(crate) use crate::engine::open::LOCK;
 pub(crate) use crate::engine::reserve::NAME as RESERVE_FILE;
 
+pub use crate::engine::changed_ranges::ChangedRanges;
 pub use crate::engine::drop_ranges::SelectRanges;
 pub use crate::engine::due_index::{DueChanges, DueEntry, DuePage, DueTime};
 pub use crate::engine::exclusive::ExclusiveLock;

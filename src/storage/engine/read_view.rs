@@ -20,6 +20,7 @@ use crate::view::TableView;
 
 /// The store as it was at one moment. Until it is dropped, its memtables stay in memory and its SSTables on disk.
 pub struct ReadView {
+    number: u64,
     /// Newest first.
     memtables: Vec<Arc<FrozenMemtable>>,
     tables: Arc<TableView>,
@@ -51,6 +52,7 @@ impl Engine {
         let shared = &*self.shared;
         let _no_drop = shared.drop_lock.lock();
         let mut flusher = shared.flusher.lock();
+        let number = shared.number_view();
         let view = loop {
             shared.make_space(&mut flusher)?;
             let tables = shared.view();
@@ -60,7 +62,13 @@ impl Engine {
             });
             if let Some(generations) = frozen {
                 let memtables = generations.into_iter().rev().map(|generation| shared.frozen(generation)).collect();
-                break ReadView { memtables, tables, slot_shift: shared.slot_shift, shards: shared.shards.len() };
+                break ReadView {
+                    number,
+                    memtables,
+                    tables,
+                    slot_shift: shared.slot_shift,
+                    shards: shared.shards.len(),
+                };
             }
             // Too many memtables are frozen already.
             shared.flush_step(&mut flusher)?;
@@ -87,6 +95,12 @@ impl EngineShared {
 }
 
 impl ReadView {
+    /// Identifies the view for [`Engine::changed_ranges`], until the store is closed. Later views have greater numbers.
+    #[must_use]
+    pub fn number(&self) -> u64 {
+        self.number
+    }
+
     fn shard_of(&self, key: &[u8]) -> usize {
         (usize::from(SlotDb::from_key(key).slot) >> self.slot_shift).min(self.shards - 1)
     }

@@ -175,6 +175,9 @@ impl Drop for TableRepair<'_> {
             if let Some(live) = &mut shard.live_bytes {
                 live.restart_scan();
             }
+            if let Some(changes) = &mut shard.changes {
+                changes.record_range(&[], &SLOTS.to_be_bytes());
+            }
             shard.unblock_writes();
         }
     }

@@ -509,6 +509,29 @@ fn read_view_is_unchanged_by_later_writes_drops_and_flushes() {
 }
 
 #[test]
+fn writes_drops_and_repairs_count_as_changes_since_a_view() {
+    let machine = SimMachine::new(1);
+    let engine =
+        Engine::open(&machine.env(), Options::new("data".into(), Durability::None), Arc::new(KeepAll)).unwrap();
+    let range = |from: &[u8], to: &[u8]| ScanRange { from: from.to_vec(), to: to.to_vec() };
+    let all = range(&[0, 0], &[0x40, 0]);
+    let changes = |view, limit| engine.changed_ranges(view, &[], all.clone(), limit);
+    assert_eq!(changes(1, 9).ranges, std::slice::from_ref(&all), "no view is known");
+    put(&engine, &key(1, 0, "before"), b"1");
+    let view = engine.read_view().unwrap().number();
+    engine.freeze().unwrap();
+    assert_eq!(changes(view, 9).ranges, []);
+    put(&engine, &key(2, 3, "after"), b"1");
+    engine.drop_ranges(&mut || vec![range(&[0, 1, 0], &[0, 1, 1])]).unwrap();
+    assert_eq!(changes(view, 9).ranges, [range(&[0, 1, 0], &[0, 1, 1]), range(&[0, 2, 3], &[0, 2, 4])]);
+    assert_eq!((changes(view, 1).ranges.len(), changes(view, 1).end), (1, vec![0, 2, 3]));
+    let view = engine.read_view().unwrap().number();
+    engine.begin_repair().unwrap().add_lost(range(&[0, 40], &[0, 41]));
+    let lost = changes(view, 1000).ranges;
+    assert!(lost.contains(&range(&[0, 40, 0], &[0, 40, 1])) && lost[0].from == [0, 32, 0], "{lost:?}");
+}
+
+#[test]
 fn try_fetch_succeeds_once_the_blocks_are_in_the_page_cache() {
     let machine = SimMachine::new(1);
     // With so few memtables, none is kept for lookups.

@@ -19,6 +19,7 @@ use std::sync::Arc;
 
 use annulus_base::types::Lsn;
 
+use crate::change_map::ChangeMap;
 use crate::key_counts::KeyCounts;
 use crate::live_bytes::LiveBytes;
 use crate::memtable::hash_index::{EntryIndex, HashTag};
@@ -53,6 +54,8 @@ pub(crate) struct Shard {
     range_hashes: Option<RangeHashes>,
     /// The size of the current entries, if it is counted.
     pub(crate) live_bytes: Option<Box<LiveBytes>>,
+    /// What has changed since each read view, once there has been one. Whatever adds or removes entries must record it.
+    pub(crate) changes: Option<Box<ChangeMap>>,
     drops: Vec<(u64, Arc<RangeDrop>)>,
     /// Number of operations that currently block writes.
     write_blockers: u32,
@@ -155,6 +158,9 @@ impl Shard {
         found: Option<EntryIndex>,
         entry: MemtableEntry,
     ) -> Option<MemtableEntry> {
+        if let Some(changes) = &mut self.changes {
+            changes.record(entry.key());
+        }
         if generation == self.generation {
             if !self.saved.is_empty() {
                 self.saved.save(entry.key(), found.and_then(|found| self.active.entry(found)));
@@ -318,6 +324,9 @@ impl Shard {
             removed.iter().for_each(|entry| self.saved.save(entry.key(), Some(entry)));
         }
         self.kept = None;
+        if let Some(changes) = &mut self.changes {
+            changes.record_range(&drop.from, &drop.to);
+        }
         if let Some(live) = &mut self.live_bytes {
             live.restart_scan();
         }

@@ -1,4 +1,5 @@
 //! Cluster backups under faults: each one shows the data at one moment, whichever majorities it is read from.
+//! Most of them read only what has changed since an earlier one.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -29,7 +30,11 @@ struct Observations {
     is_over: Cell<bool>,
     /// The greatest number whose SET of `first` and then of `second` were both acknowledged.
     acknowledged: Cell<i64>,
+    /// Whether each of the keys that are written only once exists, as far as that is certain.
+    settled: RefCell<BTreeMap<String, bool>>,
     backups: Cell<u64>,
+    /// The keys that backups have taken from earlier ones.
+    unchanged: Cell<usize>,
     violation: RefCell<Option<String>>,
 }
 
@@ -69,6 +74,27 @@ async fn count(host: Host, observed: Rc<Observations>, shape: ClusterShape, mut 
     }
 }
 
+/// Creates keys, and deletes every second one a little later. A backup that misses such a change never recovers.
+async fn create_and_delete(host: Host, observed: Rc<Observations>, shape: ClusterShape, mut rng: Rng) {
+    for number in (0_u64..).take_while(|_| !observed.is_over.get()) {
+        sleep(Duration::from_millis(rng.below(100))).await;
+        let key = format!("once:{number}");
+        if let Some(RespValue::Simple(_)) =
+            call(&host, shape.random_node(&mut rng), &[b"SET", key.as_bytes(), b"1"]).await
+        {
+            observed.settled.borrow_mut().insert(key, true);
+        }
+        let key = format!("once:{}", number.wrapping_sub(10));
+        if number % 2 == 0
+            && observed.settled.borrow_mut().remove(&key).is_some()
+            && let Some(RespValue::Integer(_)) =
+                call(&host, shape.random_node(&mut rng), &[b"DEL", key.as_bytes()]).await
+        {
+            observed.settled.borrow_mut().insert(key, false);
+        }
+    }
+}
+
 /// Decodes a string that is stored as an integer.
 fn number(value: &[u8]) -> i64 {
     match *value {
@@ -78,39 +104,86 @@ fn number(value: &[u8]) -> i64 {
     }
 }
 
+/// The keys and values of a snapshot.
+struct Backup {
+    token: Vec<u8>,
+    by_position: BTreeMap<Vec<u8>, (String, i64)>,
+    unchanged: usize,
+}
+
+impl Backup {
+    /// Adds a reply to BACKUP READ, and returns its cursor.
+    fn add_page(&mut self, reply: &[RespValue], earlier: Option<&Backup>) -> Vec<u8> {
+        let [RespValue::Bulk(next), RespValue::Array(items), _, rest @ ..] = reply else { panic!("{reply:?}") };
+        for item in items {
+            let RespValue::Array(item) = item else { panic!("{item:?}") };
+            let [RespValue::Bulk(position), _, RespValue::Bulk(key), .., RespValue::Bulk(value)] = &item[..] else {
+                panic!("{item:?}")
+            };
+            let key = String::from_utf8_lossy(key).into_owned();
+            assert_eq!(self.by_position.insert(position.clone(), (key, number(value))), None);
+        }
+        let Some(earlier) = earlier else { return next.clone() };
+        let [RespValue::Array(bounds)] = rest else { panic!("{reply:?}") };
+        for range in bounds.chunks(2) {
+            let [RespValue::Bulk(from), RespValue::Bulk(to)] = range else { panic!("{range:?}") };
+            for (position, item) in earlier.by_position.range(from.clone()..to.clone()) {
+                assert_eq!(self.by_position.insert(position.clone(), item.clone()), None);
+                self.unchanged += 1;
+            }
+        }
+        next.clone()
+    }
+}
+
 /// Reads all keys of a snapshot. Returns `None` if too many requests fail.
-async fn read(host: &Host, token: &[u8], shape: ClusterShape, rng: &mut Rng) -> Option<BTreeMap<String, i64>> {
-    let (mut values, mut failures) = (BTreeMap::new(), 0);
+async fn read(
+    host: &Host,
+    token: &[u8],
+    earlier: Option<&Backup>,
+    shape: ClusterShape,
+    rng: &mut Rng,
+) -> Option<Backup> {
+    let mut backup = Backup { token: token.to_vec(), by_position: BTreeMap::new(), unchanged: 0 };
+    let mut failures = 0;
     for (first, last) in RANGES {
         let mut cursor = Some(Vec::new());
         while let Some(position) = &cursor {
-            let words = [&b"BACKUP"[..], b"READ", token, first.as_bytes(), last.as_bytes(), position, b"THROTTLE"];
+            let mut words: Vec<&[u8]> =
+                vec![b"BACKUP", b"READ", token, first.as_bytes(), last.as_bytes(), position, b"THROTTLE"];
+            words.extend(earlier.iter().flat_map(|earlier| [&b"SINCE"[..], &earlier.token[..]]));
             let Some(RespValue::Array(reply)) = call(host, shape.random_node(rng), &words).await else {
                 failures = Some(failures + 1).filter(|failures| *failures < 5)?;
                 continue;
             };
-            let [RespValue::Bulk(next), RespValue::Array(items), _] = &reply[..] else { panic!("{reply:?}") };
-            for item in items {
-                let RespValue::Array(item) = item else { panic!("{item:?}") };
-                let [_, _, RespValue::Bulk(key), .., RespValue::Bulk(value)] = &item[..] else { panic!("{item:?}") };
-                assert_eq!(values.insert(String::from_utf8_lossy(key).into_owned(), number(value)), None);
-            }
-            cursor = Some(next.clone()).filter(|next| !next.is_empty());
+            cursor = Some(backup.add_page(&reply, earlier)).filter(|next| !next.is_empty());
         }
     }
-    Some(values)
+    Some(backup)
 }
 
 async fn back_up(host: Host, observed: Rc<Observations>, shape: ClusterShape, mut rng: Rng) {
+    let mut latest: Option<Backup> = None;
     while !observed.is_over.get() {
         sleep(Duration::from_millis(rng.below(200))).await;
         let (acknowledged, node) = (observed.acknowledged.get(), shape.random_node(&mut rng));
+        let mut settled = observed.settled.borrow().clone();
         let Some(RespValue::Array(start)) = call(&host, node, &[b"BACKUP", b"START"]).await else { continue };
+        settled.retain(|key, exists| observed.settled.borrow().get(key) == Some(&*exists));
         let RespValue::Bulk(token) = &start[1] else { panic!("{start:?}") };
-        let values = read(&host, token, shape, &mut rng).await;
+        let earlier = latest.as_ref().filter(|_| rng.below(8) > 0);
+        let backup = read(&host, token, earlier, shape, &mut rng).await;
         call(&host, node, &[b"BACKUP", b"END", token]).await;
-        host.log(&format!("backup {start:?}: {values:?}"));
-        let Some(values) = values else { continue };
+        let Some(backup) = backup else { continue };
+        let mut values: BTreeMap<String, i64> = backup.by_position.values().cloned().collect();
+        if let Some((key, exists)) = settled.iter().find(|(key, exists)| values.contains_key(*key) != **exists) {
+            let wrong = if *exists { "lacks" } else { "has the deleted key" };
+            observed.violation.borrow_mut().get_or_insert(format!("backup {start:?} {wrong} {key}"));
+        }
+        values.retain(|key, _| !key.starts_with("once:"));
+        host.log(&format!("backup {start:?}: {values:?}, {} unchanged", backup.unchanged));
+        observed.unchanged.set(observed.unchanged.get() + backup.unchanged);
+        latest = Some(backup);
         let value = |key: &str| values.get(key).copied().unwrap_or_default();
         let is_one_moment = (0..=1).contains(&(value("first") - value("second")));
         if ACCOUNTS.map(value).iter().sum::<i64>() != 0 || value("second") < acknowledged || !is_one_moment {
@@ -123,7 +196,7 @@ async fn back_up(host: Host, observed: Rc<Observations>, shape: ClusterShape, mu
 fn run(seed: u64, script: &FaultScript, shape: ClusterShape) -> (Rc<Observations>, String) {
     let (mut cluster, observed) = (shape.found(seed, &[]), Rc::<Observations>::default());
     cluster.world.advance(2 * SECOND);
-    for client in 0..6 {
+    for client in 0..7 {
         let (seed, observed) = (seed.wrapping_mul(59).wrapping_add(client), Rc::clone(&observed));
         cluster.world.add_host(&format!("client-{client}"), move |host| {
             let (observed, rng) = (Rc::clone(&observed), Rng(seed));
@@ -131,6 +204,7 @@ fn run(seed: u64, script: &FaultScript, shape: ClusterShape) -> (Rc<Observations
                 match client {
                     0 => back_up(host, observed, shape, rng).await,
                     1 => count(host, observed, shape, rng).await,
+                    6 => create_and_delete(host, observed, shape, rng).await,
                     _ => transfer(host, observed, shape, rng).await,
                 }
             }
@@ -147,6 +221,7 @@ fn run(seed: u64, script: &FaultScript, shape: ClusterShape) -> (Rc<Observations
 fn check_backups(shape: ClusterShape) {
     let (first, count) = (env_number("ANNULUS_CLUSTER_SEED", 1), env_number("ANNULUS_CLUSTER_SEEDS", 1));
     let mut backups = 0;
+    let mut unchanged = 0;
     for seed in first..first + count {
         let script = match shape {
             ClusterShape::Churn => churn_script(seed, CHURN_RUN_TIME, DiskLoss::Once),
@@ -160,9 +235,10 @@ fn check_backups(shape: ClusterShape) {
             });
         }
         backups += observed.backups.get();
+        unchanged += observed.unchanged.get();
     }
-    println!("{count} runs: {backups} backups");
-    assert!(backups > 3 * count, "{backups}");
+    println!("{count} runs: {backups} backups, which did not read {unchanged} keys");
+    assert!(backups > 3 * count && unchanged > 0, "{backups}, {unchanged}");
 }
 
 #[test]

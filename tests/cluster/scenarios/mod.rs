@@ -33,6 +33,7 @@ pub(crate) mod hangs;
 pub(crate) mod heavy_transactions;
 pub(crate) mod hint_delivery;
 pub(crate) mod in_flight;
+mod incremental_backups;
 pub(crate) mod key_locks;
 pub(crate) mod key_locks_cluster;
 pub(crate) mod key_locks_log;

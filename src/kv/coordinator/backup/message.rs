@@ -1,5 +1,6 @@
 //! The messages with which a node reads other nodes' snapshots, encoded with postcard.
 
+use annulus_storage::ScanRange;
 use serde::{Deserialize, Serialize};
 
 use crate::coordinator::Rpc;
@@ -23,6 +24,14 @@ pub(super) enum BackupRequest {
         version: usize,
         position: Blob,
     },
+    /// The parts of a range that may have changed since the snapshot `since`.
+    Changes {
+        id: u64,
+        since: u64,
+        range: KeyRange,
+    },
+    /// A page of records from sorted ranges.
+    PageOfRanges(u64, Vec<KeyRange>),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -39,4 +48,22 @@ pub(super) enum BackupResponse {
     Page(Vec<(Blob, Blob)>, Blob),
     /// The bytes, and the position of the next piece.
     Piece(Blob, Option<Blob>),
+    /// The changed ranges, and the key up to which there are no others.
+    Changes(Vec<KeyRange>, Blob),
+}
+
+/// The engine keys from the first up to the second.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct KeyRange(Blob, Blob);
+
+impl From<&ScanRange> for KeyRange {
+    fn from(range: &ScanRange) -> KeyRange {
+        KeyRange(range.from[..].into(), range.to[..].into())
+    }
+}
+
+impl From<&KeyRange> for ScanRange {
+    fn from(KeyRange(from, to): &KeyRange) -> ScanRange {
+        ScanRange { from: from.0.to_vec(), to: to.0.to_vec() }
+    }
 }

@@ -4,9 +4,11 @@
 //! ```text
 //! start   under a lock on all databases, each node opens a view of its store      locking/snapshot.rs
 //! read    any node merges pages from a majority of each partition's views         read.rs, serve.rs
+//!         it skips what has not changed since an earlier snapshot                 changes.rs
 //! end     the views are closed, or expire when nobody reads them                  snapshots.rs
 //! ```
 
+mod changes;
 mod message;
 mod read;
 mod serve;

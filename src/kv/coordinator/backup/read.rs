@@ -13,13 +13,15 @@ use annulus_model::causality::{Record, RecordView, Version};
 use annulus_model::collection::{has_chunks, key_expiry, without_expired};
 use annulus_model::membership::ProtocolLevel;
 use annulus_model::ring::Topology;
+use annulus_storage::{ChangedRanges, ScanRange};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::task::yield_now;
 use tokio::time::Instant;
 
 use crate::coordinator::Coordinator;
-use crate::coordinator::backup::message::{BACKUP, BackupRequest, BackupResponse};
+use crate::coordinator::backup::changes::{unchanged_parts, union};
+use crate::coordinator::backup::message::{BACKUP, BackupRequest, BackupResponse, KeyRange};
 use crate::coordinator::backup::{BackupSibling, BackupToken, Backups, EncodePiece};
 use crate::coordinator::leader::encode;
 use crate::coordinator::locking::{Blob, merge_records};
@@ -39,12 +41,14 @@ const KEEP_INTERVAL_MS: u64 = 30_000;
 const MAX_RESTARTS: usize = 8;
 
 /// How a snapshot is read.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct BackupReadOptions {
     /// Whether the reader understands [`BackupValue::Siblings`].
     pub with_siblings: bool,
     /// Whether the read slows down while it delays clients.
     pub is_throttled: bool,
+    /// An earlier snapshot that the reader has. Keys that are as they were then may be left out.
+    pub since: Option<BackupToken>,
 }
 
 /// A key, or a piece of one.
@@ -89,6 +93,8 @@ pub struct BackupPage {
     pub next: Option<Vec<u8>>,
     /// The number of its keys that have further concurrent values, which are left out.
     pub keys_with_siblings: usize,
+    /// The ranges of positions that are left out, because they are as in [`BackupReadOptions::since`]. In ascending order.
+    pub unchanged: Vec<ScanRange>,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -121,6 +127,15 @@ enum Absence {
     Failed(String),
 }
 
+/// The nodes from which a partition is read.
+#[derive(PartialEq, Eq)]
+struct Sources {
+    /// Those that supply the records.
+    majority: Vec<NodeNumber>,
+    /// Those that report what has changed. Without any, everything is read.
+    reporters: Vec<NodeNumber>,
+}
+
 struct Reader<'a> {
     coordinator: &'a Coordinator,
     token: &'a BackupToken,
@@ -133,6 +148,7 @@ struct Reader<'a> {
     cursor: Cursor,
     items: Vec<BackupItem>,
     keys_with_siblings: usize,
+    unchanged: Vec<ScanRange>,
     bytes: usize,
     deadline: Instant,
 }
@@ -163,9 +179,10 @@ impl Backups<'_> {
             cursor.kept_ms = now.wall_ms;
             self.keep_snapshot(token);
         }
+        let has_level = |level| self.coordinator.cluster().is_none_or(|cluster| cluster.level() >= level);
         // While an upgrade can be rolled back, release 0.2.0 must be able to read the backup.
-        options.with_siblings &=
-            self.coordinator.cluster().is_none_or(|cluster| cluster.level() >= ProtocolLevel::BACKUP_SIBLINGS);
+        options.with_siblings &= has_level(ProtocolLevel::BACKUP_SIBLINGS);
+        options.since = options.since.filter(|_| has_level(ProtocolLevel::INCREMENTAL_BACKUPS));
         let (me, deadline) = (self.own_number(), Instant::now() + PAGE_TIME);
         let (topology, absent, items, keys_with_siblings, bytes) = Default::default();
         let mut reader = Reader {
@@ -180,6 +197,7 @@ impl Backups<'_> {
             cursor,
             items,
             keys_with_siblings,
+            unchanged: Vec::new(),
             bytes,
             deadline,
         };
@@ -220,7 +238,7 @@ impl Reader<'_> {
         if self.options.is_throttled {
             self.coordinator.snapshots.throttle.admit(self.bytes).await;
         }
-        BackupPage { items: self.items, next, keys_with_siblings: self.keys_with_siblings }
+        BackupPage { items: self.items, next, keys_with_siblings: self.keys_with_siblings, unchanged: self.unchanged }
     }
 
     fn is_full(&self) -> bool {
@@ -288,7 +306,7 @@ impl Reader<'_> {
     ///
     /// Only the old preference list of a moving partition counts. A pending replica may be incomplete, or still have the
     /// data from when it last was a replica.
-    fn sources(&self, topology: &Topology, partition: PartitionId) -> Result<Vec<NodeNumber>, Failure> {
+    fn sources(&self, topology: &Topology, partition: PartitionId) -> Result<Sources, Failure> {
         let replicas = &topology.partition(partition).replicas;
         let needed = replicas.len() / 2 + 1;
         let holders: Vec<_> =
@@ -297,34 +315,107 @@ impl Reader<'_> {
         if chosen.len() < needed {
             return Err(self.shortfall(&holders, needed));
         }
-        let is_away = |node| self.coordinator.cluster().is_some_and(|cluster| !cluster.is_responsive(node));
-        let distance = |node| (node != self.me, is_away(node), !topology.in_same_dc(self.me, node), node);
+        let distance = |node| (node != self.me, self.is_away(node), !topology.in_same_dc(self.me, node), node);
         chosen.sort_by_key(|&node| (self.cursor.failed.iter().rposition(|failed| *failed == node), distance(node)));
         chosen.truncate(needed);
-        Ok(chosen)
+        let reporters = self.reporters(replicas.iter().map(|replica| replica.node), needed);
+        Ok(Sources { majority: chosen, reporters })
+    }
+
+    fn is_away(&self, node: NodeNumber) -> bool {
+        self.coordinator.cluster().is_some_and(|cluster| !cluster.is_responsive(node))
+    }
+
+    /// Returns all `replicas` from which the earlier snapshot may have been read, or none unless all can be asked.
+    ///
+    /// *Breaks otherwise:* only a has a write, and the earlier backup reads b and c. The write reaches c, and is then
+    /// acknowledged. Neither a nor b reports a change.
+    fn reporters(&self, replicas: impl Iterator<Item = NodeNumber>, majority: usize) -> Vec<NodeNumber> {
+        // A large value that starts again must be sent in any case.
+        let Some(since) = self.options.since.as_ref().filter(|_| self.cursor.failed.is_empty()) else {
+            return Vec::new();
+        };
+        let mut nodes: Vec<_> = replicas.filter(|node| since.nodes.contains(node)).collect();
+        nodes.sort_unstable();
+        let can_report = |node: &NodeNumber| {
+            self.token.nodes.contains(node)
+                && !self.absent.contains_key(node)
+                && (*node == self.me || !self.is_away(*node))
+        };
+        if nodes.len() >= majority && nodes.iter().all(can_report) { nodes } else { Vec::new() }
     }
 
     /// Chooses the nodes to read from at the cursor. Also returns the key, at most `end`, up to which the choice holds.
-    fn next_range(&self, end: &[u8]) -> Result<(Vec<NodeNumber>, Vec<u8>), Failure> {
+    fn next_range(&self, end: &[u8]) -> Result<(Sources, Vec<u8>), Failure> {
         let Some(topology) = &self.topology else {
             let is_absent = self.absent.contains_key(&self.me);
-            return if is_absent { Err(self.shortfall(&[self.me], 1)) } else { Ok((vec![self.me], end.to_vec())) };
+            let sources = Sources { majority: vec![self.me], reporters: self.reporters([self.me].into_iter(), 1) };
+            return if is_absent { Err(self.shortfall(&[self.me], 1)) } else { Ok((sources, end.to_vec())) };
         };
         let slot = self.cursor.from.first_chunk().map_or(0, |bytes| u16::from_be_bytes(*bytes));
         let layout = topology.layout();
         let first = layout.partition_of(Slot(slot));
         let sources = self.sources(topology, first)?;
-        let mut later = (first.0 + 1..layout.partitions()).map(PartitionId);
+        let later = (first.0 + 1..layout.partitions()).map(PartitionId);
+        let mut later = later.take_while(|partition| layout.first_slot(*partition).0.to_be_bytes().as_slice() < end);
         let other = later.find(|partition| self.sources(topology, *partition).ok().as_ref() != Some(&sources));
         let bound = slot_key(other.map_or(SLOTS, |partition| layout.first_slot(partition).0));
         Ok((sources, bound.min(end.to_vec())))
     }
 
-    /// Reads one page of records from each node of a majority, and adds the keys that all these pages cover.
+    /// Advances the cursor by one page of records, and past the unchanged ranges among them.
     async fn read_records(&mut self, end: &[u8]) -> Result<(), Failure> {
-        let (sources, mut covered) = self.next_range(end)?;
-        let request = BackupRequest::Page(self.token.id, self.cursor.from[..].into(), covered[..].into());
-        let responses = join_all(sources.iter().map(|node| self.ask(*node, &request))).await;
+        let (Sources { majority, reporters }, to) = self.next_range(end)?;
+        let mut range = ScanRange { from: self.cursor.from.clone(), to };
+        let Some(since) = self.options.since.as_ref().map(|since| since.id).filter(|_| !reporters.is_empty()) else {
+            let request = BackupRequest::Page(self.token.id, range.from[..].into(), range.to[..].into());
+            return self.merge_pages(majority, &request, range.to).await;
+        };
+        let Some(changed) = self.ask_for_changes(reporters, since, &range).await else { return Ok(()) };
+        if let Some(last) = changed.ranges.last() {
+            let request =
+                BackupRequest::PageOfRanges(self.token.id, changed.ranges.iter().map(KeyRange::from).collect());
+            self.merge_pages(majority, &request, last.to.clone()).await?;
+        }
+        if changed.ranges.last().is_none_or(|last| self.cursor.from >= last.to) {
+            self.cursor.from = changed.end;
+        }
+        range.to.clone_from(&self.cursor.from);
+        let unchanged = unchanged_parts(&range, &changed.ranges);
+        self.bytes += unchanged.len() * ITEM_OVERHEAD;
+        self.unchanged.extend(unchanged);
+        Ok(())
+    }
+
+    /// Returns the first parts of `range` that have changed on any of `nodes`, or `None` if one of them has failed.
+    async fn ask_for_changes(
+        &mut self,
+        nodes: Vec<NodeNumber>,
+        since: u64,
+        range: &ScanRange,
+    ) -> Option<ChangedRanges> {
+        let request = BackupRequest::Changes { id: self.token.id, since, range: range.into() };
+        let responses = join_all(nodes.iter().map(|node| self.ask(*node, &request))).await;
+        let mut pages = Vec::new();
+        for (node, response) in nodes.into_iter().zip(responses) {
+            if let Ok(BackupResponse::Changes(ranges, end)) = response {
+                pages.push(ChangedRanges { ranges: ranges.iter().map(ScanRange::from).collect(), end: end.0.to_vec() });
+            } else {
+                self.give_up(node, response);
+                return None;
+            }
+        }
+        union(pages)
+    }
+
+    /// Asks each of `sources` for a page of records up to `covered`, and adds the keys that all these pages cover.
+    async fn merge_pages(
+        &mut self,
+        sources: Vec<NodeNumber>,
+        request: &BackupRequest,
+        mut covered: Vec<u8>,
+    ) -> Result<(), Failure> {
+        let responses = join_all(sources.iter().map(|node| self.ask(*node, request))).await;
         let (mut keys, mut is_complete) = (BTreeMap::<Blob, Copies>::new(), true);
         for (node, response) in sources.into_iter().zip(responses) {
             if let Ok(BackupResponse::Page(records, next)) = response {

@@ -1,5 +1,7 @@
 //! Answers requests for this node's part of a snapshot.
 
+use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use annulus_base::types::ValueKind;
@@ -11,9 +13,10 @@ use annulus_storage::{ScanLimit, ScanRange};
 use tokio::sync::oneshot;
 
 use crate::coordinator::backup::Backups;
-use crate::coordinator::backup::message::{BACKUP, BackupRequest, BackupResponse};
+use crate::coordinator::backup::message::{BACKUP, BackupRequest, BackupResponse, KeyRange};
 use crate::coordinator::backup::snapshots::Snapshot;
 use crate::replica::{Failure, ViewChunks};
+use crate::thresholds::Threshold;
 use crate::wire::PeerMessage;
 
 /// Small enough that a page delays neither clients' disk reads nor the other messages of its connection for long.
@@ -66,7 +69,13 @@ impl Backups<'_> {
 
     pub(super) async fn answer(self, request: BackupRequest, encode_piece: EncodePiece) -> BackupResponse {
         use BackupRequest::*;
-        let (Keep(id) | Close(id) | Describe(id) | Page(id, ..) | Piece { id, .. }) = request;
+        let (Keep(id)
+        | Close(id)
+        | Describe(id)
+        | Page(id, ..)
+        | PageOfRanges(id, _)
+        | Piece { id, .. }
+        | Changes { id, .. }) = request;
         let Some(snapshot) = self.snapshots.get(id) else { return BackupResponse::Unknown };
         let slew = self.replica.clock().now().slew;
         let read = match request {
@@ -82,7 +91,13 @@ impl Backups<'_> {
             }
             Page(_, from, to) => {
                 let range = ScanRange { from: from.0.to_vec(), to: to.0.to_vec() };
-                self.in_background(move || snapshot.page(range)).await
+                self.in_background(move || snapshot.page([range].into())).await
+            }
+            PageOfRanges(_, ranges) => {
+                self.in_background(move || snapshot.page(ranges.iter().map(ScanRange::from).collect())).await
+            }
+            Changes { since, range, .. } => {
+                self.changes(snapshot, since, ScanRange::from(&range)).await.map(|it| (it, 0))
             }
             Piece { cell, version, position, .. } => {
                 self.in_background(move || snapshot.piece((&cell.0, version), &position.0, (slew, encode_piece))).await
@@ -96,13 +111,23 @@ impl Backups<'_> {
             Err(failure) => BackupResponse::Failed(failure.to_string()),
         }
     }
+
+    async fn changes(self, snapshot: Arc<Snapshot>, since: u64, range: ScanRange) -> Result<BackupResponse, Failure> {
+        let earlier = self.snapshots.baselines.get(since);
+        let replica = Arc::clone(self.replica);
+        let limit = Threshold::ChangedRanges.get();
+        // Not at low priority, because it takes the locks of the memtable.
+        let changed =
+            self.coordinator.on_pool(move || Ok(snapshot.baseline.changes(earlier, &replica, range, limit))).await?;
+        Ok(BackupResponse::Changes(changed.ranges.iter().map(KeyRange::from).collect(), changed.end[..].into()))
+    }
 }
 
 /// Both methods return the response and the number of bytes read.
 impl Snapshot {
-    fn page(&self, range: ScanRange) -> Result<(BackupResponse, usize), Failure> {
+    fn page(&self, ranges: VecDeque<ScanRange>) -> Result<(BackupResponse, usize), Failure> {
         let (mut records, mut bytes) = (Vec::new(), 0);
-        let next = self.view.page(range, PAGE_LIMIT, |cell, record| {
+        let next = self.view.page(ranges, PAGE_LIMIT, |cell, record| {
             bytes += cell.len() + record.len();
             records.push((cell.into(), record.into()));
         })?;

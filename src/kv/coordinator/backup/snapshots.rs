@@ -10,6 +10,7 @@ use annulus_model::ring::Topology;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::coordinator::backup::changes::{Baseline, Baselines};
 use crate::coordinator::backup::throttle::Throttle;
 use crate::coordinator::backup::{BackupStats, Backups};
 use crate::replica::{Failure, ReplicaView};
@@ -27,12 +28,14 @@ pub(super) struct Snapshot {
     pub(super) own_ms: u64,
     /// The topology under which it was taken; `None` on a standalone node.
     pub(super) topology: Option<Arc<Topology>>,
+    pub(super) baseline: Baseline,
 }
 
 #[derive(Default)]
 pub(in crate::coordinator) struct Snapshots {
     /// By id, each with its expiry.
     open: Mutex<BTreeMap<u64, (Arc<Snapshot>, Instant)>>,
+    pub(super) baselines: Baselines,
     pub(super) read_bytes: AtomicU64,
     pub(super) throttle: Throttle,
 }
@@ -79,7 +82,9 @@ impl Backups<'_> {
         self.snapshots.check_room()?;
         let replica = Arc::clone(self.replica);
         let view = self.coordinator.on_pool(move || replica.open_view()).await?;
-        self.snapshots.insert(id, Arc::new(Snapshot { view, own_ms, topology }))?;
+        let baseline = Baseline::new(id, &view, topology.as_deref(), self.replica.clock().now().slew);
+        self.snapshots.baselines.add(baseline.clone());
+        self.snapshots.insert(id, Arc::new(Snapshot { view, own_ms, topology, baseline }))?;
         Ok((0..DATABASES).map(|database| self.replica.count(Database(database))).sum())
     }
 
