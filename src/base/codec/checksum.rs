@@ -4,8 +4,8 @@
 //! zero bytes has the checksum zero, so a block that the device zeroed would pass. [`crc64_redis`] keeps the zero seed for
 //! output that must equal Redis's byte for byte (`DUMP`).
 //!
-//! Storage and network checksums use `crc-fast` (carry-less multiplication where the CPU has it); `DUMP` and `RESTORE` use
-//! `crc64`. The tests compare the two.
+//! They use `crc-fast` (carry-less multiplication where the CPU has it), except for a streamed `DUMP`, which uses `crc64`.
+//! The tests compare the two.
 
 use crc_fast::{CrcAlgorithm, Digest};
 
@@ -24,7 +24,7 @@ pub fn crc64(bytes: &[u8]) -> u64 {
 /// CRC-64 of `bytes` exactly as Redis computes it: seeded with zero.
 #[must_use]
 pub fn crc64_redis(bytes: &[u8]) -> u64 {
-    ::crc64::crc64(0, bytes)
+    crc_fast::checksum(CrcAlgorithm::Crc64Redis, bytes)
 }
 
 /// [`crc64_redis`] of some bytes whose checksum is `checksum`, followed by `bytes`.
@@ -84,8 +84,7 @@ mod tests {
         assert_eq!(crc64_redis(b"123456789"), 0xe9c6_d914_c4b8_d9ca);
         for len in (0..300).chain([1023, 4096, 65_537]) {
             let bytes = sample(len);
-            let fast = crc_fast::checksum(crc_fast::CrcAlgorithm::Crc64Redis, &bytes);
-            assert_eq!(crc64_redis(&bytes), fast, "redis, {len} bytes");
+            assert_eq!(crc64_redis(&bytes), ::crc64::crc64(0, &bytes), "redis, {len} bytes");
             assert_eq!(crc64(&bytes), ::crc64::crc64(!0, &bytes), "seeded, {len} bytes");
         }
     }

@@ -363,26 +363,26 @@ impl Restore {
 
     /// Sends or queues a key, and returns the size of its value.
     async fn send(&self, sender: &mut KeySender, entry: Entry<'_>, chunks: &Arc<Mutex<ChunkReader>>) -> Result<u64> {
-        let (key, expiry) = (entry.key.to_vec(), i64::try_from(entry.expiry).ok().filter(|expiry| *expiry > 0));
+        let expiry = i64::try_from(entry.expiry).ok().filter(|expiry| *expiry > 0);
         sender.select(entry.database);
-        let (pair, _permit) = match &entry.value {
+        let value = match &entry.value {
             Value::Inline(value @ [BackupSibling::TYPE, ..]) => return self.send_siblings(sender, &entry, value).await,
-            Value::Inline(value) => (RdbPair::from_bytes(key, expiry, value.to_vec(), RDB_VERSION), None),
-            Value::Chunks(list) => {
-                let value = ChunkedValue::new(chunks, list.clone());
-                let size = value.size();
-                let permit = self.large_values.acquire_many((size >> 20).min(MAX_VALUE_MEGABYTES) as u32).await.ok();
-                let mut bytes = vec![0];
-                value.read_at(&mut bytes, 0)?;
-                if bytes == [BackupSibling::TYPE] {
-                    bytes.resize(size as usize, 0);
-                    value.read_at(&mut bytes, 0)?;
-                    return self.send_siblings(sender, &entry, &bytes).await;
-                }
-                (RdbPair::from_source(key, expiry, (Arc::new(value), size), RDB_VERSION)?, permit)
+            Value::Inline(value) => {
+                sender.restore_encoded(entry.key, expiry, value, RDB_VERSION).await?;
+                return Ok(value.len() as u64);
             }
+            Value::Chunks(list) => ChunkedValue::new(chunks, list.clone()),
         };
-        let size = pair.size;
+        let size = value.size();
+        let _permit = self.large_values.acquire_many((size >> 20).min(MAX_VALUE_MEGABYTES) as u32).await.ok();
+        let mut bytes = vec![0];
+        value.read_at(&mut bytes, 0)?;
+        if bytes == [BackupSibling::TYPE] {
+            bytes.resize(size as usize, 0);
+            value.read_at(&mut bytes, 0)?;
+            return self.send_siblings(sender, &entry, &bytes).await;
+        }
+        let pair = RdbPair::from_source(entry.key.to_vec(), expiry, (Arc::new(value), size), RDB_VERSION)?;
         sender.restore(pair, &mut |_| self.progress.advance(0, 0)).await?;
         Ok(size)
     }

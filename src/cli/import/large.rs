@@ -14,6 +14,7 @@ use annulus_model::collection::list::List;
 use annulus_model::collection::sorted::SortedSet;
 use annulus_model::collection::stream::{self, Stream};
 use annulus_model::collection::{Element, Hash, Set, Unreadable, bucket_bytes};
+use annulus_resp::{Protocol, Reply};
 
 use crate::cli::import::deferred_expiry::defer;
 use crate::cli::import::error::RdbError;
@@ -324,11 +325,10 @@ fn expiring_field_request(key: &[u8], (name, value): (&[u8], &[u8]), at: i64) ->
 
 /// Encodes a command in RESP.
 pub(in crate::cli) fn encode_request(words: &[&[u8]]) -> Vec<u8> {
-    let mut out = format!("*{}\r\n", words.len()).into_bytes();
-    for word in words {
-        out.extend_from_slice(format!("${}\r\n", word.len()).as_bytes());
-        out.extend_from_slice(word);
-        out.extend_from_slice(b"\r\n");
-    }
+    // With room for the framing, so that the buffer need not grow.
+    let mut out = Vec::with_capacity(words.iter().map(|word| word.len() + 16).sum::<usize>() + 64);
+    let mut request = Reply::new(&mut out, Protocol::Resp2);
+    request.array(words.len());
+    words.iter().for_each(|word| request.bulk(word));
     out
 }

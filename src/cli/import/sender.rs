@@ -4,11 +4,10 @@ use std::fmt;
 use std::io::{self, Write as _};
 use std::time::Duration;
 
-use annulus_base::codec::crc64;
-use annulus_base::types::{ValueKind, hash_slot, plain};
+use annulus_base::codec::{Reader, crc64};
+use annulus_base::types::{hash_slot, plain};
 use annulus_kv::coordinator::BackupSibling;
 use annulus_kv::replica::MAX_TXN_BYTES;
-use annulus_model::causality::ClockSlew;
 use redis_protocol::resp2::types::OwnedFrame;
 use tokio::time::{Instant, sleep};
 
@@ -22,7 +21,7 @@ use crate::cli::import::large::{LargeValue, NodeLimits, SendError, SendPlan, enc
 use crate::cli::import::rdb::{RdbPair, RdbValue};
 use crate::cli::import::source::info_field;
 use crate::cli::import::{VALUE_BYTES, display_key};
-use crate::command::payload::decode;
+use crate::command::payload::{read_string, verify_footer};
 
 /// The maximum size of a collection in a cluster whose `INFO` does not state one.
 const UNSTATED_COLLECTION_LIMIT: usize = 32 << 20;
@@ -43,6 +42,8 @@ const MIN_ATTEMPTS: usize = 3;
 const BATCH_TIME: Duration = Duration::from_millis(250);
 /// Requests to one key are sent this many bytes at a time, because each batch waits for an fsync.
 const ORDERED_BATCH_BYTES: usize = 1 << 20;
+/// The type byte of a string in RDB.
+const STRING_TYPE: u8 = 0;
 /// The start of a SET without options.
 const PLAIN_SET: &[u8] = b"*3\r\n$3\r\nSET\r\n";
 /// The start of the temporary keys for large collections.
@@ -101,8 +102,7 @@ impl fmt::Display for Refusal {
 
 /// Identifies a key in the report.
 struct KeyLabel {
-    id: u64,
-    key: String,
+    key: Vec<u8>,
     database: u64,
     size: u64,
 }
@@ -195,10 +195,28 @@ impl KeySender {
                 return Ok(());
             }
         };
-        let set = set_request(&pair.key, expiry.as_deref(), &payload, self.mode);
+        let string = Some(&payload[..]).filter(|payload| payload.starts_with(&[STRING_TYPE])).and_then(verify_footer);
+        let set = string.and_then(|(value, _)| set_request(&pair.key, expiry.as_deref(), value, self.mode));
         let is_set = set.is_some();
         let request = set.unwrap_or_else(|| restore_request(&pair.key, expiry.as_deref(), &payload, self.mode));
         self.queue(QueuedKey { label, request, is_set }).await
+    }
+
+    /// Queues a key whose value is a type byte and the encoding of the RDB `version`. A string needs no checksum.
+    pub(in crate::cli) async fn restore_encoded(
+        &mut self,
+        key: &[u8],
+        expiry: Option<i64>,
+        value: &[u8],
+        version: u16,
+    ) -> io::Result<()> {
+        let expiry_text = expiry.map(|expiry| expiry.max(1).to_string());
+        match set_request(key, expiry_text.as_deref(), value, self.mode) {
+            Some(request) => {
+                self.queue(QueuedKey { label: self.label(key, value.len() as u64), request, is_set: true }).await
+            }
+            None => self.restore(RdbPair::from_bytes(key.to_vec(), expiry, value.to_vec(), version), &mut |_| {}).await,
+        }
     }
 
     /// Queues a key with concurrent strings, of which GET is to return the last.
@@ -219,7 +237,7 @@ impl KeySender {
     }
 
     fn label(&self, key: &[u8], size: u64) -> KeyLabel {
-        KeyLabel { id: key_id(self.database, key), key: display_key(key), database: self.database, size }
+        KeyLabel { key: key.to_vec(), database: self.database, size }
     }
 
     fn record_kept(&mut self, key: &[u8]) {
@@ -555,7 +573,7 @@ impl KeySender {
             }
             for (key, reply) in std::mem::take(&mut batch).into_iter().zip(replies) {
                 if reply == OwnedFrame::Null || error(&reply).is_some_and(|why| why.starts_with("BUSYKEY ")) {
-                    self.kept.push((key.label.database, key.label.key));
+                    self.kept.push((key.label.database, display_key(&key.label.key)));
                     continue;
                 }
                 let OwnedFrame::Error(why) = reply else { continue };
@@ -577,6 +595,7 @@ impl KeySender {
     async fn send_as_mset(&mut self, database: u64, sets: &[&[u8]]) -> io::Result<Vec<OwnedFrame>> {
         if sets.len() > 1 && self.uses_mset {
             let mut mset = format!("*{}\r\n$4\r\nMSET\r\n", 1 + 2 * sets.len()).into_bytes();
+            mset.reserve(sets.iter().map(|set| set.len()).sum());
             sets.iter().for_each(|set| mset.extend_from_slice(&set[PLAIN_SET.len()..]));
             match self.connections.pipeline(database, &mset, 1).await?.pop().ok_or_else(unexpected_reply)? {
                 OwnedFrame::Error(why) => self.uses_mset = !why.starts_with("NOPERM "),
@@ -588,10 +607,10 @@ impl KeySender {
 }
 
 impl RefusedKeys {
-    fn add(&mut self, KeyLabel { id, key, database, size }: &KeyLabel, why: &str) {
+    fn add(&mut self, KeyLabel { key, database, size }: &KeyLabel, why: &str) {
         self.count += 1;
-        self.lines
-            .push(Refusal { id: *id, line: format!("{key}: {} [database {database}, {size} bytes]", plain(why)) });
+        let line = format!("{}: {} [database {database}, {size} bytes]", display_key(key), plain(why));
+        self.lines.push(Refusal { id: key_id(*database, key), line });
     }
 }
 
@@ -616,12 +635,9 @@ fn restore_request(key: &[u8], expiry: Option<&str>, payload: &[u8], mode: Write
     encode_request(&words)
 }
 
-/// Returns the SET that has the effect of a RESTORE, if the payload is a string of ordinary size.
-fn set_request(key: &[u8], expiry: Option<&str>, payload: &[u8], mode: WriteMode) -> Option<Vec<u8>> {
-    if payload.first() != Some(&0) {
-        return None;
-    }
-    let (ValueKind::String, value) = decode(payload, (VALUE_BYTES, ClockSlew::default())).ok()? else { return None };
+/// Returns the SET that has the effect of a RESTORE, if `encoded` is the type byte and the encoding of a string of ordinary size.
+fn set_request(key: &[u8], expiry: Option<&str>, encoded: &[u8], mode: WriteMode) -> Option<Vec<u8>> {
+    let value = read_string(&mut Reader::new(encoded.strip_prefix(&[STRING_TYPE])?), VALUE_BYTES).ok()?;
     let mut words: Vec<&[u8]> = vec![b"SET", key, &value];
     if let Some(expiry) = expiry {
         words.extend([&b"PXAT"[..], expiry.as_bytes()]);
