@@ -6,6 +6,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
+use crate::bootstrap::{all_are_connected, start_cluster, wait_until};
 use crate::command_line::annulus;
 use crate::server::Server;
 
@@ -162,6 +163,29 @@ fn restore_needs_no_permission_for_its_fence() {
     let output = run_at(&target, &["restore", "--from", backups, "--user", "tool", "--requirepass", "secret"]);
     assert!(!output.contains("older release"), "{output}");
     check_filled(&target, "old");
+}
+
+#[test]
+fn restore_needs_no_transactions_for_strings_at_any_size() {
+    for keys in [400, 4000] {
+        let (source, temp_dir) = (Server::start(), tempfile::tempdir().expect("a temporary directory"));
+        let backups = temp_dir.path().to_str().expect("a short path");
+        // In a large backup, too, all keys of a batch have the same slot.
+        let script = "for i = 1, ARGV[1] / 2 do local value = string.rep('x', 1000) .. i \
+            redis.call('SET', '{a}' .. i, value) redis.call('SET', '{a}ttl' .. i, value, 'PXAT', '4102444800000') end";
+        source.connect().call(&[b"EVAL", script.as_bytes(), b"0", keys.to_string().as_bytes()]);
+        run_at(&source, &["backup", "--to", backups]);
+        let nodes = start_cluster(&["--request-timeout", "5s"]);
+        wait_until("that all are connected", || all_are_connected(&nodes));
+        let output = run_at(&nodes[0], &["restore", "--from", backups]);
+        assert!(output.contains(&format!("{keys} keys")), "{output}");
+        let metrics = nodes[0].http("/metrics");
+        let runs = metrics.lines().find_map(|line| line.strip_prefix("annulus_pipeline_runs_total "));
+        assert!(matches!(runs, Some("0" | "1")), "{runs:?} transactions for {keys} keys");
+        for line in ["MGET {a}1 {a}200 {a}ttl200", "PEXPIRETIME {a}ttl1", "PEXPIRETIME {a}1"] {
+            assert_eq!(nodes[1].connect().line(line), source.connect().line(line), "{line}");
+        }
+    }
 }
 
 #[test]

@@ -143,6 +143,30 @@ impl Connections {
         self.fail_over(replies, count)
     }
 
+    /// Returns whether writes are at `QUORUM` in a cluster with one data centre, where `LOCAL_QUORUM` is the same majority.
+    pub(super) async fn has_local_quorums(&mut self, database: u64) -> io::Result<bool> {
+        let requests = [encode_request(&[b"CONSISTENCY"]), encode_request(&[b"RING", b"NODES"])].concat();
+        let [levels, nodes] =
+            self.pipeline(database, &requests, 2).await?.try_into().map_err(|_| unexpected_reply())?;
+        Ok(pairs(levels)["write"].as_str() == Some("QUORUM") && is_cluster_in_one_dc(nodes))
+    }
+
+    /// Like [`Connections::pipeline`], but writes at `LOCAL_QUORUM` and then returns to `QUORUM`.
+    pub(super) async fn pipeline_at_local_quorum(
+        &mut self,
+        database: u64,
+        requests: &[u8],
+        count: usize,
+    ) -> io::Result<Vec<OwnedFrame>> {
+        let [before, after] =
+            ["LOCAL_QUORUM", "QUORUM"].map(|level| encode_request(&[b"CONSISTENCY", b"WRITE", level.as_bytes()]));
+        let mut replies = self.pipeline(database, &[&before[..], requests, &after[..]].concat(), count + 2).await?;
+        if replies.pop().as_ref().and_then(error).is_some() {
+            self.open.clear();
+        }
+        Ok(replies.split_off(1))
+    }
+
     /// Sends requests that may run in any order, and returns their replies in the order given.
     pub(super) async fn spread(&mut self, database: u64, requests: &[&[u8]]) -> io::Result<Vec<OwnedFrame>> {
         let wanted = requests.len().div_ceil(REQUESTS_PER_CONNECTION).clamp(1, MAX_CONNECTIONS);
@@ -330,6 +354,12 @@ impl Connection {
     }
 }
 
+/// Whether the reply to RING NODES has several nodes, all in the same data centre.
+fn is_cluster_in_one_dc(nodes: OwnedFrame) -> bool {
+    let dcs = Vec::from_iter(into_items(nodes).unwrap_or_default().into_iter().map(|node| pairs(node)["dc"].clone()));
+    dcs.len() > 1 && dcs.iter().all(|dc| dc.is_string() && *dc == dcs[0])
+}
+
 fn timed_out() -> io::Error {
     io::Error::new(io::ErrorKind::TimedOut, "the node is not responding; run the command again when it is back")
 }
@@ -394,4 +424,20 @@ pub(super) fn first_cursor() -> Cursor {
 pub(super) fn scan_page(reply: OwnedFrame) -> io::Result<(Cursor, Vec<Vec<u8>>)> {
     let [cursor, items] = into_items(reply)?.try_into().map_err(|_| unexpected_reply())?;
     Ok((Some(into_bytes(cursor)?).filter(|cursor| cursor != b"0"), into_strings(items)?))
+}
+
+#[cfg(test)]
+mod tests {
+    use redis_protocol::resp2::types::OwnedFrame;
+
+    use super::is_cluster_in_one_dc;
+
+    #[test]
+    fn local_quorum_is_no_substitute_with_several_or_unknown_data_centres() {
+        let node = |dc: &&str| OwnedFrame::Array(["dc", *dc].map(|word| OwnedFrame::BulkString(word.into())).into());
+        let nodes = |dcs: &[&str]| OwnedFrame::Array(dcs.iter().map(node).collect());
+        assert!(is_cluster_in_one_dc(nodes(&["a", "a", "a"])));
+        assert!(!is_cluster_in_one_dc(nodes(&["a", "a", "b"])));
+        assert!(!is_cluster_in_one_dc(OwnedFrame::Error("NOPERM no".to_owned())));
+    }
 }
