@@ -128,6 +128,29 @@ fn crash_purge_and_flipped_bit_cost_no_more_on_ten_times_the_data() {
     assert!((0..3).all(is_cheap), "read {small:?}, and {large:?} with {stored} bytes stored");
 }
 
+/// The deletes stay in the memtables, and the settings are the defaults.
+#[test]
+fn purge_floor_keeps_up_with_deletes_at_any_rate() {
+    let lags_ms = [20, 200].map(|per_step| {
+        let mut trio = Cluster::with_nodes(3, 6907, &[("reactors", "1"), ("ordering", "slot")]);
+        let mut lag_ms = 0;
+        for step in 0..40 {
+            let writes = Vec::from_iter(
+                (0..per_step).map(|key| format!("SET {{{}}}{step}:{key} v\nDEL {{{0}}}{step}:{key}", key % 4)),
+            );
+            writes.chunks(20).for_each(|some| assert_eq!(trio.ask(1, &some.join("\n")), "+OK\r\n:1\r\n".repeat(20)));
+            trio.world.advance(5 * SECOND);
+            for tag in (0..4).filter(|_| step >= 16) {
+                let floor_ms = parse_purge_floor(&trio.ask(2, &format!("RING KEY {{{tag}}}"))).unwrap_or(0);
+                lag_ms = lag_ms.max(now_ms(&mut trio) - floor_ms);
+            }
+        }
+        lag_ms
+    });
+    // Ten seconds of grace, the interval of a minute, and the pass itself.
+    assert!(lags_ms.iter().all(|lag_ms| *lag_ms < 80_000), "{lags_ms:?}");
+}
+
 /// Range hashes omit keys with a TTL, so only the syncs can find these.
 #[test]
 fn incremental_syncs_find_writes_and_deletes_whose_hints_were_lost() {
