@@ -170,6 +170,9 @@ thresholds! {
     SyncPageEntries: 1, 4096;
     /// The most bytes that it scans at a time. A connection keeps its send buffer after a response of this size.
     SyncPageBytes: 256, 448 << 10;
+    /// A new replica keeps the hashes of this many records of a partition, and twice as many in all. Without them, its
+    /// further syncs of the partition compare all records.
+    CopiedRecords: 1, 4 << 20;
     /// The bytes of hints that are handed off together.
     HandoffPageBytes: 64, 128 << 10;
     /// The changed key ranges that a replica reports to a backup at a time.

@@ -139,6 +139,8 @@
 //! | a handover skips results that the new replicas cannot accept | `unaccepted_edit_of_a_large_collection_does_not_block_the_handover` |
 //! | a starting node does not treat itself as cut off | `starting_node_fails_no_forwarded_command`, `starting_node_answers_no_quorum_read_from_restored_data` |
 //! | a sync skips the records up to the floor only between replicas that have fenced there and lost nothing | `sync_skips_records_below_the_floor_only_if_both_sides_have_fenced_and_lost_nothing`, `crash_purge_and_flipped_bit_cost_no_more_on_ten_times_the_data` |
+//! | a new replica skips only records that it has copied from a replica that had fenced there | `new_replica_skips_records_only_up_to_the_fence_of_its_source`, `stale_value_that_arrives_during_a_copy_is_removed`, `join_and_replace_read_the_data_once_at_any_size` |
+//! | it drops no version for a record that the other side may have skipped | `new_replica_keeps_a_sibling_that_the_other_side_has_left_out` |
 //! | a floor LSN waits until the floor has passed its records | `incremental_syncs_find_writes_and_deletes_whose_hints_were_lost` |
 //! | a WAL that ends before a floor LSN counts as a restore | `store_that_ends_before_a_floor_lsn_is_quarantined` |
 //! | a partition's new replica refuses old hints | `pending_replica_rejects_delayed_writes` |

@@ -11,12 +11,15 @@
 //! records are transferred.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use annulus_base::types::{Epoch, NodeNumber, PartitionId};
 use annulus_model::ring::{PartitionPlacement, Topology};
 use smallvec::SmallVec;
 
 use crate::repair::anti_entropy::locality;
+use crate::repair::anti_entropy::partition_copy::PartitionCopy;
+use crate::thresholds::Threshold;
 
 /// This node's rebalancing progress, from which moves are completed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -36,6 +39,8 @@ pub(super) struct Rebalancer {
     synced: BTreeMap<(PartitionId, Epoch), BTreeSet<NodeNumber>>,
     /// The members synced with while they were quarantined. They must be synced again, unless the others suffice.
     synced_quarantined: BTreeMap<(PartitionId, Epoch), BTreeSet<NodeNumber>>,
+    /// What the first syncs have copied, until the partitions are filled.
+    copies: BTreeMap<(PartitionId, Epoch), Arc<PartitionCopy>>,
     /// Moving partitions that this node must sync with their old replicas.
     incoming: BTreeSet<PartitionId>,
     /// For partitions that need it, the members of this data centre one of which must be copied from first.
@@ -46,6 +51,8 @@ pub(super) struct Rebalancer {
     due: BTreeMap<NodeNumber, BTreeSet<PartitionId>>,
     /// Partitions that other members now own and that still have local data.
     outgoing: BTreeSet<PartitionId>,
+    /// Those of which a sync has failed.
+    failed_handovers: BTreeSet<PartitionId>,
     /// The partitions that this node owned in the last topology seen; `None` before the first.
     held: Option<BTreeSet<PartitionId>>,
     epoch: Epoch,
@@ -67,11 +74,13 @@ impl Rebalancer {
             me,
             synced: BTreeMap::new(),
             synced_quarantined: BTreeMap::new(),
+            copies: BTreeMap::new(),
             incoming: BTreeSet::new(),
             sources: BTreeMap::new(),
             copied: BTreeMap::new(),
             due: BTreeMap::new(),
             outgoing: BTreeSet::new(),
+            failed_handovers: BTreeSet::new(),
             held: None,
             epoch: Epoch(0),
             absent: BTreeSet::new(),
@@ -94,6 +103,8 @@ impl Rebalancer {
         for synced in [&mut self.synced, &mut self.synced_quarantined] {
             synced.retain(|(partition, changed), _| topology.partition(*partition).changed == *changed);
         }
+        self.copies.retain(|(partition, changed), _| topology.partition(*partition).changed == *changed);
+        self.failed_handovers.retain(|partition| self.outgoing.contains(partition));
         let incoming =
             placements(topology).filter(|(_, placement)| topology.nodes_to_catch_up(placement).contains(&self.me));
         self.incoming = incoming.map(|(partition, _)| partition).collect();
@@ -140,6 +151,7 @@ impl Rebalancer {
     pub(super) fn reset(&mut self, topology: &Topology) {
         self.synced.clear();
         self.synced_quarantined.clear();
+        self.copies.clear();
         self.update_all(topology);
     }
 
@@ -170,6 +182,7 @@ impl Rebalancer {
             && topology.is_caught_up((placement, self.me), with, &(&self.absent | quarantined))
         {
             self.progress.filled.insert((placement.changed, partition));
+            self.copies.remove(&(partition, placement.changed));
         }
         self.update_due(partition, topology);
     }
@@ -203,6 +216,39 @@ impl Rebalancer {
     /// Whether `partition` is outgoing, so that this node only sends.
     pub(super) fn is_outgoing(&self, partition: PartitionId) -> bool {
         self.outgoing.contains(&partition)
+    }
+
+    /// Whether an outgoing partition can be handed over without `node`, to older replicas that are available. A new replica
+    /// has no floor LSN yet, and would read the whole partition.
+    pub(super) fn can_spare(
+        &self,
+        placement: &PartitionPlacement,
+        node: NodeNumber,
+        is_available: impl Fn(NodeNumber) -> bool,
+    ) -> bool {
+        if !self.outgoing.contains(&placement.id) || self.failed_handovers.contains(&placement.id) {
+            return false;
+        }
+        let older = placement.replicas.iter().filter(|replica| Some(replica.since) < placement.since(node));
+        2 * older.filter(|replica| is_available(replica.node)).count() > placement.replicas.len()
+    }
+
+    /// Records that a sync of `partition` has not succeeded.
+    pub(super) fn mark_failed(&mut self, partition: PartitionId) {
+        self.failed_handovers.extend(self.outgoing.get(&partition));
+    }
+
+    /// Returns what has been copied of `partition` since its replica lists changed in epoch `changed`.
+    pub(super) fn copy_of(&self, partition: PartitionId, changed: Epoch) -> Option<Arc<PartitionCopy>> {
+        self.copies.get(&(partition, changed)).cloned()
+    }
+
+    /// Keeps a copy for the partition's other syncs, if there is room.
+    pub(super) fn keep_copy(&mut self, partition: PartitionId, changed: Epoch, copy: PartitionCopy) {
+        let kept: usize = self.copies.values().map(|copy| copy.records()).sum();
+        if kept + copy.records() <= 2 * Threshold::CopiedRecords.get() {
+            self.copies.insert((partition, changed), Arc::new(copy));
+        }
     }
 
     /// Records that `partition`, whose replica lists changed in epoch `changed`, is in sync with `node`.
@@ -370,6 +416,11 @@ mod tests {
         old.apply_topology(&moved, |partition| partition != gone[0]);
         assert_eq!(old.progress().to_hand_over, gone.len() - 1, "of one arc nothing lies there");
         assert!(old.due_with(NodeNumber(4)).eq(gone[1..].iter().copied()) && old.is_outgoing(gone[1]));
+        let can_spare =
+            |old: &Rebalancer, node, away| old.can_spare(moved.partition(gone[1]), NodeNumber(node), |it| it.0 != away);
+        assert_eq!([(4, 0), (2, 0), (4, 3)].map(|(node, away)| can_spare(&old, node, away)), [true, false, false]);
+        old.mark_failed(gone[1]);
+        assert!(!can_spare(&old, 4, 0));
         for node in [2, 4].map(NodeNumber) {
             assert!(old.handed_over(&moved).is_empty());
             gone.iter()

@@ -128,6 +128,52 @@ fn crash_purge_and_flipped_bit_cost_no_more_on_ten_times_the_data() {
     assert!((0..3).all(is_cheap), "read {small:?}, and {large:?} with {stored} bytes stored");
 }
 
+/// Returns what the cluster reads until the moves to a new node end, and what that node stores. It replaces the last node or joins.
+fn cost_of_a_new_node(keys: u64, replaces: bool) -> (u64, u64) {
+    let mut cluster = Cluster::with_nodes(3, 6906, SETTINGS);
+    for tag in 0..20 {
+        cluster.write_noise(&format!("{{{tag}}}"), keys / 20);
+        let others =
+            format!("INCR {{{tag}}}count\nRPUSH {{{tag}}}list{}\nEXPIRE {{{tag}}}1 9000", " 0123456789".repeat(200));
+        assert_eq!(cluster.ask(0, &others), ":1\r\n:200\r\n:1\r\n");
+    }
+    cluster.flush_all_memtables();
+    cluster.world.advance(40 * SECOND);
+    let read_bytes = |cluster: &mut Cluster| -> u64 {
+        cluster.nodes().into_iter().map(|node| cluster.world.machine(node_name(node)).disk().read_bytes()).sum()
+    };
+    let new = if replaces {
+        drop(cluster.lose_disk(2, 0));
+        cluster.inject(Fault::Start(2));
+        2
+    } else {
+        cluster.join(0)
+    };
+    let is_moving = |cluster: &mut Cluster| !cluster.ask(0, "RING").contains("moving-arcs\r\n:0\r");
+    let (before, mut after) = (read_bytes(&mut cluster), 0);
+    cluster.wait_for(120, is_moving);
+    // The compactions that free the space of the old replicas come later.
+    cluster.wait_for(120, |cluster| {
+        let read = read_bytes(cluster);
+        let has_ended = !is_moving(cluster);
+        after = if has_ended { after } else { read };
+        has_ended
+    });
+    cluster.flush_memtable(new);
+    let tables =
+        cluster.world.with_coordinator(node_name(new), |it| async move { it.replica().engine().stats().levels });
+    (after - before, tables.iter().map(|level| level.bytes).sum())
+}
+
+#[test]
+fn join_and_replace_read_the_data_once_at_any_size() {
+    let costs =
+        [(1000, false), (10_000, false), (1000, true)].map(|(keys, replaces)| cost_of_a_new_node(keys, replaces));
+    // A scan reads ahead beyond the end of its page.
+    assert!(costs.iter().all(|(read, stored)| *read < 5 * stored / 2), "{costs:?}");
+    assert!(costs[1].0 > costs[1].1 / 2 && costs[1].1 > 5 * costs[0].1, "the copy was not measured: {costs:?}");
+}
+
 /// The deletes stay in the memtables, and the settings are the defaults.
 #[test]
 fn purge_floor_keeps_up_with_deletes_at_any_rate() {

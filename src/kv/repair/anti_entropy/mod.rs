@@ -14,6 +14,7 @@ pub(crate) mod locality;
 mod loss_repair;
 pub(crate) mod message;
 mod missing_collections;
+pub(crate) mod partition_copy;
 pub(crate) mod peer_queue;
 pub(crate) mod range_diff;
 pub(crate) mod service;
@@ -244,6 +245,10 @@ impl AntiEntropy {
         is_shared(placement, (self.parts.me, node))
     }
 
+    fn is_available(&self, node: NodeNumber) -> bool {
+        self.parts.transport.is_reachable(node) && self.parts.transport.has_gossip_from(node)
+    }
+
     /// Chooses the next partition to sync with `node`, and the reason.
     fn next_partition(
         &self,
@@ -257,7 +262,10 @@ impl AntiEntropy {
         let is_ready = |partition: &PartitionId| {
             !is_moving(partition) && !queue.backed_off.contains_key(partition) && !queue.is_postponed(*partition, now)
         };
-        let rebalancer = self.rebalancer.due_with(node).find(is_ready);
+        let is_needed = |partition: &PartitionId| {
+            !self.rebalancer.can_spare(topology.partition(*partition), node, |other| self.is_available(other))
+        };
+        let rebalancer = self.rebalancer.due_with(node).filter(is_ready).find(is_needed);
         if let Some(partition) = rebalancer {
             return Some((partition, SyncReason::Move));
         }
@@ -346,7 +354,7 @@ impl AntiEntropy {
 
     /// Runs one step of a queue, and returns how long the queue will be idle.
     fn step(&mut self, node: NodeNumber, queue: &mut PeerQueue, (topology, now): (&Topology, Duration)) -> Duration {
-        if !self.parts.transport.is_reachable(node) || !self.parts.transport.has_gossip_from(node) {
+        if !self.is_available(node) {
             // Let other members supply the moving partition.
             queue.job.take_if(|(_, reason)| matches!(reason, SyncReason::Move));
             return POLL_INTERVAL;
@@ -378,6 +386,7 @@ impl AntiEntropy {
             tracing::debug!(%failure, arc = job.partition.0, "cannot run anti-entropy for a partition now");
             SyncProgress::Failed
         });
+        self.record_outcome(job, &progress);
         match progress {
             SyncProgress::Busy(bytes) => {
                 if is_move {
@@ -401,17 +410,31 @@ impl AntiEntropy {
                 Duration::ZERO
             }
             SyncProgress::Refused => {
-                AntiEntropyStats::add(&self.stats.failed, 1);
                 queue.postpone(now);
                 Duration::ZERO
             }
             SyncProgress::Failed => {
-                AntiEntropyStats::add(&self.stats.failed, 1);
                 if let (SyncReason::DataLoss, Some(repair)) = (*reason, &mut self.loss_repair) {
                     repair.retry_last(node, job.partition);
                 }
                 queue.fail(now)
             }
+        }
+    }
+
+    /// Keeps what other jobs need to know of one that has ended.
+    fn record_outcome(&mut self, job: &mut SyncJob, progress: &SyncProgress) {
+        match progress {
+            SyncProgress::Done => {
+                if let Some(copy) = job.take_copy() {
+                    self.rebalancer.keep_copy(job.partition, job.changed, copy);
+                }
+            }
+            SyncProgress::Refused | SyncProgress::Failed => {
+                AntiEntropyStats::add(&self.stats.failed, 1);
+                self.rebalancer.mark_failed(job.partition);
+            }
+            SyncProgress::Busy(_) | SyncProgress::Waiting | SyncProgress::Later(_) => {}
         }
     }
 
@@ -458,6 +481,9 @@ impl AntiEntropy {
                 ((partition, topology.partition(partition).changed), self.rebalancer.is_outgoing(partition));
             let job = SyncJob::new(&self.parts.replica, target, push_only);
             let job = match (reason, &queue.range) {
+                (SyncReason::Move, _) => {
+                    job.for_move(&self.parts.replica, self.rebalancer.copy_of(partition, target.1))
+                }
                 (SyncReason::HashMismatch, Some(part)) => job.within(part.range.clone()),
                 (SyncReason::DroppedHints(_), _) => job.incremental(&self.parts.replica),
                 (SyncReason::Round(_), _) if !queue.is_full_round() => job.incremental(&self.parts.replica),

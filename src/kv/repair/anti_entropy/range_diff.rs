@@ -125,6 +125,11 @@ impl RangeDiff {
         unknown.map(|index| self.key(index)).filter(|key| is_covered(key)).map(<[u8]>::to_vec).collect()
     }
 
+    /// Returns the hashes of the local records that the responder has too.
+    pub(crate) fn matched<'a>(&'a self, answer: &'a DiffResponse<'_>) -> impl Iterator<Item = u64> {
+        (0..self.hashes.len()).filter(|index| !answer.is_unknown(*index)).map(|index| self.hashes[index])
+    }
+
     /// Moves past the part of the range that a response covered.
     pub(crate) fn advance(&mut self, floor: Time, next: Option<&[u8]>) -> DiffProgress {
         if floor > self.common.floor {

@@ -11,7 +11,8 @@
 //! ```
 //!
 //! An *incremental* job leaves out the records up to the purge floor, which a purge round has found on all replicas. It
-//! compares everything as soon as either side is not sure to have them still.
+//! compares everything as soon as either side is not sure to have them still. A new replica is sure once it has a
+//! [`PartitionCopy`].
 //!
 //! If the local replica may have gaps, or may have been restored with records that others have deleted and purged, this
 //! node defers to each complete member: a local version up to that member's fence that the member does not know is
@@ -32,6 +33,7 @@ use annulus_storage::{Durability, Fetched, ScanLimit, ScanRange};
 use crate::peer::CallContext;
 use crate::repair::anti_entropy::message::{self, DiffRecord, RepairRequest};
 use crate::repair::anti_entropy::missing_collections::{MissingCollection, MissingCollections};
+use crate::repair::anti_entropy::partition_copy::{CopyRecorder, PartitionCopy};
 use crate::repair::anti_entropy::range_diff::{DiffProgress, RangeDiff};
 use crate::repair::anti_entropy::service::MAX_SCANNED_BYTES;
 use crate::repair::pending_requests::{PendingRequests, ResponseWaker};
@@ -104,6 +106,10 @@ pub(crate) struct SyncJob {
     push_only: bool,
     /// Whether the local replica has gaps and so defers to the member.
     has_gaps: bool,
+    /// What an earlier job has copied into those gaps.
+    copy: Option<Arc<PartitionCopy>>,
+    /// Without that, what this job copies.
+    recorder: Option<CopyRecorder>,
     has_refused: bool,
     /// Whether the member could not store a record.
     has_peer_failed: bool,
@@ -194,6 +200,8 @@ impl SyncJob {
             needs_remote_sync: false,
             push_only,
             has_gaps,
+            copy: None,
+            recorder: None,
             has_refused: false,
             has_peer_failed: false,
             missing: MissingCollections::default(),
@@ -216,9 +224,30 @@ impl SyncJob {
 
     /// Leaves out the records up to the purge floor, as far as that is safe. Call it before the first step.
     pub(crate) fn incremental(mut self, replica: &Replica) -> Self {
-        let is_complete = !self.has_gaps && replica.is_complete_until(self.partition, self.diff.common().floor);
+        let is_complete = self.is_complete_until(replica, self.diff.common().floor);
         self.diff.set_incremental(is_complete && replica.has_incremental_syncs());
         self
+    }
+
+    /// Like [`SyncJob::incremental`], for a move. A new replica relies on the `copy` of an earlier job, or makes one.
+    pub(crate) fn for_move(mut self, replica: &Replica, copy: Option<Arc<PartitionCopy>>) -> Self {
+        if self.has_gaps && replica.has_incremental_syncs() {
+            self.recorder = copy.is_none().then(CopyRecorder::new);
+            self.copy = copy;
+        }
+        self.incremental(replica)
+    }
+
+    /// Takes the copy that the job has made. Call it only if the job has succeeded.
+    pub(crate) fn take_copy(&mut self) -> Option<PartitionCopy> {
+        self.recorder.take().filter(|recorder| recorder.is_useful() && !self.peer_quarantined).map(CopyRecorder::finish)
+    }
+
+    fn is_complete_until(&self, replica: &Replica, floor: Time) -> bool {
+        match &self.copy {
+            Some(copy) => copy.is_complete_until(floor),
+            None => !self.has_gaps && replica.is_complete_until(self.partition, floor),
+        }
     }
 
     /// Whether the member reported that it is quarantined, so that it does not count towards a majority of the
@@ -258,11 +287,21 @@ impl SyncJob {
         let limit = ScanLimit { entries: STEP_LIMIT.entries.min(self.diff.room()), ..STEP_LIMIT };
         let (diff, mut bytes) = (&mut self.diff, 0);
         let (common, is_incremental) = (diff.common(), diff.is_incremental());
-        let page = context.replica.scan_hashed(&range, (limit, common), is_incremental, &mut |key, record, hash| {
-            diff.add(key, hash);
+        let copy = self.copy.as_deref().filter(|_| is_incremental);
+        let may_skip = is_incremental && copy.is_none();
+        let mut has_uncopied = false;
+        let page = context.replica.scan_hashed(&range, (limit, common), may_skip, &mut |key, record, hash| {
+            match copy.filter(|_| record.newest_time() <= common.floor) {
+                Some(copy) => has_uncopied |= !copy.contains(hash),
+                None => diff.add(key, hash),
+            }
             bytes += key.len() + record.versions().map(|version| version.payload.len()).sum::<usize>();
         })?;
-        diff.scanned_to(page.next);
+        if has_uncopied {
+            diff.set_incremental(false);
+        } else {
+            diff.scanned_to(page.next);
+        }
         Ok(SyncProgress::Busy(bytes + page.skipped_bytes))
     }
 
@@ -303,8 +342,7 @@ impl SyncJob {
                 }
                 let common_floor = answer.floor.max(self.diff.common().floor);
                 if self.diff.is_incremental()
-                    && !(answer.fence >= common_floor
-                        && context.replica.is_complete_until(self.partition, common_floor))
+                    && !(answer.fence >= common_floor && self.is_complete_until(context.replica, common_floor))
                 {
                     self.diff.set_incremental(false);
                     return Ok(SyncProgress::Busy(0));
@@ -313,6 +351,10 @@ impl SyncJob {
                     self.diff.advance(answer.floor, None);
                     return Ok(SyncProgress::Busy(0));
                 }
+                self.recorder.take_if(|recorder| {
+                    recorder.add_response(answer.fence, self.diff.matched(&answer));
+                    !recorder.is_useful()
+                });
                 let (floor, fence, next) = (answer.floor, answer.fence, answer.next.map(<[u8]>::to_vec));
                 let keys = self.diff.keys_to_send(&answer).into_iter().map(|key| (key, PeerRecord::Missing)).collect();
                 let (count, left) = (answer.records().count(), SendState { keys, sent: 0, floor, fence, next });
@@ -374,6 +416,9 @@ impl SyncJob {
                     break;
                 }
                 self.on_merged(&received, merged, &mut merging.to_send, context)?;
+                if let Some(recorder) = &mut self.recorder {
+                    recorder.add_record(&cell, &record, self.diff.common());
+                }
                 bytes += remote.record.len();
                 merging.merged += 1;
                 AntiEntropyStats::add(&context.stats.received, usize::from(!self.push_only));
@@ -489,7 +534,8 @@ impl SyncJob {
             let ahead =
                 || sending.keys[sending.sent + 1..].iter().take(FETCH_AHEAD).map(|(cell_key, _)| cell_key.clone());
             let fetch = || context.replica.fetch_batch(&context.replica.cold_cells(cell_key, ahead()));
-            if self.has_gaps && *theirs == PeerRecord::Missing && sending.fence > Time::ZERO {
+            let defers = self.has_gaps && *theirs == PeerRecord::Missing && sending.fence > Time::ZERO;
+            if defers && !self.diff.is_incremental() {
                 let nothing = (context.node, &RecordView::default(), sending.fence);
                 match context.replica.defer_to(cell_key, nothing, &fetched)? {
                     MergeResult::Cold => {
@@ -513,6 +559,11 @@ impl SyncJob {
             {
                 fetched = fetch()?;
             }
+            // The member may have left its record out, so only a full sync can tell whether an old version is stale.
+            if defers && self.diff.is_incremental() && has_version_until(&record, sending.fence) {
+                self.diff.set_incremental(false);
+                return Ok(SyncProgress::Busy(0));
+            }
             let (database, key, fence) = (cell.database, cell.key, context.replica.advertised_fence(self.partition));
             batch.push(&WriteItem { origin: wire::WriteOrigin::AntiEntropy, database, fence, key, record: &record });
             element_bytes += fetch_bytes(&record);
@@ -525,10 +576,20 @@ impl SyncJob {
             }
             return self.next_range(&sending, context);
         }
+        self.step = SyncStep::Send(sending);
+        self.send_batch(batch, element_bytes, context)
+    }
+
+    /// Sends a message of records, whose collections have `element_bytes` that the member may fetch.
+    fn send_batch(
+        &mut self,
+        batch: MessageBuilder,
+        element_bytes: usize,
+        context: &SyncContext<'_>,
+    ) -> Result<SyncProgress, Failure> {
         // Make the records durable locally before the member receives them.
         context.replica.sync_to_disk()?;
         let (count, message) = (batch.count(), batch.finish());
-        self.step = SyncStep::Send(sending);
         if self
             .requests
             .send((context.node, context.terms.epoch), (&message, &context.terms), context.transport)
@@ -632,6 +693,10 @@ fn start_commit(replica: &Replica) {
         // The fsync at the end of the job reports a failure.
         Durability::EverySec | Durability::None => drop(engine.write_out()),
     }
+}
+
+fn has_version_until(record: &[u8], time: Time) -> bool {
+    RecordView::decode(record).is_ok_and(|record| record.versions().any(|version| version.dot.time <= time))
 }
 
 /// Decodes the diff response in a frame that was validated on arrival.

@@ -65,7 +65,10 @@ impl TestMember {
     }
 
     pub(in crate::repair) fn put_value(&self, key: &str, payload: &[u8], time: u64) {
-        let dot = Dot::new(Actor::from_bits(7), Time::from_ms(time));
+        self.put_version(key, payload, Dot::new(Actor::from_bits(7), Time::from_ms(time)));
+    }
+
+    pub(in crate::repair) fn put_version(&self, key: &str, payload: &[u8], dot: Dot) {
         let version = Version { dot, payload, expiry: None, ..Version::default() };
         let made = overwrite(&RecordView::default(), &Context::new(), Time::ZERO, version).expect("room").to_record();
         let taken = self.replica.merge_record(&Replica::cell(Database(0), key.as_bytes()), (&made.view(), NOW), &[]);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use annulus_base::types::Database;
 use annulus_env::worker::Worker;
-use annulus_model::causality::Time;
+use annulus_model::causality::{Actor, Dot, Time};
 use annulus_model::membership::ProtocolLevel;
 use annulus_model::ring::Topology;
 use tokio::sync::watch;
@@ -17,7 +17,7 @@ use crate::repair::anti_entropy::sync_job::{SyncContext, SyncJob, SyncProgress};
 use crate::repair::range_hash::tests::TestMember;
 use crate::repair::tests::AWAY;
 use crate::repair::{AntiEntropyStats, ResponseWaker};
-use crate::replica::PurgeStep;
+use crate::replica::{PurgeStep, Replica};
 
 const KEY: &str = "k";
 const MAX_STEPS: usize = 100;
@@ -25,6 +25,17 @@ const MAX_STEPS: usize = 100;
 /// Runs a job of the first member for the partition of [`KEY`], until it succeeds or `is_interrupted`. Returns the
 /// number of records that it transferred.
 fn run_job(members: &[TestMember; 2], topology: &Topology, is_interrupted: impl Fn() -> bool) -> u64 {
+    let mut job = new_job(&members[0], topology).incremental(&members[0].replica);
+    run(&mut job, members.each_ref(), topology, is_interrupted)
+}
+
+fn new_job(member: &TestMember, topology: &Topology) -> SyncJob {
+    let partition = member.replica.partition_of(Database(0), KEY.as_bytes());
+    SyncJob::new(&member.replica, (partition, topology.partition(partition).changed), false)
+}
+
+/// Like [`run_job`], for any job.
+fn run(job: &mut SyncJob, members: [&TestMember; 2], topology: &Topology, is_interrupted: impl Fn() -> bool) -> u64 {
     let (replica, transport) = (&*members[0].replica, members[1].transport());
     let (waker, stats, now) = (Arc::<ResponseWaker>::default(), AntiEntropyStats::default(), Instant::now());
     let (time, deadline) = (replica.clock().hlc_now(), now + Duration::from_secs(3600));
@@ -37,8 +48,6 @@ fn run_job(members: &[TestMember; 2], topology: &Topology, is_interrupted: impl 
         max_skew: Duration::from_secs(1),
         stats: &stats,
     };
-    let partition = replica.partition_of(Database(0), KEY.as_bytes());
-    let mut job = SyncJob::new(replica, (partition, topology.partition(partition).changed), false).incremental(replica);
     for _ in 0..MAX_STEPS {
         let progress = job.work(&context).expect("a sound disk");
         assert_ne!(progress, SyncProgress::Failed);
@@ -96,6 +105,79 @@ fn sync_skips_records_below_the_floor_only_if_both_sides_have_fenced_and_lost_no
         }
         assert_eq!(run_job(&members, &topology, || false), transferred, "{level} {has_fenced} {has_lost}");
         assert_eq!(members[1].has(KEY), transferred > 0);
+    }
+}
+
+/// A replica with gaps, the source of its copy, and another replica. The last two have [`KEY`] from the time 5.
+struct CopyTest {
+    topology: Topology,
+    new: TestMember,
+    source: TestMember,
+    other: TestMember,
+}
+
+impl CopyTest {
+    fn new() -> CopyTest {
+        let topology = Topology::uniform(3, 3);
+        let [new, source, other] = [1, 2, 3].map(|number| TestMember::new(number, &topology));
+        for member in [&new, &source, &other] {
+            member.replica.ledger().update(|facts| facts.formats = ProtocolLevel::LATEST.formats()).unwrap();
+        }
+        new.replica.mark_restored().unwrap();
+        source.put(KEY, 5);
+        other.put(KEY, 5);
+        CopyTest { topology, new, source, other }
+    }
+
+    /// Sets the floors of the source and of the other replica, copies the partition, and syncs it with the other replica.
+    /// `meanwhile` runs when the record has arrived, before the copy ends.
+    fn copy_and_sync(&self, floors_ms: [u64; 2], meanwhile: impl Fn()) {
+        let CopyTest { topology, new, source, other } = self;
+        let mut first = new_job(new, topology).for_move(&new.replica, None);
+        for (member, ms) in [source, other].into_iter().zip(floors_ms) {
+            member.replica.purge_step((PurgeStep::Floor, AWAY, Time::from_ms(ms)), &[first.partition]).unwrap();
+        }
+        run(&mut first, [new, source], topology, || new.has(KEY));
+        meanwhile();
+        run(&mut first, [new, source], topology, || false);
+        let mut second = new_job(new, topology).for_move(&new.replica, first.take_copy().map(Arc::new));
+        run(&mut second, [new, other], topology, || false);
+    }
+}
+
+/// Only the other replica has the second key. The test can thus tell whether its records were left out.
+#[test]
+fn new_replica_skips_records_only_up_to_the_fence_of_its_source() {
+    for (floors_ms, is_quarantined, is_skipped) in
+        [([10, 10], false, true), ([8, 10], false, false), ([10, 10], true, false)]
+    {
+        let test = CopyTest::new();
+        test.other.put("{k}second", 5);
+        test.source
+            .replica
+            .set_quarantined(test.source.replica.all_partitions().into_iter().filter(|_| is_quarantined));
+        test.copy_and_sync(floors_ms, || ());
+        assert_eq!(test.new.has("{k}second"), !is_skipped, "{floors_ms:?} {is_quarantined}");
+    }
+}
+
+#[test]
+fn stale_value_that_arrives_during_a_copy_is_removed() {
+    let test = CopyTest::new();
+    test.copy_and_sync([10, 10], || test.new.put("{k}purged", 5));
+    assert_eq!([KEY, "{k}purged"].map(|key| [test.new.has(key), test.other.has(key)]), [[true; 2], [false; 2]]);
+}
+
+#[test]
+fn new_replica_keeps_a_sibling_that_the_other_side_has_left_out() {
+    let test = CopyTest::new();
+    test.copy_and_sync([10, 10], || {
+        test.new.put_version(KEY, b"later", Dot::new(Actor::from_bits(8), Time::from_ms(20)))
+    });
+    for member in [&test.new, &test.other] {
+        let (cell, mut versions) = (Replica::cell(Database(0), KEY.as_bytes()), 0);
+        member.replica.read_record(&cell, &[], &mut |record| versions = record.versions().count()).unwrap();
+        assert_eq!(versions, 2);
     }
 }
 
