@@ -141,6 +141,7 @@
 //! | a sync skips the records up to the floor only between replicas that have fenced there and lost nothing | `sync_skips_records_below_the_floor_only_if_both_sides_have_fenced_and_lost_nothing`, `crash_purge_and_flipped_bit_cost_no_more_on_ten_times_the_data` |
 //! | a new replica skips only records that it has copied from a replica that had fenced there | `new_replica_skips_records_only_up_to_the_fence_of_its_source`, `stale_value_that_arrives_during_a_copy_is_removed`, `join_and_replace_read_the_data_once_at_any_size` |
 //! | it drops no version for a record that the other side may have skipped | `new_replica_keeps_a_sibling_that_the_other_side_has_left_out` |
+//! | a partition is filled only once its floor is in the ledger | `floors_are_stored_together_and_before_their_partitions_count_as_filled` |
 //! | a floor LSN waits until the floor has passed its records | `incremental_syncs_find_writes_and_deletes_whose_hints_were_lost` |
 //! | a WAL that ends before a floor LSN counts as a restore | `store_that_ends_before_a_floor_lsn_is_quarantined` |
 //! | a partition's new replica refuses old hints | `pending_replica_rejects_delayed_writes` |

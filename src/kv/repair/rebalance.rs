@@ -9,16 +9,22 @@
 //!
 //! Invariant: none of this state is persisted. After a restart the node syncs everything again, and only missing
 //! records are transferred.
+//!
+//! Invariant: a partition is reported as filled only once its source's purge floor is in the ledger. *Breaks otherwise:*
+//! after a crash the new replica is complete but has no fence, and accepts a stale copy of a purged value.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use annulus_base::types::{Epoch, NodeNumber, PartitionId};
+use annulus_model::causality::Time;
 use annulus_model::ring::{PartitionPlacement, Topology};
 use smallvec::SmallVec;
 
 use crate::repair::anti_entropy::locality;
 use crate::repair::anti_entropy::partition_copy::PartitionCopy;
+use crate::repair::anti_entropy::sync_job::SyncJob;
+use crate::replica::{Failure, Replica};
 use crate::thresholds::Threshold;
 
 /// This node's rebalancing progress, from which moves are completed.
@@ -41,6 +47,8 @@ pub(super) struct Rebalancer {
     synced_quarantined: BTreeMap<(PartitionId, Epoch), BTreeSet<NodeNumber>>,
     /// What the first syncs have copied, until the partitions are filled.
     copies: BTreeMap<(PartitionId, Epoch), Arc<PartitionCopy>>,
+    /// The purge floors of their sources that are not in the ledger yet.
+    unstored_floors: BTreeMap<(PartitionId, Epoch), Time>,
     /// Moving partitions that this node must sync with their old replicas.
     incoming: BTreeSet<PartitionId>,
     /// For partitions that need it, the members of this data centre one of which must be copied from first.
@@ -75,6 +83,7 @@ impl Rebalancer {
             synced: BTreeMap::new(),
             synced_quarantined: BTreeMap::new(),
             copies: BTreeMap::new(),
+            unstored_floors: BTreeMap::new(),
             incoming: BTreeSet::new(),
             sources: BTreeMap::new(),
             copied: BTreeMap::new(),
@@ -103,7 +112,10 @@ impl Rebalancer {
         for synced in [&mut self.synced, &mut self.synced_quarantined] {
             synced.retain(|(partition, changed), _| topology.partition(*partition).changed == *changed);
         }
-        self.copies.retain(|(partition, changed), _| topology.partition(*partition).changed == *changed);
+        let is_current =
+            |(partition, changed): &(PartitionId, Epoch)| topology.partition(*partition).changed == *changed;
+        self.copies.retain(|key, _| is_current(key));
+        self.unstored_floors.retain(|key, _| is_current(key));
         self.failed_handovers.retain(|partition| self.outgoing.contains(partition));
         let incoming =
             placements(topology).filter(|(_, placement)| topology.nodes_to_catch_up(placement).contains(&self.me));
@@ -238,17 +250,31 @@ impl Rebalancer {
         self.failed_handovers.extend(self.outgoing.get(&partition));
     }
 
-    /// Returns what has been copied of `partition` since its replica lists changed in epoch `changed`.
-    pub(super) fn copy_of(&self, partition: PartitionId, changed: Epoch) -> Option<Arc<PartitionCopy>> {
-        self.copies.get(&(partition, changed)).cloned()
+    /// Sets up a job for a move, with the results of the earlier ones.
+    pub(super) fn prepare(&self, job: SyncJob, replica: &Replica) -> SyncJob {
+        let key = (job.partition, job.changed);
+        let floor = self.unstored_floors.get(&key).copied().unwrap_or(Time::ZERO);
+        job.for_move(replica, self.copies.get(&key).cloned(), floor)
     }
 
-    /// Keeps a copy for the partition's other syncs, if there is room.
-    pub(super) fn keep_copy(&mut self, partition: PartitionId, changed: Epoch, copy: PartitionCopy) {
-        let kept: usize = self.copies.values().map(|copy| copy.records()).sum();
-        if kept + copy.records() <= 2 * Threshold::CopiedRecords.get() {
-            self.copies.insert((partition, changed), Arc::new(copy));
+    /// Keeps the floor of a job that has succeeded, and its copy if there is room.
+    pub(super) fn keep_results(&mut self, job: &mut SyncJob) {
+        let key = (job.partition, job.changed);
+        if let Some(floor) = job.floor_to_store() {
+            self.unstored_floors.entry(key).and_modify(|known| *known = floor.max(*known)).or_insert(floor);
         }
+        let kept: usize = self.copies.values().map(|copy| copy.records()).sum();
+        if let Some(copy) = job.take_copy().filter(|copy| kept + copy.records() <= 2 * Threshold::CopiedRecords.get()) {
+            self.copies.insert(key, Arc::new(copy));
+        }
+    }
+
+    /// Writes the floors of the copied partitions to the ledger, if there are new ones. Blocks on disk.
+    pub(super) fn store_floors(&mut self, replica: &Replica) -> Result<(), Failure> {
+        let floors: Vec<_> = self.unstored_floors.iter().map(|((partition, _), floor)| (*partition, *floor)).collect();
+        replica.gc().adopt_floors(&floors)?;
+        self.unstored_floors.clear();
+        Ok(())
     }
 
     /// Records that `partition`, whose replica lists changed in epoch `changed`, is in sync with `node`.
@@ -299,8 +325,11 @@ impl Rebalancer {
 
     /// Returns the current progress.
     pub(super) fn progress(&self) -> RebalanceProgress {
-        let unfilled = self.incoming.len() - self.progress.filled.len();
-        RebalanceProgress { unfilled, to_hand_over: self.outgoing.len(), ..self.progress.clone() }
+        let mut filled = self.progress.filled.clone();
+        for (partition, changed) in self.unstored_floors.keys() {
+            filled.remove(&(*changed, *partition));
+        }
+        RebalanceProgress { unfilled: self.incoming.len() - filled.len(), to_hand_over: self.outgoing.len(), filled }
     }
 }
 

@@ -148,7 +148,7 @@ pub struct AntiEntropy {
     /// The limiter for records that are stored while compaction is behind.
     backlog_limiter: BandwidthLimiter,
     published_at: Duration,
-    /// When the copy progress of other new replicas was last polled.
+    /// When the copy progress of other new replicas was last polled, and this one's floors were stored.
     polled_copies_at: Duration,
     /// Ranges whose hashes differ.
     suspect_ranges: Arc<SuspectRanges>,
@@ -425,11 +425,7 @@ impl AntiEntropy {
     /// Keeps what other jobs need to know of one that has ended.
     fn record_outcome(&mut self, job: &mut SyncJob, progress: &SyncProgress) {
         match progress {
-            SyncProgress::Done => {
-                if let Some(copy) = job.take_copy() {
-                    self.rebalancer.keep_copy(job.partition, job.changed, copy);
-                }
-            }
+            SyncProgress::Done => self.rebalancer.keep_results(job),
             SyncProgress::Refused | SyncProgress::Failed => {
                 AntiEntropyStats::add(&self.stats.failed, 1);
                 self.rebalancer.mark_failed(job.partition);
@@ -481,9 +477,7 @@ impl AntiEntropy {
                 ((partition, topology.partition(partition).changed), self.rebalancer.is_outgoing(partition));
             let job = SyncJob::new(&self.parts.replica, target, push_only);
             let job = match (reason, &queue.range) {
-                (SyncReason::Move, _) => {
-                    job.for_move(&self.parts.replica, self.rebalancer.copy_of(partition, target.1))
-                }
+                (SyncReason::Move, _) => self.rebalancer.prepare(job, &self.parts.replica),
                 (SyncReason::HashMismatch, Some(part)) => job.within(part.range.clone()),
                 (SyncReason::DroppedHints(_), _) => job.incremental(&self.parts.replica),
                 (SyncReason::Round(_), _) if !queue.is_full_round() => job.incremental(&self.parts.replica),
@@ -613,6 +607,9 @@ impl Worker for AntiEntropy {
             self.polled_copies_at = now;
             for node in self.rebalancer.awaited() {
                 self.rebalancer.set_copied(node, self.parts.transport.copied_partitions(node), &topology);
+            }
+            if let Err(failure) = self.rebalancer.store_floors(&self.parts.replica) {
+                tracing::debug!(%failure, "cannot store the purge floors of copied partitions now");
             }
         }
         let (mut queues, mut extra_queues) = (std::mem::take(&mut self.queues), std::mem::take(&mut self.extra_queues));

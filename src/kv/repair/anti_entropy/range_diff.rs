@@ -130,11 +130,19 @@ impl RangeDiff {
         (0..self.hashes.len()).filter(|index| !answer.is_unknown(*index)).map(|index| self.hashes[index])
     }
 
-    /// Moves past the part of the range that a response covered.
-    pub(crate) fn advance(&mut self, floor: Time, next: Option<&[u8]>) -> DiffProgress {
-        if floor > self.common.floor {
+    /// Repeats the current range with `floor` if that is higher, and returns whether it is.
+    pub(crate) fn raise_floor(&mut self, floor: Time) -> bool {
+        let is_higher = floor > self.common.floor;
+        if is_higher {
             self.common.floor = floor;
             self.begin_at(self.range.from.clone());
+        }
+        is_higher
+    }
+
+    /// Moves past the part of the range that a response covered.
+    pub(crate) fn advance(&mut self, floor: Time, next: Option<&[u8]>) -> DiffProgress {
+        if self.raise_floor(floor) {
             return DiffProgress::Again;
         }
         // Ignore a `next` that makes no progress, or the range would be requested forever.

@@ -106,6 +106,8 @@ pub(crate) struct SyncJob {
     push_only: bool,
     /// Whether the local replica has gaps and so defers to the member.
     has_gaps: bool,
+    /// In a move, the floor that the caller has to store once the job has succeeded.
+    move_floor: Option<Time>,
     /// What an earlier job has copied into those gaps.
     copy: Option<Arc<PartitionCopy>>,
     /// Without that, what this job copies.
@@ -200,6 +202,7 @@ impl SyncJob {
             needs_remote_sync: false,
             push_only,
             has_gaps,
+            move_floor: None,
             copy: None,
             recorder: None,
             has_refused: false,
@@ -230,12 +233,20 @@ impl SyncJob {
     }
 
     /// Like [`SyncJob::incremental`], for a move. A new replica relies on the `copy` of an earlier job, or makes one.
-    pub(crate) fn for_move(mut self, replica: &Replica, copy: Option<Arc<PartitionCopy>>) -> Self {
+    /// `floor` is that job's [`SyncJob::floor_to_store`], unless it is stored by now.
+    pub(crate) fn for_move(mut self, replica: &Replica, copy: Option<Arc<PartitionCopy>>, floor: Time) -> Self {
+        self.move_floor = Some(Time::ZERO);
+        self.diff.raise_floor(floor);
         if self.has_gaps && replica.has_incremental_syncs() {
             self.recorder = copy.is_none().then(CopyRecorder::new);
             self.copy = copy;
         }
         self.incremental(replica)
+    }
+
+    /// The floor that must be in the ledger before this job counts towards its move.
+    pub(crate) fn floor_to_store(&self) -> Option<Time> {
+        self.move_floor.filter(|floor| *floor > Time::ZERO)
     }
 
     /// Takes the copy that the job has made. Call it only if the job has succeeded.
@@ -347,8 +358,7 @@ impl SyncJob {
                     self.diff.set_incremental(false);
                     return Ok(SyncProgress::Busy(0));
                 }
-                if answer.floor > self.diff.common().floor {
-                    self.diff.advance(answer.floor, None);
+                if self.diff.raise_floor(answer.floor) {
                     return Ok(SyncProgress::Busy(0));
                 }
                 self.recorder.take_if(|recorder| {
@@ -676,12 +686,26 @@ impl SyncJob {
             return Ok(SyncProgress::Refused);
         }
         if self.has_gaps && fence > Time::ZERO {
-            context.replica.gc().adopt_floor(self.partition, floor)?;
+            self.adopt_floor(context.replica, floor)?;
         }
         if std::mem::take(&mut self.needs_remote_sync) {
             return Ok(self.request_diff(context, SyncStep::Close));
         }
         Ok(SyncProgress::Done)
+    }
+
+    /// A move stores the floors of many partitions together, because a write of the ledger takes three fsyncs. Its fence
+    /// rises at once all the same.
+    fn adopt_floor(&mut self, replica: &Replica, floor: Time) -> Result<(), Failure> {
+        let gc = replica.gc();
+        if self.move_floor.is_none() {
+            return gc.adopt_floors(&[(self.partition, floor)]);
+        }
+        if floor > gc.floor(self.partition) {
+            gc.floors.raise_fence(self.partition, floor);
+            self.move_floor = Some(floor);
+        }
+        Ok(())
     }
 }
 

@@ -133,14 +133,16 @@ impl CopyTest {
     /// `meanwhile` runs when the record has arrived, before the copy ends.
     fn copy_and_sync(&self, floors_ms: [u64; 2], meanwhile: impl Fn()) {
         let CopyTest { topology, new, source, other } = self;
-        let mut first = new_job(new, topology).for_move(&new.replica, None);
+        let mut first = new_job(new, topology).for_move(&new.replica, None, Time::ZERO);
         for (member, ms) in [source, other].into_iter().zip(floors_ms) {
             member.replica.purge_step((PurgeStep::Floor, AWAY, Time::from_ms(ms)), &[first.partition]).unwrap();
         }
         run(&mut first, [new, source], topology, || new.has(KEY));
         meanwhile();
         run(&mut first, [new, source], topology, || false);
-        let mut second = new_job(new, topology).for_move(&new.replica, first.take_copy().map(Arc::new));
+        let floor = first.floor_to_store().unwrap();
+        assert_eq!(new.replica.gc().fence(first.partition), floor);
+        let mut second = new_job(new, topology).for_move(&new.replica, first.take_copy().map(Arc::new), floor);
         run(&mut second, [new, other], topology, || false);
     }
 }

@@ -220,15 +220,15 @@ impl Gc {
         }
     }
 
-    /// Adopts the floor `time` from a replica that this one is bootstrapping from: every replica has fenced `partition`
-    /// there. Blocks on disk.
+    /// Adopts the floors of replicas that this one is bootstrapping from: every replica has fenced there. Blocks on disk.
     ///
     /// # Errors
     /// Fails if the ledger cannot be written.
-    pub(crate) fn adopt_floor(&self, partition: PartitionId, time: Time) -> Result<(), Failure> {
-        if time > self.floor(partition) {
-            self.ledger.update(|facts| facts.raise_floor(partition, time))?;
-            self.floors.raise_floor(partition, time);
+    pub(crate) fn adopt_floors(&self, floors: &[(PartitionId, Time)]) -> Result<(), Failure> {
+        if floors.iter().any(|(partition, time)| *time > self.floor(*partition)) {
+            self.ledger
+                .update(|facts| floors.iter().for_each(|(partition, time)| facts.raise_floor(*partition, *time)))?;
+            floors.iter().for_each(|(partition, time)| self.floors.raise_floor(*partition, *time));
         }
         Ok(())
     }
