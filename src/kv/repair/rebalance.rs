@@ -36,6 +36,8 @@ pub struct RebalanceProgress {
     pub unfilled: usize,
     /// Number of outgoing partitions that still have local data.
     pub to_hand_over: usize,
+    /// Whether this node is a replica of no partition in the topology from which these figures are.
+    pub owns_none: bool,
 }
 
 /// The partitions synced for rebalancing since the start, and those still due.
@@ -329,7 +331,13 @@ impl Rebalancer {
         for (partition, changed) in self.unstored_floors.keys() {
             filled.remove(&(*changed, *partition));
         }
-        RebalanceProgress { unfilled: self.incoming.len() - filled.len(), to_hand_over: self.outgoing.len(), filled }
+        let (unfilled, to_hand_over) = (self.incoming.len() - filled.len(), self.outgoing.len());
+        RebalanceProgress {
+            filled,
+            unfilled,
+            to_hand_over,
+            owns_none: self.held.as_ref().is_some_and(BTreeSet::is_empty),
+        }
     }
 }
 

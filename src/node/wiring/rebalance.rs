@@ -2,8 +2,8 @@
 //!
 //! The gossiped value is encoded with postcard and contains, in order: the ranges of adjacent partitions that the node
 //! has copied completely (each as the epoch that began their move, first partition, count); the number of partitions
-//! still to be copied; the number still stored there although other nodes now own them; and whether the node has hints
-//! for others.
+//! still to be copied; the number still stored there although other nodes now own them, plus one if it owns any; and
+//! whether the node has hints for others.
 
 use std::collections::BTreeSet;
 
@@ -47,7 +47,8 @@ impl RebalanceReport {
         RebalanceReport {
             filled,
             unfilled: count(moves.unfilled),
-            left: count(moves.to_hand_over),
+            // A report from before the node has lost its partitions must not say that it has nothing to hand over.
+            left: count(moves.to_hand_over + usize::from(!moves.owns_none)),
             keeps_hints: has_hints,
         }
     }
@@ -162,7 +163,7 @@ mod tests {
     fn rebalance_report_round_trips() {
         let filled =
             [(2, 5), (2, 6), (2, 7), (2, 9), (3, 10)].map(|(epoch, partition)| (Epoch(epoch), PartitionId(partition)));
-        let moves = RebalanceProgress { filled: filled.into(), unfilled: 4, to_hand_over: 1 };
+        let moves = RebalanceProgress { filled: filled.into(), unfilled: 4, to_hand_over: 1, owns_none: false };
         let report = RebalanceReport::new(&moves, false);
         assert_eq!(report.filled, [(2, 5, 3), (2, 9, 1), (3, 10, 1)]);
         assert_eq!(RebalanceReport::decode(&report.encode()), Some(report.clone()));
@@ -171,7 +172,9 @@ mod tests {
         {
             assert_eq!(report.has_copied((PartitionId(partition), Epoch(epoch))), expected, "{partition} of {epoch}");
         }
-        assert!(RebalanceReport::new(&RebalanceProgress::default(), false).encode().is_empty());
+        let drained = RebalanceProgress { owns_none: true, ..RebalanceProgress::default() };
+        assert!(RebalanceReport::new(&drained, false).encode().is_empty());
+        assert_eq!(RebalanceReport::new(&RebalanceProgress::default(), false).left, 1);
         assert_eq!(
             (RebalanceReport::decode(&[]), RebalanceReport::decode(&[0xff])),
             (Some(RebalanceReport::default()), None)

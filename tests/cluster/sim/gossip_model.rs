@@ -288,7 +288,7 @@ impl Node {
         gossip.set_members(members, &[], Duration::ZERO);
         gossip.publish_formats();
         let values = [(Key::EPOCH, 1), (Key::LOAD, 4), (Key::DISK, 12), (Key::HINTS, 3), (Key::ADDRESSES, 24)];
-        let more = [(Key::PASSWORD, 1), (Key::REBALANCE, 0), (Key::SCALING, 8), (Key::SERVING_SINCE, 8)];
+        let more = [(Key::PASSWORD, 1), (Key::REBALANCE, 4), (Key::SCALING, 8), (Key::SERVING_SINCE, 8)];
         for (key, bytes) in values.into_iter().chain(more) {
             gossip.set(key, &vec![1; bytes]).expect("room");
         }
