@@ -14,6 +14,8 @@ from rounds.bystander.heavy import Row
 from rounds.bystander.traffic import Tally, Traffic
 
 MIN_SHARE = 0.8
+# A cluster that completes this share of the offered calls is not overloaded.
+KEPT_UP = 0.67
 RECOVERY_SECONDS = 2.0
 PEAK_CLIENTS = (50, 500)
 PEAK_SECONDS = 1.5
@@ -88,17 +90,22 @@ def measure(case: Overload, cluster: Cluster, scale: float, timeout: float) -> R
     """The cluster has recovered when the bystander's calls are quick and right again. The peak rate must then be back too."""
     try:
         load.wait_quiet(cluster.alive())
-        peak, clients = max((steady_rate(cluster, case.kind, clients), clients) for clients in PEAK_CLIENTS)
+        steady, clients = max((steady_rate(cluster, case.kind, clients), clients) for clients in PEAK_CLIENTS)
+        peak = steady
         cluster.take_peak_bytes()
         with contextlib.closing(traffic.bystander(cluster.ports())) as bystander:
             during = overloaded(case, cluster, peak, clients, scale)
+            # Calls that queue share their rounds, so a cluster can complete more than clients that wait have shown.
+            while case.manner == "3x" and during.completed > KEPT_UP * 3 * peak * OVERLOAD_SECONDS and not during.wrong:
+                peak = during.completed / OVERLOAD_SECONDS
+                during = overloaded(case, cluster, peak, clients, scale)
             ended = time.monotonic()
             after = bystander.drain(bystander.run_for(RECOVERY_SECONDS + traffic.SLOW_SECONDS), timeout)
         rate_after = steady_rate(cluster, case.kind, clients)
     except OSError as error:
         return Row([case.name, *[""] * 7], {}, ["connection"], [str(error), *cluster.dead()])
     rate, recovery, peak_bytes = during.completed / OVERLOAD_SECONDS, max(0.0, after.disturbed_at - ended), cluster.take_peak_bytes()
-    share, share_after = rate / max(peak, 1), rate_after / max(peak, 1)
+    share, share_after = rate / max(peak, 1), rate_after / max(steady, 1)
     goals = {
         "share": share >= MIN_SHARE,
         "recovery": recovery <= RECOVERY_SECONDS and share_after >= MIN_SHARE,
