@@ -358,6 +358,7 @@ fn serve(flags: &ArgMatches) -> ExitCode {
         print_error(&error);
         return ExitCode::FAILURE;
     }
+    allocator::enlarge_cache();
     let ended = load_config(flags).and_then(|config| annulus::node::run(&config));
     ended.unwrap_or_else(|error| fail(&error))
 }

@@ -33,7 +33,7 @@ pub use reactors::OsReactors;
 
 // For the binary's allocator.
 #[doc(hidden)]
-pub use platform::remap;
+pub use {platform::remap, pool::repeat_in_background};
 
 // Released names of renamed items.
 #[doc(hidden)]

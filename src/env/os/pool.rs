@@ -287,6 +287,20 @@ fn wait(woken: &AtomicBool, limit: Option<Duration>) {
     }
 }
 
+/// Calls `job` after each `period`, on a thread that ends only with the process.
+///
+/// # Errors
+/// The thread could not be started.
+pub fn repeat_in_background(name: &str, period: std::time::Duration, job: fn()) -> std::io::Result<()> {
+    let repeat = move || {
+        loop {
+            std::thread::park_timeout(period);
+            job();
+        }
+    };
+    std::thread::Builder::new().name(name.to_owned()).spawn(repeat).map(drop)
+}
+
 #[cfg(test)]
 mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
