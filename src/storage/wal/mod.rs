@@ -121,6 +121,8 @@ struct Files {
     newest: u64,
     prepared: VecDeque<Arc<WalSegment>>,
     existing: BTreeMap<u64, PathBuf>,
+    /// The written position and the number of fsyncs at the last preallocation.
+    last_preallocation: (u64, u64),
 }
 
 impl Wal {
@@ -165,7 +167,12 @@ impl Wal {
                 unsynced: Vec::new(),
                 unwritten: None,
             }),
-            files: Mutex::new(Files { newest: generation, prepared: VecDeque::new(), existing }),
+            files: Mutex::new(Files {
+                newest: generation,
+                prepared: VecDeque::new(),
+                existing,
+                last_preallocation: (end, 0),
+            }),
             syncing: Mutex::new(()),
         })
     }
@@ -500,10 +507,19 @@ impl Wal {
         let from = segment.reserved();
         match (segment.reserve(bytes)?, self.preallocation) {
             (Reserved::All, Preallocation::Reserved) => Ok(()),
+            // Zeros save a fixed time per fsync, but double its bytes and keep the flush thread from flushing.
+            (Reserved::All, Preallocation::ZeroFilled) if self.take_bytes_per_sync() > FILL_BYTES as u64 => Ok(()),
             (Reserved::All, Preallocation::ZeroFilled) => self.zero_fill(segment, from..bytes, |_| {}),
             // Without preallocation, only written blocks have space.
             (Reserved::Nothing, _) => self.zero_fill(segment, from..bytes, |end| segment.set_reserved(end)),
         }
+    }
+
+    /// The average size of the commits since the last call.
+    fn take_bytes_per_sync(&self) -> u64 {
+        let now = (self.written(), self.syncs().count());
+        let before = std::mem::replace(&mut self.files.lock().last_preallocation, now);
+        now.0.saturating_sub(before.0) / now.1.saturating_sub(before.1).max(1)
     }
 
     /// Zero-fills the part of `range` that has no frames yet, and reports progress to `done`. A commit waits for at
@@ -623,6 +639,21 @@ mod tests {
         machine.disk.heal();
         assert!(wal.sync().is_err());
         assert_eq!(wal.synced(), 0);
+    }
+
+    #[test]
+    fn space_is_zero_filled_only_for_small_commits() {
+        for (commits, bytes, is_filled) in [(100, 10 << 10, true), (1, 1000 << 10, false)] {
+            let machine = SimMachine::new(5);
+            let wal = log_on(&machine, Durability::Sync);
+            wal.make_space().expect("a sound disk");
+            for _ in 0..commits {
+                append(&wal, bytes);
+                wal.sync().expect("a sound disk");
+            }
+            machine.disk.fail_where(|call| is_sync(call).then_some(Fault::Io));
+            assert_eq!(wal.make_space().is_err(), is_filled, "{commits} commits");
+        }
     }
 
     #[test]
