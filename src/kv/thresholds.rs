@@ -67,6 +67,8 @@ thresholds! {
     BatchCommands: 1, 1024;
     /// The bytes of requests in such a batch.
     BatchBytes: 32, 256 << 10;
+    /// A batch whose writes have this many bytes is paced by flushes and compaction.
+    BulkBytes: 32, 64 << 10;
     /// A run of pipelined commands takes no further unit once it names this many keys.
     RunKeys: 1, 4096;
     /// The commands of different connections that are forwarded together.

@@ -1,14 +1,43 @@
-//! Delays the replies to writes while eviction or another replica is behind.
+//! Delays the replies to writes while eviction, the store or another replica is behind.
 
 use std::time::Duration;
 
-use annulus_kv::coordinator::Coordinator;
-use tokio::time::Instant;
+use annulus_kv::coordinator::{Batch, Coordinator, Reservation};
+use tokio::time::{Instant, sleep};
 
-/// The longest that a batch of a client's writes waits for either.
+/// The longest that a batch of a client's writes waits for eviction or a replica, or for a store that makes no progress.
 const MAX_CLIENT_DELAY: Duration = Duration::from_secs(1);
 /// The longest that forwarded writes wait for eviction.
 const MAX_FORWARDED_DELAY: Duration = Duration::from_millis(200);
+const PACE_POLL: Duration = Duration::from_millis(2);
+
+/// A bulk write whose reply waits for flushes and compaction. It keeps its turn, so that a crowd of such writes waits too.
+pub(super) struct PacedWrite {
+    goal: u64,
+    _turn: Option<Reservation>,
+}
+
+impl PacedWrite {
+    /// Returns `None` if the `batch`, which has written `bytes`, need not wait.
+    #[cold]
+    pub(super) fn begin(coordinator: &Coordinator, batch: &mut Batch, bytes: usize) -> Option<Box<PacedWrite>> {
+        let goal = coordinator.replica().engine().pace(bytes)?;
+        // Reads wait for their turn only for a limited time.
+        batch.release_read_memory();
+        Some(Box::new(PacedWrite { goal, _turn: batch.take_command_memory() }))
+    }
+
+    pub(super) async fn wait(&self, coordinator: &Coordinator) {
+        let engine = coordinator.replica().engine();
+        let (mut done, mut last_progress) = (engine.background_bytes(), Instant::now());
+        while engine.is_paced(self.goal) && last_progress.elapsed() < MAX_CLIENT_DELAY {
+            sleep(PACE_POLL).await;
+            if std::mem::replace(&mut done, engine.background_bytes()) < done {
+                last_progress = Instant::now();
+            }
+        }
+    }
+}
 
 #[inline]
 pub(super) fn is_needed(coordinator: &Coordinator) -> bool {

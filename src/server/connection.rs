@@ -26,7 +26,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::command::Services;
 use crate::server::backlog::Backlog;
-use crate::server::backpressure;
+use crate::server::backpressure::{self, PacedWrite};
 use crate::server::buffer_budget::{BufferAdmission, BufferBudget, BufferShare};
 use crate::server::buffer_pool::{BufferPool, BufferSet, READ_BYTES};
 use crate::server::forward::ForwardBatcher;
@@ -257,8 +257,13 @@ impl Connection {
                 }
                 let coordinator = &self.reactor.services.coordinator;
                 let is_throttled = backpressure::is_needed(coordinator) && work.batch.writes();
+                let paced =
+                    executed.bulk_bytes.and_then(|bytes| PacedWrite::begin(coordinator, &mut work.batch, bytes));
                 work = self.await_durable(work, executed).await?;
                 // Only the replies wait. The batch's messages and keyspace events have been published.
+                if let Some(paced) = paced {
+                    Box::pin(paced.wait(&self.reactor.services.coordinator)).await;
+                }
                 if is_throttled {
                     Box::pin(backpressure::delay_client(&self.reactor.services.coordinator)).await;
                 }

@@ -81,6 +81,11 @@ impl Flush {
         Ok(JobProgress::Again)
     }
 
+    /// The memory of the entries that it has written.
+    pub(crate) fn memory_bytes(&self) -> u64 {
+        self.memory_bytes
+    }
+
     fn finish(&mut self) -> Result<JobProgress, Error> {
         let Some(writer) = self.writer.take() else { return Ok(JobProgress::Done) };
         let placed = |info| PlacedTable { level: 0, run: self.run, info };

@@ -5,6 +5,7 @@
 //! While the node is crowded, a pipeline goes on in short batches, and if those have no room either, in batches that need no
 //! reservation. Only a command or a `MULTI` block that is larger than such a batch waits.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use annulus_base::types::Span;
@@ -12,7 +13,7 @@ use annulus_kv::coordinator::{FREE_BYTES, MemoryUse};
 use annulus_kv::thresholds::Threshold;
 use tokio::time::Instant;
 
-use crate::command::CommandFlags;
+use crate::command::{CommandFlags, ResolvedCommand};
 use crate::server::buffer_pool::BufferSet;
 use crate::server::connection::{Connection, ConnectionClosed};
 use crate::server::pipeline::Gathered;
@@ -108,6 +109,35 @@ impl Connection {
             let bytes = bytes.min(memory.limit() / LARGEST_BATCH_DIVISOR);
             let bytes = (bytes + value_bytes).min(memory.limit() / LARGEST_VALUES_DIVISOR);
             work.batch.reserve_for_commands(memory, purpose, bytes);
+        }
+    }
+
+    /// The size of the gathered requests, if they are large and may write.
+    #[inline]
+    pub(super) fn bulk_bytes(&self, work: &BufferSet, gathered: &Gathered) -> Option<usize> {
+        let is_possible = work.input.len() >= Threshold::BulkBytes.get() || self.session.queue.is_some();
+        let bytes = if is_possible { self.written_bytes(work, gathered) } else { 0 };
+        (bytes >= Threshold::BulkBytes.get()).then_some(bytes)
+    }
+
+    fn written_bytes(&self, work: &BufferSet, gathered: &Gathered) -> usize {
+        let of_request = |resolved: ResolvedCommand, spans: &Range<usize>| {
+            let flags = resolved.command.flags;
+            if flags.has(CommandFlags::RUNS_QUEUE) {
+                self.session.queue.as_ref().map_or(0, CommandQueue::used_bytes)
+            } else if flags.has(CommandFlags::WRITE) || flags.has(CommandFlags::RUNS_SCRIPT) {
+                work.spans[spans.clone()].iter().map(|span| span.len as usize).sum()
+            } else {
+                0
+            }
+        };
+        match gathered {
+            Gathered::Nothing | Gathered::Held | Gathered::Wait(..) => 0,
+            Gathered::Batch => {
+                work.entries.iter().filter_map(|it| Some(of_request(it.step.command()?, &it.spans))).sum()
+            }
+            Gathered::Atomic(resolved, spans) => of_request(*resolved, spans),
+            Gathered::Run(run) => run.requests.iter().map(|it| of_request(it.resolved, &it.spans)).sum(),
         }
     }
 

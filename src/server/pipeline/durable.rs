@@ -32,6 +32,8 @@ pub(crate) struct ExecutedBatch {
     pub(crate) finished_at: Duration,
     /// Average time per command, excluding slow commands.
     pub(crate) share_ns: u64,
+    /// The size of its requests, if they are large and may write.
+    pub(crate) bulk_bytes: Option<usize>,
 }
 
 /// The WAL position that must be durable before replies are sent.

@@ -132,6 +132,7 @@ impl Connection {
         let gathered =
             if self.begin_execution() { self.gather_during_pause(work) } else { self.gather(work, room.max_commands) };
         self.reserve_for_commands(work, &gathered, room);
+        let bulk_bytes = self.bulk_bytes(work, &gathered);
         if was_stalled && writes(&gathered, work) && self.is_closed(work).await {
             return Err(ConnectionClosed);
         }
@@ -179,7 +180,7 @@ impl Connection {
         if work.scanned.is_empty() {
             self.drop_consumed(work);
         }
-        Ok(Some(ExecutedBatch { finished_at: at, share_ns: laps.share_ns() }))
+        Ok(Some(ExecutedBatch { finished_at: at, share_ns: laps.share_ns(), bulk_bytes }))
     }
 
     /// Whether the input is one short request, such as PING, whose reply is short too.

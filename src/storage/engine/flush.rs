@@ -156,7 +156,10 @@ impl EngineShared {
         }
         let Some((finished, flush)) = flusher.current.as_mut() else { return Ok(JobProgress::Done) };
         let finished = *finished;
-        match flush.step() {
+        let before = flush.memory_bytes();
+        let step = flush.step();
+        self.background.add(flush.memory_bytes() - before);
+        match step {
             Ok(JobProgress::Again) => {}
             Ok(JobProgress::Done) => {
                 flusher.current = None;
@@ -262,6 +265,7 @@ impl EngineShared {
                 Step::Again
             }
             PartStep::Merged(bytes) => {
+                self.background.add(bytes);
                 let runs = self.tables.borrow_view().level0_runs();
                 let is_pacing = self.wal.with_buffer(|buffer| {
                     let excess_runs = self.excess_runs(runs, buffer.frozen());
@@ -286,6 +290,7 @@ impl EngineShared {
         let step = compactor.step();
         let is_full = matches!(step, Err(Error::Full { .. }));
         let (runs, is_working) = (self.tables.borrow_view().level0_runs(), matches!(step, Ok(JobProgress::Again)));
+        self.background.add(if is_working && !compactor.is_waiting() { compactor.step_bytes() } else { 0 });
         let is_pacing = self.wal.with_buffer(|buffer| {
             buffer.stall_causes().compaction_full = is_full;
             let excess_runs = self.excess_runs(runs, buffer.frozen());

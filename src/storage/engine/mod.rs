@@ -24,6 +24,7 @@ mod idle_flush;
 mod live_bytes;
 mod look_ahead;
 mod open;
+mod pacing;
 mod range_hash;
 mod range_view;
 mod read;
@@ -129,6 +130,7 @@ pub(crate) struct EngineShared {
     pub(crate) staged_bytes: Arc<AtomicUsize>,
     stalls: AtomicU64,
     slow_downs: AtomicU64,
+    background: pacing::BackgroundWork,
     due: DueIndex,
     // Guarded.
     shards: Box<[PaddedShard]>,

@@ -89,6 +89,7 @@ impl Engine {
             staged_bytes: Arc::default(),
             stalls: AtomicU64::new(0),
             slow_downs: AtomicU64::new(0),
+            background: Default::default(),
             due: DueIndex::default(),
             shards: memory.shards.into_iter().map(|shard| PaddedShard(Mutex::new(shard))).collect(),
             hook: RwLock::new(None),

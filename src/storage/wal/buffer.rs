@@ -21,6 +21,10 @@ use crate::types::ScanRange;
 use crate::wal::format::{FRAME_HEADER, MARKER, put_drop, put_record};
 use crate::wal::throttle::{WriteBudget, WriteDebt};
 
+/// The backlog at which bulk writes are slower than a [`WriteBudget`] allows, so that they leave some of it to small ones.
+const PACED_BACKLOG: u64 = 4;
+const DEBT_PER_BACKLOG: u64 = 32;
+
 /// Records of one generation that will be written as one frame.
 #[derive(Debug)]
 pub(crate) struct PendingFrame {
@@ -388,6 +392,13 @@ impl WalBuffer {
     pub(crate) fn debt(&self) -> WriteDebt {
         WriteDebt::from_backlog(self.frozen.len(), self.limits.frozen.div_ceil(2), self.limits.frozen)
             .max(self.stall_causes.tables_debt)
+    }
+
+    /// The frozen memtables, plus a few more while compaction is behind. Zero if they cannot be flushed, so that waiting is useless.
+    pub(crate) fn backlog(&self) -> u64 {
+        let StallCauses { background_full, poisoned, tables_debt, .. } = self.stall_causes;
+        let of_tables = if self.is_paced() { PACED_BACKLOG + u64::from(tables_debt.0) / DEBT_PER_BACKLOG } else { 0 };
+        if background_full || poisoned { 0 } else { self.frozen.len() as u64 + of_tables }
     }
 
     pub(crate) fn is_behind(&self) -> bool {

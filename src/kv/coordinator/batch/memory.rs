@@ -121,6 +121,11 @@ impl Batch {
         self.memory.release_read();
     }
 
+    /// Removes the reservation for the state of its commands.
+    pub fn take_command_memory(&mut self) -> Option<Reservation> {
+        self.memory.commands.take()
+    }
+
     /// Removes the reservations.
     #[inline]
     pub fn take_memory(&mut self) -> BatchMemory {
