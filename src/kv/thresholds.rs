@@ -67,8 +67,6 @@ thresholds! {
     BatchCommands: 1, 1024;
     /// The bytes of requests in such a batch.
     BatchBytes: 32, 256 << 10;
-    /// A batch whose writes have this many bytes is paced by flushes and compaction.
-    BulkBytes: 32, 64 << 10;
     /// A run of pipelined commands takes no further unit once it names this many keys.
     RunKeys: 1, 4096;
     /// The commands of different connections that are forwarded together.
@@ -183,6 +181,10 @@ thresholds! {
     DisputedKeys: 1, 256;
     /// The keys that the clean-up after a flush examines per page.
     FlushedKeys: 1, 1000;
+
+    // Backpressure.
+    /// A batch whose writes have this many bytes is paced by flushes and compaction.
+    BulkBytes: 32, 64 << 10;
 }
 
 impl Threshold {

@@ -291,14 +291,14 @@ fn wait(woken: &AtomicBool, limit: Option<Duration>) {
 ///
 /// # Errors
 /// The thread could not be started.
-pub fn repeat_in_background(name: &str, period: std::time::Duration, job: fn()) -> std::io::Result<()> {
+pub fn repeat_in_background(name: &str, period: Duration, job: fn()) -> io::Result<()> {
     let repeat = move || {
         loop {
             std::thread::park_timeout(period);
             job();
         }
     };
-    std::thread::Builder::new().name(name.to_owned()).spawn(repeat).map(drop)
+    Builder::new().name(name.to_owned()).spawn(repeat).map(drop)
 }
 
 #[cfg(test)]

@@ -84,7 +84,7 @@ use std::time::Duration;
 
 use annulus_base::types::{Database, Lsn};
 use annulus_env::Pool;
-use annulus_storage::Fetched;
+use annulus_storage::{Engine, Fetched};
 use parking_lot::Mutex;
 use tokio::sync::{RwLock, oneshot};
 
@@ -115,7 +115,7 @@ pub enum ExecMode {
     Receipt,
 }
 
-/// How long a stalled write waits for a memtable flush before it fails.
+/// How long a stalled write waits for flushes and compaction to make progress before it fails.
 const BUSY_LIMIT: Duration = Duration::from_secs(10);
 /// Pause before a stalled write is retried.
 const BUSY_PAUSE: Duration = Duration::from_millis(2);
@@ -231,6 +231,7 @@ impl Coordinator {
             drop(self.long_commands.read().await);
             return Ok(());
         }
+        stall_timer.reset_on_progress(self.replica.engine());
         stall_timer.wait().await.map_err(|failure| self.attribute_stall(failure))
     }
 
@@ -318,6 +319,7 @@ enum WaitReason {
 struct StallTimer {
     waited: Duration,
     operation: usize,
+    background_bytes: u64,
     /// Makes flow control wait for the operation.
     stalled_write: Option<Arc<()>>,
 }
@@ -327,6 +329,14 @@ impl StallTimer {
     fn reset_for(&mut self, operation: usize) {
         if self.operation != operation {
             *self = StallTimer { operation, ..StallTimer::default() };
+        }
+    }
+
+    /// Restarts the timer if the store is stalled, and its background work has advanced.
+    fn reset_on_progress(&mut self, engine: &Engine) {
+        let done = engine.background_bytes();
+        if std::mem::replace(&mut self.background_bytes, done) < done && engine.is_stalled() {
+            self.waited = Duration::ZERO;
         }
     }
 

@@ -31,6 +31,8 @@ use crate::wire::{
 
 /// Maximum number of requests passed to the service at once for prefetching.
 const PREFETCH_REQUESTS: usize = 32;
+/// Older progress of a stall is not reported, because the peer takes it for present.
+const MAX_PROGRESS_AGE: Duration = Duration::from_millis(500);
 
 /// A connection on which a peer sends requests.
 pub(super) struct InboundLink<'a> {
@@ -65,6 +67,7 @@ pub(super) struct InboundLink<'a> {
 struct Serving<'a> {
     kind: MessageKind,
     request: u64,
+    arrived_at: Instant,
     deadline: Instant,
     permit: Permit,
     future: ResponseFuture<'a>,
@@ -149,7 +152,7 @@ impl<'a> InboundLink<'a> {
             let has_stopped_reading = !self.may_read();
             self.queue_finished(context);
             if self.last_received >= self.overdue_until + INTERVAL {
-                self.report_overdue();
+                self.report_progress();
             }
             if let Err(error) = self.send(context) {
                 return Poll::Ready(error.into());
@@ -248,17 +251,24 @@ impl<'a> InboundLink<'a> {
         put_frame(&mut self.output, &header, &[]);
     }
 
-    /// Reports the requests that have been here for their whole timeout. Only writes and urgent ones are timed by progress. No timer is needed,
-    /// because a connection on which nothing arrives soon has no transfer either.
-    fn report_overdue(&mut self) {
+    /// Reports the progress of a write stall, and the requests that have been here for their whole timeout without any. Only writes and
+    /// urgent ones are timed by progress. No timer is needed, because a peer that awaits responses sends pings.
+    fn report_progress(&mut self) {
         let since = std::mem::replace(&mut self.overdue_until, self.last_received);
+        let stall = self.service.stall_progress().filter(|_| !self.serving.is_empty());
+        if stall.is_some_and(|progress| progress > since && progress.elapsed() < MAX_PROGRESS_AGE) {
+            self.put_pong(PROGRESS_ID, Epoch(0), Time::ZERO);
+        }
+        let extend = |arrived_at: Instant, deadline: Instant| {
+            deadline + stall.map_or(Duration::ZERO, |progress| progress.saturating_duration_since(arrived_at))
+        };
         let is_reported = |kind, class| kind == MessageKind::Write || class == RequestClass::Urgent;
         let running = self.serving.iter().filter(|it| is_reported(it.kind, it.permit.class));
         let classes = [RequestClass::Replica, RequestClass::Shared, RequestClass::Urgent];
         let waiting = classes.into_iter().flat_map(|class| self.admission.waiting(class));
         let waiting = waiting.filter(|it| is_reported(it.frame.header.kind, it.class));
-        let waiting = waiting.map(|it| (it.frame.header.request, it.deadline()));
-        let requests = running.map(|it| (it.request, it.deadline)).chain(waiting);
+        let waiting = waiting.map(|it| (it.frame.header.request, extend(it.time, it.deadline())));
+        let requests = running.map(|it| (it.request, extend(it.arrived_at, it.deadline))).chain(waiting);
         let overdue =
             Vec::from_iter(requests.filter(|(_, deadline)| since < *deadline && *deadline <= self.overdue_until));
         for (request, _) in overdue {
@@ -277,7 +287,7 @@ impl<'a> InboundLink<'a> {
     fn start_request(&mut self, arrival: Arrival, context: &mut Context<'_>) {
         let deadline = arrival.deadline();
         let queued = self.admission.active_time().saturating_sub(arrival.active_time);
-        let Arrival { frame, class, .. } = arrival;
+        let Arrival { frame, class, time: arrived_at, .. } = arrival;
         let FrameHeader { kind, request, .. } = frame.header;
         let bytes = frame.body.len();
         let mut future = self.service.serve(IncomingRequest { from: self.from, deadline, queued, frame });
@@ -288,7 +298,7 @@ impl<'a> InboundLink<'a> {
             return self.queue_response(kind, request, response);
         }
         let permit = self.admission.acquire(class, bytes);
-        self.serving.push(Serving { kind, request, deadline, permit, future });
+        self.serving.push(Serving { kind, request, arrived_at, deadline, permit, future });
     }
 
     /// Queues the responses that are ready.

@@ -2,6 +2,7 @@
 //!
 //! A node sees that itself for responses. For requests, the receiver reports it with a pong that no ping has asked for.
 //! It also reports the requests that it has had for their whole timeout, because no transfer explains those.
+//! A write stall whose flushes make progress is reported like a transfer.
 
 use std::time::Duration;
 

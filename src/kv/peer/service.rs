@@ -80,6 +80,11 @@ pub trait PeerService {
         RequestClass::Replica
     }
 
+    /// When this node's store last made progress during a write stall. Requests that are timed by progress count from then.
+    fn stall_progress(&self) -> Option<Instant> {
+        None
+    }
+
     /// Executes one request. A connection's requests of one class start in order, and run concurrently.
     fn serve(&self, request: IncomingRequest) -> ResponseFuture<'_>;
 }

@@ -175,6 +175,10 @@ impl PeerService for BalancedService {
         self.local.classify(request)
     }
 
+    fn stall_progress(&self) -> Option<tokio::time::Instant> {
+        self.local.stall_progress()
+    }
+
     fn serve(&self, request: IncomingRequest) -> ResponseFuture<'_> {
         if self.is_passing_on.get()
             && MemberService::movable_work(&request.frame) > 0

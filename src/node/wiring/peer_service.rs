@@ -27,6 +27,7 @@ use annulus_kv::wire::topic::{self, Access};
 use annulus_kv::wire::{Frame, MessageKind, PeerMessage, PeerRequest as Asked, Refusal, RefusalReason, RefusedFrame};
 use annulus_model::causality::Time;
 use annulus_model::paxos::Decided;
+use tokio::time::Instant;
 
 use crate::command::{ClusterPause, Services, answer_feed_request, encode_piece};
 use crate::node::rejoin;
@@ -68,6 +69,10 @@ impl PeerService for NodeService {
 
     fn classify(&self, request: &Frame) -> RequestClass {
         MemberService::classify(request)
+    }
+
+    fn stall_progress(&self) -> Option<Instant> {
+        self.services.coordinator.cluster()?.stall_progress()
     }
 
     fn serve(&self, request: IncomingRequest) -> ResponseFuture<'_> {

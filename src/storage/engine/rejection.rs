@@ -38,6 +38,12 @@ impl Engine {
         self.shared.wal.admission() == Admission::Stalled
     }
 
+    /// The total time for which writes have been stalled.
+    #[must_use]
+    pub fn stalled_time(&self) -> Duration {
+        self.shared.wal.stalled().time
+    }
+
     /// Whether writes are delayed or paced, because flushes or compaction are behind.
     #[must_use]
     pub fn is_behind(&self) -> bool {

@@ -45,8 +45,8 @@ impl CommandProgress {
             if let Ok(result) = timeout_at(deadline(), &mut work).await {
                 return Some(result);
             }
-            // Its writes may be waiting for a transfer, and time out by themselves.
-            if let Some(progress) = last_transfer(cluster).filter(|_| !cluster.has_bad_disk(cluster.me())) {
+            // Its writes may be waiting for a transfer or a stall, and time out by themselves.
+            if let Some(progress) = cluster.last_progress() {
                 self.record(progress);
             }
             if Instant::now() >= deadline() {
@@ -54,11 +54,4 @@ impl CommandProgress {
             }
         }
     }
-}
-
-/// When a transfer to or from any member last made progress.
-fn last_transfer(cluster: &Cluster) -> Option<Instant> {
-    let view = cluster.view();
-    let paces = view.topology.members().iter().filter_map(|member| cluster.members().pace_if_reachable(member.number));
-    Instant::now().checked_sub(paces.filter_map(|pace| pace.since_progress).min()?)
 }

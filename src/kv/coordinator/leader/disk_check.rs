@@ -2,6 +2,8 @@
 //!
 //! Time is counted in checks, about ten a second, so that a pause of the whole process does not count against the disk.
 
+use std::time::Duration;
+
 use annulus_base::types::Lsn;
 use annulus_storage::{Durability, Error};
 use serde::{Deserialize, Serialize};
@@ -58,6 +60,9 @@ pub(super) struct DiskCheck {
     good_checks: u32,
     /// For how many more checks the store counts as behind. Under load it falls behind again sooner than gossip spreads.
     behind_checks: u32,
+    /// The store's totals at the last check.
+    stalled_time: Duration,
+    background_bytes: u64,
 }
 
 impl DiskCheck {
@@ -75,6 +80,13 @@ impl DiskCheck {
         }
         self.behind_checks = if engine.is_behind() { RECOVERY_CHECKS } else { self.behind_checks.saturating_sub(1) };
         self.record(write_refusal(replica), is_waiting)
+    }
+
+    /// For how long writes have been stalled since the last call, or zero if flushes and compaction have made no progress.
+    pub(super) fn take_stall_with_progress(&mut self, replica: &Replica) -> Duration {
+        let (time, bytes) = (replica.engine().stalled_time(), replica.engine().background_bytes());
+        let stalled = time.saturating_sub(std::mem::replace(&mut self.stalled_time, time));
+        if std::mem::replace(&mut self.background_bytes, bytes) < bytes { stalled } else { Duration::ZERO }
     }
 
     pub(super) fn was_recently_behind(&self) -> bool {

@@ -7,6 +7,9 @@
 //! holds back its replies to writes until the replica has worked off its queue. Replicas that hang, or are in another
 //! data centre, are not awaited; they get hints.
 //!
+//! Writes that are stalled nevertheless do not time out while flushes or compaction make progress. A node reports that progress to
+//! its peers like that of a transfer (`peer/progress.rs`).
+//!
 //! Invariant: only replies wait, with no lock held, so no command's outcome depends on this.
 
 use std::collections::BTreeMap;
@@ -17,7 +20,7 @@ use std::time::Duration;
 use annulus_base::types::NodeNumber;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::coordinator::cluster::{Cluster, ClusterStats};
 use crate::coordinator::leader::LeaderRequest;
@@ -25,6 +28,9 @@ use crate::coordinator::leader::in_flight::InFlightWork;
 use crate::coordinator::{Coordinator, StallTimer};
 use crate::replica::Failure;
 use crate::thresholds::Threshold;
+
+/// A stall makes a disk count as slow for about this long after its end.
+const STALL_AFTERMATH: Duration = Duration::from_secs(11);
 
 /// How many of the bytes sent to a replica it has worked off. Locked while it is being asked.
 type Window = Arc<tokio::sync::Mutex<u64>>;
@@ -36,6 +42,7 @@ pub(super) struct FlowControl {
     windows: Mutex<BTreeMap<NodeNumber, Window>>,
     /// The writes that wait for this node's store.
     stalled_writes: InFlightWork,
+    stall_progress: Mutex<Option<Instant>>,
 }
 
 impl Cluster {
@@ -51,6 +58,29 @@ impl Cluster {
         let mut windows = self.flow_control().windows.lock();
         *windows = awaited.map(|node| (node, windows.remove(&node).unwrap_or_default())).collect();
         self.flow_control().is_active.store(!windows.is_empty(), Ordering::Relaxed);
+    }
+
+    pub(super) fn record_stall_progress(&self, now: Instant) {
+        *self.flow_control().stall_progress.lock() = Some(now);
+    }
+
+    /// When flushes or compaction last made progress while writes were stalled.
+    #[must_use]
+    pub fn stall_progress(&self) -> Option<Instant> {
+        *self.flow_control().stall_progress.lock()
+    }
+
+    /// Whether this node's disk is bad for another reason than a stall that makes progress.
+    pub(in crate::coordinator) fn may_have_hung_disk(&self) -> bool {
+        self.has_bad_disk(self.me()) && self.stall_progress().is_none_or(|last| last.elapsed() > STALL_AFTERMATH)
+    }
+
+    /// When a transfer to or from any member, or a stall on any, last made progress that this node can use.
+    pub(in crate::coordinator) fn last_progress(&self) -> Option<Instant> {
+        let view = self.view();
+        let paces = view.topology.members().iter().filter_map(|member| self.members().pace_if_reachable(member.number));
+        let of_peers = paces.filter_map(|pace| pace.since_progress).min().and_then(|it| Instant::now().checked_sub(it));
+        of_peers.max(self.stall_progress()).filter(|_| !self.may_have_hung_disk())
     }
 
     /// Waits for the writes that are stalled here now.
@@ -100,6 +130,7 @@ impl Coordinator {
     /// Pauses before a write that the store has not admitted is retried. It counts as stalled until `timer` is dropped.
     pub(in crate::coordinator) async fn await_admission(&self, timer: &mut StallTimer) -> Result<(), Failure> {
         self.track_if_stalled(&mut timer.stalled_write);
+        timer.reset_on_progress(self.replica.engine());
         timer.wait().await
     }
 }

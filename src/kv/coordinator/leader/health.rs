@@ -20,7 +20,7 @@ use arc_swap::ArcSwap;
 use futures_util::future::{BoxFuture, join};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::coordinator::Coordinator;
 use crate::coordinator::cluster::{Cluster, NodeOrder};
@@ -292,6 +292,9 @@ impl Coordinator {
             for _ in 0..members.div_ceil(SMALL_CLUSTER_MEMBERS).clamp(1, MAX_READ_TICKS) {
                 sleep(TICK).await;
                 let disk = check.run(&self.replica, cluster.leader_state().is_promising.load(Ordering::Acquire));
+                if check.take_stall_with_progress(&self.replica) >= TICK / 2 {
+                    cluster.record_stall_progress(Instant::now());
+                }
                 cluster.update_own_report(|report| {
                     let refusal = cluster.leader_state().health.refusal.lock().take();
                     report.disk = refusal.map_or(disk, |state| check.record_refusal(state));

@@ -24,7 +24,7 @@ use crate::coordinator::large_copy::pause_after_keys;
 use crate::coordinator::leader::OwnedKey;
 use crate::coordinator::locking::completions::{AttemptId, Completion};
 use crate::coordinator::locking::delivery::LoggedRecord;
-use crate::coordinator::locking::executor::{Executor, ExecutorTask, RESEND_PAUSE, is_away};
+use crate::coordinator::locking::executor::{BatchStage, Executor, ExecutorTask, RESEND_PAUSE, is_away};
 use crate::coordinator::locking::locker::{BatchKeys, StringNeed};
 use crate::coordinator::locking::log::Section;
 use crate::coordinator::locking::message::Blob;
@@ -189,13 +189,10 @@ fn seal(replica: &Replica, mut overlay: Overlay) -> Result<(Vec<LoggedRecord>, B
 }
 
 impl ExecutorTask {
-    pub(super) async fn run_batch(&mut self) {
-        let Some(ballot) = self.state.term.as_ref().map(|term| term.ballot) else { return };
-        self.state.counter += 1;
-        let (sequence, log) = (Sequence { ballot, number: self.state.counter }, self.executor.log);
-        let mut overlay = Overlay::new(ballot);
+    fn open_batch(&self, sequence: Sequence) -> Arc<OpenBatch> {
+        let mut overlay = Overlay::new(sequence.ballot);
         overlay.may_commit_omitted = self.cluster.level() >= ProtocolLevel::OMITTED_STRINGS;
-        let batch = Arc::new(OpenBatch {
+        Arc::new(OpenBatch {
             executor: Arc::clone(&self.executor),
             sequence,
             overlay: Arc::new(overlay.into()),
@@ -207,12 +204,20 @@ impl ExecutorTask {
             tickets: 0.into(),
             outcome: SetOnce::new(),
             decision: OnceCell::new(),
-        });
+        })
+    }
+
+    pub(super) async fn run_batch(&mut self) {
+        let Some(ballot) = self.state.term.as_ref().map(|term| term.ballot) else { return };
+        self.state.counter += 1;
+        let (sequence, log) = (Sequence { ballot, number: self.state.counter }, self.executor.log);
+        let batch = self.open_batch(sequence);
         let epoch = self.cluster.view().topology.epoch();
         // A leader that steps down waits briefly for this guard.
         let batch_guard = self.cluster.batch_guard();
         let mut keys = BatchKeys::new(sequence);
         self.coordinator.replica.locks().set_executing(log, Some(sequence));
+        *self.executor.stage.lock() = Some(BatchStage::Open(sequence));
         self.run_rounds(&batch, &mut keys).await;
         if batch.overlay.lock().await.finished > 0 {
             self.await_planned_time(&keys).await;
@@ -225,7 +230,9 @@ impl ExecutorTask {
             self.state.dirty.extend(&keys.asked);
             self.release();
         }
+        *self.executor.stage.lock() = Some(BatchStage::Committing);
         let mut outcome = self.commit(&batch).await;
+        *self.executor.stage.lock() = None;
         self.coordinator.replica.locks().set_executing(log, None);
         drop(batch_guard);
         if let Some(term) = self.state.term.as_mut().filter(|term| term.checked_epoch != Some(epoch)) {

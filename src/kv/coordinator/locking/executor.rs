@@ -41,6 +41,15 @@ pub(super) struct Executor {
     /// Whether transactions are running or a large batch is being locked, committed or delivered. Queued transactions do not time out then.
     pub(super) is_running_turns: AtomicBool,
     pub(super) last_turn: Mutex<Option<LastTurn>>,
+    pub(super) stage: Mutex<Option<BatchStage>>,
+}
+
+/// How far the executor's current batch has got.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum BatchStage {
+    /// Nothing of this batch has been sent to the log.
+    Open(Sequence),
+    Committing,
 }
 
 #[derive(Default)]
@@ -121,7 +130,17 @@ impl Executor {
             wake: Notify::new(),
             is_running_turns: false.into(),
             last_turn: Mutex::default(),
+            stage: Mutex::default(),
         })
+    }
+
+    /// Whether the transactions that wait for it should not time out. A commit may be waiting for a transfer or a stall, and fails
+    /// by itself once that makes no progress.
+    pub(super) fn is_working(&self, cluster: &Cluster) -> bool {
+        let is_committing = || *self.stage.lock() == Some(BatchStage::Committing);
+        self.is_running_turns.load(Ordering::Relaxed)
+            || is_committing()
+                && cluster.last_progress().is_some_and(|last| last.elapsed() < cluster.options().timeout / 2)
     }
 
     /// Adds work to the queue, and starts the task unless it is running.
@@ -195,7 +214,7 @@ impl Coordinator {
         });
         match timeout(cluster.options().timeout * 3 / 4, receiver).await {
             Ok(Ok(lookup)) => Ok(lookup),
-            Err(_) if executor.is_running_turns.load(Ordering::Relaxed) => Ok(Lookup::Pending),
+            Err(_) if executor.is_working(cluster) => Ok(Lookup::Pending),
             _ => Err(Failure::Deposed),
         }
     }

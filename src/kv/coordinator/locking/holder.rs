@@ -93,10 +93,11 @@ impl Coordinator {
         let Some(executor) = cluster.executors().get(log) else { return HolderReport::default() };
         let is_running = executor.is_running_turns.load(Ordering::Relaxed);
         let overdue = self.overdue_script().filter(|_| is_running);
-        let has_good_disk = !cluster.has_bad_disk(cluster.me());
+        let has_good_disk = !cluster.may_have_hung_disk();
         let last = executor.last_turn.lock();
         // It may still be locking its keys, or be a recovered batch whose records are being delivered.
-        let is_working = is_running && has_good_disk && last.as_ref().is_none_or(|last| last.batch <= batch);
+        let is_working =
+            executor.is_working(cluster) && has_good_disk && last.as_ref().is_none_or(|last| last.batch <= batch);
         let text = last.as_ref().filter(|last| last.batch == batch).map(|last| last.describe(cluster));
         HolderReport {
             holder: text.map(|text| LockHolder { text, overdue }),
@@ -159,7 +160,7 @@ impl HolderReport {
 }
 
 impl Coordinator {
-    /// Describes the oldest of the locks on this node, and says when a batch or a catch-up has last made progress on the keys.
+    /// Describes the oldest of the locks on this node, and says when a batch, a catch-up or a write stall has last made progress for the keys.
     pub(super) fn local_holder(&self, cluster: &Cluster, query: &HolderQuery) -> HolderReport {
         let locks = self.replica.locks();
         let mut blockers: Blockers = match &query.cells {
@@ -179,6 +180,7 @@ impl Coordinator {
             None => locks.last_release(None, query.own_log),
         };
         let progress = blockers.iter().filter_map(|it| *it.progress.lock()).chain(other_work).max();
+        let progress = progress.max(cluster.stall_progress());
         HolderReport { holder, idle: progress.map(|progress| progress.elapsed()) }
     }
 

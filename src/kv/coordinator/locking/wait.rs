@@ -160,7 +160,7 @@ impl Coordinator {
 /// Records that the batch of `locks` makes progress, unless this node's disk may keep it from releasing them.
 fn record_progress(cluster: &Cluster, locks: &BatchLocks) {
     let is_long = locks.since.elapsed() >= cluster.options().timeout / LONG_BATCH_DIVISOR;
-    if is_long && !cluster.has_bad_disk(cluster.me()) {
+    if is_long && !cluster.may_have_hung_disk() {
         *locks.progress.lock() = Some(Instant::now());
     }
 }

@@ -686,6 +686,7 @@ impl<'a> SegmentRun<'a> {
                     return Err(failure);
                 }
                 Applied::Cold => self.fetch_cold_from(turn.index).await?,
+                Applied::Busy if self.leaves_stall_to_callers() => return Err(ALONE),
                 Applied::Busy => self.coordinator.await_admission(&mut stall_timer).await?,
             }
             if self.is_past_deadline() {

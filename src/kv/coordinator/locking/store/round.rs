@@ -1,13 +1,14 @@
 //! Sends a request to the nodes that store a log, and waits for a quorum. No timer runs out if a majority responds.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_base::types::{NodeNumber, PartitionId};
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::coordinator::cluster::ClusterStats;
 use crate::coordinator::locking::message::{Blob, NoAnswer, TxnRequest};
@@ -194,6 +195,17 @@ impl<'a> LogAccess<'a> {
         matches!(self.ask(node, &call).await?, StoreResponse::Done).then_some(())
     }
 
+    /// Returns `None` if a request timeout has passed, since `begun` or since a write stall last made progress.
+    async fn ask_locally(self, request: &StoreRequest, mut begun: Instant) -> Option<Result<StoreResponse, Failure>> {
+        let mut response = pin!(self.respond(request));
+        loop {
+            match timeout_at(begun + self.cluster.options().timeout, &mut response).await {
+                Ok(response) => return Some(response),
+                Err(_) => begun = self.cluster.stall_progress().filter(|progress| *progress > begun)?,
+            }
+        }
+    }
+
     /// Sends `call` to `node`, which may be this one, until it responds or one request timeout has passed without progress.
     pub(super) async fn ask(self, node: NodeNumber, call: &Call) -> Option<StoreResponse> {
         let mut begun = Instant::now();
@@ -201,7 +213,7 @@ impl<'a> LogAccess<'a> {
         loop {
             let limit = self.cluster.options().timeout.checked_sub(begun.elapsed())?;
             let response = if node == self.cluster.me() {
-                timeout(limit, self.respond(&call.request)).await.ok()?.ok()
+                self.ask_locally(&call.request, begun).await?.ok()
             } else if self.cluster.is_reachable(node) {
                 let (coordinator, cluster) = self.cluster.owned()?;
                 let epoch = coordinator.epoch();

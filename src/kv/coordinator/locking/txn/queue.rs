@@ -51,7 +51,7 @@ impl Coordinator {
                     // Under overload thousands wait here, and their checks must not take the time that the executor needs.
                     let pause = txn.begun.elapsed().min(cluster.options().timeout / 4).max(BUSY_POLL);
                     let answer = timeout_at(txn.deadline.min(Instant::now() + pause), receiver).await;
-                    if answer.is_err() && executor.is_running_turns.load(Ordering::Relaxed) {
+                    if answer.is_err() && executor.is_working(cluster) {
                         if let Some(kind) = self.overdue_script() {
                             return Err(Failure::ScriptBusy(kind).into());
                         }

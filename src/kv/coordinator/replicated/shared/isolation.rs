@@ -87,6 +87,13 @@ impl SegmentRun<'_> {
         }
     }
 
+    /// Whether a write stall has lasted for so long that the segment might time out. Only a single caller can start again.
+    pub(in crate::coordinator::replicated) fn leaves_stall_to_callers(&self) -> bool {
+        self.stops_at_lock
+            && self.batch.has_several_callers()
+            && self.begun.elapsed() >= self.cluster.options().timeout / 2
+    }
+
     /// Sends `locked` again, and waits for the locks this time.
     pub(in crate::coordinator::replicated) async fn finish_locked_writes(&mut self, mut locked: LockedWrites) {
         self.update_guard = locked.update_guard.take();
