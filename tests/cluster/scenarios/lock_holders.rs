@@ -29,7 +29,7 @@ fn commands_wait_for_a_transaction_that_makes_progress() {
         let (read_both, write_both) = (format!("MGET k {other}"), incr_both("k", &other));
         let by_slot = "CONSISTENCY ORDERING SLOT\nINCR k\nGET k\nINCR k";
         let mut waiting = Vec::new();
-        for command in ["GET k", "SET {k}plain 7", "INCR k", "DBSIZE", "KEYS k", &read_both, &write_both, by_slot] {
+        for command in ["GET k", "SET {k}plain 7", "INCR k", &read_both, &write_both, by_slot] {
             waiting.extend((0..nodes).map(|node| (command, node, cluster.send(node, command))));
         }
         cluster.world.advance(6 * SECOND);
@@ -43,6 +43,24 @@ fn commands_wait_for_a_transaction_that_makes_progress() {
         }
         assert_eq!(cluster.get(origin, "k"), Some((1 + 4 * nodes).to_string()));
         assert!((0..nodes).all(|node| coordinator_counter(&mut cluster, node, "timeouts") == 0));
+    }
+}
+
+#[test]
+fn listing_and_counting_keys_do_not_wait_for_a_running_script() {
+    for nodes in [3, 5] {
+        let (mut cluster, [executor, origin, _]) = found(nodes, 5531);
+        cluster.expect_ok(origin, "SET old 1");
+        cluster.world.machine(node_name(executor)).cpu().set_script_time(6500 * MS);
+        let script = cluster.send(origin, &format!("EVAL {LONG_SCRIPT} 1 k"));
+        cluster.world.advance(200 * MS);
+        for node in 0..nodes {
+            assert_eq!(cluster.ask(node, "DBSIZE"), ":1\r\n");
+            assert_eq!(cluster.ask(node, "KEYS *"), "*1\r\n$3\r\nold\r\n");
+        }
+        assert!(!script.is_finished());
+        assert_eq!(cluster.await_reply(&script).unwrap(), ":1\r\n");
+        assert!((0..nodes).all(|node| cluster.ask(node, "DBSIZE") == ":2\r\n"));
     }
 }
 
@@ -120,7 +138,7 @@ fn commands_time_out_and_name_the_script_once_no_progress_is_known() {
         cluster.world.advance(200 * MS);
 
         let read_both = format!("MGET secret {other}");
-        let waiting = ["GET secret", "SET secret 7", "DBSIZE", &read_both].map(|it| (it, cluster.send(origin, it)));
+        let waiting = ["GET secret", "SET secret 7", &read_both].map(|it| (it, cluster.send(origin, it)));
         cluster.world.advance(3 * SECOND);
         (0..nodes).filter(|node| *node != origin).for_each(|node| cluster.inject(Fault::Hold(origin, node)));
         let begun = cluster.world.elapsed();
@@ -151,7 +169,7 @@ fn commands_behind_an_overdue_script_get_busy_and_have_no_effect() {
 
         let (read_both, write_both) = (format!("MGET k {other}"), incr_both("k", &other));
         let mut waiting = Vec::new();
-        for command in ["GET k", "SET k 7", "INCR k", "DBSIZE", &read_both, &write_both] {
+        for command in ["GET k", "SET k 7", "INCR k", &read_both, &write_both] {
             waiting.extend((0..nodes).map(|node| (command, cluster.send(node, command))));
         }
         for (command, pending) in waiting {

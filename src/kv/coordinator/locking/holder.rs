@@ -19,7 +19,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use tokio::time::{Instant, timeout_at};
 
 use crate::coordinator::cluster::ClusterStats;
-use crate::coordinator::locking::executor::{Executor, is_away};
+use crate::coordinator::locking::executor::{BatchStage, Executor, is_away};
 use crate::coordinator::locking::message::{Blob, TxnRequest};
 use crate::coordinator::{Batch, Cluster, Coordinator};
 use crate::replica::{BatchLocks, Blockers, Failure, LockHolder, Replica, Sequence, Timeout, split_cause};
@@ -78,13 +78,16 @@ impl LastTurn {
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct HolderReport {
     pub(super) holder: Option<LockHolder>,
-    /// The time since it has last made progress, if it has. Release 0.3.0 neither sends nor reads this last field.
-    #[serde(deserialize_with = "none_if_absent")]
+    /// The time since it has last made progress, if it has. Release 0.3.0 neither sends nor reads the fields from here on.
+    #[serde(deserialize_with = "default_if_absent")]
     pub(super) idle: Option<Duration>,
+    /// Whether the executor has not begun to commit the batch that it was asked about.
+    #[serde(deserialize_with = "default_if_absent")]
+    pub(super) is_open: bool,
 }
 
-fn none_if_absent<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, D::Error> {
-    Ok(Option::deserialize(deserializer).unwrap_or_default())
+fn default_if_absent<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(deserializer: D) -> Result<T, D::Error> {
+    Ok(T::deserialize(deserializer).unwrap_or_default())
 }
 
 impl Coordinator {
@@ -102,6 +105,7 @@ impl Coordinator {
         HolderReport {
             holder: text.map(|text| LockHolder { text, overdue }),
             idle: is_working.then_some(Duration::ZERO),
+            is_open: *executor.stage.lock() == Some(BatchStage::Open(batch)),
         }
     }
 }
@@ -171,7 +175,7 @@ impl Coordinator {
         let holder = blockers.iter().min_by_key(|it| it.since).and_then(|oldest| describe_locks(cluster, oldest));
         let is_overdue = |it: &Arc<BatchLocks>| it.description.lock().as_ref().is_some_and(|it| it.overdue.is_some());
         if blockers.iter().any(is_overdue) {
-            return HolderReport { holder, idle: None };
+            return HolderReport { holder, ..HolderReport::default() };
         }
         let of_cell =
             |cell: &Blob| locks.last_release(Some(&cell.0), query.own_log).max(cluster.catch_up_progress(&cell.0));
@@ -181,7 +185,7 @@ impl Coordinator {
         };
         let progress = blockers.iter().filter_map(|it| *it.progress.lock()).chain(other_work).max();
         let progress = progress.max(cluster.stall_progress());
-        HolderReport { holder, idle: progress.map(|progress| progress.elapsed()) }
+        HolderReport { holder, idle: progress.map(|progress| progress.elapsed()), is_open: false }
     }
 
     /// Returns the first report that `is_wanted`, starting with this node's.
@@ -303,8 +307,8 @@ mod tests {
     fn report_is_compatible_with_the_previous_release() {
         let holder = Some(LockHolder { text: "a flush".into(), overdue: None });
         let old: HolderReport = postcard::from_bytes(&encode(&holder)).expect("a report");
-        assert!(old.holder.is_some() && old.idle.is_none());
-        let new = encode(&HolderReport { holder, idle: Some(Duration::from_millis(7)) });
+        assert!(old.holder.is_some() && old.idle.is_none() && !old.is_open);
+        let new = encode(&HolderReport { holder, idle: Some(Duration::from_millis(7)), is_open: true });
         assert_eq!(postcard::from_bytes::<HolderReport>(&new).expect("a report").idle, Some(Duration::from_millis(7)));
         assert!(postcard::from_bytes::<Option<LockHolder>>(&new).is_ok_and(|holder| holder.is_some()));
     }

@@ -73,7 +73,7 @@ impl Coordinator {
     /// Waits for the records of all transactions that may have been acknowledged, before keys are listed or counted.
     ///
     /// A batch that has locked whole databases is exempt, because it may be the one that lists the keys. It is
-    /// acknowledged only after its release.
+    /// acknowledged only after its release. So is one that its executor has not begun to commit since this call.
     pub(in crate::coordinator) async fn await_locked_keys(&self) -> Result<(), Failure> {
         self.await_key_locks(self.replica.locks().all()).await
     }
@@ -81,9 +81,10 @@ impl Coordinator {
     /// Like [`Coordinator::await_locked_keys`], for `blockers` only.
     pub(in crate::coordinator) async fn await_key_locks(&self, blockers: Blockers) -> Result<(), Failure> {
         let Some(cluster) = self.cluster() else { return Ok(()) };
-        let deadline = Instant::now() + cluster.options().timeout;
+        let begun = Instant::now();
         for locks in blockers.iter().filter(|locks| !locks.has_databases()) {
-            self.await_batch(locks, deadline, || locks.has_databases()).await?;
+            let is_exempt = || locks.has_databases() || *locks.uncommitted_at.lock() > Some(begun);
+            self.await_batch(locks, begun + cluster.options().timeout, is_exempt).await?;
         }
         Ok(())
     }
@@ -140,6 +141,7 @@ impl Coordinator {
         let locks = Arc::clone(locks);
         cluster.background().spawn(async move {
             let (target, request) = ((log, owned.options().timeout), TxnRequest::Resolve { log, node, batch });
+            let asked_at = Instant::now();
             let report = match coordinator.ask_leader::<HolderReport>(&owned, target, &request).await {
                 Some(answer) => answer.unwrap_or_default(),
                 None => {
@@ -147,6 +149,9 @@ impl Coordinator {
                     coordinator.describe_batch(&owned, log, batch)
                 }
             };
+            if report.is_open {
+                *locks.uncommitted_at.lock() = Some(asked_at);
+            }
             if report.idle.is_some() {
                 record_progress(&owned, &locks);
             }

@@ -117,6 +117,8 @@ pub(crate) struct BatchLocks {
     pub description: Mutex<Option<LockHolder>>,
     /// When the batch was last known to make progress. Set only if it is long.
     pub progress: Mutex<Option<Instant>>,
+    /// The latest time at which the batch is known to have had nothing in its log.
+    pub uncommitted_at: Mutex<Option<Instant>>,
     /// Cancelled when the locks are gone.
     pub released: CancellationToken,
     /// Whether a waiter is already asking the log's leader about these locks.
@@ -137,6 +139,7 @@ impl BatchLocks {
             since: Instant::now(),
             description: Mutex::default(),
             progress: Mutex::default(),
+            uncommitted_at: Mutex::default(),
             released,
             is_resolving,
             has_databases,
