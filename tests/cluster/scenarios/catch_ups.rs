@@ -1,13 +1,18 @@
 //! Replicas that have missed changes to a large collection catch up from the edit log or by a copy, while writes go on.
 
+use std::cell::OnceCell;
+use std::rc::Rc;
 use std::time::Duration;
+
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::scenarios::large_transfers::{Client, TYPES, for_key, is_error, run, step};
 use crate::scenarios::random_registers::env_number;
 use crate::scenarios::schedules::preference_list;
-use crate::sim::cluster::{Cluster, Overrides};
+use crate::sim::cluster::{Cluster, Overrides, PORT};
 use crate::sim::faults::{Fault, Rng, node_name, others};
 use crate::sim::machine::{CrashKind, PauseKind};
+use crate::sim::raw_replies;
 use crate::sim::trio::Trio;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -400,7 +405,41 @@ fn a_write_that_needs_all_replicas_does_not_hold_up_other_writes() {
     let mut clients = [Client::new(leader, "RPUSH {t} NEW")];
     run(&mut trio, &mut clients, 5 * SECOND);
     clients[0].assert_no_error();
-    assert!(is_error(&trio.await_reply(&everywhere).unwrap()) && is_copying(&mut trio, third));
+    assert!(!everywhere.is_finished() && is_copying(&mut trio, third));
+}
+
+#[test]
+fn writes_that_need_all_replicas_wait_for_a_copy() {
+    for (by_leader, command) in [
+        (true, "RPUSH {t} last"),
+        (false, "RPUSH {t} last"),
+        (false, "EVAL \"return redis.call('rpush', KEYS[1], 'last')\" 1 {t}"),
+    ] {
+        let (mut trio, [leader, second, third]) = found(760);
+        fill(&mut trio, leader, "RPUSH {t} NEW", (200, MB / 50));
+        miss_for_long(&mut trio, third, "RPUSH {t} missed");
+        trio.world.network.limit_bandwidth(400 << 10);
+        start(&mut trio, third);
+        run_until(&mut trio, &mut [], |trio| is_copying(trio, third));
+        let address = trio.world.address(node_name(if by_leader { leader } else { second }), PORT);
+        // The other clients give up too soon.
+        let answer = Rc::new(OnceCell::new());
+        let slot = Rc::clone(&answer);
+        trio.world.add_host("patient", move |host| {
+            let slot = Rc::clone(&slot);
+            async move {
+                let mut stream = host.boot.env.net.connect(address).await.unwrap();
+                stream.write_all(format!("CONSISTENCY READ ALL WRITE ALL\r\n{command}\r\n").as_bytes()).await.unwrap();
+                let mut replies = Vec::new();
+                while raw_replies::end_of(&replies, 2).is_none() && stream.read_buf(&mut replies).await.unwrap() > 0 {}
+                slot.set(String::from_utf8(replies).unwrap()).unwrap();
+            }
+        });
+        run_until(&mut trio, &mut [], |_| answer.get().is_some());
+        assert_eq!(answer.get().unwrap(), "+OK\r\n:202\r\n", "{command}");
+        assert!(has_copied(&mut trio, third, 1));
+        assert_eq!(trio.ask_at(third, "ONE", "LLEN {t}"), ":202\r\n");
+    }
 }
 
 #[test]

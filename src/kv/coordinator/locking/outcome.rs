@@ -11,7 +11,7 @@ use crate::coordinator::cluster::ClusterStats;
 use crate::coordinator::leader::owned_key;
 use crate::coordinator::locking::batch::{OpenBatch, TxnOutcome};
 use crate::coordinator::locking::message::{Blob, TxnRequest};
-use crate::coordinator::{Batch, Cluster, ConsistencyLevels, Coordinator};
+use crate::coordinator::{Batch, Cluster, CommandProgress, ConsistencyLevels, Coordinator};
 use crate::replica::{Action, Failure, Sequence, TxnHistory};
 
 const UNCONFIRMED: &str =
@@ -39,7 +39,8 @@ impl Coordinator {
         let keys: Vec<_> = cells.iter().filter_map(|cell| owned_key(&cell.0)).collect();
         let levels = ConsistencyLevels { read: level, write: level };
         let keys = keys.iter().map(|(database, key)| (*database, &key[..]));
-        let read = Batch::for_keys((self.replica.clock().now(), levels), keys, Action::Stat);
+        let mut read = Batch::for_keys((self.replica.clock().now(), levels), keys, Action::Stat);
+        read.progress = Some(CommandProgress::start());
         // The read's own error may say that the command was not executed, upon which a client would repeat it.
         Box::pin(self.run_to_end(cluster, read)).await.map(drop).map_err(|_| timed_out(cluster, UNCONFIRMED))
     }

@@ -60,13 +60,13 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::coordinator::cluster::{Cluster, ClusterStats, NodeOrder};
 use crate::coordinator::large_copy::yield_after_copy;
-use crate::coordinator::large_transfer::{OnTransfer, TransferPermit};
+use crate::coordinator::large_transfer::TransferPermit;
 use crate::coordinator::leader::{MIN_TERM, OwnedKey};
 use crate::coordinator::replicated::quorum_read::{CellRead, QuorumResult};
 use crate::coordinator::replicated::read_round::RoundEnd;
 use crate::coordinator::replicated::segment::{BatchSegment, LocalOp, OpPlan, segment_end};
 use crate::coordinator::replicated::shared::{ALONE, LockedWrites};
-use crate::coordinator::replicated::write_round::{DeposedWrite, LocalWrite, WriteRound};
+use crate::coordinator::replicated::write_round::{LocalWrite, WriteRound};
 use crate::coordinator::request::BatchRequest;
 use crate::coordinator::{Batch, Coordinator, FETCH_KEYS, StallTimer};
 use crate::peer::CallContext;
@@ -92,9 +92,6 @@ const DEPOSED_MESSAGE: &str = "the key's leader changed during the write; it may
 
 /// Pause before retrying members that failed while there is still time.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
-
-/// How often a result is reproposed when replicas refuse its ballot.
-const MAX_REFUSALS: u8 = 8;
 
 impl Coordinator {
     /// Executes operations in order up to index `until`.
@@ -548,16 +545,10 @@ impl<'a> SegmentRun<'a> {
         for (index, failure) in unfinished.failed {
             self.batch.set_outcome(index, Err(failure));
         }
-        for DeposedWrite { indexes, key, source, level } in unfinished.deposed {
-            let (settling, refused) = ((Repropose::IfStill(source), level), self.batch.refusals + 1);
-            let progress = self.nested_progress();
-            // A repair continues with the replicas that refused, and must not wait for itself.
-            if refused > MAX_REFUSALS
-                || self.batch.on_transfer == OnTransfer::Fetch
-                || self.coordinator.retry_repropose(self.cluster, vec![key], settling, refused, progress).await.is_err()
-            {
+        for write in unfinished.deposed {
+            if !Box::pin(self.repropose_write(&write)).await {
                 let failure = Failure::TimedOut(DEPOSED_MESSAGE.into());
-                indexes.iter().for_each(|index| self.batch.set_outcome(*index, Err(failure.clone())));
+                write.indexes.iter().for_each(|index| self.batch.set_outcome(*index, Err(failure.clone())));
             }
         }
         let mut again = unfinished.flushed;

@@ -6,13 +6,21 @@
 //! Invariant: the new timeout counts from the last progress, so a command fails one request timeout after that.
 //! Invariant: nothing starts again after a pause of this node, because its client may have given up.
 
-use tokio::time::Instant;
+use std::time::Duration;
 
+use tokio::time::{Instant, sleep};
+
+use crate::coordinator::large_transfer::OnTransfer;
 use crate::coordinator::locking::HolderQuery;
-use crate::coordinator::replicated::SegmentRun;
-use crate::coordinator::replicated::write_round::UnfinishedWrites;
+use crate::coordinator::replicated::write_round::{DeposedWrite, UnfinishedWrites};
+use crate::coordinator::replicated::{SegmentRun, is_at_most_a_majority};
 use crate::coordinator::{CommandProgress, TIMEOUT_MARGIN};
-use crate::replica::Replica;
+use crate::replica::{Replica, Repropose};
+
+/// How often a result is reproposed when replicas refuse its ballot.
+const MAX_REFUSALS: u8 = 8;
+/// How often a write that waits for a catch-up asks for its progress.
+const PROGRESS_POLL: Duration = Duration::from_millis(200);
 
 impl SegmentRun<'_> {
     /// Whether a client waits for this run without a deadline. A shared round leaves that to its callers.
@@ -22,7 +30,7 @@ impl SegmentRun<'_> {
     }
 
     /// What a batch that this run waits for needs in order to start again too.
-    pub(super) fn nested_progress(&self) -> Option<CommandProgress> {
+    fn nested_progress(&self) -> Option<CommandProgress> {
         self.may_restart().then(|| self.batch.progress.clone().unwrap_or_else(CommandProgress::start))
     }
 
@@ -70,6 +78,37 @@ impl SegmentRun<'_> {
         let cells = operations.map(|it| Replica::cell(it.database, self.batch.operand(it.key, self.input)));
         let query = HolderQuery::of_cells(cells);
         self.coordinator.find_progress(self.cluster, query, self.begun).await
+    }
+
+    /// Reproposes a write that replicas have refused, and returns whether it has reached its level.
+    pub(super) async fn repropose_write(&self, write: &DeposedWrite) -> bool {
+        let (how, refused) = ((Repropose::IfStill(write.source), write.level), self.batch.refusals + 1);
+        // A repair continues with the replicas that refused, and must not wait for itself.
+        if refused > MAX_REFUSALS || self.batch.on_transfer == OnTransfer::Fetch {
+            return false;
+        }
+        // A repair ends once a majority has the collection, so that it holds up no other writes.
+        let may_wait = refused == 1 && !is_at_most_a_majority(write.level);
+        loop {
+            let (keys, begun) = (vec![write.key.clone()], Instant::now());
+            match self.coordinator.retry_repropose(self.cluster, keys, how, refused, self.nested_progress()).await {
+                Err(failure) if failure.is_timeout() && may_wait && self.await_catch_up(write, begun).await => {}
+                result => return result.is_ok(),
+            }
+        }
+    }
+
+    /// Waits until the work on the key of `write` makes no more progress. Returns whether it has made any `since` then.
+    async fn await_catch_up(&self, write: &DeposedWrite, since: Instant) -> bool {
+        let Some(reported) = self.nested_progress() else { return false };
+        let query = HolderQuery::of_cells(std::iter::once(Replica::cell(write.key.0, &write.key.1)));
+        let mut has_waited = false;
+        while self.coordinator.find_progress(self.cluster, query.clone(), since).await.is_some() {
+            has_waited = true;
+            reported.record(Instant::now());
+            sleep(PROGRESS_POLL).await;
+        }
+        has_waited
     }
 
     /// Sends the writes that have timed out again, for as long as the holder of their locks makes progress.
