@@ -97,7 +97,11 @@ async fn take_turn(
         turn = lent.ok_or(Failure::Stopping)?;
         result
     } else {
-        run_in_slices(stage, txn, &mut turn).await
+        let result = run_in_slices(stage, txn, &mut turn).await;
+        if state.has_scripts && txn.scripts.is_out_of_time() {
+            turn.record_slow();
+        }
+        result
     };
     if matches!(result, Err(Abort::Killed)) {
         return Ok(result);

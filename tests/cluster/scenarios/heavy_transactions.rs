@@ -193,6 +193,19 @@ fn long_script_leaves_the_log_of_a_partition_that_shares_none() {
 }
 
 #[test]
+fn crowd_of_slow_scripts_leaves_the_shared_log_together() {
+    const SCRIPTS: usize = 40;
+    let (mut cluster, executor) = found(3, &[]);
+    cluster.world.machine(node_name(executor)).cpu().set_script_time(30 * MS);
+    assert_eq!(cluster.ask(executor, "MSET c 1 d 1"), "+OK\r\n");
+    let scripts =
+        Vec::from_iter((0..SCRIPTS).map(|key| cluster.send(executor, &format!("EVAL {SLOW_SCRIPT} 2 a{key} b{key}"))));
+    let longest = longest_wait(&mut cluster, "MSET c 1 d 1", SECOND);
+    assert!(longest < 300 * MS, "{longest:?}");
+    assert!(scripts.iter().all(|script| cluster.await_reply(script).unwrap() == ":1\r\n"));
+}
+
+#[test]
 fn long_script_on_a_hot_key_delays_no_other_key() {
     let (mut cluster, executor) = found(3, &[]);
     cluster.world.machine(node_name(executor)).cpu().set_script_time(2 * SECOND);

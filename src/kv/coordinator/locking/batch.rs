@@ -117,6 +117,8 @@ pub(super) struct OpenBatch {
     pub(super) overlay: Arc<tokio::sync::Mutex<Overlay>>,
     /// The number of turns that have to be repeated.
     pub(super) turns: AtomicU64,
+    /// The number of turns whose scripts have used up their time.
+    pub(super) slow_turns: AtomicUsize,
     /// The transactions that need more locks.
     pub(super) retries: Mutex<Vec<TurnRequest>>,
     /// The pub/sub messages of the finished transactions, in the order of their turns.
@@ -197,6 +199,7 @@ impl ExecutorTask {
             sequence,
             overlay: Arc::new(overlay.into()),
             turns: 0.into(),
+            slow_turns: 0.into(),
             retries: Mutex::default(),
             messages: Mutex::default(),
             completions: Mutex::default(),

@@ -1,6 +1,7 @@
 //! A transaction's turn on the overlay: runs its operations, and fetches what they found missing.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use annulus_base::types::{Database, Lsn};
 use annulus_model::causality::{RecordView, Time};
@@ -35,6 +36,11 @@ impl TxnTurn {
     pub fn set_time_of(&self, batch: &mut Batch) {
         batch.set_time(self.overlay.time);
         batch.assigned_us = Some(self.first_us..self.first_us);
+    }
+
+    /// Records that its scripts have used up their time on the reactor.
+    pub fn record_slow(&self) {
+        self.ticket.0.slow_turns.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Bytes of records and chunks that its batch has in memory.

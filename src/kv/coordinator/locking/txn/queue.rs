@@ -1,5 +1,6 @@
 //! A transaction's wait for its turn: in the executor's queue, behind reservations, and after its locks were refused.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -21,6 +22,9 @@ const IN_TRANSFER: &str =
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
 /// How long a transaction on a long log waits for the batches that had its keys before it reserved them.
 const LONG_LOG_CONFLICT_TIMEOUT: Duration = Duration::from_millis(100);
+/// After this many slow turns, the remaining scripts of a batch move to the long log, or there to a thread. One slow turn may be due
+/// to a pause of the process.
+const MAX_SLOW_TURNS: usize = 2;
 /// After how long a waiting transaction checks whether a script holds up the executor.
 const BUSY_POLL: Duration = Duration::from_millis(100);
 
@@ -78,7 +82,14 @@ impl Coordinator {
                 }
                 Position::Admitted(admission) => {
                     let mut overlay = admission.lock_overlay().await;
-                    let Ticket(open) = &admission.ticket;
+                    let open = Arc::clone(&admission.ticket.0);
+                    if txn.has_scripts && open.slow_turns.load(Ordering::Relaxed) >= MAX_SLOW_TURNS {
+                        txn.leave_ordinary_log(self, cluster)?;
+                        if txn.role == LogRole::Long && !txn.runs_alone {
+                            txn.run_alone();
+                            continue;
+                        }
+                    }
                     let is_full = overlay.record_bytes() >= Threshold::TxnBatchRecordBytes.get()
                         || overlay.bytes() >= MAX_TXN_BYTES;
                     if !is_full || overlay.finished == 0 {
@@ -86,7 +97,7 @@ impl Coordinator {
                         overlay.attempt = Attempt::default();
                         executor.record_turn(open.sequence, &txn.label);
                         let first = txn.first_micro.insert(overlay.micros.first(txn.first_micro));
-                        return Ok(TxnTurn { overlay, first_us: first.own_us, ticket: Ticket::new(open) });
+                        return Ok(TxnTurn { overlay, first_us: first.own_us, ticket: Ticket::new(&open) });
                     }
                     txn.position = Position::Outside;
                 }
