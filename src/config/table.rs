@@ -531,7 +531,8 @@ pub static SPECS: &[Spec] = &[
         "connection-buffers-max",
         Kind::Bytes(2 * MB, 64 * GB),
         "64MB",
-        "Total memory for the requests, replies and transactions of all connections. The first 32 KB of each \
+        "Memory for the requests and replies of all connections. Open MULTI blocks get as much again, and the limits \
+         for running commands follow from it. The first 32 KB of each \
          connection do not count. At the limit, connections that use this memory and make no progress are closed.",
     ),
     Spec::new(

@@ -15,26 +15,29 @@ use tokio_util::io::poll_read_buf;
 
 use crate::server::spill::{BLOCK_BYTES, SpillBlock, SpillError, SpillFile, SpillJob, spill_job};
 
+/// A job that spills bytes, with those bytes. They return to the queue if it fails.
+type Write = (Arc<Vec<u8>>, SpillJob<Vec<SpillBlock>>);
+
 /// Requests that were read from a socket, and come after those in the input buffer.
 pub(super) struct Backlog {
     coordinator: Arc<Coordinator>,
     spill: Arc<SpillFile>,
     reading: Option<SpillJob<Vec<u8>>>,
     blocks: VecDeque<SpillBlock>,
-    writing: Option<SpillJob<Vec<SpillBlock>>>,
+    writing: Option<Write>,
     tail: Vec<u8>,
     has_ended: bool,
 }
 
 impl Backlog {
-    pub(super) fn new(coordinator: &Arc<Coordinator>, spill: &Arc<SpillFile>) -> Box<Backlog> {
+    pub(super) fn new(coordinator: &Arc<Coordinator>, spill: &Arc<SpillFile>, bytes: Vec<u8>) -> Box<Backlog> {
         Box::new(Backlog {
             coordinator: Arc::clone(coordinator),
             spill: Arc::clone(spill),
             reading: None,
             blocks: VecDeque::new(),
             writing: None,
-            tail: Vec::new(),
+            tail: bytes,
             has_ended: false,
         })
     }
@@ -42,6 +45,16 @@ impl Backlog {
     /// Whether the stream has ended or failed after the queued bytes.
     pub(super) fn has_ended(&self) -> bool {
         self.has_ended
+    }
+
+    /// The memory that it takes.
+    pub(super) fn used_bytes(&self) -> usize {
+        BLOCK_BYTES.max(self.tail.len() + self.writing.as_ref().map_or(0, |(bytes, _)| bytes.len()))
+    }
+
+    /// The `count` bytes that [`Backlog::poll_fill`] has just appended.
+    pub(super) fn newest(&self, count: usize) -> &[u8] {
+        &self.tail[self.tail.len() - count..]
     }
 
     /// Appends bytes from `stream` and returns their count, which is 0 once it has ended.
@@ -55,8 +68,8 @@ impl Backlog {
             return Poll::Ready(Ok(0));
         }
         if self.tail.len() >= BLOCK_BYTES {
-            let (spill, bytes) = (Arc::clone(&self.spill), take(&mut self.tail));
-            self.writing = Some(spill_job(&self.coordinator, move || spill.write(&bytes)));
+            let (spill, bytes) = (Arc::clone(&self.spill), Arc::new(take(&mut self.tail)));
+            self.writing = Some((Arc::clone(&bytes), spill_job(&self.coordinator, move || spill.write(&bytes))));
             ready!(self.poll_written(context))?;
         }
         self.tail.reserve_exact(BLOCK_BYTES - self.tail.len());
@@ -73,16 +86,19 @@ impl Backlog {
                 self.reading = None;
                 return Poll::Ready(read);
             }
-            ready!(self.poll_written(context))?;
+            // Bytes that could not be written are still in memory.
+            _ = ready!(self.poll_written(context));
             let Some(block) = self.blocks.pop_front() else { return Poll::Ready(Ok(take(&mut self.tail))) };
             self.reading = Some(spill_job(&self.coordinator, move || block.read()));
         }
     }
 
     fn poll_written(&mut self, context: &mut Context<'_>) -> Poll<Result<(), SpillError>> {
-        if let Some(writing) = &mut self.writing {
-            let written = ready!(writing.as_mut().poll(context));
-            self.writing = None;
+        if let Some((_, job)) = &mut self.writing {
+            let written = ready!(job.as_mut().poll(context));
+            if let Some((bytes, _)) = self.writing.take().filter(|_| written.is_err()) {
+                self.tail = Arc::unwrap_or_clone(bytes);
+            }
             self.blocks.extend(written?);
         }
         Poll::Ready(Ok(()))

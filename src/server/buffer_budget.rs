@@ -62,6 +62,7 @@ struct PoolState {
     /// Bytes used by the connection that has priority.
     priority_bytes: AtomicUsize,
     priority_taken: AtomicBool,
+    priority_turns: AtomicU64,
     /// Bytes used by paused connections.
     paused_bytes: AtomicUsize,
 }
@@ -235,14 +236,20 @@ impl BufferShare {
             None if self.state().priority_taken.swap(true, Ordering::Relaxed) => BufferAdmission::Later,
             None => {
                 self.priority_since = Some(now);
+                self.state().priority_turns.fetch_add(1, Ordering::Relaxed);
                 self.state().priority_bytes.store(self.bytes, Ordering::Relaxed);
                 BufferAdmission::Now
             }
         }
     }
 
+    /// How often a connection of its pool has got priority.
+    pub(super) fn priority_turns(&self) -> u64 {
+        self.state().priority_turns.load(Ordering::Relaxed)
+    }
+
     /// Gives up priority, if the connection has it.
-    fn release_priority(&mut self) {
+    pub(super) fn release_priority(&mut self) {
         if self.priority_since.take().is_some() {
             self.state().priority_bytes.store(0, Ordering::Relaxed);
             self.state().priority_taken.store(false, Ordering::Relaxed);

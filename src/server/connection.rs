@@ -1,6 +1,6 @@
 //! The loop of one client connection: receive, execute, send.
 //!
-//! `input.rs` reads and `output.rs` sends. The scanner rejects a single request that is too long.
+//! `input.rs` reads, `upload.rs` waits for slow requests, and `output.rs` sends. The scanner rejects a single request that is too long.
 //!
 //! Rarely awaited futures are boxed: the smaller a connection's task is, the more tasks fit in the CPU cache.
 //!
@@ -35,7 +35,7 @@ use crate::server::pipeline::crowding::BatchRoom;
 use crate::server::pipeline::group::RunLimits;
 use crate::server::pipeline::sampling::KeySampler;
 use crate::server::scripts::ScriptRuntime;
-use crate::server::spill::{BLOCK_BYTES, SpillFile};
+use crate::server::spill::SpillFile;
 use crate::server::time_slice::TimeSlice;
 use crate::server::unauthenticated::{self, PendingLogin};
 use crate::session::{ClientEvent, Session};
@@ -46,7 +46,7 @@ pub(super) const IMMEDIATE_SEND_BYTES: usize = 16 << 10;
 pub(super) const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// How often a throttled connection checks the buffer budget.
 const BUDGET_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Maximum time that a connection waits for the buffer budget.
+/// Maximum time that a connection waits for the buffer budget while no other gets priority.
 const BUDGET_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the input of an evicted client is drained, so that it can read the error.
 const CLOSE_LINGER: Duration = Duration::from_secs(2);
@@ -140,6 +140,8 @@ pub(super) struct Connection {
     pub(super) waited: Duration,
     // Arrival time of the current batch, moved forward by the time the client took to read earlier replies.
     pub(super) arrived: Duration,
+    // How long it has waited for the client to send the rest of the current request.
+    pub(super) upload_wait: Duration,
     pub(super) time_slice: TimeSlice,
     pub(super) stream: Box<dyn Stream>,
     pub(super) backlog: Option<Box<Backlog>>,
@@ -164,6 +166,7 @@ impl Connection {
             busy_script: None,
             waited: Duration::ZERO,
             arrived: Duration::ZERO,
+            upload_wait: Duration::ZERO,
             time_slice: TimeSlice::default(),
             stream,
             backlog: None,
@@ -173,6 +176,12 @@ impl Connection {
         };
         connection.update_auth_limits();
         connection
+    }
+
+    /// Makes the scanner of an authenticated connection expect a request at the start of the input.
+    pub(super) fn reset_scanner(&mut self) {
+        self.scanner = Scanner::new(self.reactor.limits.request_limits());
+        self.scanner.set_auth(self.session.trust);
     }
 
     /// Switches between the limits of authenticated and unauthenticated connections if the login state has changed.
@@ -252,6 +261,7 @@ impl Connection {
             self.session.client.end_execution();
             self.session.release_unused_memory();
             if let Some(executed) = executed {
+                self.upload_wait = Duration::ZERO;
                 if work.output.len() > FREE_BYTES {
                     self.update_share(&work);
                 }
@@ -291,17 +301,20 @@ impl Connection {
     /// Reports the connection's current memory use to the buffer budget.
     pub(super) fn update_share(&mut self, work: &BufferSet) {
         let messages = self.session.client.outbox.used_bytes();
-        let backlog = if self.backlog.is_some() { BLOCK_BYTES } else { 0 };
+        let backlog = self.backlog.as_ref().map_or(0, |backlog| backlog.used_bytes());
         let bytes = work.used_bytes() + self.session.txn_bytes() + messages + backlog;
         self.share.update(bytes, self.session.queue.is_some());
     }
 
     /// Waits until the full buffer budget admits this connection.
     async fn wait_for_budget(&mut self, work: &mut BufferSet) -> Result<(), ConnectionClosed> {
-        let mut begun = self.reactor.clock.monotonic();
+        let (mut begun, mut turns) = (self.reactor.clock.monotonic(), self.share.priority_turns());
         loop {
             self.update_share(work);
             let now = self.reactor.clock.monotonic();
+            if std::mem::replace(&mut turns, self.share.priority_turns()) < turns {
+                begun = now;
+            }
             let admission =
                 if self.has_only_trivial_request(work) { BufferAdmission::Now } else { self.share.admission(now) };
             let services = &self.reactor.services;
@@ -324,7 +337,7 @@ impl Connection {
     }
 
     /// Frees the connection's buffers and sends the client an error before the connection is closed.
-    async fn evict(&mut self, work: &mut BufferSet) -> ConnectionClosed {
+    pub(super) async fn evict(&mut self, work: &mut BufferSet) -> ConnectionClosed {
         self.session.closing = true;
         self.reactor.record_eviction(self.session.client.address);
         (self.session.queue, work.input, work.output) = (None, vec![0; READ_BYTES], Vec::new());
@@ -360,22 +373,6 @@ impl Connection {
             return Box::pin(self.receive_rest(slot)).await;
         }
         poll_fn(|context| self.poll_request(slot, context)).await
-    }
-
-    /// Waits for the rest of a large request. Evicts the connection if it stalls while the buffer budget is full.
-    async fn receive_rest(&mut self, slot: &mut Option<Box<BufferSet>>) -> Result<Box<BufferSet>, ConnectionClosed> {
-        let begun = self.reactor.clock.monotonic();
-        loop {
-            if let Ok(work) =
-                tokio::time::timeout(STALL_CHECK_INTERVAL, poll_fn(|context| self.poll_request(slot, context))).await
-            {
-                return work;
-            }
-            if self.share.is_full() && self.has_stalled(begun) {
-                let work = slot.get_or_insert_with(|| self.reactor.pool.take());
-                return Err(self.evict(work).await);
-            }
-        }
     }
 
     /// Waits for input from an unauthenticated client until its login timeout, keeping only the bytes received so far.
@@ -414,7 +411,7 @@ impl Connection {
 
     /// Polls for input and returns the buffers that contain it. Empty buffers go back to the pool.
     #[inline]
-    fn poll_request(
+    pub(super) fn poll_request(
         &mut self,
         slot: &mut Option<Box<BufferSet>>,
         context: &mut Context<'_>,

@@ -105,8 +105,9 @@ impl Connection {
                 return Poll::Pending;
             }
             let reactor = &self.reactor;
-            let backlog =
-                self.backlog.get_or_insert_with(|| Backlog::new(&reactor.services.coordinator, &reactor.spill));
+            let backlog = self
+                .backlog
+                .get_or_insert_with(|| Backlog::new(&reactor.services.coordinator, &reactor.spill, Vec::new()));
             match ready!(backlog.poll_fill(&mut *self.stream, context)) {
                 Ok(count) => self.session.client.count_received(count),
                 Err(error) => _ = self.abandon(&error),

@@ -43,6 +43,7 @@ mod time_slice;
 mod tls;
 mod txn;
 mod unauthenticated;
+mod upload;
 
 pub(crate) use accept_backoff::AcceptBackoff;
 pub(crate) use buffer_budget::BufferBudget;

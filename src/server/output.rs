@@ -124,7 +124,7 @@ impl Connection {
 
     /// Empties the output, and returns its bytes from offset `sent` as blocks. Changes nothing if the spill file has no room.
     async fn spill_output(&mut self, work: &mut BufferSet, sent: usize) -> Option<Vec<SpillBlock>> {
-        if !self.reactor.spill.has_room_for_replies(work.output.len() - sent) {
+        if !self.reactor.spill.has_spare_room(work.output.len() - sent) {
             return None;
         }
         let output = Arc::new(take(&mut work.output));

@@ -102,8 +102,8 @@ impl SpillFile {
         }
     }
 
-    /// Whether `bytes` of replies may be written. They leave half of the limit to pipelines, which cannot do without it.
-    pub(super) fn has_room_for_replies(&self, bytes: usize) -> bool {
+    /// Whether `bytes` of replies or slow requests may be written. They leave half of the limit to pipelines, which cannot do without it.
+    pub(super) fn has_spare_room(&self, bytes: usize) -> bool {
         self.status().used_bytes + bytes as u64 <= self.options.max_bytes / 2
     }
 

@@ -105,6 +105,31 @@ fn slow_readers_keep_their_replies_on_disk_and_delay_nobody() {
 }
 
 #[test]
+fn slow_uploads_wait_on_disk_and_delay_nobody() {
+    let server = Server::with(&SMALL_BUFFERS);
+    let request = |row: usize| {
+        let pairs = (0..8).flat_map(|field| [bulk(&[b'a' + field]), bulk(&value_of(row))]);
+        let name = [b"*18\r\n".to_vec(), bulk(b"HSET"), bulk(row.to_string().as_bytes())];
+        Vec::from_iter(name.into_iter().chain(pairs).chain([b"PING\r\n".to_vec()])).concat()
+    };
+    let mut uploads = Vec::from_iter((0..8).map(|row| (server.connect(), request(row))));
+    std::thread::scope(|scope| {
+        for (client, request) in &mut uploads {
+            scope.spawn(move || client.send_bytes(&request[..500_000]));
+        }
+    });
+    wait_until("that the requests leave memory", || metric(&server, "annulus_spill_bytes") > 2 << 20);
+    assert_eq!(server.connect().call(&[b"SET", b"other", &value_of(0)]), OK.as_bytes());
+    for (row, (client, request)) in uploads.iter_mut().enumerate() {
+        client.send_bytes(&request[500_000..]);
+        assert_eq!([client.reply(), client.reply()].concat(), b":8\r\n+PONG\r\n");
+        assert!(client.call(&[b"HGET", row.to_string().as_bytes(), b"f"]) == bulk(&value_of(row)), "row {row}");
+    }
+    assert_eq!(metric(&server, "annulus_connections_closed_for_room_total"), 0);
+    assert_eq!(metric(&server, "annulus_spill_bytes"), 0);
+}
+
+#[test]
 fn ping_does_not_wait_for_replies_that_cannot_be_spilled() {
     let server = Server::with(&[&SMALL_BUFFERS[..], &["--connection-spill-max", "1MB"]].concat());
     let (mut readers, reply) = slow_readers(&server, 1);
