@@ -223,6 +223,45 @@ def crowd_mget(job: Job) -> None:
     crowd(job, ["MGET", "large", "absent"], [value("large", 4 * MB), None])
 
 
+def crowd_hmget(job: Job) -> None:
+    """400 clients HMGET a field of 1 MB four times."""
+    crowd(job, ["HMGET", "wide", *["field"] * 4], [value("wide", MB)] * 4)
+
+
+def crowd_set(job: Job) -> None:
+    """150 clients each SET 4 MB."""
+    body = value("upload", 4 * MB)
+    keys = {job.connect(node): key for key, node in zip(job.keys("upload", 150), itertools.cycle(job.cluster.nodes))}
+    expect(together(job, list(keys), lambda client: client.call("SET", keys[client], body)), [b"OK"] * len(keys))
+    expect([client.call("GET", key) == body for client, key in list(keys.items())[::10]], [True] * len(list(keys)[::10]))
+
+
+def slow_uploads(job: Job) -> None:
+    """24 clients of one node each send a SET of 8 MB at 1.5 MB/s."""
+    body, keys = value("upload", 8 * MB), {job.connect(): key for key in job.keys("slow-upload", 24)}
+
+    def upload(client: Client) -> Reply:
+        data = request([["SET", keys[client], body]])
+        for start in range(0, len(data), 150 * KB):
+            client.send(data[start : start + 150 * KB])
+            time.sleep(0.1)
+        return client.read()
+
+    expect(together(job, list(keys), upload), [b"OK"] * len(keys))
+
+
+def open_blocks(job: Job) -> None:
+    """Twelve clients of one node each queue a SET of 8 MB, and send EXEC three seconds later."""
+    body, keys = value("upload", 8 * MB), {job.connect(): key for key in job.keys("block", 12)}
+
+    def transact(client: Client) -> Reply:
+        queued = client.exchange(request([["MULTI"], ["SET", keys[client], body]]), 2)
+        time.sleep(3)
+        return [*queued, client.call("EXEC")]
+
+    expect(together(job, list(keys), transact), [[b"OK", b"QUEUED", [b"OK"]]] * len(keys))
+
+
 def repeated_field(job: Job) -> None:
     """An HMGET names a field of 1 MB 2,000 times."""
     count = job.size(2000)
@@ -349,11 +388,15 @@ CASES = [
     Case(many_del, store_small_keys),
     Case(crowd_get, store_large_values),
     Case(crowd_mget, store_large_values),
+    Case(crowd_hmget, store_large_values),
     Case(repeated_field, store_large_values),
     Case(publish_small),
     Case(publish_large),
     Case(client_names),
     Case(lua_memory),
+    Case(crowd_set),
+    Case(slow_uploads),
+    Case(open_blocks),
     Case(pipeline_rows),
     Case(pipeline_gigabyte),
     Case(hset_bursts, has_node_down=True),
