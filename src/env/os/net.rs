@@ -21,6 +21,8 @@ use crate::{BoxFuture, Listener, Net, Stream, Unattached};
 const BACKLOG: i32 = 1024;
 /// Idle time before TCP keepalive probes start, like Redis's `tcp-keepalive`.
 const KEEPALIVE: Duration = Duration::from_secs(300);
+/// What waits in a socket cannot be overtaken. On a slow link, a whole buffer of a large request would delay the small ones.
+const MAX_UNSENT_BYTES: u32 = 256 << 10;
 
 /// The machine's sockets.
 #[derive(Clone, Copy, Debug)]
@@ -39,6 +41,7 @@ impl Net for OsNet {
             let stream = tokio::net::TcpStream::connect(address).await;
             let stream = stream.map_err(|error| net_error("connect to", address, &error))?;
             configure(SockRef::from(&stream))?;
+            native::limit_unsent_bytes(&SockRef::from(&stream), MAX_UNSENT_BYTES);
             Ok(Box::new(stream) as Box<dyn Stream>)
         })
     }

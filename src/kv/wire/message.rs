@@ -61,6 +61,11 @@ impl PeerMessage {
         PeerMessage::new(MessageKind::Cold, Body::from(put(vec![topic])).with_order(Order::Kept))
     }
 
+    /// Lets later requests overtake this one unless it fits into a fragment.
+    pub(crate) fn in_fragments(self) -> Self {
+        self.with_guard(())
+    }
+
     /// Lets later requests overtake this one if it is large.
     pub(crate) fn unordered(self) -> Self {
         PeerMessage { body: self.body.with_order(Order::Any), ..self }

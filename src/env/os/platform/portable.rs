@@ -146,6 +146,9 @@ pub(crate) fn watch_parent(parent: u32) -> io::Result<()> {
     std::thread::Builder::new().name("parent-watch".to_owned()).spawn(watch).map(drop)
 }
 
+/// The socket's whole buffer is used.
+pub(crate) fn limit_unsent_bytes(_socket: &socket2::Socket, _bytes: u32) {}
+
 /// macOS has no transparent huge pages.
 pub(crate) fn refuse_huge_pages() {}
 

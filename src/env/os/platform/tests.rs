@@ -110,6 +110,17 @@ macro_rules! platform_tests {
             }
 
             #[test]
+            fn socket_with_a_limit_for_unsent_bytes_still_sends() {
+                let new = || socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
+                let (socket, listener) = (new(), new());
+                listener.bind(&std::net::SocketAddr::from(([127, 0, 0, 1], 0)).into()).unwrap();
+                listener.listen(1).unwrap();
+                platform::limit_unsent_bytes(&socket, 1);
+                socket.connect(&listener.local_addr().unwrap()).unwrap();
+                assert_eq!(socket.send(b"longer than the limit").unwrap(), 21);
+            }
+
+            #[test]
             fn usage_lies_within_the_limits() {
                 platform::refuse_huge_pages();
                 let files: Vec<_> = (0..40).map(|_| tempfile::tempfile().unwrap()).collect();

@@ -98,6 +98,12 @@ pub(crate) fn max_open_files() -> Option<u64> {
     None
 }
 
+/// Makes a socket accept no more once it has `bytes` that are not sent yet. Bytes in flight are not limited.
+pub(crate) fn limit_unsent_bytes(socket: &socket2::Socket, bytes: u32) {
+    // A failure affects only latency.
+    let _ = socket.set_tcp_notsent_lowat(bytes);
+}
+
 pub(crate) fn refuse_huge_pages() {
     // A failure affects only latency.
     let _ = rustix::thread::disable_transparent_huge_pages(true);

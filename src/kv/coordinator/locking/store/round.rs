@@ -36,7 +36,9 @@ pub(super) struct Call {
 
 impl Call {
     pub(super) fn new(log: PartitionId, request: StoreRequest) -> Call {
-        Call { message: TxnRequest::Store(log, request.clone()).to_message().timed_by_progress(), request }
+        let message = TxnRequest::Store(log, request.clone()).to_message().timed_by_progress();
+        let is_part = matches!(request, StoreRequest::PutPart(..));
+        Call { message: if is_part { message.in_fragments() } else { message }, request }
     }
 }
 
