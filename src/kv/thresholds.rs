@@ -185,6 +185,8 @@ thresholds! {
     // Backpressure.
     /// A batch whose writes have this many bytes is paced by flushes and compaction.
     BulkBytes: 32, 64 << 10;
+    /// A replica that has read more bytes for a lock request leaves the remaining keys to the next, whatever their limits are.
+    MaxGrantReadBytes: 256, 32 << 20;
 }
 
 impl Threshold {

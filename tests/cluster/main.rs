@@ -74,6 +74,7 @@
 //! | a node with a bad disk leads only if the healthy replicas are no majority | `full_disk_fails_no_call_through_any_node`, `hung_disk_fails_no_call_once_it_is_noticed`, `full_cluster_refuses_new_values_and_deletes_keys` |
 //! | replies to writes wait for a replica that is behind, unless it hangs | `bulk_load_keeps_to_the_pace_of_a_replica_that_is_behind`, `replica_that_is_behind_and_then_hangs_is_not_awaited` |
 //! | a listing waits for a batch only once that may be committed | `listing_and_counting_keys_do_not_wait_for_a_running_script`, `listing_keys_waits_for_the_release` |
+//! | a replica reads a bounded size for one lock request | `keys_that_take_longer_than_a_timeout_to_read_are_locked_in_parts` |
 //! | a write stall counts as progress while flushes advance | `no_command_times_out_in_a_stall_that_makes_progress` |
 //! | replies to bulk writes wait for flushes | `crowd_of_large_writes_leaves_a_memtable_free` |
 //! | the ends of a cut link lead last | `replica_that_reaches_both_ends_of_a_cut_link_leads`, `absent_node_makes_no_other_unfit` |

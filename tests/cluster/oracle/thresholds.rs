@@ -6,8 +6,9 @@ use crate::oracle::mix::{Feature, Mix};
 use crate::sim::faults::Rng;
 
 /// With these, a command may take a round trip for each of its keys.
-const ROUND_TRIP_THRESHOLDS: [Threshold; 9] = [
+const ROUND_TRIP_THRESHOLDS: [Threshold; 10] = [
     Threshold::GrantBytes,
+    Threshold::MaxGrantReadBytes,
     Threshold::ReleaseBytes,
     Threshold::SegmentOperations,
     Threshold::SegmentReadBytes,

@@ -1,5 +1,7 @@
 //! Tests that a transaction moves only the strings that it needs, and waits for the disk outside the batches of others.
 
+use annulus_kv::thresholds::Threshold;
+
 use crate::scenarios::heavy_transactions::make_cold;
 use crate::scenarios::key_locks_cluster::{KEY_IN_FIRST_SLOT, MS, SECOND, find_key, preference_list};
 use crate::scenarios::ordering::statistic;
@@ -55,6 +57,26 @@ fn assert_expiring_everywhere(cluster: &mut Cluster, key: &str) {
         let ttl = cluster.ask_at(node, "ONE", &format!("TTL {key}"));
         assert!(ttl.starts_with(":9") || ttl.starts_with(":1000"), "{key} has the TTL {ttl} on {node}");
     }
+}
+
+#[test]
+fn keys_that_take_longer_than_a_timeout_to_read_are_locked_in_parts() {
+    Threshold::MaxGrantReadBytes.set(3 * BYTES);
+    Threshold::GrantReadBytes.set(BYTES);
+    for nodes in [3, 5] {
+        let (mut cluster, executor) = found(nodes, ROOMY);
+        let keys = pages(60);
+        fill(&mut cluster, &keys, BYTES);
+        make_cold(&mut cluster);
+        (0..nodes).filter(|node| *node != executor).for_each(|node| cluster.inject(Fault::Delay(executor, node, 100)));
+        let begun = cluster.world.elapsed();
+        let replies = cluster.ask(executor, &for_each("EXPIRE K 1000", &keys));
+        assert!(replies.ends_with(&format!("*60\r\n{}", ":1\r\n".repeat(60))), "{replies}");
+        assert!(cluster.world.elapsed() - begun > 2 * SECOND, "one request has read all keys");
+        cluster.world.advance(SECOND);
+        assert_expiring_everywhere(&mut cluster, &keys[59]);
+    }
+    [Threshold::MaxGrantReadBytes, Threshold::GrantReadBytes].into_iter().for_each(|it| it.set(it.production()));
 }
 
 #[test]

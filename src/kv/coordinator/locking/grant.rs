@@ -24,6 +24,8 @@ struct GrantReader<'a> {
     deadline: Option<Instant>,
     /// The bytes of values that were read for such keys.
     deferrable_bytes: usize,
+    /// The same for all keys.
+    read_bytes: usize,
     pacer: CopyPacer,
 }
 
@@ -35,7 +37,9 @@ impl GrantReader<'_> {
     /// Replaces `record` with that of the key at `index`. Returns `false` if the key is deferred.
     async fn read(&mut self, index: usize, record: &mut Vec<u8>) -> Result<bool, Failure> {
         let (request, limits) = (self.request, self.limits(index));
-        if limits.may_defer && self.deferrable_bytes > Threshold::GrantReadBytes.get() {
+        // An executor of release 0.3.0 sends no limits, and would not ask again.
+        let has_read_too_much = !request.limits.is_empty() && self.read_bytes > Threshold::MaxGrantReadBytes.get();
+        if has_read_too_much || limits.may_defer && self.deferrable_bytes > Threshold::GrantReadBytes.get() {
             return Ok(false);
         }
         let (Blob(cell), mut bytes) = (&request.keys[index].cell, 0);
@@ -65,6 +69,7 @@ impl GrantReader<'_> {
             result?;
         }
         self.deferrable_bytes += if limits.may_defer { bytes } else { 0 };
+        self.read_bytes += bytes;
         self.pacer.after_record(bytes).await;
         Ok(true)
     }
@@ -84,6 +89,7 @@ impl Coordinator {
             loader: CellLoader::new(self),
             deadline: None,
             deferrable_bytes: 0,
+            read_bytes: 0,
             pacer: CopyPacer::default(),
         };
         let (mut responses, mut bytes) = (Vec::with_capacity(keys.len()), 0);

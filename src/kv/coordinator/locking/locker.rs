@@ -185,6 +185,22 @@ impl BatchKeys {
         self.wanted_databases.is_empty() && self.wanted.iter().all(|key| key.result.is_ok())
     }
 
+    /// Whether this round has locked some keys, and a replica has left others to the next because of their size.
+    fn is_partly_read(&self) -> bool {
+        let is_unread = |key: &WantedKey| key.votes.iter().any(|vote| matches!(vote.response, KeyResponse::Deferred));
+        self.wanted.iter().any(|key| key.result.is_err() && !key.may_defer && is_unread(key))
+            && self.wanted.iter().any(|key| key.result.is_ok())
+    }
+
+    /// Refuses the wanted keys and databases, and the keys in `rest`.
+    fn refuse_all(&mut self, rest: impl Iterator<Item = WantedKey>, refusal: &Refusal) {
+        let refused = std::mem::take(&mut self.wanted).into_iter().chain(rest);
+        self.keys.extend(refused.map(|key| (key.cell, Some(refusal.clone()))));
+        if !std::mem::take(&mut self.wanted_databases).is_empty() {
+            self.database_refusal = Some(Refusal::Later);
+        }
+    }
+
     /// Whether an undecided round waits for `node`. Asking the others again, as during a takeover, beats waiting for a slow disk.
     fn awaits(&self, cluster: &Cluster, node: NodeNumber) -> bool {
         let is_needed = node == cluster.me() || self.has_quarantined_replica || self.required.nodes.contains(&node);
@@ -304,7 +320,7 @@ impl BatchKeys {
                     continue;
                 }
                 Err(NotLocked::Conflict) if !is_global => Refusal::Conflict,
-                Err(NotLocked::Deferred) => Refusal::Deferred,
+                Err(NotLocked::Deferred) if may_defer => Refusal::Deferred,
                 Err(NotLocked::TooLarge) => Refusal::TooLarge,
                 Err(NotLocked::Failed(failure)) => Refusal::Failed(failure),
                 Err(NotLocked::Lagging) if round >= LAGGING_AFTER || is_last => {
@@ -359,23 +375,25 @@ impl ExecutorTask {
         let mut locked = Vec::new();
         loop {
             self.lock_wanted(keys, &mut locked).await;
-            if rest.as_slice().is_empty() {
+            if keys.wanted.is_empty() && rest.as_slice().is_empty() {
                 return locked;
             }
             let is_too_large = locked.iter().map(|(_, key)| key.record.len()).sum::<usize>() > MAX_TXN_BYTES;
-            if is_too_large || locked.len() + rest.len() < count {
+            if is_too_large || locked.len() + keys.wanted.len() + rest.len() < count {
                 let refusal = if is_too_large { Refusal::TooLarge } else { Refusal::Later };
-                keys.keys.extend(rest.map(|key| (key.cell, Some(refusal.clone()))));
+                keys.refuse_all(rest, &refusal);
                 return locked;
             }
             // The batch makes progress, so no transaction times out.
             self.executor.is_running_turns.store(true, Ordering::Relaxed);
-            keys.wanted.extend(rest.by_ref().take(Threshold::LockedKeysPerMessage.get()));
+            let room = Threshold::LockedKeysPerMessage.get() - keys.wanted.len();
+            keys.wanted.extend(rest.by_ref().take(room));
             pause_after_keys(count).await;
         }
     }
 
-    /// Locks at most [`Threshold::LockedKeysPerMessage`] keys within one request timeout, and appends them to `locked`.
+    /// Locks at most [`Threshold::LockedKeysPerMessage`] keys within one request timeout, and appends them to `locked`. Keys stay
+    /// wanted only if others were locked before the replicas had read too much.
     async fn lock_wanted(&mut self, keys: &mut BatchKeys, locked: &mut Vec<(Blob, LockedKey)>) {
         // A restored replica waits only for the highest request timeout before it syncs.
         let limit = self.cluster.options().timeout;
@@ -418,6 +436,9 @@ impl ExecutorTask {
             let pause = PAUSES_MS.get(round - 1).or(PAUSES_MS.last().filter(|_| keys.required.have_delayed));
             let pause = pause.filter(|_| is_leader && Instant::now() < deadline);
             let is_global = self.executor.log == GLOBAL_LOG || self.executor.log == self.coordinator.global_log();
+            if is_leader && keys.is_partly_read() {
+                return keys.end_round(is_global, round, false, locked);
+            }
             keys.end_round(is_global, round, pause.is_none(), locked);
             let until = Instant::now() + Duration::from_millis(pause.copied().unwrap_or_default());
             while !keys.is_decided() && Instant::now() < until {
