@@ -112,8 +112,8 @@ fn small_commands(name: &str) -> [String; 4] {
 
 #[test]
 fn no_command_times_out_in_a_stall_that_makes_progress() {
-    for nodes in [3, 5] {
-        let mut cluster = with_slow_flushes(nodes, 5406, 450);
+    for (nodes, seed) in [(3, 5406), (5, 5406), (5, 5408), (5, 5409)] {
+        let mut cluster = with_slow_flushes(nodes, seed, 450);
         // Each is too small to be paced.
         let (value, [leader, ..]) = ("x".repeat(50_000), preference_list(&mut cluster, "{bulk}"));
         let mut sent =

@@ -21,6 +21,7 @@ use crate::coordinator::locking::completions::{Acknowledgement, AttemptId, Looku
 use crate::coordinator::locking::delivery::{DeliveryResult, LoggedRecord, NextStep};
 use crate::coordinator::locking::holder::LastTurn;
 use crate::coordinator::locking::message::{Blob, LockRequest, LockResponse, NodeKeys, TxnRequest};
+use crate::coordinator::locking::outcome::extend_for_recovery;
 use crate::coordinator::locking::term::Term;
 use crate::coordinator::{Cluster, ClusterView, CommitQueue, Coordinator};
 use crate::replica::{DatabaseSet, Failure, Sequence, TxnHistory, decode_key, without_elements};
@@ -212,9 +213,13 @@ impl Coordinator {
             queue.inquiries.lookups.retain(|(_, earlier)| !earlier.is_closed());
             queue.inquiries.lookups.push((id, sender));
         });
+        let is_recovering = || {
+            let now = Instant::now();
+            extend_for_recovery(cluster, log, now) > now
+        };
         match timeout(cluster.options().timeout * 3 / 4, receiver).await {
             Ok(Ok(lookup)) => Ok(lookup),
-            Err(_) if executor.is_working(cluster) => Ok(Lookup::Pending),
+            Err(_) if executor.is_working(cluster) || is_recovering() => Ok(Lookup::Pending),
             _ => Err(Failure::Deposed),
         }
     }

@@ -17,6 +17,7 @@ use crate::coordinator::cluster::ClusterStats;
 use crate::coordinator::leader::encode;
 use crate::coordinator::locking::completions::{Acknowledgement, AttemptId, Lookup, Serial};
 use crate::coordinator::locking::message::TxnRequest;
+use crate::coordinator::locking::outcome::extend_for_recovery;
 use crate::coordinator::{Cluster, Coordinator};
 use crate::planted::Bug;
 use crate::replica::Failure;
@@ -164,7 +165,10 @@ impl Coordinator {
                 Some(Lookup::NotExecuted) => return AttemptOutcome::NotExecuted,
                 Some(Lookup::Forgotten) => break,
                 Some(Lookup::Pending) => deadline = Instant::now() + limit,
-                None => sleep(LOOKUP_PAUSE).await,
+                None => {
+                    sleep(LOOKUP_PAUSE).await;
+                    deadline = extend_for_recovery(cluster, log, deadline);
+                }
             }
         }
         AttemptOutcome::Unknown

@@ -10,9 +10,10 @@ use tokio::time::{Instant, sleep, timeout_at};
 use crate::coordinator::cluster::ClusterStats;
 use crate::coordinator::leader::owned_key;
 use crate::coordinator::locking::batch::{OpenBatch, TxnOutcome};
+use crate::coordinator::locking::executor::is_away;
 use crate::coordinator::locking::message::{Blob, TxnRequest};
 use crate::coordinator::{Batch, Cluster, CommandProgress, ConsistencyLevels, Coordinator};
-use crate::replica::{Action, Failure, Sequence, TxnHistory};
+use crate::replica::{Action, Failure, Sequence, TxnHistory, is_voter_log};
 
 const UNCONFIRMED: &str =
     "the transaction is committed, but fewer replicas than its level requires confirmed it in time";
@@ -22,6 +23,21 @@ const HISTORY_PAUSE: Duration = Duration::from_millis(20);
 pub(super) fn timed_out(cluster: &Cluster, text: &str) -> Failure {
     ClusterStats::add(&cluster.stats().timeouts, 1);
     Failure::TimedOut(text.into())
+}
+
+/// Returns the later deadline of a question to the executor of `log`, if its recovery may be waiting for a stall or a transfer.
+pub(super) fn extend_for_recovery(cluster: &Cluster, log: PartitionId, deadline: Instant) -> Instant {
+    let view = cluster.view();
+    let voters = view.topology.voters();
+    let has_majority = match is_voter_log(log) {
+        true => 2 * voters.iter().filter(|node| !is_away(cluster, **node)).count() > voters.len(),
+        false => {
+            let nodes = || view.placement(log).nodes();
+            2 * nodes().filter(|node| !is_away(cluster, *node)).count() > nodes().count()
+        }
+    };
+    let progress = cluster.last_progress().filter(|_| has_majority && !cluster.is_stopping());
+    progress.map_or(deadline, |progress| deadline.max(progress + cluster.options().timeout))
 }
 
 impl Coordinator {
@@ -60,20 +76,21 @@ impl Coordinator {
 
     /// Asks the next executor of `log` whether `batch` is committed.
     async fn ask_successor(&self, cluster: &Cluster, log: PartitionId, batch: Sequence) -> TxnOutcome {
-        let deadline = Instant::now() + cluster.options().timeout;
+        let mut deadline = Instant::now() + cluster.options().timeout;
         let (target, request) = ((log, cluster.options().timeout), TxnRequest::History(log, batch.ballot));
         let ask = async || match self.ask_leader::<TxnHistory>(cluster, target, &request).await {
             Some(history) => history.ok(),
             None => self.log_history(cluster, (log, batch.ballot), None).await.ok(),
         };
-        while let Ok(history) = timeout_at(deadline, ask()).await {
+        loop {
+            let history = timeout_at(deadline, ask()).await.ok().flatten();
+            deadline = extend_for_recovery(cluster, log, deadline);
             match history.map(|history| history.is_committed(batch.ballot, batch.number)) {
                 Some(Some(true)) => return TxnOutcome::Committed,
                 Some(Some(false)) => return TxnOutcome::Aborted,
                 None if Instant::now() < deadline => sleep(HISTORY_PAUSE).await,
-                _ => break,
+                _ => return TxnOutcome::Unknown,
             }
         }
-        TxnOutcome::Unknown
     }
 }
