@@ -8,7 +8,7 @@
 //! completes its request is closed after [`BufferShare::stall_timeout`] rather than after a minute.
 //!
 //! Partly sent transactions free nothing by waiting for each other. One connection at a time therefore gets *priority*:
-//! it may exceed the limit until its buffers are empty. Uncounted connections do not wait at all as long as an extra
+//! it may exceed the limit until its buffers are empty. The one that began to wait first is next. Uncounted connections do not wait at all as long as an extra
 //! quarter of the limit is available to them, and never with a request such as PING.
 //!
 //! A client may leave a large `MULTI` block open for long. Such connections therefore have a [`Pool`] of their own, with the same limit
@@ -21,11 +21,13 @@
 //! connection (a transaction is bounded), that extra quarter, and one read or reply per reactor. Paused connections may
 //! add as much as the limit and one request.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use annulus_kv::coordinator::{ClientMemory, FREE_BYTES};
+use parking_lot::Mutex;
 
 use crate::server::unauthenticated::LoginBudget;
 
@@ -45,6 +47,7 @@ pub(crate) struct BufferBudget {
     /// The usage of [`Pool::OpenBlocks`]. That of the other is in `memory`.
     open_block_bytes: AtomicUsize,
     closed: AtomicU64,
+    tickets: AtomicU64,
     /// The separate budget of unauthenticated connections.
     pub(super) unauthenticated: Arc<LoginBudget>,
 }
@@ -63,6 +66,8 @@ struct PoolState {
     priority_bytes: AtomicUsize,
     priority_taken: AtomicBool,
     priority_turns: AtomicU64,
+    /// The tickets of the connections that wait for priority now. A leaf lock.
+    waiting: Mutex<BTreeSet<u64>>,
     /// Bytes used by paused connections.
     paused_bytes: AtomicUsize,
 }
@@ -76,6 +81,7 @@ impl BufferBudget {
             pools: Default::default(),
             open_block_bytes: AtomicUsize::new(0),
             closed: AtomicU64::new(0),
+            tickets: AtomicU64::new(0),
             unauthenticated: Arc::default(),
         })
     }
@@ -133,6 +139,8 @@ pub(super) struct BufferShare {
     bytes: usize,
     /// When the connection got priority, if it has it.
     priority_since: Option<Duration>,
+    /// Its place in the order for priority, which it keeps until it gets that or its buffers are empty.
+    ticket: Option<u64>,
     is_paused: bool,
 }
 
@@ -154,6 +162,7 @@ impl BufferShare {
             pool: Pool::Ordinary,
             bytes: 0,
             priority_since: None,
+            ticket: None,
             is_paused: false,
         }
     }
@@ -191,6 +200,10 @@ impl BufferShare {
             self.state().paused_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
         }
         self.bytes = bytes;
+        if bytes == 0 && self.ticket.is_some() {
+            self.stop_waiting();
+            self.ticket = None;
+        }
         if self.priority_since.is_some() {
             self.state().priority_bytes.store(bytes, Ordering::Relaxed);
             if bytes == 0 {
@@ -217,6 +230,7 @@ impl BufferShare {
     /// counted connection takes it.
     pub(super) fn admission(&mut self, now: Duration) -> BufferAdmission {
         if !self.is_full() {
+            self.stop_waiting();
             self.release_priority();
             return BufferAdmission::Now;
         }
@@ -233,13 +247,35 @@ impl BufferShare {
             None if self.state().paused_bytes.load(Ordering::Relaxed) >= self.buffers.memory.limit() => {
                 BufferAdmission::Later
             }
-            None if self.state().priority_taken.swap(true, Ordering::Relaxed) => BufferAdmission::Later,
             None => {
+                if !self.take_priority() {
+                    return BufferAdmission::Later;
+                }
                 self.priority_since = Some(now);
                 self.state().priority_turns.fetch_add(1, Ordering::Relaxed);
                 self.state().priority_bytes.store(self.bytes, Ordering::Relaxed);
                 BufferAdmission::Now
             }
+        }
+    }
+
+    /// Returns `false`, and queues the connection, unless priority is free and no other has waited longer.
+    fn take_priority(&mut self) -> bool {
+        let ticket = *self.ticket.get_or_insert_with(|| self.buffers.tickets.fetch_add(1, Ordering::Relaxed));
+        let mut waiting = self.state().waiting.lock();
+        waiting.insert(ticket);
+        if waiting.first() != Some(&ticket) || self.state().priority_taken.swap(true, Ordering::Relaxed) {
+            return false;
+        }
+        waiting.remove(&ticket);
+        drop(waiting);
+        self.ticket = None;
+        true
+    }
+
+    fn stop_waiting(&self) {
+        if let Some(ticket) = self.ticket {
+            self.state().waiting.lock().remove(&ticket);
         }
     }
 
@@ -289,6 +325,20 @@ mod tests {
         assert_eq!(buffers.used_bytes(), 5 * FREE_BYTES);
         drop(shares);
         assert_eq!((buffers.is_scarce(), buffers.used_bytes()), (false, 0));
+    }
+
+    #[test]
+    fn priority_goes_to_the_connection_that_began_to_wait_first() {
+        let buffers = BufferBudget::new(2 * FREE_BYTES);
+        let mut shares = [(); 4].map(|()| BufferShare::new(&buffers));
+        shares.iter_mut().for_each(|share| share.set_bytes(3 * FREE_BYTES));
+        let is_admitted = |share: &mut BufferShare| share.admission(Duration::ZERO) == BufferAdmission::Now;
+        assert_eq!(shares.each_mut().map(is_admitted), [true, false, false, false]);
+        let [first, second, mut third, mut fourth] = shares;
+        drop(first);
+        assert!(!is_admitted(&mut fourth) && !is_admitted(&mut third));
+        drop(second);
+        assert!(!is_admitted(&mut fourth) && is_admitted(&mut third));
     }
 
     #[test]
