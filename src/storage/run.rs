@@ -7,7 +7,9 @@ use std::sync::Arc;
 use crate::cursor::Cursor;
 use crate::error::Error;
 use crate::range_drop::{NumberedDrop, RangeDrops};
-use crate::table::{Fence, KeyBounds, KeyHash, ReadMode, ReadPattern, Table, TableCursor, TableInfo, TableLookup};
+use crate::table::{
+    Fence, FilterSlot, KeyBounds, KeyHash, ReadMode, ReadPattern, Table, TableCursor, TableInfo, TableLookup,
+};
 use crate::visits;
 
 /// A sorted run. Clones share the list of tables.
@@ -74,9 +76,16 @@ impl Run {
         self.tables.floor(key).filter(|table| *key <= *table.info.last)
     }
 
+    /// The place of the filter that has `key` if the run does.
+    #[inline]
+    pub(crate) fn filter_slot(&self, key: &[u8]) -> Option<&FilterSlot> {
+        self.tables.floor(key)?.file.filter_slot(key)
+    }
+
     /// Looks `key` up.
     #[inline]
     pub(crate) fn get(&self, probe: &TableProbe<'_>) -> Result<TableLookup, Error> {
+        visits::record(1);
         match self.table_of(probe.key) {
             Some(table) if !probe.drop.is_some_and(|drop| drop.hides(table.info.age())) => {
                 table.file.get(probe.key, probe.hash, probe.reads)

@@ -6,7 +6,9 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
+
+use smallvec::SmallVec;
 
 use crate::cursor::Cursor;
 use crate::error::Error;
@@ -19,6 +21,9 @@ pub(crate) use crate::table::{BlockValue, TableLookup};
 
 /// Number of levels. With a fanout of 8, the deepest level holds more than any disk.
 pub(crate) const LEVELS: usize = 8;
+
+/// Number of runs that a lookup handles without a heap allocation.
+const INLINE_RUNS: usize = 32;
 
 /// The tables that take the place of others, by the numbers of those.
 pub(crate) type Replacements = BTreeMap<u64, Vec<Arc<Table>>>;
@@ -158,9 +163,23 @@ impl TableView {
         TableProbe { key, hash: KeyHash::of(key), drop: self.drops.containing(key), reads }
     }
 
+    /// Each filter costs a cache miss, and in a large store so does finding it. Short loops over all runs let the CPU
+    /// overlap those misses, which it would otherwise take one after another.
     #[inline]
     fn lookup(&self, probe: &TableProbe<'_>) -> Result<TableLookup, Error> {
+        let mut slots = SmallVec::<[_; INLINE_RUNS]>::new();
         for run in self.runs() {
+            slots.push(run.filter_slot(probe.key));
+        }
+        for slot in &slots {
+            if let Some(filter) = slot.and_then(OnceLock::get) {
+                filter.prefetch(probe.hash);
+            }
+        }
+        for (run, slot) in self.runs().zip(&slots) {
+            if slot.and_then(OnceLock::get).is_some_and(|filter| !filter.may_contain(probe.hash)) {
+                continue;
+            }
             match run.get(probe)? {
                 TableLookup::Absent => {}
                 found => return Ok(found),

@@ -53,6 +53,12 @@ impl<T: MetaBlock> BlockList<T> {
         self.pinned.get().map(|list| ListRef::Pinned(&list.fence))
     }
 
+    /// Where the block that covers `key` is pinned once it is loaded, if the list is pinned.
+    #[inline]
+    pub(super) fn slot_of(&self, key: &[u8]) -> Option<&OnceLock<Arc<T>>> {
+        Some(&self.pinned.get()?.fence.floor(key)?.pinned)
+    }
+
     /// Pins the decoded list. Returns `false` if there is no room.
     pub(super) fn pin(&self, decoded: &IndexBlock, context: &Arc<TableContext>) -> bool {
         let has_room = context.cache.pin(T::LIST_PIN, decoded.bytes_with::<LazyBlock<T>>());

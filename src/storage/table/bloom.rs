@@ -20,6 +20,7 @@ use std::fmt;
 use growable_bloom_filter::GrowableBloom;
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::prefetch::prefetch;
 use crate::table::format::{FILTER_GROWABLE, FILTER_KEYS, FILTER_LINES};
 
 /// Deepest level with filters of [`UPPER_BITS`].
@@ -136,6 +137,14 @@ impl Bloom {
                 missing == 0
             }),
             Kind::Growable { filter, .. } => filter.contains(key.0),
+        }
+    }
+
+    /// Starts loading what [`Bloom::may_contain`] will read into the CPU cache.
+    #[inline]
+    pub(crate) fn prefetch(&self, key: KeyHash) {
+        if let Kind::Lines(lines) = &self.0 {
+            lines.get(key.line(lines.len())).into_iter().for_each(prefetch);
         }
     }
 

@@ -41,7 +41,9 @@ pub(crate) use format::TableProperties;
 pub(crate) use info::{Table, TableInfo};
 pub(crate) use meta_block::IndexBlock;
 pub(crate) use open_tables::OpenTables;
-pub(crate) use reader::{BlockValue, LastBlock, ReadMode, TableContext, TableFile, TableLookup, table_path};
+pub(crate) use reader::{
+    BlockValue, FilterSlot, LastBlock, ReadMode, TableContext, TableFile, TableLookup, table_path,
+};
 pub(crate) use run_writer::{RunOptions, RunWriter};
 pub use verify::LostKeys;
 pub(crate) use verify::{TableReport, verify};

@@ -75,6 +75,9 @@ pub(crate) enum TableLookup {
     Cold,
 }
 
+/// The place of a pinned filter. It is empty until a lookup has loaded the filter and found room for it.
+pub(crate) type FilterSlot = OnceLock<Arc<Bloom>>;
+
 /// The data block that [`TableFile::contains`] read last.
 #[derive(Default)]
 pub(crate) struct LastBlock(Option<(BlockKey, Arc<[u8]>)>);
@@ -153,6 +156,12 @@ impl TableFile {
             Continue(handle) => self.get_in_block(handle, (key, hash), reads),
             Break(lookup) => Ok(lookup),
         }
+    }
+
+    /// Where the filter that covers `key` is pinned, if it can be. It does not touch that memory yet.
+    #[inline]
+    pub(crate) fn filter_slot(&self, key: &[u8]) -> Option<&FilterSlot> {
+        self.metadata.get()?.filters.slot_of(key)
     }
 
     /// Whether the table has `key`; may block. It is for compaction, and keeps data blocks out of the cache.

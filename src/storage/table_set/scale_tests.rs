@@ -126,6 +126,20 @@ fn missing_keys_rarely_read_a_file() {
 }
 
 #[test]
+fn missing_keys_rarely_search_a_run_beyond_its_filter() {
+    for count in [100, 1000] {
+        let store = store_of_real_tables(count, u64::from(count) * 600);
+        let (view, lookups) = (store.tables.view(), 10 * count);
+        let contains = |key: u32| view.get(&key.to_be_bytes()).expect("sound").is_some();
+        // This loads all filters.
+        assert!((0..count * 256).step_by(36).all(contains));
+        let mut missing = (0..lookups).map(|index| index * 7919 % (count * 64) * 4 + 1);
+        let searches = visits::during(|| assert!(!missing.any(contains)));
+        assert!((1..lookups as usize / 10).contains(&searches), "{searches} searches for {lookups} keys");
+    }
+}
+
+#[test]
 fn block_lists_stay_within_the_cache() {
     for count in [100, 1000] {
         // The lists of a hundred tables take about 10 KB.
