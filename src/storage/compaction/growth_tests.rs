@@ -1,6 +1,7 @@
 //! Tests of how the cost of writes and lookups grows with the number of small keys.
 
 use crate::compaction::garbage_tests::{entries, spread_key, store_with_memtable_of};
+use crate::options::Options;
 use crate::table_set::JobProgress;
 use crate::table_set::tests::Store;
 
@@ -48,21 +49,29 @@ fn load(store: &mut Store, flushes: u32, speed: i64) -> Costs {
 }
 
 /// The costs around each of the first ten multiples of [`SMALL_FLUSHES`].
-fn costs_by_size(speed: i64) -> Vec<Costs> {
-    let mut store = store_with_memtable_of(MEMTABLE_BYTES);
+fn costs_by_size(mut store: Store, speed: i64) -> Vec<Costs> {
     load(&mut store, SMALL_FLUSHES / 2, speed);
     (0..10).map(|_| load(&mut store, SMALL_FLUSHES, speed)).collect()
 }
 
 #[test]
 fn ten_times_the_keys_take_at_most_twice_the_compaction() {
-    let costs = costs_by_size(1000);
+    let costs = costs_by_size(store_with_memtable_of(MEMTABLE_BYTES), 1000);
     assert!(costs.iter().all(|it| it.write_amplification < 2.0 * costs[0].write_amplification), "{costs:.1?}");
     assert!(costs.iter().all(|it| it.runs < 1.5 * costs[0].runs), "{costs:.1?}");
 }
 
+/// A node with little memory has small memtables, but tables of the usual size.
+#[test]
+fn ten_times_the_keys_take_at_most_twice_the_compaction_with_small_memtables() {
+    let Store { disk, options, .. } = store_with_memtable_of(MEMTABLE_BYTES);
+    let store = Store::open(disk, Options { table_bytes: 3 * MEMTABLE_BYTES, ..options }).expect("sound");
+    let costs = costs_by_size(store, 1000);
+    assert!(costs.iter().all(|it| it.write_amplification < 2.0 * costs[0].write_amplification), "{costs:.1?}");
+}
+
 #[test]
 fn ten_times_the_keys_at_most_double_the_runs_when_compaction_is_slow() {
-    let costs = costs_by_size(10);
+    let costs = costs_by_size(store_with_memtable_of(MEMTABLE_BYTES), 10);
     assert!(costs.iter().all(|it| it.runs < 2.0 * costs[0].runs), "{costs:.1?}");
 }

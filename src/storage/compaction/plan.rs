@@ -215,8 +215,8 @@ fn level_bytes(options: &Options, run_bytes: u64, level: usize) -> u64 {
     let runs = options.level0_runs.max(1) as u64 * options.level1_runs.max(1) as u64;
     // A level that is smaller than one slice would save nothing.
     let least = SLICE_TABLES.saturating_mul(options.table_bytes);
-    let level1 = run_bytes.saturating_mul(runs).max(least).min(options.memtable_bytes.saturating_mul(runs));
-    level1.saturating_mul(options.fanout.max(2).saturating_pow(level as u32 - 1))
+    let flushes = runs.saturating_mul(options.fanout.max(2).saturating_pow(level as u32 - 1));
+    run_bytes.saturating_mul(flushes).max(least).min(options.memtable_bytes.saturating_mul(flushes))
 }
 
 /// Merges all of level 0, or as many of its oldest runs as fit in `room`.
