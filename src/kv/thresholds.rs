@@ -173,6 +173,10 @@ thresholds! {
     /// A new replica keeps the hashes of this many records of a partition, and twice as many in all. Without them, its
     /// further syncs of the partition compare all records.
     CopiedRecords: 1, 4 << 20;
+    /// A move starts to commit the records that it has merged once the WAL has this many bytes that are not durable.
+    MoveCommitBytes: 64, 1 << 20;
+    /// The syncs of moves with one member that may wait for their last fsyncs while the next one runs.
+    EndingMoves: 1, 16;
     /// The bytes of hints that are handed off together.
     HandoffPageBytes: 64, 128 << 10;
     /// The changed key ranges that a replica reports to a backup at a time.

@@ -81,12 +81,18 @@ impl Engine {
         self.shared.options.durability
     }
 
+    /// Whether `lsn` is on stable storage.
+    #[must_use]
+    pub fn is_synced(&self, lsn: Lsn) -> bool {
+        self.shared.wal.synced() >= lsn.0
+    }
+
     /// Waits until `lsn` is on stable storage, in every mode. Blocks, so call it only on the pool.
     ///
     /// # Errors
     /// As [`Engine::write_out`].
     pub fn sync_to(&self, lsn: Lsn) -> Result<(), Error> {
-        if self.shared.wal.synced() < lsn.0 {
+        if !self.is_synced(lsn) {
             self.shared.wal.sync()?;
         }
         Ok(())

@@ -6,6 +6,9 @@
 //! have lost data ([`LossRepair`]); and a *round* over all shared partitions. A round starts immediately after a crash,
 //! which may have lost hints. Otherwise the member with the lower number starts one daily, and after a cluster recovery.
 //!
+//! A move has three or more syncs for each partition, and each ends with an fsync on both sides. So its queue sets a job
+//! aside for that, and starts the next.
+//!
 //! Invariant: a dirty mark is cleared, and a round advances, only after the partition was compared from start to end
 //! with unchanged replica lists. No partial progress is stored: after a failure the partition restarts, and only
 //! records that are still missing are transferred.
@@ -352,25 +355,93 @@ impl AntiEntropy {
         [configured].into_iter().chain(adds_to_backlog.then_some((&mut self.backlog_limiter, BANDWIDTH_WHILE_BEHIND)))
     }
 
-    /// Runs one step of a queue, and returns how long the queue will be idle.
+    /// Runs one step of each job of a queue, and returns how long the queue will be idle.
     fn step(&mut self, node: NodeNumber, queue: &mut PeerQueue, (topology, now): (&Topology, Duration)) -> Duration {
         if !self.is_available(node) {
-            // Let other members supply the moving partition.
-            queue.job.take_if(|(_, reason)| matches!(reason, SyncReason::Move));
+            // Let other members supply the moving partitions.
+            queue.cancel(|_, reason| matches!(reason, SyncReason::Move));
             return POLL_INTERVAL;
         }
+        queue.cancel_outdated(topology);
+        let ending_pause = self.step_ending(node, queue, (topology, now));
+        ending_pause.min(self.step_current(node, queue, (topology, now)))
+    }
+
+    /// Checks the jobs that only wait for fsyncs, and returns how long they will be idle.
+    fn step_ending(
+        &mut self,
+        node: NodeNumber,
+        queue: &mut PeerQueue,
+        (topology, now): (&Topology, Duration),
+    ) -> Duration {
+        if now >= queue.ending_at {
+            let mut has_worked = false;
+            for mut job in std::mem::take(&mut queue.ending) {
+                let progress = self.run_job(node, queue, (&mut job, SyncReason::Move), (topology, now));
+                match progress {
+                    SyncProgress::Waiting => {}
+                    SyncProgress::Later(pause) => queue.ending_at = queue.ending_at.max(now + pause),
+                    _ => has_worked = true,
+                }
+                queue.ending.extend((!progress.is_final()).then_some(job));
+            }
+            if has_worked {
+                return Duration::ZERO;
+            }
+        }
+        if now < queue.ending_at { queue.ending_at - now } else { POLL_INTERVAL }
+    }
+
+    /// Runs one step of the job that transfers records, and returns how long it will be idle.
+    fn step_current(
+        &mut self,
+        node: NodeNumber,
+        queue: &mut PeerQueue,
+        (topology, now): (&Topology, Duration),
+    ) -> Duration {
         if now < queue.not_before {
             return (queue.not_before - now).min(POLL_INTERVAL);
         }
         self.start_job(node, queue, (topology, now));
-        let Some((job, reason)) = &mut queue.job else { return POLL_INTERVAL };
-        let is_move = matches!(reason, SyncReason::Move);
-        let adds_to_backlog = job.is_storing() && self.parts.replica.engine().is_behind();
-        let pause = self.limiters(is_move, adds_to_backlog).map(|(limiter, limit)| limiter.delay(limit, now));
-        let pause = pause.max().unwrap_or_default();
+        let Some((mut job, reason)) = queue.job.take() else { return POLL_INTERVAL };
+        let limiters = self.limiters(matches!(reason, SyncReason::Move), self.adds_to_backlog(&job));
+        let pause = limiters.map(|(limiter, limit)| limiter.delay(limit, now)).max().unwrap_or_default();
         if !pause.is_zero() {
+            queue.job = Some((job, reason));
             return pause;
         }
+        let progress = self.run_job(node, queue, (&mut job, reason), (topology, now));
+        if progress.is_final() {
+            return Duration::ZERO;
+        }
+        if queue.can_set_aside(&job, reason) {
+            queue.ending.push(job);
+            return Duration::ZERO;
+        }
+        queue.job = Some((job, reason));
+        match progress {
+            SyncProgress::Waiting => TIMEOUT,
+            SyncProgress::Later(pause) => {
+                queue.not_before = now + pause;
+                pause
+            }
+            _ => Duration::ZERO,
+        }
+    }
+
+    fn adds_to_backlog(&self, job: &SyncJob) -> bool {
+        job.is_storing() && self.parts.replica.engine().is_behind()
+    }
+
+    /// Runs one step of a job, and records its result if that is the last.
+    fn run_job(
+        &mut self,
+        node: NodeNumber,
+        queue: &mut PeerQueue,
+        (job, reason): (&mut SyncJob, SyncReason),
+        (topology, now): (&Topology, Duration),
+    ) -> SyncProgress {
+        let (is_move, adds_to_backlog) = (matches!(reason, SyncReason::Move), self.adds_to_backlog(job));
         let begun = Instant::now();
         let time = self.parts.replica.clock().hlc_now();
         let context = SyncContext {
@@ -393,33 +464,20 @@ impl AntiEntropy {
                     AntiEntropyStats::add(&self.stats.moved_bytes, bytes);
                 }
                 self.limiters(is_move, adds_to_backlog).for_each(|(limiter, _)| limiter.consume(bytes));
-                Duration::ZERO
             }
-            SyncProgress::Waiting => TIMEOUT,
-            SyncProgress::Later(pause) => {
-                queue.not_before = now + pause;
-                pause
-            }
-            SyncProgress::Done if !self.parts.replica.finish_comparison(job.partition, node) => {
-                // This member supplied the initial copy, which must now be compared like that of any other member.
-                queue.repeat();
-                Duration::ZERO
-            }
-            SyncProgress::Done => {
-                self.complete_job(node, queue, (topology, now));
-                Duration::ZERO
-            }
-            SyncProgress::Refused => {
-                queue.postpone(now);
-                Duration::ZERO
-            }
+            SyncProgress::Waiting | SyncProgress::Later(_) => {}
+            // This member supplied the initial copy, which must now be compared like that of any other member.
+            SyncProgress::Done if !self.parts.replica.finish_comparison(job.partition, node) => queue.repeat(reason),
+            SyncProgress::Done => self.complete_job(node, queue, (job, reason), (topology, now)),
+            SyncProgress::Refused => queue.postpone(job.partition, reason, now),
             SyncProgress::Failed => {
-                if let (SyncReason::DataLoss, Some(repair)) = (*reason, &mut self.loss_repair) {
+                if let (SyncReason::DataLoss, Some(repair)) = (reason, &mut self.loss_repair) {
                     repair.retry_last(node, job.partition);
                 }
-                queue.fail(now)
+                queue.fail(job.partition, reason, now);
             }
         }
+        progress
     }
 
     /// Keeps what other jobs need to know of one that has ended.
@@ -435,8 +493,13 @@ impl AntiEntropy {
     }
 
     /// Records that a queue's job has succeeded.
-    fn complete_job(&mut self, node: NodeNumber, queue: &mut PeerQueue, (topology, now): (&Topology, Duration)) {
-        let Some((job, reason)) = queue.job.take() else { return };
+    fn complete_job(
+        &mut self,
+        node: NodeNumber,
+        queue: &mut PeerQueue,
+        (job, reason): (&SyncJob, SyncReason),
+        (topology, now): (&Topology, Duration),
+    ) {
         AntiEntropyStats::add(&self.stats.partitions, 1);
         queue.failures = 0;
         queue.deferred.remove(&job.partition);
@@ -460,12 +523,8 @@ impl AntiEntropy {
         }
     }
 
-    /// Starts a job on a queue, unless it has one whose replica lists are unchanged.
+    /// Starts a job on a queue, unless it has one.
     fn start_job(&mut self, node: NodeNumber, queue: &mut PeerQueue, (topology, now): (&Topology, Duration)) {
-        let is_same = |(job, _): &(SyncJob, SyncReason)| topology.partition(job.partition).changed == job.changed;
-        if let Some((_, reason)) = queue.job.take_if(|job| !is_same(job)) {
-            queue.requeue(reason);
-        }
         if queue.job.is_none()
             && let Some((partition, reason)) = self.next_partition(node, queue, (topology, now))
         {
@@ -500,11 +559,10 @@ impl AntiEntropy {
             if data_loss.is_some() {
                 self.rebalancer.reset(topology);
                 replica.reopen_bootstraps();
+                self.extra_queues.values_mut().for_each(|queue| queue.cancel(|_, _| true));
             }
             for (node, queue) in self.queues.iter_mut().filter(|_| data_loss.is_some()) {
-                if let Some((_, reason)) = queue.job.take() {
-                    queue.requeue(reason);
-                }
+                queue.cancel(|_, _| true);
                 if self.loss_repair.as_ref().is_some_and(|repair| repair.covers_all(topology)) {
                     queue.end_round(me < *node, now);
                 }
@@ -616,9 +674,10 @@ impl Worker for AntiEntropy {
         (self.moves_in_progress, self.jobs_in_progress) = (BTreeSet::new(), BTreeSet::new());
         let all = queues.iter().map(|(node, queue)| (*node, queue));
         for (node, queue) in all.chain(extra_queues.iter().map(|((node, _), queue)| (*node, queue))) {
-            let Some((job, reason)) = &queue.job else { continue };
-            self.jobs_in_progress.insert((node, job.partition));
-            self.moves_in_progress.extend(matches!(reason, SyncReason::Move).then_some(job.partition));
+            for (partition, is_move) in queue.partitions() {
+                self.jobs_in_progress.insert((node, partition));
+                self.moves_in_progress.extend(is_move.then_some(partition));
+            }
         }
         let all = queues.iter_mut().map(|(node, queue)| (*node, queue));
         let all = all.chain(extra_queues.iter_mut().map(|((node, _), queue)| (*node, queue)));

@@ -1,12 +1,14 @@
-//! The anti-entropy queue for one member: one partition at a time, with one request in flight.
+//! The anti-entropy queue for one member. It transfers one partition at a time, with one request in flight.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use annulus_base::types::PartitionId;
+use annulus_model::ring::Topology;
 
 use crate::repair::anti_entropy::suspect_ranges::SuspectRange;
 use crate::repair::anti_entropy::sync_job::SyncJob;
+use crate::thresholds::Threshold;
 
 /// Time from the end of one round to the next.
 const ROUND_INTERVAL: Duration = Duration::from_secs(24 * 3600);
@@ -34,6 +36,10 @@ pub(crate) struct Postponed {
 /// The anti-entropy state for one member.
 pub(crate) struct PeerQueue {
     pub(crate) job: Option<(SyncJob, SyncReason)>,
+    /// Earlier jobs of moves, which only wait for fsyncs. They do not count yet.
+    pub(crate) ending: Vec<SyncJob>,
+    /// When those are checked next.
+    pub(crate) ending_at: Duration,
     /// The number of partitions done in the current round, if one is running.
     pub(crate) round: Option<u16>,
     /// The first partition of each round. It differs per queue, so that a missing record comes from one member rather
@@ -78,6 +84,8 @@ impl PeerQueue {
     pub(crate) fn new(first: u16, (round_at, not_before): (Duration, Duration)) -> Self {
         PeerQueue {
             job: None,
+            ending: Vec::new(),
+            ending_at: Duration::ZERO,
             round: None,
             first,
             retries: VecDeque::new(),
@@ -117,29 +125,50 @@ impl PeerQueue {
         }
     }
 
-    /// Records that the job failed, and returns the queue's backoff.
-    pub(crate) fn fail(&mut self, now: Duration) -> Duration {
-        let Some((job, reason)) = self.job.take() else { return BASE_BACKOFF };
+    /// Returns the partitions of all its jobs, each with whether it is synced for a move.
+    pub(crate) fn partitions(&self) -> impl Iterator<Item = (PartitionId, bool)> + '_ {
+        let current = self.job.iter().map(|(job, reason)| (job.partition, matches!(reason, SyncReason::Move)));
+        current.chain(self.ending.iter().map(|job| (job.partition, true)))
+    }
+
+    /// Whether the next job may start while this one waits.
+    pub(crate) fn can_set_aside(&self, job: &SyncJob, reason: SyncReason) -> bool {
+        matches!(reason, SyncReason::Move) && job.is_ending() && self.ending.len() < Threshold::EndingMoves.get()
+    }
+
+    /// Cancels the jobs that `is_cancelled` selects, so that their partitions are synced again.
+    pub(crate) fn cancel(&mut self, is_cancelled: impl Fn(&SyncJob, SyncReason) -> bool) {
+        self.ending.retain(|job| !is_cancelled(job, SyncReason::Move));
+        if let Some((_, reason)) = self.job.take_if(|(job, reason)| is_cancelled(job, *reason)) {
+            self.requeue(reason);
+        }
+    }
+
+    /// Cancels the jobs whose replica lists have changed.
+    pub(crate) fn cancel_outdated(&mut self, topology: &Topology) {
+        self.cancel(|job, _| topology.partition(job.partition).changed != job.changed);
+    }
+
+    /// Records that a job has failed.
+    pub(crate) fn fail(&mut self, partition: PartitionId, reason: SyncReason, now: Duration) {
         let pause = match reason {
             SyncReason::Move => MOVE_BACKOFF,
             SyncReason::DroppedHints(_) | SyncReason::HashMismatch => MAX_BACKOFF,
             SyncReason::DataLoss | SyncReason::Round(_) => Duration::ZERO,
         };
-        self.backed_off.insert(job.partition, now + pause);
+        self.backed_off.insert(partition, now + pause);
         self.requeue(reason);
         self.failures = self.failures.saturating_add(1);
         // Rebalancing is urgent, so it does not back off exponentially.
         let max_backoff = if matches!(reason, SyncReason::Move) { BASE_BACKOFF } else { MAX_BACKOFF };
         let backoff = BASE_BACKOFF.saturating_mul(1 << (self.failures - 1).min(6)).min(max_backoff);
         self.not_before = now + backoff;
-        backoff
     }
 
-    /// Records that the job has ended with refused records. The member works, so only that partition backs off.
-    pub(crate) fn postpone(&mut self, now: Duration) {
-        let Some((job, reason)) = self.job.take() else { return };
+    /// Records that a job has ended with refused records. The member works, so only that partition backs off.
+    pub(crate) fn postpone(&mut self, partition: PartitionId, reason: SyncReason, now: Duration) {
         let max_backoff = if matches!(reason, SyncReason::Move) { MOVE_BACKOFF } else { MAX_BACKOFF };
-        let postponed = self.postponed.entry(job.partition).or_default();
+        let postponed = self.postponed.entry(partition).or_default();
         postponed.until = now + REFUSAL_BACKOFF.saturating_mul(1 << postponed.times.min(7)).min(max_backoff);
         postponed.times = postponed.times.saturating_add(1);
         self.requeue(reason);
@@ -150,9 +179,9 @@ impl PeerQueue {
         self.postponed.get(&partition).is_some_and(|postponed| now < postponed.until)
     }
 
-    /// Ends a job that has succeeded but does not count, so that its partition is synced again.
-    pub(crate) fn repeat(&mut self) {
-        if let Some((_, SyncReason::Round(position))) = self.job.take()
+    /// Records that a job has succeeded but does not count, so that its partition is synced again.
+    pub(crate) fn repeat(&mut self, reason: SyncReason) {
+        if let SyncReason::Round(position) = reason
             && self.round != Some(position)
         {
             self.retries.push_front(position);
@@ -161,7 +190,7 @@ impl PeerQueue {
     }
 
     /// Moves a failed round position to the end of the round.
-    pub(crate) fn requeue(&mut self, reason: SyncReason) {
+    fn requeue(&mut self, reason: SyncReason) {
         if let SyncReason::Round(position) = reason {
             self.retries.push_back(position);
             self.advance_round(position);

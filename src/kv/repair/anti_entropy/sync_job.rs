@@ -28,7 +28,7 @@ use std::time::Duration;
 
 use annulus_base::types::{Epoch, Lsn, NodeNumber, PartitionId};
 use annulus_model::causality::{HashBounds, RecordDraft, RecordView, Time};
-use annulus_storage::{Durability, Fetched, ScanLimit, ScanRange};
+use annulus_storage::{Durability, Engine, Fetched, ScanLimit, ScanRange};
 
 use crate::peer::CallContext;
 use crate::repair::anti_entropy::message::{self, DiffRecord, RepairRequest};
@@ -63,6 +63,8 @@ const LOCK_POLL: Duration = Duration::from_millis(2);
 /// which the job fsyncs them itself.
 const COMMIT_POLL: Duration = Duration::from_millis(1);
 const MAX_COMMIT_POLLS: u32 = 20;
+/// The checks before a move asks for that fsync. Other partitions are copied meanwhile, and share it.
+const GROUP_COMMIT_POLLS: u32 = 10;
 
 /// The peer and the resources that a job step uses.
 pub(crate) struct SyncContext<'a> {
@@ -90,6 +92,13 @@ pub(crate) enum SyncProgress {
     Refused,
     /// The member did not answer, or could not store something.
     Failed,
+}
+
+impl SyncProgress {
+    /// Whether the job has ended.
+    pub(crate) fn is_final(&self) -> bool {
+        matches!(self, SyncProgress::Done | SyncProgress::Refused | SyncProgress::Failed)
+    }
 }
 
 /// The synchronisation of one partition with one member.
@@ -270,6 +279,15 @@ impl SyncJob {
     /// Whether the next step stores records of the member.
     pub(crate) fn is_storing(&self) -> bool {
         !self.push_only && matches!(&self.step, SyncStep::Merge(merging) if merging.count > 0)
+    }
+
+    /// Whether everything is transferred, and only the fsyncs of the two sides remain.
+    pub(crate) fn is_ending(&self) -> bool {
+        matches!(self.step, SyncStep::Commit(_) | SyncStep::Close)
+    }
+
+    fn is_move(&self) -> bool {
+        self.move_floor.is_some()
     }
 
     /// Runs one bounded step.
@@ -662,7 +680,11 @@ impl SyncJob {
 
     /// Moves past a range that is in sync, and closes the job after the last one.
     fn next_range(&mut self, sending: &SendState, context: &SyncContext<'_>) -> Result<SyncProgress, Failure> {
-        start_commit(context.replica);
+        let engine = context.replica.engine();
+        let waiting_bytes = engine.appended().0.saturating_sub(engine.durable().0);
+        if !self.is_move() || waiting_bytes >= Threshold::MoveCommitBytes.get() as u64 {
+            self.start_commit(engine);
+        }
         if self.diff.advance(sending.floor, sending.next.as_deref()) != DiffProgress::Done {
             return Ok(SyncProgress::Busy(0));
         }
@@ -674,7 +696,12 @@ impl SyncJob {
     /// Ends the job once the merged records are on disk. An fsync on this thread would stop all other jobs meanwhile.
     fn commit(&mut self, committing: CommitState, context: &SyncContext<'_>) -> Result<SyncProgress, Failure> {
         let (CommitState { position, polls, floor, fence }, engine) = (committing, context.replica.engine());
-        if engine.durability() == Durability::Sync && engine.durable() < position && polls < MAX_COMMIT_POLLS {
+        let group_polls = if self.is_move() { GROUP_COMMIT_POLLS } else { 0 };
+        let commit_polls = if engine.durability() == Durability::Sync { MAX_COMMIT_POLLS } else { 0 };
+        if !engine.is_synced(position) && polls < group_polls + commit_polls {
+            if self.is_move() && polls == group_polls {
+                self.start_commit(engine);
+            }
             self.step = SyncStep::Commit(CommitState { position, polls: polls + 1, floor, fence });
             return Ok(SyncProgress::Later(COMMIT_POLL));
         }
@@ -698,7 +725,7 @@ impl SyncJob {
     /// rises at once all the same.
     fn adopt_floor(&mut self, replica: &Replica, floor: Time) -> Result<(), Failure> {
         let gc = replica.gc();
-        if self.move_floor.is_none() {
+        if !self.is_move() {
             return gc.adopt_floors(&[(self.partition, floor)]);
         }
         if floor > gc.floor(self.partition) {
@@ -707,15 +734,18 @@ impl SyncJob {
         }
         Ok(())
     }
-}
 
-/// Starts writing the WAL, so that the disk works while the next records are transferred.
-fn start_commit(replica: &Replica) {
-    let engine = replica.engine();
-    match engine.durability() {
-        Durability::Sync => engine.request_sync(0),
-        // The fsync at the end of the job reports a failure.
-        Durability::EverySec | Durability::None => drop(engine.write_out()),
+    /// Starts writing the WAL, so that the disk works while the next records are transferred.
+    fn start_commit(&self, engine: &Engine) {
+        if engine.durability() != Durability::Sync {
+            // The fsync at the end of the job reports a failure.
+            return drop(engine.write_out());
+        }
+        // Otherwise the commit thread would follow the copy with one small fsync after another.
+        if self.is_move() {
+            engine.expedite(engine.appended());
+        }
+        engine.request_sync(0);
     }
 }
 

@@ -43,13 +43,17 @@ pub(in crate::repair) struct TestMember {
 
 impl TestMember {
     pub(in crate::repair) fn new(number: u64, topology: &Topology) -> TestMember {
+        TestMember::with_durability(number, topology, Durability::None)
+    }
+
+    pub(in crate::repair) fn with_durability(number: u64, topology: &Topology, durability: Durability) -> TestMember {
         let machine = SimMachine::new(number);
         let (env, dir, layout) = (machine.env(), Path::new("data"), topology.layout());
         let ledger = Ledger::found(env.disk.clone(), &*env.random, dir, layout).expect("an empty disk");
         let actor = ledger.raise(env.clock.wall_ms()).expect("a sound disk");
         let floors = PurgeFloors::new(&ledger.facts());
         let filter = Arc::<PurgeFloors>::clone(&floors);
-        let options = Options::new(dir.into(), Durability::None);
+        let options = Options::new(dir.into(), durability);
         let engine = Arc::new(Engine::open(&env, options, filter).expect("an empty disk"));
         let hlc = Arc::new(Hlc::new(Time::ZERO));
         let parts = ReplicaParts { engine, ledger, floors, hlc, clock: env.clock, random: env.random };

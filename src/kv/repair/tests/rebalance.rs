@@ -2,18 +2,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use annulus_base::types::{NodeNumber, PartitionId};
+use annulus_base::types::{Database, NodeNumber, PartitionId};
 use annulus_env::worker::{WorkState, Worker as _};
 use annulus_model::causality::Time;
-use annulus_model::ring::{Topology, TopologyChange};
+use annulus_model::ring::{MoveId, Topology, TopologyChange};
+use annulus_storage::Durability;
 use tokio::sync::watch;
 
 use crate::peer::{CallContext, CallError};
 use crate::repair::range_hash::tests::{DirectTransport, TestMember};
 use crate::repair::{AntiEntropy, AntiEntropyParts, PendingResponse, RepairTransport};
-use crate::replica::PurgeStep;
+use crate::replica::{PurgeStep, ReadResult, Replica};
 use crate::wire::PeerMessage;
 
 /// A transport to the members that are up.
@@ -55,7 +57,11 @@ fn joining() -> Arc<Topology> {
 
 /// The worker of the fourth node, which reaches the first two.
 fn new_worker(topology: &Arc<Topology>, [one, two, new]: [&TestMember; 3]) -> AntiEntropy {
-    let (env, topology) = (new.machine.env(), watch::channel(Arc::clone(topology)).1);
+    worker_following(watch::channel(Arc::clone(topology)).1, [one, two, new])
+}
+
+fn worker_following(topology: watch::Receiver<Arc<Topology>>, [one, two, new]: [&TestMember; 3]) -> AntiEntropy {
+    let env = new.machine.env();
     AntiEntropy::new(AntiEntropyParts {
         pool: env.pool,
         me: NodeNumber(4),
@@ -132,4 +138,103 @@ fn quarantined_member_does_not_count_towards_filling() {
     assert!((0..50).any(|key| new.has(&format!("k{key}"))), "what there is is taken all the same");
     one.replica.set_quarantined([]);
     assert!(filled_after(30) > 0);
+}
+
+/// Two sources with the same keys, each in a moving partition of its own, and the new node.
+struct Join {
+    topology: watch::Sender<Arc<Topology>>,
+    members: [TestMember; 3],
+    keys: BTreeMap<PartitionId, String>,
+    worker: AntiEntropy,
+}
+
+impl Join {
+    /// The keys lie in the first `partitions` that move.
+    fn new(partitions: usize, durability: Durability) -> Join {
+        let topology = joining();
+        let members = [1, 2, 4].map(|number| TestMember::with_durability(number, &topology, durability));
+        let partition_of = |key: String| (members[0].replica.partition_of(Database(0), key.as_bytes()), key);
+        let all = BTreeMap::from_iter((0..20_000).map(|number| partition_of(format!("k{number}"))));
+        let moving = all.into_iter().filter(|(partition, _)| topology.partition(*partition).is_moving());
+        let keys = BTreeMap::from_iter(moving.take(partitions));
+        for member in &members[..2] {
+            keys.values().for_each(|key| member.put(key, 5));
+        }
+        let (topology, receiver) = watch::channel(topology);
+        let worker = worker_following(receiver, members.each_ref());
+        Join { topology, members, keys, worker }
+    }
+
+    /// Runs the worker once. A millisecond passes if it has to wait, and a tenth of that otherwise.
+    fn step(&mut self) {
+        let micros = if self.worker.work() == WorkState::Busy { 100 } else { 1000 };
+        for member in &self.members {
+            member.machine.pool.run_until_idle();
+            member.machine.clock.advance(Duration::from_micros(micros));
+        }
+    }
+
+    fn new_replica(&self) -> &Replica {
+        &self.members[2].replica
+    }
+
+    /// Whether a power loss would leave `key` on the new node.
+    fn is_durable(&self, key: &str) -> bool {
+        let read = self.new_replica().read_record(&Replica::cell(Database(0), key.as_bytes()), &[], &mut |_| ());
+        let is_synced = matches!(read, Ok(ReadResult::Done(lsn)) if self.new_replica().engine().is_synced(lsn));
+        is_synced && self.members[2].has(key)
+    }
+
+    fn completed_syncs(&self) -> u64 {
+        self.worker.stats().partitions.load(Ordering::Relaxed)
+    }
+}
+
+#[test]
+fn moves_share_their_fsyncs_and_count_only_after_them() {
+    for (partitions, durability) in [(60, Durability::Sync), (600, Durability::Sync), (600, Durability::None)] {
+        let mut join = Join::new(partitions, durability);
+        let (mut left, mut steps) = (join.keys.clone(), 0);
+        while !left.is_empty() {
+            join.step();
+            steps += 1;
+            assert!(steps < 50_000, "{} of {partitions} partitions are left", left.len());
+            let filled = join.worker.stats().moves.lock().filled.clone();
+            for key in filled.iter().filter_map(|(_, partition)| left.remove(partition)) {
+                assert!(join.is_durable(&key), "{key} {durability:?}");
+            }
+        }
+        let fsyncs = join.new_replica().engine().stats().syncs.count();
+        assert!(fsyncs <= partitions as u64 / 3, "{fsyncs} fsyncs for {partitions} partitions, {durability:?}");
+    }
+}
+
+#[test]
+fn sync_that_waits_for_its_fsync_is_cancelled_by_a_loss_of_data_or_new_replica_lists() {
+    let lose_data: fn(&Join) = |join| join.new_replica().mark_restored().unwrap();
+    let cancel_moves: fn(&Join) = |join| {
+        let before = Arc::clone(&join.topology.borrow());
+        let move_of =
+            |partition: &PartitionId| MoveId { partition: *partition, started: before.partition(*partition).changed };
+        let after = before.apply(&TopologyChange::Cancelled(join.keys.keys().map(move_of).collect())).unwrap();
+        join.topology.send_replace(Arc::new(after));
+    };
+    let nothing: fn(&Join) = |_| ();
+    for (index, (event, is_completed)) in
+        [(nothing, true), (lose_data, false), (cancel_moves, false)].iter().enumerate()
+    {
+        let mut join = Join::new(100, Durability::None);
+        let has_waiting_syncs = (0..100).any(|_| {
+            join.step();
+            join.worker.stats().received.load(Ordering::Relaxed) > 2
+        });
+        assert_eq!((has_waiting_syncs, join.completed_syncs()), (true, 0));
+        event(&join);
+        // The sources answer no further request, so no other sync can end.
+        for _ in 0..100 {
+            join.worker.work();
+            join.members[2].machine.clock.advance(Duration::from_millis(1));
+        }
+        assert_eq!(join.completed_syncs() > 0, *is_completed, "event {index}");
+    }
 }
