@@ -1,5 +1,6 @@
 """What the operating system holds of files in memory."""
 
+import contextlib
 import os
 
 
@@ -8,6 +9,6 @@ def drop_cached(directory):
     os.sync()
     for path in directory.rglob("*"):
         if path.is_file():
-            file = os.open(path, os.O_RDONLY)
-            os.posix_fadvise(file, 0, 0, os.POSIX_FADV_DONTNEED)
-            os.close(file)
+            # A running node may delete it meanwhile.
+            with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
+                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)

@@ -110,6 +110,19 @@ class Connection:
                 return raw, parsed
             self.fill()
 
+    def skip(self, expected: bytes) -> bool:
+        """Consumes the next replies if they are exactly these bytes, and otherwise none. This costs far less than parsing them."""
+        matched = 0
+        while True:
+            arrived = self.buffer[self.position + matched : self.position + len(expected)]
+            if not expected.startswith(arrived, matched):
+                return False
+            matched += len(arrived)
+            if matched == len(expected):
+                self.position += matched
+                return True
+            self.fill()
+
     def fill(self):
         """Receives more; what was read already is dropped first."""
         del self.buffer[: self.position]
