@@ -98,6 +98,12 @@ class Value:
         """The entries of a stream that a consumer has read and not acknowledged."""
         return self.elements[-PENDING_ENTRIES:]
 
+    def rewritten(self, revision: int) -> "Value":
+        """The key after one change. A collection is used as a queue: as many elements come as go."""
+        step = 0 if self.kind == "string" else len(self.elements) // 8 + 1
+        first = 0 if self.kind == "edited" else self.first + step
+        return dataclasses.replace(self, first=first, end=self.end + step, revision=revision, exists=True, expiry=self.expiry and self.expiry + 1)
+
     def pages(self, elements: range) -> Iterator[range]:
         """Splits elements into parts for one command each."""
         length = max(1, min(PAGE_ELEMENTS, PAGE_BYTES // self.element_bytes))
@@ -334,10 +340,7 @@ class DataSet:
             return value
         if value.number >= len(KINDS) and share < 0.03:
             return dataclasses.replace(value, exists=False)
-        # A collection is used as a queue: as many elements come as go.
-        step = 0 if value.kind == "string" else len(value.elements) // 8 + 1
-        first = 0 if value.kind == "edited" else value.first + step
-        return dataclasses.replace(value, first=first, end=value.end + step, revision=revision, exists=True, expiry=value.expiry and value.expiry + 1)
+        return value.rewritten(revision)
 
     def value(self, number: int, revision: int) -> Value:
         """A key at a revision."""
