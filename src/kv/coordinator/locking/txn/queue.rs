@@ -68,10 +68,9 @@ impl Coordinator {
                         // The queue is moving, so it only takes long.
                         txn.deadline = txn.deadline.max(turn + cluster.options().timeout);
                     }
-                    let is_late = Instant::now() >= txn.deadline;
                     match answer {
                         Ok(Ok(Err(refusal))) => Box::pin(self.on_refusal(cluster, txn, refusal)).await?,
-                        late if is_late => {
+                        late if Instant::now() >= txn.deadline => {
                             drop(late);
                             self.on_timeout(cluster, txn, LOCK_TIMEOUT).await?;
                         }
