@@ -47,6 +47,11 @@ impl Backlog {
         self.has_ended
     }
 
+    /// Whether it accepts no bytes until the disk has taken earlier ones.
+    pub(super) fn is_writing(&self) -> bool {
+        self.writing.is_some()
+    }
+
     /// The memory that it takes.
     pub(super) fn used_bytes(&self) -> usize {
         BLOCK_BYTES.max(self.tail.len() + self.writing.as_ref().map_or(0, |(bytes, _)| bytes.len()))

@@ -8,8 +8,8 @@
 //! completes its request is closed after [`BufferShare::stall_timeout`] rather than after a minute.
 //!
 //! Partly sent transactions free nothing by waiting for each other. One connection at a time therefore gets *priority*:
-//! it may exceed the limit until its buffers are empty. The one that began to wait first is next. Uncounted connections do not wait at all as long as an extra
-//! quarter of the limit is available to them, and never with a request such as PING.
+//! it may exceed the limit until its next batch or `MULTI` block has been answered. The one that began to wait first is next. Uncounted
+//! connections do not wait at all as long as an extra quarter of the limit is available to them, and never with a request such as PING.
 //!
 //! A client may leave a large `MULTI` block open for long. Such connections therefore have a [`Pool`] of their own, with the same limit
 //! and rules, and keep only each other waiting.

@@ -283,6 +283,9 @@ impl Connection {
             work.batch.truncate_arena(0);
             self.append_messages(&mut work);
             self.send(&mut work).await?;
+            if executed.is_some() && self.session.queue.is_none() {
+                self.share.release_priority();
+            }
             if executed.is_none() || self.session.closing || self.session.client.is_closing() || work.input.is_empty() {
                 return Ok(work);
             }
@@ -357,9 +360,10 @@ impl Connection {
         ConnectionClosed
     }
 
-    /// Whether a wait that started at `begun` has reached the stall timeout.
+    /// Whether a wait that started at `begun` has reached the stall timeout. A client cannot send while its input is being spilled.
     pub(super) fn has_stalled(&self, begun: Duration) -> bool {
         self.reactor.clock.monotonic().saturating_sub(begun) >= self.share.stall_timeout()
+            && !self.backlog.as_ref().is_some_and(|backlog| backlog.is_writing())
     }
 
     /// Waits for input, subject to the timeouts that apply to this connection.
@@ -367,7 +371,8 @@ impl Connection {
         if self.pending_login.is_some() {
             return Box::pin(self.receive_unauthenticated(slot)).await;
         }
-        let buffered = slot.as_ref().map_or(0, |work| work.used_bytes());
+        // Empty buffers return to the pool, however large the last reply has made them.
+        let buffered = slot.as_ref().filter(|work| !work.is_idle()).map_or(0, |work| work.used_bytes());
         self.share.update(buffered + self.session.txn_bytes(), self.session.queue.is_some());
         if self.share.is_counted() {
             return Box::pin(self.receive_rest(slot)).await;

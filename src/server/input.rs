@@ -143,6 +143,7 @@ impl Connection {
         context: &mut Context<'_>,
     ) -> Poll<()> {
         drop(work.batch.take_memory());
+        work.output.shrink_to(READ_BYTES);
         let closed = self.poll_while_waiting(work, overflow, context);
         if work.input.len() < READ_BYTES {
             work.input.shrink_to_fit();

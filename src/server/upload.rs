@@ -8,6 +8,7 @@
 use std::future::poll_fn;
 use std::mem::take;
 use std::task::Poll;
+use std::time::Duration;
 
 use annulus_resp::{RequestLimits, Scanned, Scanner};
 use tokio::time::timeout;
@@ -65,11 +66,16 @@ impl Connection {
             if let Ok(work) = received {
                 return work;
             }
-            if self.share.is_full() && self.has_stalled(last_input) {
+            // With a backlog, the input comes from the disk.
+            if self.backlog.is_none() && self.is_due_for_eviction(last_input) {
                 let work = slot.get_or_insert_with(|| self.reactor.pool.take());
                 return Err(self.evict(work).await);
             }
         }
+    }
+
+    fn is_due_for_eviction(&self, last_input: Duration) -> bool {
+        self.share.is_full() && self.has_stalled(last_input)
     }
 
     /// The queue of an open `MULTI` block would stay in memory, and such connections delay only each other.
@@ -112,7 +118,7 @@ impl Connection {
                     is_over = self.backlog.as_ref().is_none_or(|backlog| end.is_within(backlog.newest(count)))
                         || !self.reactor.spill.has_spare_room(BLOCK_BYTES);
                 }
-                Err(_) if self.has_stalled(last_input) => return Err(self.evict(work).await),
+                Err(_) if self.is_due_for_eviction(last_input) => return Err(self.evict(work).await),
                 Err(_) => {}
             }
         }

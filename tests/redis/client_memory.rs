@@ -105,6 +105,20 @@ fn slow_readers_keep_their_replies_on_disk_and_delay_nobody() {
 }
 
 #[test]
+fn idle_and_blocked_clients_keep_no_buffer_of_an_earlier_reply() {
+    let server = Server::with(&SMALL_BUFFERS);
+    assert_eq!(server.connect().call(&[b"SET", b"row", &value_of(1)]), OK.as_bytes());
+    let mut clients = Vec::from_iter((0..100).map(|_| server.connect()));
+    for (index, client) in clients.iter_mut().enumerate() {
+        client.send_bytes(if index % 2 == 0 { &b"GET row\r\n"[..] } else { b"GET row\r\nBLPOP none 0\r\n" });
+        assert!(client.reply() == bulk(&value_of(1)), "client {index}");
+    }
+    wait_until("that the buffers are free", || buffer_bytes(&server) == 0);
+    clients.iter_mut().step_by(2).for_each(|client| client.check(&[("PING", "+PONG\r\n")]));
+    assert_eq!(metric(&server, "annulus_connections_closed_for_room_total"), 0);
+}
+
+#[test]
 fn slow_uploads_wait_on_disk_and_delay_nobody() {
     let server = Server::with(&SMALL_BUFFERS);
     let request = |row: usize| {

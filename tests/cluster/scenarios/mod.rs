@@ -94,6 +94,7 @@ mod several_executors;
 pub(crate) mod shared_scripts;
 mod shared_writes;
 mod slow_links;
+mod slow_uploads;
 mod stop_check_links;
 pub(crate) mod sync_status;
 pub(crate) mod tombstone_gc;
