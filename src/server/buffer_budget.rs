@@ -29,6 +29,7 @@ use std::time::Duration;
 use annulus_kv::coordinator::{ClientMemory, FREE_BYTES};
 use parking_lot::Mutex;
 
+use crate::server::pipeline::large_writes::WriteTurns;
 use crate::server::unauthenticated::LoginBudget;
 
 /// A client that reads no reply bytes for this long is disconnected.
@@ -50,6 +51,7 @@ pub(crate) struct BufferBudget {
     tickets: AtomicU64,
     /// The separate budget of unauthenticated connections.
     pub(super) unauthenticated: Arc<LoginBudget>,
+    pub(super) write_turns: WriteTurns,
 }
 
 /// The connections that share one limit.
@@ -83,6 +85,7 @@ impl BufferBudget {
             closed: AtomicU64::new(0),
             tickets: AtomicU64::new(0),
             unauthenticated: Arc::default(),
+            write_turns: WriteTurns::new(),
         })
     }
 

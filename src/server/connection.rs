@@ -32,6 +32,7 @@ use crate::server::buffer_pool::{BufferPool, BufferSet, READ_BYTES};
 use crate::server::forward::ForwardBatcher;
 use crate::server::pause_detector::PauseDetector;
 use crate::server::pipeline::crowding::BatchRoom;
+use crate::server::pipeline::durable::ExecutedBatch;
 use crate::server::pipeline::group::RunLimits;
 use crate::server::pipeline::sampling::KeySampler;
 use crate::server::scripts::ScriptRuntime;
@@ -249,15 +250,16 @@ impl Connection {
             if self.share.is_full() && self.pending_login.is_none() {
                 Box::pin(self.wait_for_budget(&mut work)).await?;
             }
-            let mut room = BatchRoom::full();
-            if self.reactor.buffers.memory.is_crowded() && self.pending_login.is_none() {
-                room = Box::pin(self.await_batch_room(&mut work)).await?;
-            }
-            if self.is_fence_due() {
-                Box::pin(self.check_fence(&mut work)).await?;
+            let mut turn = None;
+            if self.may_write_much(&work) {
+                turn = Box::pin(self.await_write_turn(&mut work)).await?;
             }
             // The box reuses the allocation that the previous connection just freed, so it is already in the CPU cache.
-            let executed = Box::pin(self.execute_next(&mut work, room)).await?;
+            let execution = Box::pin(self.admit_and_execute(&mut work));
+            let executed = match &mut turn {
+                Some(turn) => Box::pin(turn.during(execution)).await?,
+                None => execution.await?,
+            };
             self.session.client.end_execution();
             self.session.release_unused_memory();
             if let Some(executed) = executed {
@@ -278,6 +280,7 @@ impl Connection {
                     Box::pin(backpressure::delay_client(&self.reactor.services.coordinator)).await;
                 }
             }
+            drop(turn);
             self.update_auth_limits();
             // All results have been copied into replies.
             work.batch.truncate_arena(0);
@@ -290,6 +293,18 @@ impl Connection {
                 return Ok(work);
             }
         }
+    }
+
+    /// Executes the next batch, if one is complete, once the node has room for it.
+    async fn admit_and_execute(&mut self, work: &mut BufferSet) -> Result<Option<ExecutedBatch>, ConnectionClosed> {
+        let mut room = BatchRoom::full();
+        if self.reactor.buffers.memory.is_crowded() && self.pending_login.is_none() {
+            room = Box::pin(self.await_batch_room(work)).await?;
+        }
+        if self.is_fence_due() {
+            Box::pin(self.check_fence(work)).await?;
+        }
+        self.execute_next(work, room).await
     }
 
     /// Appends pending push messages to the output, which must end with a complete reply.

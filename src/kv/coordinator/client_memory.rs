@@ -178,7 +178,7 @@ impl ClientMemory {
     /// Waits, in order of arrival, until there is room for a batch. The caller must have no reservation, and makes that for
     /// its batch before it waits again.
     pub async fn await_room_for_batch(&self) {
-        self.waits.fetch_add(1, Ordering::Relaxed);
+        self.count_wait();
         let _waiter = Waiter::new(&self.batches);
         let _turn = self.batches.turn.lock().await;
         while !self.has_room_for_batch() {
@@ -242,6 +242,11 @@ impl ClientMemory {
         (self.state.bytes() - own_bytes) / 3 < self.limit
     }
 
+    /// Counts a request that has to wait for its turn.
+    pub fn count_wait(&self) {
+        self.waits.fetch_add(1, Ordering::Relaxed);
+    }
+
     fn refuse(&self) -> NoMemory {
         self.refusals.fetch_add(1, Ordering::Relaxed);
         NoMemory
@@ -274,7 +279,7 @@ impl ClientMemory {
         (mut reservation, bytes): (Reservation, usize),
         limit: WaitLimit<'_>,
     ) -> Result<Reservation, NoMemory> {
-        self.waits.fetch_add(1, Ordering::Relaxed);
+        self.count_wait();
         let _waiter = Waiter::new(queue);
         let mut admission = pin!(async move {
             let _turn = queue.turn.lock().await;

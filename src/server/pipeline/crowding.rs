@@ -65,12 +65,18 @@ impl Connection {
         }
         let begun = Instant::now();
         self.reactor.services.coordinator.client_memory().await_room_for_batch().await;
+        self.end_wait(work, begun).await?;
+        Ok(BatchRoom::full())
+    }
+
+    /// Fails if the client has disconnected during a wait for its turn.
+    pub(super) async fn end_wait(&mut self, work: &mut BufferSet, begun: Instant) -> Result<(), ConnectionClosed> {
         self.time_slice.end();
         // A client that has given up meanwhile may have repeated its request elsewhere.
         if self.session.client.is_closing() || begun.elapsed() >= LONG_WAIT && self.is_closed(work).await {
             return Err(ConnectionClosed);
         }
-        Ok(BatchRoom::full())
+        Ok(())
     }
 
     /// The number of the next commands and `MULTI` blocks that take at most `max_bytes`, or `None` if the first takes more.
@@ -121,16 +127,7 @@ impl Connection {
     }
 
     fn written_bytes(&self, work: &BufferSet, gathered: &Gathered) -> usize {
-        let of_request = |resolved: ResolvedCommand, spans: &Range<usize>| {
-            let flags = resolved.command.flags;
-            if flags.has(CommandFlags::RUNS_QUEUE) {
-                self.session.queue.as_ref().map_or(0, CommandQueue::used_bytes)
-            } else if flags.has(CommandFlags::WRITE) || flags.has(CommandFlags::RUNS_SCRIPT) {
-                work.spans[spans.clone()].iter().map(|span| span.len as usize).sum()
-            } else {
-                0
-            }
-        };
+        let of_request = |resolved, spans: &Range<usize>| self.request_bytes(work, resolved, spans);
         match gathered {
             Gathered::Nothing | Gathered::Held | Gathered::Wait(..) => 0,
             Gathered::Batch => {
@@ -139,6 +136,23 @@ impl Connection {
             Gathered::Atomic(resolved, spans) => of_request(*resolved, spans),
             Gathered::Run(run) => run.requests.iter().map(|it| of_request(it.resolved, &it.spans)).sum(),
         }
+    }
+
+    /// The size of a request if it may write, and otherwise zero.
+    pub(super) fn request_bytes(&self, work: &BufferSet, resolved: ResolvedCommand, spans: &Range<usize>) -> usize {
+        let flags = resolved.command.flags;
+        if flags.has(CommandFlags::RUNS_QUEUE) {
+            self.queued_bytes()
+        } else if flags.has(CommandFlags::WRITE) || flags.has(CommandFlags::RUNS_SCRIPT) {
+            work.spans[spans.clone()].iter().map(|span| span.len as usize).sum()
+        } else {
+            0
+        }
+    }
+
+    #[inline]
+    pub(super) fn queued_bytes(&self) -> usize {
+        self.session.queue.as_ref().map_or(0, CommandQueue::used_bytes)
     }
 
     /// What the copies of `arguments` take. A standalone node makes them one at a time.

@@ -12,6 +12,7 @@ pub(crate) mod command;
 pub(crate) mod crowding;
 pub(crate) mod durable;
 pub(crate) mod group;
+pub(crate) mod large_writes;
 pub(crate) mod long;
 mod lookahead;
 mod multi_key;

@@ -176,6 +176,16 @@ fn large_writes_take_turns_and_small_ones_pass_them() {
 }
 
 #[test]
+fn large_writes_take_turns_although_memory_has_room() {
+    let mut cluster = with_pages(3, &[], 0, 0);
+    let value = "x".repeat(PAGE_BYTES);
+    (1..3).for_each(|node| cluster.world.delay(node_name(0), node_name(node), Some(50 * MS)));
+    let writes = Vec::from_iter((0..4).map(|page| cluster.send_long(0, &format!("SET page{page} {value}"))));
+    writes.iter().for_each(|write| assert_eq!(cluster.await_reply(write).unwrap(), "+OK\r\n"));
+    assert_eq!(memory_stats(&mut cluster)[0].waits, 2, "two run at a time");
+}
+
+#[test]
 fn many_clients_execute_few_keys_at_once() {
     let gets = String::from_iter((0..200).map(|key| format!("\nEXISTS k{key}")));
     let keys = String::from_iter((0..300).map(|key| format!(" k{key}")));
