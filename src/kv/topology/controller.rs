@@ -79,8 +79,8 @@ pub struct Controller {
     last_join: Duration,
     /// Nodes whose incoming moves were cancelled.
     probation: BTreeMap<NodeNumber, Probation>,
-    /// When each leaving member was last seen up. One that has been down since before it was told to leave is absent.
-    leavers_seen: BTreeMap<NodeNumber, Duration>,
+    /// When each member was last seen up. One that was marked down before it was told to leave is absent.
+    last_seen: BTreeMap<NodeNumber, Duration>,
 }
 
 /// A period in which a node gets no partitions.
@@ -98,7 +98,7 @@ impl Controller {
     pub fn new(topology: &Topology) -> Controller {
         let leavers = topology.members().iter().filter(|member| member.is_leaving);
         Controller {
-            leavers_seen: leavers.map(|member| (member.number, Duration::ZERO)).collect(),
+            last_seen: leavers.map(|member| (member.number, Duration::ZERO)).collect(),
             ..Controller::default()
         }
     }
@@ -132,9 +132,10 @@ impl Controller {
         }
         self.known_members = members;
         let is_seen = |node| view.live.contains(&node);
-        let leavers = topology.members().iter().filter(|member| member.is_leaving).map(|member| member.number);
-        let last_seen = |node| if is_seen(node) { Some(view.now) } else { self.leavers_seen.get(&node).copied() };
-        self.leavers_seen = leavers.filter_map(|node| Some((node, last_seen(node)?))).collect();
+        let is_down = |node| view.moves.as_ref().is_some_and(|moves| moves.down.contains(&node));
+        let awaited = topology.members().iter().filter(|member| member.is_leaving || !is_down(member.number));
+        let last_seen = |node| if is_seen(node) { Some(view.now) } else { self.last_seen.get(&node).copied() };
+        self.last_seen = awaited.filter_map(|member| Some((member.number, last_seen(member.number)?))).collect();
         for (node, probation) in &mut self.probation {
             probation.up_since = view.live.contains(node).then(|| probation.up_since.unwrap_or(view.now));
         }
@@ -220,7 +221,7 @@ impl Controller {
     fn remove_departed(&self, topology: &Topology, now: Duration, moves: &MoveStatus) -> Option<TopologyChange> {
         let holds = |node| topology.partitions().iter().any(|partition| partition.includes(node));
         let may_return =
-            |node| self.leavers_seen.get(&node).is_some_and(|seen| now.saturating_sub(*seen) < NODE_AWAY_TIMEOUT);
+            |node| self.last_seen.get(&node).is_some_and(|seen| now.saturating_sub(*seen) < NODE_AWAY_TIMEOUT);
         let has_left = |node| moves.drained.contains(&node) || moves.down.contains(&node) && !may_return(node);
         let mut leavers = topology.members().iter().filter(|member| member.is_leaving);
         leavers
@@ -381,9 +382,12 @@ mod tests {
             let mut fixture = Fixture::new(4);
             fixture.moves().max_moves_per_node = u32::MAX;
             let leaver = fixture.topology.members()[3].clone();
-            fixture.apply(&TopologyChange::Absent(leaver.id));
-            fixture.advance(if was_up { SECOND } else { Duration::ZERO });
             fixture.view.live.remove(&leaver.number);
+            if !was_up {
+                fixture.moves().down.insert(leaver.number);
+                fixture.advance(SECOND);
+            }
+            fixture.apply(&TopologyChange::Absent(leaver.id));
             fixture.moves().down.insert(leaver.number);
             fixture.advance(NODE_AWAY_TIMEOUT - SECOND);
             assert_eq!((fixture.partitions_of(leaver.number), fixture.topology.is_member(leaver.id)), (0, was_up));
