@@ -144,7 +144,7 @@
 //! | a handover skips results that the new replicas cannot accept | `unaccepted_edit_of_a_large_collection_does_not_block_the_handover` |
 //! | a starting node does not treat itself as cut off | `starting_node_fails_no_forwarded_command`, `starting_node_answers_no_quorum_read_from_restored_data` |
 //! | a sync skips the records up to the floor only between replicas that have fenced there and lost nothing | `sync_skips_records_below_the_floor_only_if_both_sides_have_fenced_and_lost_nothing`, `crash_purge_and_flipped_bit_cost_no_more_on_ten_times_the_data` |
-//! | a new replica skips only records that it has copied from a replica that had fenced there | `new_replica_skips_records_only_up_to_the_fence_of_its_source`, `stale_value_that_arrives_during_a_copy_is_removed`, `join_and_replace_read_the_data_once_at_any_size` |
+//! | a new replica skips only records that it has copied from a replica that had fenced there | `new_replica_skips_records_only_up_to_the_fence_of_its_source`, `stale_value_that_arrives_during_a_copy_is_removed`, `join_reads_the_data_once_at_any_size`, `replace_reads_the_data_once_at_any_size` |
 //! | it drops no version for a record that the other side may have skipped | `new_replica_keeps_a_sibling_that_the_other_side_has_left_out` |
 //! | a partition is filled only once its floor is in the ledger | `floors_are_stored_together_and_before_their_partitions_count_as_filled` |
 //! | a floor LSN waits until the floor has passed its records | `incremental_syncs_find_writes_and_deletes_whose_hints_were_lost` |
@@ -230,7 +230,7 @@
 //! | a salvage forgets the collections that it may damage, durably and first | `older_chunks_do_not_reappear`, `any_block_may_be_damaged`, `salvage_survives_a_power_loss_at_any_point` |
 //! | of nodes that find damage together, only one forgets | `replicas_that_are_damaged_together_keep_the_collection` |
 //! | a salvage waits only for the replicas that are quarantined for its partitions | `nodes_with_damage_in_different_partitions_both_repair_it` |
-//! | repaired partitions stay so after a restart, and not after a restore | `progress_of_a_quarantine_survives_a_restart_but_not_a_restore` |
+//! | repaired partitions stay so after a restart, and not after a restore | `progress_of_a_quarantine_survives_a_restart_but_not_a_restore`, `restart_does_not_widen_the_quarantine_after_a_flipped_bit` |
 //! | replicas compare the elements of collections at a common version | `stale_chunks_are_outvoted_and_restored`, `busy_collections_are_compared_without_false_alarms` |
 //! | quarantined replicas make up no quorum without the intact ones | `restored_replica_does_not_count_in_a_minority`, `restored_majority_waits_for_the_intact_replica` |
 //! | commands wait behind a lock for as long as its batch makes progress, and no longer | `commands_wait_for_a_transaction_that_makes_progress`, `updates_of_a_hot_key_outlast_a_long_transaction_and_run_once`, `stored_write_waits_for_a_long_transaction_and_stays_one_version`, `commands_time_out_and_name_the_script_once_no_progress_is_known` |

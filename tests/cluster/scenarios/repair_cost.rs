@@ -165,13 +165,22 @@ fn cost_of_a_new_node(keys: u64, replaces: bool) -> (u64, u64) {
     (after - before, tables.iter().map(|level| level.bytes).sum())
 }
 
-#[test]
-fn join_and_replace_read_the_data_once_at_any_size() {
-    let costs =
-        [(1000, false), (10_000, false), (1000, true)].map(|(keys, replaces)| cost_of_a_new_node(keys, replaces));
+fn check_data_is_read_once(replaces: bool) {
+    let costs = [1000, 10_000].map(|keys| cost_of_a_new_node(keys, replaces));
+    println!("bytes read and stored: {costs:?}");
     // A scan reads ahead beyond the end of its page.
     assert!(costs.iter().all(|(read, stored)| *read < 5 * stored / 2), "{costs:?}");
     assert!(costs[1].0 > costs[1].1 / 2 && costs[1].1 > 5 * costs[0].1, "the copy was not measured: {costs:?}");
+}
+
+#[test]
+fn join_reads_the_data_once_at_any_size() {
+    check_data_is_read_once(false);
+}
+
+#[test]
+fn replace_reads_the_data_once_at_any_size() {
+    check_data_is_read_once(true);
 }
 
 /// The deletes stay in the memtables, and the settings are the defaults.
@@ -252,6 +261,37 @@ fn nodes_with_damage_in_different_partitions_both_repair_it() {
         trio.wait_until_repaired(node);
         assert!((0..20).all(|key| trio.local_get(node, &format!("{{{tag}}}{key}")).is_some()), "{tag}");
     }
+}
+
+#[test]
+fn restart_does_not_widen_the_quarantine_after_a_flipped_bit() {
+    let mut trio = Cluster::with_nodes(3, 6908, SETTINGS);
+    trio.write_noise("k", 50);
+    trio.flush_memtable(0);
+    trio.write_noise("{damaged}", 20);
+    trio.flush_memtable(0);
+    damage_middle(&trio.stop_for_damage(0));
+    trio.start_and_wait(0);
+    trio.read_slot(0, "damaged");
+    trio.wait_for(30, |trio| trio.ask(0, "RING").contains("joins no quorum of 1 partitions"));
+
+    trio.stop_for_damage(0);
+    assert_eq!(trio.ledger_facts(0).intact.len(), 1023);
+    trio.start_and_wait(0);
+    trio.read_slot(0, "damaged");
+    let mut quarantined_polls = 0;
+    trio.wait_for(60, |trio| {
+        let facts = trio.ledger_facts(0);
+        if facts.suspect_data.is_some() {
+            assert!(facts.intact.len() >= 1023, "{} partitions are intact", facts.intact.len());
+            quarantined_polls += 1;
+        }
+        facts.suspect_data.is_none()
+    });
+    println!("quarantined in {quarantined_polls} polls after the restart");
+    assert!(quarantined_polls > 0, "the restart has ended the quarantine");
+    trio.wait_until_repaired(0);
+    assert!((0..20).all(|key| trio.local_get(0, &format!("{{damaged}}{key}")).is_some()));
 }
 
 #[test]
