@@ -130,6 +130,7 @@
 //! | local and remote acknowledgements wait for the disk | `acknowledged_write_survives_total_power_loss`, `acknowledged_writes_survive_power_loss` |
 //! | a sync that finds no difference still ends with fsyncs | `retried_sync_fsyncs_what_was_sent_before`, `retried_sync_fsyncs_what_was_received_before` |
 //! | a move's sync counts only after its fsync, although the next ones start before | `moves_share_their_fsyncs_and_count_only_after_them`, `sync_that_waits_for_its_fsync_is_cancelled_by_a_loss_of_data_or_new_replica_lists` |
+//! | a loss of data cancels the syncs on all queues for another data centre | `loss_of_data_cancels_the_concurrent_syncs_with_another_data_centre` |
 //! | **6 Hints** | |
 //! | a member that was down receives the writes that it missed | `hints_restore_node_after_a_minute_down`, `hints_are_sent_as_soon_as_node_is_reachable` |
 //! | a hint goes to the replicas in the topology at delivery time, until all have it | `hint_targets_follow_the_current_topology`, `hint_stays_until_all_targets_acknowledge` |

@@ -8,7 +8,7 @@ use std::time::Duration;
 use annulus_base::types::{Database, NodeNumber, PartitionId};
 use annulus_env::worker::{WorkState, Worker as _};
 use annulus_model::causality::Time;
-use annulus_model::ring::{MoveId, Topology, TopologyChange};
+use annulus_model::ring::{Candidate, MoveId, Topology, TopologyChange};
 use annulus_storage::Durability;
 use tokio::sync::watch;
 
@@ -48,8 +48,13 @@ impl RepairTransport for ClusterTransport {
 
 /// Three nodes, and a fourth to which partitions are moving.
 fn joining() -> Arc<Topology> {
+    joining_in("dc")
+}
+
+/// Like [`joining`], with the fourth node in the data centre `dc`. The others are in "dc".
+fn joining_in(dc: &str) -> Arc<Topology> {
     let three = Topology::uniform(3, 3);
-    let newcomer = Topology::uniform(4, 3).members()[3].to_candidate();
+    let newcomer = Candidate { dc: dc.into(), ..Topology::uniform(4, 3).members()[3].to_candidate() };
     let topology =
         three.apply(&TopologyChange::Present(newcomer)).and_then(|joined| joined.apply(&TopologyChange::Placed));
     Arc::new(topology.expect("it may come"))
@@ -151,7 +156,10 @@ struct Join {
 impl Join {
     /// The keys lie in the first `partitions` that move.
     fn new(partitions: usize, durability: Durability) -> Join {
-        let topology = joining();
+        Join::with_topology(joining(), partitions, durability)
+    }
+
+    fn with_topology(topology: Arc<Topology>, partitions: usize, durability: Durability) -> Join {
         let members = [1, 2, 4].map(|number| TestMember::with_durability(number, &topology, durability));
         let partition_of = |key: String| (members[0].replica.partition_of(Database(0), key.as_bytes()), key);
         let all = BTreeMap::from_iter((0..20_000).map(|number| partition_of(format!("k{number}"))));
@@ -188,6 +196,22 @@ impl Join {
     fn completed_syncs(&self) -> u64 {
         self.worker.stats().partitions.load(Ordering::Relaxed)
     }
+
+    /// Runs `event` once the first syncs have received their records, and returns how many of them complete.
+    fn syncs_completed_after(mut self, event: fn(&Join)) -> u64 {
+        let has_waiting_syncs = (0..100).any(|_| {
+            self.step();
+            self.worker.stats().received.load(Ordering::Relaxed) > 2
+        });
+        assert_eq!((has_waiting_syncs, self.completed_syncs()), (true, 0));
+        event(&self);
+        // The sources answer no further request, so no other sync can end.
+        for _ in 0..100 {
+            self.worker.work();
+            self.members[2].machine.clock.advance(Duration::from_millis(1));
+        }
+        self.completed_syncs()
+    }
 }
 
 #[test]
@@ -223,18 +247,17 @@ fn sync_that_waits_for_its_fsync_is_cancelled_by_a_loss_of_data_or_new_replica_l
     for (index, (event, is_completed)) in
         [(nothing, true), (lose_data, false), (cancel_moves, false)].iter().enumerate()
     {
-        let mut join = Join::new(100, Durability::None);
-        let has_waiting_syncs = (0..100).any(|_| {
-            join.step();
-            join.worker.stats().received.load(Ordering::Relaxed) > 2
-        });
-        assert_eq!((has_waiting_syncs, join.completed_syncs()), (true, 0));
-        event(&join);
-        // The sources answer no further request, so no other sync can end.
-        for _ in 0..100 {
-            join.worker.work();
-            join.members[2].machine.clock.advance(Duration::from_millis(1));
-        }
-        assert_eq!(join.completed_syncs() > 0, *is_completed, "event {index}");
+        let completed = Join::new(100, Durability::None).syncs_completed_after(*event);
+        assert_eq!(completed > 0, *is_completed, "event {index}");
     }
+}
+
+#[test]
+fn loss_of_data_cancels_the_concurrent_syncs_with_another_data_centre() {
+    let events: [fn(&Join); 2] = [|_| (), |join| join.new_replica().mark_restored().unwrap()];
+    let [undisturbed, after_loss] =
+        events.map(|event| Join::with_topology(joining_in("far"), 100, Durability::None).syncs_completed_after(event));
+    println!("{undisturbed} syncs complete, and {after_loss} after a loss of data");
+    // One on each of the eight queues for each of the two sources.
+    assert_eq!((undisturbed, after_loss), (16, 0));
 }
