@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use crate::bootstrap::{all_are_connected, start_cluster, wait_until};
+use crate::client_memory::metric;
 use crate::command_line::annulus;
 use crate::server::Server;
 
@@ -165,8 +166,13 @@ fn restore_needs_no_permission_for_its_fence() {
     check_filled(&target, "old");
 }
 
+/// The bytes that all `nodes` have appended to their WALs.
+fn logged_bytes(nodes: &[Server]) -> u64 {
+    nodes.iter().map(|node| metric(node, "annulus_log_bytes_total")).sum()
+}
+
 #[test]
-fn restore_needs_no_transactions_for_strings_at_any_size() {
+fn restore_logs_each_string_once_and_needs_no_transactions_at_any_size() {
     for keys in [400, 4000] {
         let (source, temp_dir) = (Server::start(), tempfile::tempdir().expect("a temporary directory"));
         let backups = temp_dir.path().to_str().expect("a short path");
@@ -177,8 +183,13 @@ fn restore_needs_no_transactions_for_strings_at_any_size() {
         run_at(&source, &["backup", "--to", backups]);
         let nodes = start_cluster(&["--request-timeout", "5s"]);
         wait_until("that all are connected", || all_are_connected(&nodes));
+        let before = logged_bytes(&nodes);
         let output = run_at(&nodes[0], &["restore", "--from", backups]);
         assert!(output.contains(&format!("{keys} keys")), "{output}");
+        let per_key = (logged_bytes(&nodes) - before) / keys;
+        println!("{per_key} bytes logged per key for {keys} keys");
+        // Each value has 1,000 bytes and three replicas, one of which may still be behind.
+        assert!((2000..4000).contains(&per_key), "{per_key} bytes logged per key for {keys} keys");
         let metrics = nodes[0].http("/metrics");
         let runs = metrics.lines().find_map(|line| line.strip_prefix("annulus_pipeline_runs_total "));
         assert!(matches!(runs, Some("0" | "1")), "{runs:?} transactions for {keys} keys");

@@ -10,7 +10,7 @@ const SMALL_BUFFERS: [&str; 6] =
 const OK: &str = "+OK\r\n";
 const NO_MEMORY: &str = "-ERR other requests use all memory for clients";
 
-fn metric(server: &Server, name: &str) -> u64 {
+pub(crate) fn metric(server: &Server, name: &str) -> u64 {
     let page = server.http("/metrics");
     let value = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     value.and_then(|value| value.trim().parse().ok()).unwrap_or_else(|| panic!("no {name}"))
