@@ -12,6 +12,7 @@ mod disk_faults;
 mod history;
 mod interleaving;
 mod model;
+mod overwrites;
 mod pending_replies;
 mod pipelines;
 mod restart;

@@ -14,6 +14,7 @@ mod chunked_strings;
 mod client_list;
 pub(crate) mod clock_detection;
 pub(crate) mod clock_faults;
+mod cold_keys;
 mod collection_repair;
 mod damaged_tables;
 pub(crate) mod data_centres;
