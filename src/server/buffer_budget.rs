@@ -18,8 +18,8 @@
 //! from that quarter, so that `CLIENT UNPAUSE` gets through. Once they fill the limit alone, nobody gets priority.
 //!
 //! Invariant: the usage of a pool is the sum of its live [`BufferShare`]s. It exceeds the limit only by the usage of the priority
-//! connection (a transaction is bounded), that extra quarter, and one read or reply per reactor. Paused connections may
-//! add as much as the limit and one request.
+//! connection (a transaction is bounded), that extra quarter, one read or reply per reactor, and one short read per
+//! connection. Paused connections may add as much as the limit and one request.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -178,6 +178,12 @@ impl BufferShare {
     #[inline]
     pub(super) fn is_full(&self) -> bool {
         self.buffers.bytes_of(self.pool) >= self.buffers.memory.limit()
+    }
+
+    /// Whether the connection is counted, and needs priority to go on.
+    #[inline]
+    pub(super) fn has_to_wait(&self) -> bool {
+        self.is_counted() && self.priority_since.is_none() && self.is_full()
     }
 
     /// Returns how long the client may occupy buffers without making progress.

@@ -10,6 +10,7 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, Waker, ready};
 
 use annulus_resp::Scanner;
+use bytes::BufMut as _;
 use tokio_util::io::poll_read_buf;
 
 use crate::server::backlog::Backlog;
@@ -39,6 +40,8 @@ impl Connection {
             return Poll::Ready(has_received);
         }
         make_room(input, &self.scanner, READ_BYTES);
+        // Otherwise each connection could add the megabytes in its socket to a full budget.
+        let input = &mut input.limit(if self.share.has_to_wait() { READ_BYTES } else { usize::MAX });
         let count = ready!(poll_read_buf(Pin::new(&mut *self.stream), context, input)).unwrap_or(0);
         self.session.client.count_received(count);
         Poll::Ready(count > 0)
@@ -120,14 +123,10 @@ impl Connection {
         self.at_eof || self.backlog.as_ref().is_some_and(|backlog| backlog.has_ended())
     }
 
-    /// Whether the client has closed the connection, judging by the input available now.
+    /// Whether the client has closed the connection, judging by the input that is available now and has room.
     #[cold]
     pub(super) async fn is_closed(&mut self, work: &mut BufferSet) -> bool {
-        poll_fn(|context| {
-            self.read_available(work, usize::MAX, context);
-            Poll::Ready(self.has_input_ended())
-        })
-        .await
+        poll_fn(|context| Poll::Ready(self.poll_while_waiting(work, Overflow::Leave, context).is_ready())).await
     }
 
     /// Waits until the client closes the connection.
@@ -155,17 +154,14 @@ impl Connection {
     pub(super) fn read_ahead(&mut self, work: &mut BufferSet, max_bytes: usize) {
         if work.input.len() >= READ_BYTES / 2 && !self.reactor.buffers.is_scarce() {
             // The end of the stream is remembered, and the next wait for input registers its own waker.
-            self.read_available(work, max_bytes, &mut Context::from_waker(Waker::noop()));
+            let context = &mut Context::from_waker(Waker::noop());
+            while !self.at_eof
+                && work.input.len() < max_bytes.min(self.reactor.limits.query_bytes)
+                && let Poll::Ready(has_received) = self.poll_receive(&mut work.input, context)
+            {
+                self.at_eof = !has_received;
+            }
             self.update_share(work);
-        }
-    }
-
-    fn read_available(&mut self, work: &mut BufferSet, max_bytes: usize, context: &mut Context<'_>) {
-        while !self.at_eof
-            && work.input.len() < max_bytes.min(self.reactor.limits.query_bytes)
-            && let Poll::Ready(has_received) = self.poll_receive(&mut work.input, context)
-        {
-            self.at_eof = !has_received;
         }
     }
 }

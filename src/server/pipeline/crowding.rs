@@ -13,7 +13,7 @@ use annulus_kv::coordinator::{FREE_BYTES, MemoryUse};
 use annulus_kv::thresholds::Threshold;
 use tokio::time::Instant;
 
-use crate::command::{CommandFlags, ResolvedCommand};
+use crate::command::{CommandError, CommandFlags, ResolvedCommand};
 use crate::server::buffer_pool::BufferSet;
 use crate::server::connection::{Connection, ConnectionClosed};
 use crate::server::pipeline::Gathered;
@@ -33,6 +33,9 @@ const LARGEST_VALUES_DIVISOR: usize = 4;
 const SHORT_BATCH_DIVISOR: usize = 128;
 /// After a shorter wait, the end of the input is that of a client which has only closed its sending side.
 const LONG_WAIT: Duration = Duration::from_secs(1);
+/// That client may still read.
+const CLOSED_WHILE_WAITING: CommandError =
+    CommandError::text("ERR the client closed the connection while this request waited; it was not executed");
 
 /// How large the next batch of a connection may be.
 #[derive(Clone, Copy)]
@@ -72,8 +75,13 @@ impl Connection {
     /// Fails if the client has disconnected during a wait for its turn.
     pub(super) async fn end_wait(&mut self, work: &mut BufferSet, begun: Instant) -> Result<(), ConnectionClosed> {
         self.time_slice.end();
+        if self.session.client.is_closing() {
+            return Err(ConnectionClosed);
+        }
         // A client that has given up meanwhile may have repeated its request elsewhere.
-        if self.session.client.is_closing() || begun.elapsed() >= LONG_WAIT && self.is_closed(work).await {
+        if begun.elapsed() >= LONG_WAIT && self.is_closed(work).await {
+            self.exec_context(work).0.write_error(&CLOSED_WHILE_WAITING);
+            self.send(work).await?;
             return Err(ConnectionClosed);
         }
         Ok(())

@@ -231,6 +231,10 @@ impl Connection {
         }
         let consumed = self.scanner.rebase(&mut work.spans);
         work.input.drain(..consumed);
+        if consumed > FREE_BYTES {
+            // The buffer budget counts only the bytes in use.
+            work.input.shrink_to(self.output_limit());
+        }
     }
 
     /// Scans and plans requests until the batch is full or no complete request is left.
