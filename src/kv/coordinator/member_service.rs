@@ -57,6 +57,9 @@ pub(super) const HOT_KEY_MS: u64 = 1000;
 /// How often the refused collections of one message are fetched or reproposed.
 const COLLECTION_ATTEMPTS: usize = 4;
 
+/// The reads of a round start no further fetch once they have waited this fraction of the request timeout for a node's disk.
+const DISK_TIME_DIVISOR: u32 = 8;
+
 const LOCKED_READ: ReadAnswer<'static> = ReadAnswer::Refused(Refusal { reason: RefusalReason::Locked, text: "" });
 
 /// Serves other members' requests to the local replica.
@@ -246,11 +249,11 @@ impl MemberService {
                 }
                 has_promised = true;
             }
-            if loader.is_answer_full(item.extent, batch.body_bytes()) {
+            Replica::encode_cell((item.database, item.key), &mut cell);
+            if loader.is_answer_full(item.extent, batch.body_bytes()) || loader.is_out_of_time(&cell) {
                 batch.push(&ReadAnswer::Refused(Refusal::bare(RefusalReason::Busy)));
                 continue;
             }
-            Replica::encode_cell((item.database, item.key), &mut cell);
             let mut waiter = None;
             let counts = self.counts_for(&cell);
             if counts && self.coordinator.blockers(&cell).is_some() {
@@ -473,11 +476,29 @@ pub(super) struct CellLoader<'a> {
     polls_left: usize,
     /// The size of the values that its answers have left out.
     outlined_bytes: usize,
+    disk_time: Duration,
+    is_out_of_time: bool,
 }
 
 impl<'a> CellLoader<'a> {
     pub(super) fn new(coordinator: &'a Coordinator) -> Self {
-        CellLoader { coordinator, fetched: Vec::new(), polls_left: POLLS_PER_MESSAGE, outlined_bytes: 0 }
+        let (fetched, outlined_bytes, disk_time, is_out_of_time) = Default::default();
+        CellLoader { coordinator, fetched, polls_left: POLLS_PER_MESSAGE, outlined_bytes, disk_time, is_out_of_time }
+    }
+
+    /// Whether the disk has taken so much of a round's time that it should be asked for nothing more.
+    #[inline]
+    pub(super) fn has_waited_long(&self) -> bool {
+        let is_long = |cluster: &Arc<Cluster>| self.disk_time >= cluster.options().timeout / DISK_TIME_DIVISOR;
+        !self.disk_time.is_zero() && self.coordinator.cluster().is_some_and(is_long)
+    }
+
+    /// Whether `cell` and all after it are left to the next round, which has a timeout of its own.
+    #[inline]
+    pub(super) fn is_out_of_time(&mut self, cell: &[u8]) -> bool {
+        self.is_out_of_time = self.is_out_of_time
+            || self.has_waited_long() && matches!(self.try_read(cell, &mut |_| ()), Ok(ReadResult::Cold));
+        self.is_out_of_time
     }
 
     /// Frees the records from disk unless they are small. Call it before a wait, because nobody has reserved memory for them.
@@ -657,7 +678,9 @@ impl<'a> CellLoader<'a> {
     async fn fetch(&mut self, cell: &[u8], upcoming: UpcomingCells<'_>) -> Result<(), Failure> {
         let others = upcoming().into_iter().take(FETCH_KEYS);
         let cold = self.coordinator.replica().cold_cells(cell, others);
+        let begun = Instant::now();
         self.fetched = self.coordinator.fetch_first(cold).await?;
+        self.disk_time += begun.elapsed();
         Ok(())
     }
 }

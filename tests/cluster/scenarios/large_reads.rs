@@ -7,6 +7,7 @@ use annulus_kv::replica::Replica;
 use annulus_model::causality::RecordView;
 
 use crate::scenarios::anti_entropy::coordinator_counter;
+use crate::scenarios::heavy_transactions::make_cold;
 use crate::scenarios::key_locks_cluster::{MS, SECOND, preference_list};
 use crate::scenarios::ordering::statistic;
 use crate::sim::client::PendingReply;
@@ -95,6 +96,17 @@ fn commands_that_need_no_value_move_none() {
             assert_eq!(coordinator_counter(&mut cluster, node, "read_only_fallbacks"), 0, "{node} of {nodes}");
         }
     }
+}
+
+#[test]
+fn reads_from_a_slow_disk_go_on_in_further_rounds() {
+    const COUNT: usize = 30;
+    let mut cluster = with_pages(3, &[], COUNT, PAGE_BYTES);
+    make_cold(&mut cluster);
+    (0..3).for_each(|node| cluster.world.slow_down(node_name(node), 400 * MS));
+    let reads = String::from_iter((0..COUNT).map(|page| format!("\nSTRLEN page{page}")));
+    let replies = cluster.ask(0, &format!("CONSISTENCY ORDERING slot{reads}"));
+    assert_eq!(replies, format!("+OK\r\n{}", format!(":{PAGE_BYTES}\r\n").repeat(COUNT)));
 }
 
 #[test]

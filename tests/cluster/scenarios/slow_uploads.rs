@@ -8,6 +8,7 @@ use tokio::time::sleep;
 
 use crate::scenarios::key_locks_cluster::{MS, SECOND};
 use crate::sim::cluster::{Cluster, Overrides, PORT};
+use crate::sim::cluster_shape::SETTLE_TIME;
 use crate::sim::faults::node_name;
 use crate::sim::net::ip;
 use crate::sim::world::Host;
@@ -81,4 +82,18 @@ fn long_pipelines_take_turns_while_the_buffers_are_full() {
     cluster.world.advance(70 * SECOND);
     cluster.world.slow_down(node_name(0), MS);
     check_all_succeed(&mut cluster, &names, 4);
+}
+
+#[test]
+fn pipelines_that_wait_for_their_turn_stay_in_their_sockets() {
+    let mut cluster = Cluster::with_nodes(3, 6864, SMALL_BUDGET);
+    cluster.world.advance(SETTLE_TIME);
+    (1..3).for_each(|node| cluster.world.delay(node_name(0), node_name(node), Some(150 * MS)));
+    let names = start_uploads(&mut cluster, 16, 3, Duration::ZERO);
+    for _ in 0..30 {
+        cluster.world.advance(200 * MS);
+        let bytes = cluster.world.with_coordinator(node_name(0), |it| async move { it.client_memory().buffer_bytes() });
+        assert!(bytes < 11 << 20, "{bytes} bytes");
+    }
+    check_all_succeed(&mut cluster, &names, 3);
 }

@@ -114,7 +114,7 @@ impl SegmentRun<'_> {
             recorder,
         };
         for job in 0..round.reads.len() {
-            if job >= round.active || round.memory.is_full() {
+            if job >= round.active || round.memory.is_full() || round.is_out_of_time(job) {
                 round.defer_from(job);
                 break;
             }
@@ -466,6 +466,13 @@ impl ReadRound<'_, '_> {
             }
             MergeResult::Deposed | MergeResult::MissingBase => Err(Failure::Deposed),
             _ => Err(Failure::Unavailable("this replica has purged data that other replicas still store".into())),
+        }
+    }
+
+    fn is_out_of_time(&mut self, job: usize) -> bool {
+        self.loader.has_waited_long() && {
+            self.put_cell(job);
+            self.loader.is_out_of_time(&self.cell)
         }
     }
 
