@@ -88,10 +88,14 @@ impl Connection {
         let (mut bytes, mut queued) = (0, self.session.queue.as_ref().map(|_| self.queued_bytes()));
         for index in 0.. {
             let Some(request) = self.peek_request(work, index) else { break };
+            let waits = request.has(CommandFlags::BLOCKING) || request.resolved.command.waits_for_replicas();
             if request.is_multi() {
                 queued.get_or_insert(0);
             } else if request.has(CommandFlags::RUNS_QUEUE) {
                 bytes += queued.take().unwrap_or(0);
+            } else if queued.is_none() && waits {
+                // It is a batch of its own, and may take long.
+                break;
             } else {
                 *queued.as_mut().unwrap_or(&mut bytes) += self.request_bytes(work, request.resolved, &request.spans);
             }
