@@ -37,12 +37,13 @@ impl GrantReader<'_> {
     /// Replaces `record` with that of the key at `index`. Returns `false` if the key is deferred.
     async fn read(&mut self, index: usize, record: &mut Vec<u8>) -> Result<bool, Failure> {
         let (request, limits) = (self.request, self.limits(index));
+        let (Blob(cell), mut bytes) = (&request.keys[index].cell, 0);
         // An executor of release 0.3.0 sends no limits, and would not ask again.
-        let has_read_too_much = !request.limits.is_empty() && self.read_bytes > Threshold::MaxGrantReadBytes.get();
+        let has_read_too_much = !request.limits.is_empty()
+            && (self.read_bytes > Threshold::MaxGrantReadBytes.get() || self.loader.is_out_of_time(cell));
         if has_read_too_much || limits.may_defer && self.deferrable_bytes > Threshold::GrantReadBytes.get() {
             return Ok(false);
         }
-        let (Blob(cell), mut bytes) = (&request.keys[index].cell, 0);
         record.clear();
         let visit = &mut |found: &RecordView<'_>| {
             if found.entries().len() > 0 {
