@@ -18,6 +18,7 @@ use annulus_base::types::PartitionId;
 use annulus_kv::coordinator::{AcceptedAttempt, Cluster, ConsistencyLevels, ForwardRetry, LogRole};
 use annulus_kv::replica::{Failure, GLOBAL_LOG};
 use annulus_model::quorum::ConsistencyLevel;
+use tokio::time::Instant;
 
 use crate::command::{CommandError, CommandFlags};
 use crate::server::buffer_pool::ForwardRoute;
@@ -207,7 +208,7 @@ impl Reactor {
         let mut logs = LogRoute::new(coordinator, txn.commands, &keys);
         let mut lost_attempts = 0;
         let attempt = async || {
-            let epoch = coordinator.epoch();
+            let (epoch, begun) = (coordinator.epoch(), Instant::now());
             let log = logs.next_log();
             let txn = ClusterTxn { role: logs.role(), ..txn };
             let remote = log.map(|log| (log, coordinator.log_leaders(log)));
@@ -226,8 +227,11 @@ impl Reactor {
             if matches!(outcome, None | Some(TxnOutcome::NotLeader)) {
                 logs.stop_spreading();
             }
+            // A leader that was replaced while the attempt waited for its keys has not refused it for all that time.
+            let is_lost = outcome.is_none()
+                || matches!(outcome, Some(TxnOutcome::NotLeader)) && begun.elapsed() >= cluster.options().timeout;
             match outcome {
-                None if lost_attempts < MAX_LOST_ATTEMPTS => {
+                _ if is_lost && lost_attempts < MAX_LOST_ATTEMPTS => {
                     lost_attempts += 1;
                     Step::Restart
                 }
