@@ -60,6 +60,17 @@ fn assert_expiring_everywhere(cluster: &mut Cluster, key: &str) {
 }
 
 #[test]
+fn keys_on_slow_disks_are_locked_in_parts() {
+    let (mut cluster, executor) = found(3, ROOMY);
+    let keys = pages(30);
+    fill(&mut cluster, &keys, 900_000);
+    make_cold(&mut cluster);
+    (0..3).for_each(|node| cluster.world.slow_down(node_name(node), 400 * MS));
+    let replies = cluster.ask(executor, &for_each("UNLINK K", &keys));
+    assert!(replies.ends_with(&format!("*30\r\n{}", ":1\r\n".repeat(30))), "{replies}");
+}
+
+#[test]
 fn keys_that_take_longer_than_a_timeout_to_read_are_locked_in_parts() {
     Threshold::MaxGrantReadBytes.set(3 * BYTES);
     Threshold::GrantReadBytes.set(BYTES);
