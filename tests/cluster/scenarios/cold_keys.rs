@@ -9,7 +9,7 @@ use crate::sim::cluster::{Cluster, Overrides};
 use crate::sim::faults::{Rng, node_name};
 
 const SETTINGS: Overrides =
-    &[("reactors", "1"), ("scrub-interval", "0s"), ("memtable-bytes", "1MB"), ("cache-bytes", "1MB")];
+    &[("scrub-interval", "0s"), ("cache-bytes", "1MB"), ("memtable-bytes", "1MB"), ("max-pair-bytes", "256KB")];
 /// The percentage of SETs in the YCSB workloads C, B and A, and in one without reads.
 const WRITE_PERCENTAGES: [u64; 4] = [0, 5, 50, 100];
 const COMMANDS: u64 = 3000;
