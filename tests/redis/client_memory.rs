@@ -168,9 +168,11 @@ fn check_reads_take_turns(server: &Server, words: &[&[u8]], reply: &[u8]) {
 
 #[test]
 fn concurrent_reads_of_a_large_value_take_turns() {
-    let flags = ["--connection-buffers-max", "16MB", "--query-buffer-max", "8MB", "--request-timeout", "5s"];
+    let limits = ["--connection-buffers-max", "24MB", "--query-buffer-max", "12MB", "--max-pair-bytes", "6MB"];
+    let flags = [&limits[..], &["--request-timeout", "5s"]].concat();
     let (single, cluster) = (Server::with(&flags), start_cluster(&flags));
-    let value = value_of(1).repeat(40);
+    // A socket can take a reply of 4 MB at once, and then no read has to wait.
+    let value = value_of(1).repeat(60);
     for server in [&single, &cluster[0]] {
         wait_until("that writes succeed", || server.connect().call(&[b"SET", b"page", &value]) == OK.as_bytes());
         check_reads_take_turns(server, &[b"GET", b"page"], &bulk(&value));
@@ -185,9 +187,11 @@ fn concurrent_reads_of_a_large_value_take_turns() {
 
 #[test]
 fn transactions_and_scripts_that_get_no_memory_wait_and_run_once() {
-    let flags = ["--connection-buffers-max", "16MB", "--query-buffer-max", "8MB", "--request-timeout", "5s"];
+    let limits = ["--connection-buffers-max", "24MB", "--query-buffer-max", "12MB", "--max-pair-bytes", "6MB"];
+    let flags = [&limits[..], &["--request-timeout", "5s"]].concat();
     let (single, cluster) = (Server::with(&flags), start_cluster(&flags));
-    let value = value_of(1).repeat(40);
+    // A socket can take a reply of 4 MB at once, and then no read has to wait.
+    let value = value_of(1).repeat(60);
     let script = b"local kept = ('x'):rep(12 * 2^20) for _ = 1, 1e6 do end redis.call('INCR', KEYS[2]) \
         return redis.call('GET', KEYS[1])";
     for servers in [std::slice::from_ref(&single), &cluster] {
