@@ -18,8 +18,8 @@
 //! from that quarter, so that `CLIENT UNPAUSE` gets through. Once they fill the limit alone, nobody gets priority.
 //!
 //! Invariant: the usage of a pool is the sum of its live [`BufferShare`]s. It exceeds the limit only by the usage of the priority
-//! connection (a transaction is bounded), that extra quarter, one read or reply per reactor, and one short read per
-//! connection. Paused connections may add as much as the limit and one request.
+//! connection (a transaction is bounded), that extra quarter, one read or reply per reactor, and the free allowance
+//! and a short read per connection. Paused connections may add as much as the limit and one request.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -29,6 +29,7 @@ use std::time::Duration;
 use annulus_kv::coordinator::{ClientMemory, FREE_BYTES};
 use parking_lot::Mutex;
 
+use crate::server::buffer_pool::READ_BYTES;
 use crate::server::pipeline::large_writes::WriteTurns;
 use crate::server::unauthenticated::LoginBudget;
 
@@ -129,8 +130,10 @@ impl BufferBudget {
 
     /// Whether even uncounted connections have to wait.
     fn is_exhausted(&self) -> bool {
-        let PoolState { priority_bytes, paused_bytes, .. } = &self.pools[Pool::Ordinary as usize];
-        let exempt = priority_bytes.load(Ordering::Relaxed) + paused_bytes.load(Ordering::Relaxed);
+        let PoolState { priority_bytes, paused_bytes, waiting, .. } = &self.pools[Pool::Ordinary as usize];
+        // Each has read this much before it was counted. Otherwise a few hundred of them would stop all small requests.
+        let of_waiting = waiting.lock().len() * (FREE_BYTES + READ_BYTES);
+        let exempt = priority_bytes.load(Ordering::Relaxed) + paused_bytes.load(Ordering::Relaxed) + of_waiting;
         self.memory.buffer_bytes().saturating_sub(exempt) >= self.memory.limit() + self.memory.limit() / 4
     }
 }
@@ -180,10 +183,10 @@ impl BufferShare {
         self.buffers.bytes_of(self.pool) >= self.buffers.memory.limit()
     }
 
-    /// Whether the connection is counted, and needs priority to go on.
+    /// Whether the connection may take much more memory.
     #[inline]
-    pub(super) fn has_to_wait(&self) -> bool {
-        self.is_counted() && self.priority_since.is_none() && self.is_full()
+    pub(super) fn may_grow(&self) -> bool {
+        !self.is_full() || self.priority_since.is_some()
     }
 
     /// Returns how long the client may occupy buffers without making progress.
@@ -351,6 +354,19 @@ mod tests {
     }
 
     #[test]
+    fn crowd_that_waits_for_priority_leaves_room_for_small_connections() {
+        let buffers = BufferBudget::new(8 * FREE_BYTES);
+        let mut shares = [(); 100].map(|()| BufferShare::new(&buffers));
+        for share in &mut shares {
+            share.set_bytes(FREE_BYTES + super::READ_BYTES);
+            share.admission(Duration::ZERO);
+        }
+        let mut small = BufferShare::new(&buffers);
+        assert!(!small.may_grow() && !shares[99].may_grow());
+        assert_eq!(small.admission(Duration::ZERO), BufferAdmission::Now);
+    }
+
+    #[test]
     fn open_blocks_keep_only_each_other_waiting() {
         let buffers = BufferBudget::new(8 * FREE_BYTES);
         let mut shares = [(); 3].map(|()| BufferShare::new(&buffers));
@@ -399,7 +415,7 @@ mod tests {
         );
         assert_eq!(admit(1 + MAX_PRIORITY_TIME.as_secs())[0], BufferAdmission::Expired);
         shares[0].set_bytes(0);
-        shares[1].set_bytes(10 * FREE_BYTES);
+        shares[1].set_bytes(12 * FREE_BYTES);
         assert_eq!(
             shares[2].admission(Duration::ZERO),
             BufferAdmission::Later,

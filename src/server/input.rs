@@ -41,7 +41,7 @@ impl Connection {
         }
         make_room(input, &self.scanner, READ_BYTES);
         // Otherwise each connection could add the megabytes in its socket to a full budget.
-        let input = &mut input.limit(if self.share.has_to_wait() { READ_BYTES } else { usize::MAX });
+        let input = &mut input.limit(if self.share.may_grow() { usize::MAX } else { READ_BYTES });
         let count = ready!(poll_read_buf(Pin::new(&mut *self.stream), context, input)).unwrap_or(0);
         self.session.client.count_received(count);
         Poll::Ready(count > 0)
