@@ -79,8 +79,8 @@ pub struct Controller {
     last_join: Duration,
     /// Nodes whose incoming moves were cancelled.
     probation: BTreeMap<NodeNumber, Probation>,
-    /// When each member was last seen up. One that was marked down before it was told to leave is absent.
-    last_seen: BTreeMap<NodeNumber, Duration>,
+    /// When each member was last seen up, and whether it was leaving then. One that was marked down before it was told to leave is absent.
+    last_seen: BTreeMap<NodeNumber, (Duration, bool)>,
 }
 
 /// A period in which a node gets no partitions.
@@ -98,7 +98,7 @@ impl Controller {
     pub fn new(topology: &Topology) -> Controller {
         let leavers = topology.members().iter().filter(|member| member.is_leaving);
         Controller {
-            last_seen: leavers.map(|member| (member.number, Duration::ZERO)).collect(),
+            last_seen: leavers.map(|member| (member.number, (Duration::ZERO, true))).collect(),
             ..Controller::default()
         }
     }
@@ -134,8 +134,16 @@ impl Controller {
         let is_seen = |node| view.live.contains(&node);
         let is_down = |node| view.moves.as_ref().is_some_and(|moves| moves.down.contains(&node));
         let awaited = topology.members().iter().filter(|member| member.is_leaving || !is_down(member.number));
-        let last_seen = |node| if is_seen(node) { Some(view.now) } else { self.last_seen.get(&node).copied() };
-        self.last_seen = awaited.filter_map(|member| Some((member.number, last_seen(member.number)?))).collect();
+        let last_seen = awaited.filter_map(|member| {
+            if is_seen(member.number) {
+                return Some((member.number, (view.now, member.is_leaving)));
+            }
+            let (time, was_leaving) = *self.last_seen.get(&member.number)?;
+            // A node is replaced only once others have marked it down, which this one may learn later.
+            (was_leaving || topology.replacement_of(member.id).is_none())
+                .then_some((member.number, (time, was_leaving)))
+        });
+        self.last_seen = last_seen.collect();
         for (node, probation) in &mut self.probation {
             probation.up_since = view.live.contains(node).then(|| probation.up_since.unwrap_or(view.now));
         }
@@ -221,7 +229,7 @@ impl Controller {
     fn remove_departed(&self, topology: &Topology, now: Duration, moves: &MoveStatus) -> Option<TopologyChange> {
         let holds = |node| topology.partitions().iter().any(|partition| partition.includes(node));
         let may_return =
-            |node| self.last_seen.get(&node).is_some_and(|seen| now.saturating_sub(*seen) < NODE_AWAY_TIMEOUT);
+            |node| self.last_seen.get(&node).is_some_and(|(seen, _)| now.saturating_sub(*seen) < NODE_AWAY_TIMEOUT);
         let has_left = |node| moves.drained.contains(&node) || moves.down.contains(&node) && !may_return(node);
         let mut leavers = topology.members().iter().filter(|member| member.is_leaving);
         leavers
