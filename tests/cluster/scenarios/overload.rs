@@ -5,7 +5,7 @@ use annulus_kv::thresholds::Threshold;
 use crate::scenarios::anti_entropy::coordinator_counter;
 use crate::scenarios::key_locks_cluster::{KEY_IN_FIRST_SLOT, MS, SECOND, find_key, preference_list};
 use crate::scenarios::large_transfers::is_error;
-use crate::sim::faults::Fault;
+use crate::sim::faults::{Fault, node_name};
 use crate::sim::machine::CrashKind;
 use crate::sim::trio::Trio;
 
@@ -58,6 +58,32 @@ fn transactions_that_queue_for_longer_than_the_timeout_all_run_once() {
         failed.first()
     );
     assert!(time > 3 * SECOND, "the queue was short: {time:?}");
+}
+
+/// A script has locked the key of the first one, which goes to the back of a queue of several timeouts.
+#[test]
+fn transaction_whose_locks_were_refused_waits_in_a_long_queue() {
+    Threshold::TxnBatchKeys.set(4);
+    let mut trio = Trio::found(6805);
+    trio.world.advance(10 * SECOND);
+    let [executor, ..] = preference_list(&mut trio, KEY_IN_FIRST_SLOT);
+    let txn = |client: usize| format!("MULTI\nINCR a{client}\nINCR b{client}\nEXEC");
+    (0..20).for_each(|client| drop(trio.ask(executor, &txn(1000 + client))));
+    let held = find_key(&mut trio, |list| list[0] != executor);
+    for node in 0..3 {
+        trio.inject(Fault::Delay(node, (node + 1) % 3, 10));
+        trio.world.machine(node_name(node)).cpu().set_script_time(SECOND);
+    }
+    trio.send(executor, &format!("EVAL \"for i = 1, 400000 do end return redis.call('incr', KEYS[1])\" 1 {held}"));
+    trio.world.advance(400 * MS);
+    let (begun, refused) =
+        (trio.world.elapsed(), trio.send(executor, &format!("MULTI\nINCR {held}\nINCR other\nEXEC")));
+    trio.world.advance(10 * MS);
+    (0..220).for_each(|client| drop(trio.send(executor, &txn(client))));
+    let (reply, time) = (trio.await_reply(&refused).unwrap_or_default(), trio.world.elapsed() - begun);
+    drop(trio);
+    Threshold::TxnBatchKeys.set(Threshold::TxnBatchKeys.production());
+    assert!(reply.ends_with(":2\r\n:1\r\n") && time > 4 * SECOND, "{reply} after {time:?}");
 }
 
 /// The connection serves four of them at a time, and each takes a round trip.

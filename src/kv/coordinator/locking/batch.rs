@@ -54,6 +54,13 @@ pub(super) enum Refusal {
     Failed(Failure),
 }
 
+/// The answer to a transaction that cannot run.
+pub(super) struct Refused {
+    pub(super) cause: Refusal,
+    /// When the batch began that has tried to lock its keys, if one has.
+    pub(super) batch_begun: Option<Instant>,
+}
+
 /// A transaction that waits for its locks.
 pub(super) struct TurnRequest {
     pub(super) cells: Vec<(PartitionId, Blob)>,
@@ -77,12 +84,12 @@ pub(super) struct TurnRequest {
     pub(super) waits_for_copies: bool,
     /// The number of its last turn in this batch, if that has guessed keys.
     pub(super) last_turn: Option<u64>,
-    pub(super) reply: oneshot::Sender<Result<Admission, Refusal>>,
+    pub(super) reply: oneshot::Sender<Result<Admission, Refused>>,
 }
 
 impl TurnRequest {
     pub(super) fn fail(self, failure: Failure) {
-        drop(self.reply.send(Err(Refusal::Failed(failure))));
+        drop(self.reply.send(Err(Refused { cause: Refusal::Failed(failure), batch_begun: None })));
     }
 }
 
@@ -351,7 +358,7 @@ impl ExecutorTask {
                 Some(Refusal::TooLarge) if is_shared && index > 0 => Err(Refusal::Later),
                 Some(refusal) => Err(refusal),
             };
-            drop(request.reply.send(answer));
+            drop(request.reply.send(answer.map_err(|cause| Refused { cause, batch_begun: Some(keys.begun) })));
         }
         self.executor.is_running_turns.store(true, Ordering::Relaxed);
         while batch.tickets.load(Ordering::Acquire) > 0 {

@@ -79,6 +79,7 @@ impl WantedKey {
 /// What a batch has locked or failed to lock.
 pub(super) struct BatchKeys {
     pub(super) batch: Sequence,
+    pub(super) begun: Instant,
     /// `None` for a key that is wanted or locked.
     keys: HashMap<Blob, Option<Refusal>, RandomState>,
     wanted: Vec<WantedKey>,
@@ -114,6 +115,7 @@ impl BatchKeys {
         let outpaced = BTreeSet::new();
         BatchKeys {
             batch,
+            begun: Instant::now(),
             keys,
             wanted,
             wanted_databases,

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::coordinator::cluster::ClusterStats;
-use crate::coordinator::locking::batch::{Admission, Refusal, TurnRequest};
+use crate::coordinator::locking::batch::{Admission, Refused, TurnRequest};
 use crate::coordinator::locking::completions::AttemptId;
 use crate::coordinator::locking::holder::{HolderQuery, TxnLabel};
 use crate::coordinator::locking::locker::{StringNeed, check_reachable};
@@ -66,7 +66,7 @@ pub enum TurnResult {
 
 enum Position {
     Outside,
-    Queued(oneshot::Receiver<Result<Admission, Refusal>>),
+    Queued(oneshot::Receiver<Result<Admission, Refused>>),
     Admitted(Admission),
 }
 
@@ -104,7 +104,8 @@ pub struct LockingTxn {
     reads_all_replicas: bool,
     deadline: Instant,
     begun: Instant,
-    was_refused: bool,
+    /// When it last joined the queue, and the time that it had left then.
+    queued: (Instant, Duration),
     /// When its locks were first refused, if they take several messages.
     first_refusal: Option<Instant>,
     position: Position,
@@ -160,7 +161,7 @@ impl LockingTxn {
             reads_all_replicas: false,
             deadline,
             begun,
-            was_refused: false,
+            queued: (begun, Duration::ZERO),
             first_refusal: None,
             position: Position::Outside,
             first_micro: None,
@@ -267,7 +268,9 @@ impl LockingTxn {
         }
         let (reply, receiver) = oneshot::channel();
         self.position = Position::Queued(receiver);
-        let waits_for_copies = self.begun.elapsed() < cluster.max_wait_for_copy();
+        let now = Instant::now();
+        self.queued = (now, self.deadline.saturating_duration_since(now));
+        let waits_for_copies = now - self.begun < cluster.max_wait_for_copy();
         // In a shared batch, another transaction may have locked those keys without their strings.
         let runs_alone = self.runs_alone
             || self.reads_all_replicas

@@ -9,7 +9,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::coordinator::large_copy::pause_after_keys;
 use crate::coordinator::locking::TxnTurn;
-use crate::coordinator::locking::batch::{Refusal, Ticket};
+use crate::coordinator::locking::batch::{Refusal, Refused, Ticket};
+use crate::coordinator::locking::executor::Executor;
 use crate::coordinator::locking::long::LogRole;
 use crate::coordinator::locking::txn::{LockError, LockingTxn, Position};
 use crate::coordinator::{Batch, Cluster, Coordinator};
@@ -27,6 +28,24 @@ const LONG_LOG_CONFLICT_TIMEOUT: Duration = Duration::from_millis(100);
 const MAX_SLOW_TURNS: usize = 2;
 /// After how long a waiting transaction checks whether a script holds up the executor.
 const BUSY_POLL: Duration = Duration::from_millis(100);
+
+/// When a queued transaction with this `deadline` times out. While others have their turns, the queue only takes long.
+fn end_of_wait(cluster: &Cluster, executor: &Executor, deadline: Instant) -> Instant {
+    if Instant::now() < deadline {
+        return deadline;
+    }
+    executor.last_turn_time().map_or(deadline, |turn| deadline.max(turn + cluster.options().timeout))
+}
+
+impl LockingTxn {
+    /// Gives back the time that it has spent in a moving queue before it was `refused`.
+    fn discount_queue(&mut self, executor: &Executor, refused: &Refused) {
+        let (queued_at, time_left) = self.queued;
+        if let Some(begun) = refused.batch_begun.filter(|_| executor.last_turn_time() > Some(queued_at)) {
+            self.deadline = self.deadline.max(begun + time_left);
+        }
+    }
+}
 
 impl Coordinator {
     /// Waits until the known keys of `txn` are locked and it may run. End the turn with [`Coordinator::end_turn`].
@@ -54,23 +73,20 @@ impl Coordinator {
                 Position::Queued(receiver) => {
                     // Under overload thousands wait here, and their checks must not take the time that the executor needs.
                     let pause = txn.begun.elapsed().min(cluster.options().timeout / 4).max(BUSY_POLL);
-                    let answer = timeout_at(txn.deadline.min(Instant::now() + pause), receiver).await;
+                    let end = end_of_wait(cluster, executor, txn.deadline);
+                    let answer = timeout_at(end.min(Instant::now() + pause), receiver).await;
                     if answer.is_err() && executor.is_working(cluster) {
                         if let Some(kind) = self.overdue_script() {
                             return Err(Failure::ScriptBusy(kind).into());
                         }
                         txn.deadline = Instant::now() + cluster.options().timeout;
                     }
-                    if !txn.was_refused
-                        && Instant::now() >= txn.deadline
-                        && let Some(turn) = executor.last_turn_time()
-                    {
-                        // The queue is moving, so it only takes long.
-                        txn.deadline = txn.deadline.max(turn + cluster.options().timeout);
-                    }
                     match answer {
-                        Ok(Ok(Err(refusal))) => Box::pin(self.on_refusal(cluster, txn, refusal)).await?,
-                        late if Instant::now() >= txn.deadline => {
+                        Ok(Ok(Err(refused))) => {
+                            txn.discount_queue(executor, &refused);
+                            Box::pin(self.on_refusal(cluster, txn, refused.cause)).await?;
+                        }
+                        late if Instant::now() >= end_of_wait(cluster, executor, txn.deadline) => {
                             drop(late);
                             self.on_timeout(cluster, txn, LOCK_TIMEOUT).await?;
                         }
@@ -126,7 +142,6 @@ impl Coordinator {
         txn.position = Position::Outside;
         // Slow replicas may still be sending the strings.
         txn.reads_values &= matches!(refusal, Refusal::Deferred);
-        txn.was_refused |= txn.has_prefetched || !matches!(refusal, Refusal::Deferred);
         let text = match refusal {
             Refusal::Deferred if !txn.has_prefetched => {
                 txn.has_prefetched = true;
