@@ -11,6 +11,9 @@
 //! it may exceed the limit until its next batch or `MULTI` block has been answered. The one that began to wait first is next. Uncounted
 //! connections do not wait at all as long as an extra quarter of the limit is available to them, and never with a request such as PING.
 //!
+//! A few connections with short requests get a *pass* instead, so that they do not wait behind a crowd of large ones. Each may exceed the
+//! limit by a small part of it, and keeps its pass for as long as it is counted.
+//!
 //! A client may leave a large `MULTI` block open for long. Such connections therefore have a [`Pool`] of their own, with the same limit
 //! and rules, and keep only each other waiting.
 //!
@@ -18,7 +21,7 @@
 //! from that quarter, so that `CLIENT UNPAUSE` gets through. Once they fill the limit alone, nobody gets priority.
 //!
 //! Invariant: the usage of a pool is the sum of its live [`BufferShare`]s. It exceeds the limit only by the usage of the priority
-//! connection (a transaction is bounded), that extra quarter, one read or reply per reactor, and the free allowance
+//! connection (a transaction is bounded), that extra quarter, the passes, one read or reply per reactor, and the free allowance
 //! and a short read per connection. Paused connections may add as much as the limit and one request.
 
 use std::collections::BTreeSet;
@@ -40,6 +43,9 @@ const MAX_PRIORITY_TIME: Duration = Duration::from_secs(30);
 /// While the budget is full, a client that neither reads replies nor completes its request is disconnected after this
 /// long.
 const STALL_TIMEOUT_WHEN_FULL: Duration = Duration::from_secs(5);
+/// A pass is good for this fraction of the limit.
+const PASS_DIVISOR: usize = 128;
+const MAX_PASSES: usize = 16;
 
 /// The memory budget shared by the buffers of all connections.
 #[derive(Debug)]
@@ -52,7 +58,7 @@ pub(crate) struct BufferBudget {
     tickets: AtomicU64,
     /// The separate budget of unauthenticated connections.
     pub(super) unauthenticated: Arc<LoginBudget>,
-    pub(super) write_turns: WriteTurns,
+    pub(super) write_turns: Arc<WriteTurns>,
 }
 
 /// The connections that share one limit.
@@ -73,6 +79,7 @@ struct PoolState {
     waiting: Mutex<BTreeSet<u64>>,
     /// Bytes used by paused connections.
     paused_bytes: AtomicUsize,
+    passes: AtomicUsize,
 }
 
 impl BufferBudget {
@@ -86,7 +93,7 @@ impl BufferBudget {
             closed: AtomicU64::new(0),
             tickets: AtomicU64::new(0),
             unauthenticated: Arc::default(),
-            write_turns: WriteTurns::new(),
+            write_turns: Arc::default(),
         })
     }
 
@@ -128,12 +135,18 @@ impl BufferBudget {
         self.memory.buffer_bytes() >= self.memory.limit() - self.memory.limit() / 4
     }
 
+    fn pass_bytes(&self) -> usize {
+        self.memory.limit() / PASS_DIVISOR
+    }
+
     /// Whether even uncounted connections have to wait.
     fn is_exhausted(&self) -> bool {
-        let PoolState { priority_bytes, paused_bytes, waiting, .. } = &self.pools[Pool::Ordinary as usize];
+        let PoolState { priority_bytes, paused_bytes, waiting, passes, .. } = &self.pools[Pool::Ordinary as usize];
         // Each has read this much before it was counted. Otherwise a few hundred of them would stop all small requests.
         let of_waiting = waiting.lock().len() * (FREE_BYTES + READ_BYTES);
-        let exempt = priority_bytes.load(Ordering::Relaxed) + paused_bytes.load(Ordering::Relaxed) + of_waiting;
+        let of_passes = passes.load(Ordering::Relaxed) * self.pass_bytes();
+        let exempt =
+            priority_bytes.load(Ordering::Relaxed) + paused_bytes.load(Ordering::Relaxed) + of_waiting + of_passes;
         self.memory.buffer_bytes().saturating_sub(exempt) >= self.memory.limit() + self.memory.limit() / 4
     }
 }
@@ -147,6 +160,7 @@ pub(super) struct BufferShare {
     priority_since: Option<Duration>,
     /// Its place in the order for priority, which it keeps until it gets that or its buffers are empty.
     ticket: Option<u64>,
+    has_pass: bool,
     is_paused: bool,
 }
 
@@ -169,6 +183,7 @@ impl BufferShare {
             bytes: 0,
             priority_since: None,
             ticket: None,
+            has_pass: false,
             is_paused: false,
         }
     }
@@ -216,6 +231,9 @@ impl BufferShare {
             self.stop_waiting();
             self.ticket = None;
         }
+        if bytes == 0 && std::mem::take(&mut self.has_pass) {
+            self.state().passes.fetch_sub(1, Ordering::Relaxed);
+        }
         if self.priority_since.is_some() {
             self.state().priority_bytes.store(bytes, Ordering::Relaxed);
             if bytes == 0 {
@@ -238,6 +256,14 @@ impl BufferShare {
         }
     }
 
+    /// Takes a pass, if one is free, for a connection that is known to need `bytes` for its request.
+    pub(super) fn try_pass(&mut self, bytes: usize) {
+        if !self.has_pass && self.is_counted() && self.bytes.max(bytes) <= self.buffers.pass_bytes() {
+            let take = |passes| (passes < MAX_PASSES).then_some(passes + 1);
+            self.has_pass = self.state().passes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok();
+        }
+    }
+
     /// Decides whether the connection may proceed at `now`. If the budget is full and no connection has priority, a
     /// counted connection takes it.
     pub(super) fn admission(&mut self, now: Duration) -> BufferAdmission {
@@ -255,6 +281,10 @@ impl BufferShare {
                 } else {
                     BufferAdmission::Now
                 }
+            }
+            None if self.has_pass && self.bytes <= self.buffers.pass_bytes() => {
+                self.stop_waiting();
+                BufferAdmission::Now
             }
             None if self.state().paused_bytes.load(Ordering::Relaxed) >= self.buffers.memory.limit() => {
                 BufferAdmission::Later
@@ -320,7 +350,7 @@ impl Drop for BufferShare {
 mod tests {
     use std::time::Duration;
 
-    use super::{BufferAdmission, BufferBudget, BufferShare, FREE_BYTES, MAX_PRIORITY_TIME};
+    use super::{BufferAdmission, BufferBudget, BufferShare, FREE_BYTES, MAX_PASSES, MAX_PRIORITY_TIME};
 
     #[test]
     fn shares_count_above_allowance_and_release_on_drop() {
@@ -364,6 +394,27 @@ mod tests {
         let mut small = BufferShare::new(&buffers);
         assert!(!small.may_grow() && !shares[99].may_grow());
         assert_eq!(small.admission(Duration::ZERO), BufferAdmission::Now);
+    }
+
+    #[test]
+    fn few_short_requests_pass_those_that_wait_for_priority() {
+        let (limit, short) = (64 << 20, 2 * FREE_BYTES);
+        let buffers = BufferBudget::new(limit);
+        let admit = |bytes, needed| {
+            let mut share = BufferShare::new(&buffers);
+            share.set_bytes(bytes);
+            share.try_pass(needed);
+            (share.admission(Duration::ZERO) == BufferAdmission::Now, share)
+        };
+        let (first, long) = (admit(limit, limit), admit(short, 4 << 20));
+        assert!(first.0 && !long.0);
+        let mut passed = Vec::from_iter((0..MAX_PASSES).map(|_| admit(short, short)));
+        assert!(passed.iter().all(|(is_admitted, _)| *is_admitted) && !admit(short, short).0);
+        passed[0].1.set_bytes(1 << 20);
+        assert_eq!(passed[0].1.admission(Duration::ZERO), BufferAdmission::Later);
+        assert!(!admit(short, short).0, "a request that outgrows its pass keeps it");
+        passed.pop();
+        assert!(admit(short, short).0);
     }
 
     #[test]

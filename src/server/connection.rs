@@ -34,6 +34,7 @@ use crate::server::pause_detector::PauseDetector;
 use crate::server::pipeline::crowding::BatchRoom;
 use crate::server::pipeline::durable::ExecutedBatch;
 use crate::server::pipeline::group::RunLimits;
+use crate::server::pipeline::large_writes::WriteTurn;
 use crate::server::pipeline::sampling::KeySampler;
 use crate::server::scripts::ScriptRuntime;
 use crate::server::spill::SpillFile;
@@ -147,6 +148,8 @@ pub(super) struct Connection {
     pub(super) stream: Box<dyn Stream>,
     pub(super) backlog: Option<Box<Backlog>>,
     pub(super) share: BufferShare,
+    // Present while a large write runs, unless it has had to wait for its client.
+    pub(super) write_turn: Option<WriteTurn>,
     // Present until the connection authenticates.
     pub(super) pending_login: Option<Box<PendingLogin>>,
     // No input follows that in the buffer.
@@ -172,6 +175,7 @@ impl Connection {
             stream,
             backlog: None,
             share,
+            write_turn: None,
             pending_login: None,
             at_eof: false,
         };
@@ -250,16 +254,11 @@ impl Connection {
             if self.share.is_full() && self.pending_login.is_none() {
                 Box::pin(self.wait_for_budget(&mut work)).await?;
             }
-            let mut turn = None;
             if self.may_write_much(&work) {
-                turn = Box::pin(self.await_write_turn(&mut work)).await?;
+                Box::pin(self.await_write_turn(&mut work)).await?;
             }
             // The box reuses the allocation that the previous connection just freed, so it is already in the CPU cache.
-            let execution = Box::pin(self.admit_and_execute(&mut work));
-            let executed = match &mut turn {
-                Some(turn) => Box::pin(turn.during(execution)).await?,
-                None => execution.await?,
-            };
+            let executed = Box::pin(self.admit_and_execute(&mut work)).await?;
             self.session.client.end_execution();
             self.session.release_unused_memory();
             if let Some(executed) = executed {
@@ -280,7 +279,7 @@ impl Connection {
                     Box::pin(backpressure::delay_client(&self.reactor.services.coordinator)).await;
                 }
             }
-            drop(turn);
+            self.write_turn = None;
             self.update_auth_limits();
             // All results have been copied into replies.
             work.batch.truncate_arena(0);
@@ -333,6 +332,7 @@ impl Connection {
             if std::mem::replace(&mut turns, self.share.priority_turns()) < turns {
                 begun = now;
             }
+            self.share.try_pass(work.used_bytes() + self.scanner.bytes_needed(work.input.len()));
             let admission =
                 if self.has_only_trivial_request(work) { BufferAdmission::Now } else { self.share.admission(now) };
             let services = &self.reactor.services;

@@ -79,9 +79,12 @@ impl Connection {
         ConnectionClosed
     }
 
-    /// Whether more input may be read into memory before any is executed. A little always may, so that a disconnect right
-    /// after a waiting request is noticed.
-    fn has_input_room(&self, work: &BufferSet) -> bool {
+    /// Whether more input may be read from the socket into memory before any is executed. A little always may, unless there is a
+    /// backlog, so that a disconnect right after a waiting request is noticed.
+    pub(super) fn has_input_room(&self, work: &BufferSet) -> bool {
+        if self.backlog.is_some() {
+            return false;
+        }
         // Such input may stay for long, so it must not make the budget scarce.
         let is_half_free = self.reactor.buffers.memory.buffer_bytes() < self.reactor.buffers.memory.limit() / 2;
         work.input.len().saturating_sub(self.scanner.consumed()) < READ_BYTES
@@ -98,7 +101,7 @@ impl Connection {
     ) -> Poll<()> {
         while !self.has_input_ended() {
             self.update_share(work);
-            if self.backlog.is_none() && self.has_input_room(work) {
+            if self.has_input_room(work) {
                 self.at_eof = !ready!(self.poll_receive(&mut work.input, context));
                 let unexecuted = work.input.len().saturating_sub(self.scanner.consumed());
                 self.session.client.query_bytes.store(unexecuted as u64, Ordering::Relaxed);
@@ -142,6 +145,7 @@ impl Connection {
         context: &mut Context<'_>,
     ) -> Poll<()> {
         drop(work.batch.take_memory());
+        self.write_turn = None;
         work.output.shrink_to(READ_BYTES);
         let closed = self.poll_while_waiting(work, overflow, context);
         if work.input.len() < READ_BYTES {

@@ -83,6 +83,7 @@ impl Connection {
         // Others may wait for these reservations only as long as spilling can end the wait.
         let mut memory = Some(work.batch.take_memory()).filter(|_| may_spill);
         memory.iter_mut().for_each(BatchMemory::shrink_read);
+        self.write_turn = None;
         loop {
             self.update_share(work);
             self.check_output_limit(unsent_bytes)?;

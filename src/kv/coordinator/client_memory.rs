@@ -178,7 +178,6 @@ impl ClientMemory {
     /// Waits, in order of arrival, until there is room for a batch. The caller must have no reservation, and makes that for
     /// its batch before it waits again.
     pub async fn await_room_for_batch(&self) {
-        self.count_wait();
         let _waiter = Waiter::new(&self.batches);
         let _turn = self.batches.turn.lock().await;
         while !self.has_room_for_batch() {

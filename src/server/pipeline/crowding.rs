@@ -6,14 +6,13 @@
 //! reservation. Only a command or a `MULTI` block that is larger than such a batch waits.
 
 use std::ops::Range;
-use std::time::Duration;
+use std::sync::Arc;
 
 use annulus_base::types::Span;
 use annulus_kv::coordinator::{FREE_BYTES, MemoryUse};
 use annulus_kv::thresholds::Threshold;
-use tokio::time::Instant;
 
-use crate::command::{CommandError, CommandFlags, ResolvedCommand};
+use crate::command::{CommandFlags, ResolvedCommand};
 use crate::server::buffer_pool::BufferSet;
 use crate::server::connection::{Connection, ConnectionClosed};
 use crate::server::pipeline::Gathered;
@@ -31,11 +30,6 @@ const CLUSTER_VALUE_COPIES: usize = 16;
 const LARGEST_VALUES_DIVISOR: usize = 4;
 /// A short batch takes at most this fraction of the limit.
 const SHORT_BATCH_DIVISOR: usize = 128;
-/// After a shorter wait, the end of the input is that of a client which has only closed its sending side.
-const LONG_WAIT: Duration = Duration::from_secs(1);
-/// That client may still read.
-const CLOSED_WHILE_WAITING: CommandError =
-    CommandError::text("ERR the client closed the connection while this request waited; it was not executed");
 
 /// How large the next batch of a connection may be.
 #[derive(Clone, Copy)]
@@ -66,25 +60,9 @@ impl Connection {
         if let Some(max_commands) = self.count_fitting_commands(work, max_bytes) {
             return Ok(BatchRoom { max_commands, purpose });
         }
-        let begun = Instant::now();
-        self.reactor.services.coordinator.client_memory().await_room_for_batch().await;
-        self.end_wait(work, begun).await?;
+        let memory = Arc::clone(&self.reactor.buffers.memory);
+        self.await_admission(work, memory.await_room_for_batch()).await?;
         Ok(BatchRoom::full())
-    }
-
-    /// Fails if the client has disconnected during a wait for its turn.
-    pub(super) async fn end_wait(&mut self, work: &mut BufferSet, begun: Instant) -> Result<(), ConnectionClosed> {
-        self.time_slice.end();
-        if self.session.client.is_closing() {
-            return Err(ConnectionClosed);
-        }
-        // A client that has given up meanwhile may have repeated its request elsewhere.
-        if begun.elapsed() >= LONG_WAIT && self.is_closed(work).await {
-            self.exec_context(work).0.write_error(&CLOSED_WHILE_WAITING);
-            self.send(work).await?;
-            return Err(ConnectionClosed);
-        }
-        Ok(())
     }
 
     /// The number of the next commands and `MULTI` blocks that take at most `max_bytes`, or `None` if the first takes more.
@@ -163,10 +141,10 @@ impl Connection {
         self.session.queue.as_ref().map_or(0, CommandQueue::used_bytes)
     }
 
-    /// What the copies of `arguments` take. A standalone node makes them one at a time.
+    /// What the copies of `arguments` take. A standalone node makes them one at a time, and those of large writes are bounded by their turns.
     #[inline]
     fn value_bytes(&self, arguments: &[Span]) -> usize {
-        if self.reactor.services.coordinator.is_standalone() {
+        if self.reactor.services.coordinator.is_standalone() || self.write_turn.is_some() {
             return 0;
         }
         CLUSTER_VALUE_COPIES * arguments.iter().map(|span| span.len as usize).sum::<usize>()

@@ -8,6 +8,7 @@
 //!
 //! In a cluster, `group.rs` decides where a batch ends, and which requests execute as one transaction instead.
 
+mod admission;
 pub(crate) mod command;
 pub(crate) mod crowding;
 pub(crate) mod durable;

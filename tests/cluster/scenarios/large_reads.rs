@@ -198,6 +198,24 @@ fn large_writes_take_turns_although_memory_has_room() {
 }
 
 #[test]
+fn large_writes_of_a_locked_key_let_other_writes_pass() {
+    let mut cluster = with_pages(3, &[("busy-reply-threshold", "0")], 0, 0);
+    (0..3).for_each(|node| cluster.world.machine(node_name(node)).cpu().set_script_time(5 * SECOND));
+    cluster.send(1, "EVAL \"for i = 1, 400000 do end return redis.call('incr', KEYS[1])\" 1 locked");
+    cluster.world.advance(200 * MS);
+    let value = "x".repeat(PAGE_BYTES);
+    let stuck = Vec::from_iter((0..10).map(|_| cluster.send_long(0, &format!("SET locked {value}"))));
+    cluster.world.advance(3 * SECOND);
+    let begun = cluster.world.elapsed();
+    for bytes in [50_000, PAGE_BYTES] {
+        assert_eq!(ask_long(&mut cluster, 0, &format!("SET other {}", &value[..bytes])), "+OK\r\n");
+    }
+    let waited = cluster.world.elapsed() - begun;
+    assert!(waited < 250 * MS && !stuck.iter().any(PendingReply::is_finished), "{waited:?}");
+    stuck.iter().for_each(|pending| assert_eq!(cluster.await_reply(pending).unwrap(), "+OK\r\n"));
+}
+
+#[test]
 fn many_clients_execute_few_keys_at_once() {
     let gets = String::from_iter((0..200).map(|key| format!("\nEXISTS k{key}")));
     let keys = String::from_iter((0..300).map(|key| format!(" k{key}")));

@@ -97,3 +97,36 @@ fn pipelines_that_wait_for_their_turn_stay_in_their_sockets() {
     }
     check_all_succeed(&mut cluster, &names, 3);
 }
+
+/// Sends `count` SETs of `key`, closes its sending side after `timeout`, and logs the replies.
+async fn send_and_close(host: Host, key: String, count: usize, timeout: Duration) {
+    let mut stream = host.boot.env.net.connect(SocketAddr::new(ip(node_name(0)), PORT)).await.unwrap();
+    let value = "x".repeat(VALUE_BYTES);
+    let request = format!("*3\r\n$3\r\nSET\r\n${}\r\n{key}\r\n${VALUE_BYTES}\r\n{value}\r\n", key.len());
+    stream.write_all(request.repeat(count).as_bytes()).await.unwrap();
+    sleep(timeout).await;
+    stream.shutdown().await.unwrap();
+    let mut replies = String::new();
+    let result = stream.read_to_string(&mut replies).await;
+    host.log(&format!("ended: {result:?}, {replies:?}"));
+}
+
+#[test]
+fn request_that_waits_runs_if_its_client_has_half_closed_but_not_if_that_has_given_up() {
+    for count in [1, 2] {
+        let mut cluster = Cluster::with_nodes(3, 6865, &[]);
+        cluster.world.advance(SETTLE_TIME);
+        (1..3).for_each(|node| cluster.world.delay(node_name(0), node_name(node), Some(150 * MS)));
+        let names = Vec::from_iter((0..24).map(|number| format!("uploader{number}")));
+        for name in &names {
+            let key = name.clone();
+            cluster.world.add_host(name, move |host| send_and_close(host, key.clone(), count, Duration::ZERO));
+        }
+        cluster.world.advance(200 * MS);
+        cluster.world.add_host("impatient", |host| send_and_close(host, "abandoned".to_owned(), 1, 2 * SECOND));
+        check_all_succeed(&mut cluster, &names, count);
+        cluster.world.advance(5 * SECOND);
+        assert_eq!(cluster.world.events.count("impatient", "it was not executed"), 1);
+        assert_eq!(cluster.ask(0, "EXISTS abandoned"), ":0\r\n");
+    }
+}
