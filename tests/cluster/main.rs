@@ -77,6 +77,7 @@
 //! | a replica reads a bounded size for one lock request | `keys_that_take_longer_than_a_timeout_to_read_are_locked_in_parts` |
 //! | a write stall counts as progress while flushes advance | `no_command_times_out_in_a_stall_that_makes_progress` |
 //! | time in a moving queue does not count towards a transaction's timeout | `transactions_that_queue_for_longer_than_the_timeout_all_run_once`, `transaction_whose_locks_were_refused_waits_in_a_long_queue` |
+//! | a shared batch does not spend a whole timeout on one key | `key_that_cannot_be_locked_fails_no_other_transaction_on_slow_links` |
 //! | replies to bulk writes wait for flushes | `crowd_of_large_writes_leaves_a_memtable_free` |
 //! | the ends of a cut link lead last | `replica_that_reaches_both_ends_of_a_cut_link_leads`, `absent_node_makes_no_other_unfit` |
 //! | a former leader's repairs and transactions do not keep deposing its successor | `a_node_fetches_few_collections_at_a_time`, `two_executors_with_slow_scripts_stop_deposing_each_other` |

@@ -86,6 +86,28 @@ fn transaction_whose_locks_were_refused_waits_in_a_long_queue() {
     assert!(reply.ends_with(":2\r\n:1\r\n") && time > 4 * SECOND, "{reply} after {time:?}");
 }
 
+/// Eight requests for the lock would take longer than the timeout.
+#[test]
+fn key_that_cannot_be_locked_fails_no_other_transaction_on_slow_links() {
+    let mut trio = Trio::found(6806);
+    trio.world.advance(10 * SECOND);
+    let [executor, ..] = preference_list(&mut trio, KEY_IN_FIRST_SLOT);
+    let txn = |client: usize| format!("MULTI\nINCR a{client}\nINCR b{client}\nEXEC");
+    (0..4).for_each(|client| drop(trio.ask(executor, &txn(client))));
+    let held = find_key(&mut trio, |list| list[0] != executor);
+    (0..3).for_each(|node| trio.world.machine(node_name(node)).cpu().set_script_time(5 * SECOND));
+    trio.send(executor, &format!("EVAL \"for i = 1, 400000 do end return redis.call('incr', KEYS[1])\" 1 {held}"));
+    trio.world.advance(500 * MS);
+    (0..3).for_each(|node| trio.inject(Fault::Delay(node, (node + 1) % 3, 140)));
+    trio.world.advance(SECOND);
+    let stuck = trio.send(executor, &format!("MULTI\nINCR {held}\nINCR other\nEXEC"));
+    for pending in Vec::from_iter((0..4).map(|client| trio.send(executor, &txn(client)))) {
+        let reply = trio.await_reply(&pending).unwrap_or_default();
+        assert!(reply.ends_with(":2\r\n:2\r\n"), "{reply}");
+    }
+    assert!(!stuck.is_finished(), "{:?}", trio.await_reply(&stuck));
+}
+
 /// The connection serves four of them at a time, and each takes a round trip.
 #[test]
 fn forwarded_commands_wait_for_their_turn_without_a_timeout() {

@@ -275,6 +275,7 @@ impl ExecutorTask {
         let mut requests = Vec::new();
         requests.extend(self.executor.queue.lock().waiting.pop_front_if(|request| request.runs_alone));
         let is_shared = requests.is_empty();
+        keys.is_shared = is_shared;
         if is_shared && self.state.expects_undeclared_keys {
             requests = self.guess_keys(batch, keys).await;
         }

@@ -32,6 +32,9 @@ use crate::thresholds::Threshold;
 const PAUSES_MS: [u64; 7] = [0, 1, 2, 4, 8, 16, 32];
 /// Requests after which a large collection counts as lagging. Until then its deltas may just be in flight.
 const LAGGING_AFTER: usize = 3;
+/// After [`LAGGING_AFTER`] requests, a shared batch asks again only for this part of the request timeout. Its other transactions, and those
+/// in the queue, would time out too.
+const SHARED_TIME_DIVISOR: u32 = 4;
 /// How often the replicas that have not answered are checked for signs of life.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -80,6 +83,8 @@ impl WantedKey {
 pub(super) struct BatchKeys {
     pub(super) batch: Sequence,
     pub(super) begun: Instant,
+    /// Whether it takes any transaction, and not one that runs alone.
+    pub(super) is_shared: bool,
     /// `None` for a key that is wanted or locked.
     keys: HashMap<Blob, Option<Refusal>, RandomState>,
     wanted: Vec<WantedKey>,
@@ -116,6 +121,7 @@ impl BatchKeys {
         BatchKeys {
             batch,
             begun: Instant::now(),
+            is_shared: false,
             keys,
             wanted,
             wanted_databases,
@@ -399,7 +405,8 @@ impl ExecutorTask {
     async fn lock_wanted(&mut self, keys: &mut BatchKeys, locked: &mut Vec<(Blob, LockedKey)>) {
         // A restored replica waits only for the highest request timeout before it syncs.
         let limit = self.cluster.options().timeout;
-        let deadline = Instant::now() + limit;
+        let begun = Instant::now();
+        let deadline = begun + limit;
         // The other half is left for a round that does without a slow node.
         let required_until = deadline - limit / 2;
         // A round that lacks a majority too, as behind another log's locks, is no reason to do without a node.
@@ -436,7 +443,8 @@ impl ExecutorTask {
             let is_leader = self.is_leading();
             delayed_rounds += usize::from(keys.required.have_delayed);
             let pause = PAUSES_MS.get(round - 1).or(PAUSES_MS.last().filter(|_| keys.required.have_delayed));
-            let pause = pause.filter(|_| is_leader && Instant::now() < deadline);
+            let time = if keys.is_shared && round >= LAGGING_AFTER { limit / SHARED_TIME_DIVISOR } else { limit };
+            let pause = pause.filter(|_| is_leader && begun.elapsed() < time);
             let is_global = self.executor.log == GLOBAL_LOG || self.executor.log == self.coordinator.global_log();
             if is_leader && keys.is_partly_read() {
                 return keys.end_round(is_global, round, false, locked);

@@ -97,6 +97,8 @@ impl Coordinator {
                 }
                 Position::Admitted(admission) => {
                     let mut overlay = admission.lock_overlay().await;
+                    // It has its locks, but may yet go back to the queue.
+                    txn.deadline = Instant::now() + cluster.options().timeout;
                     let open = Arc::clone(&admission.ticket.0);
                     if txn.has_scripts && open.slow_turns.load(Ordering::Relaxed) >= MAX_SLOW_TURNS {
                         txn.leave_ordinary_log(self, cluster)?;
