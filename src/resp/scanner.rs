@@ -149,6 +149,18 @@ impl Scanner {
         }
     }
 
+    /// Estimates the size of the incomplete request from the arguments that it has begun. `spans` are those of [`Scanner::next`].
+    #[must_use]
+    pub fn expected_bytes(&self, spans: &[Span]) -> usize {
+        let complete = spans.len().saturating_sub(self.first_span);
+        let (end, begun) = match self.state {
+            ScanState::Body { bytes } => (self.position + bytes, complete + 1),
+            ScanState::Length => (self.position, complete.max(1)),
+            _ => return 0,
+        };
+        ((end - self.start) / begun).saturating_mul(complete + self.arguments_left)
+    }
+
     /// Removes the spans of all returned requests from `spans`, and returns how many leading bytes the caller must drop
     /// from the buffer. Earlier ranges and spans become invalid.
     #[must_use = "these bytes must be dropped from the buffer"]
@@ -497,6 +509,18 @@ mod tests {
     use super::{ARGUMENTS_MAX, AuthState, LINE_BYTES_MAX, RequestLimits, Scanned, Scanner};
 
     const LIMITS: RequestLimits = RequestLimits { argument_bytes: 40_000, request_bytes: 100_000 };
+
+    #[test]
+    fn size_of_an_incomplete_request_is_estimated_from_its_start() {
+        let expected = |input: String| {
+            let (mut scanner, mut input, mut spans) = (Scanner::new(LIMITS), input.into_bytes(), Vec::new());
+            while scanner.next(&mut input, &mut spans).unwrap() != Scanned::Incomplete {}
+            scanner.expected_bytes(&spans) / 1000
+        };
+        assert_eq!(expected("PING\r\n".to_owned()), 0);
+        assert_eq!(expected("PING\r\n*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$30000\r\nxx".to_owned()), 30);
+        assert_eq!(expected(format!("*50\r\n{}", format!("$1000\r\n{:1000}\r\n", "").repeat(2))), 50);
+    }
 
     /// Feeds `input` in reads of `chunk` bytes, dropping consumed bytes after each, and returns the requests and
     /// errors.

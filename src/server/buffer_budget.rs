@@ -256,7 +256,7 @@ impl BufferShare {
         }
     }
 
-    /// Takes a pass, if one is free, for a connection that is known to need `bytes` for its request.
+    /// Takes a pass, if one is free, for a connection whose request is expected to have `bytes`.
     pub(super) fn try_pass(&mut self, bytes: usize) {
         if !self.has_pass && self.is_counted() && self.bytes.max(bytes) <= self.buffers.pass_bytes() {
             let take = |passes| (passes < MAX_PASSES).then_some(passes + 1);

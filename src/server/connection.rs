@@ -254,6 +254,10 @@ impl Connection {
             if self.share.is_full() && self.pending_login.is_none() {
                 Box::pin(self.wait_for_budget(&mut work)).await?;
             }
+            // The last read may have brought megabytes, and other connections read while this one waits.
+            if work.input.len() > FREE_BYTES {
+                self.update_share(&work);
+            }
             if self.may_write_much(&work) {
                 Box::pin(self.await_write_turn(&mut work)).await?;
             }
@@ -332,7 +336,7 @@ impl Connection {
             if std::mem::replace(&mut turns, self.share.priority_turns()) < turns {
                 begun = now;
             }
-            self.share.try_pass(work.used_bytes() + self.scanner.bytes_needed(work.input.len()));
+            self.share.try_pass(self.scanner.expected_bytes(&work.spans));
             let admission =
                 if self.has_only_trivial_request(work) { BufferAdmission::Now } else { self.share.admission(now) };
             let services = &self.reactor.services;

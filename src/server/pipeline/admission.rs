@@ -2,6 +2,7 @@
 //!
 //! A client that gives up may repeat its request elsewhere and go on, so the request must not run later. But a client may also close
 //! its sending side behind its last request, and still expect that to run. Both send the same FIN; only the first is silent before it.
+//! A FIN behind input that has not been read gives no such sign, so those requests run.
 
 use std::pin::pin;
 use std::time::Duration;
