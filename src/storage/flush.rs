@@ -81,6 +81,11 @@ impl Flush {
         Ok(JobProgress::Again)
     }
 
+    /// Replaces [`FlushInfo::key_counts`].
+    pub(crate) fn set_key_counts(&mut self, key_counts: Vec<u8>) {
+        self.info.key_counts = key_counts;
+    }
+
     /// The memory of the entries that it has written.
     pub(crate) fn memory_bytes(&self) -> u64 {
         self.memory_bytes
@@ -100,7 +105,8 @@ impl Flush {
             self.shared.discard(&edit);
             return Err(error);
         }
-        self.shared.commit(edit)?;
+        let is_committed = self.shared.commit(edit)?;
+        assert!(is_committed, "a flush removes no table, and its run is new");
         self.shared.counters().record_flush(self.memory_bytes, bytes);
         Ok(JobProgress::Done)
     }

@@ -6,8 +6,8 @@
 //!                      | expiry buckets (varint) | database (u8) bucket (u16) keys (varint) ...
 //! ```
 //!
-//! Invariant: the counts are the sum of the count deltas up to a WAL position, with range drops applied. Zero entries
-//! are not written.
+//! Invariant: the counts are the sum of the count deltas up to a WAL position, with range drops applied, and of all
+//! ingested entries. Zero entries are not written.
 //!
 //! The enclosing file provides the checksum.
 
@@ -67,6 +67,12 @@ impl KeyCounts {
                 }
             }
         }
+    }
+
+    /// Adds the counts of other keys.
+    pub(crate) fn add_all(&mut self, other: &KeyCounts) {
+        other.keys.iter().for_each(|(head, count)| *self.keys.get_mut(head) += count);
+        other.expiries.iter().for_each(|(bucket, count)| add(&mut self.expiries, *bucket, *count));
     }
 
     /// Zeroes the counters in `[from, to)`, and the expiry buckets of every database left without keys. Returns the
@@ -162,6 +168,14 @@ pub(crate) struct SavedCounts {
 }
 
 impl SavedCounts {
+    /// Encodes these counts together with those that are `added` to some partitions.
+    pub(crate) fn encode_with(&self, added: &[(usize, KeyCounts)]) -> Vec<u8> {
+        let all = || self.partitions.iter().chain(added);
+        let mut sums = vec![KeyCounts::default(); all().map(|(index, _)| index + 1).max().unwrap_or(0)];
+        all().for_each(|(index, counts)| sums[*index].add_all(counts));
+        encode(self.generation, sums.iter())
+    }
+
     /// Whether these counts can have been saved with `layout`.
     pub(crate) fn fits(&self, layout: PartitionLayout) -> bool {
         let last = usize::from(layout.partitions()) - 1;

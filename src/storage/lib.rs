@@ -16,6 +16,7 @@ mod file_copy;
 mod filter;
 mod finding;
 mod flush;
+mod ingest;
 mod key_counts;
 mod live_bytes;
 mod manifest;
@@ -51,6 +52,7 @@ pub use engine::{
 pub use error::Error;
 pub use filter::{Depth, Filter, FilterDecision};
 pub use finding::{Finding, Severity};
+pub use ingest::{IngestBuffer, IngestEntry, IngestedTables};
 pub use live_bytes::EntrySize;
 pub use multi_get::MultiGet;
 pub use offline::{

@@ -106,6 +106,11 @@ impl Run {
         self.between(&other.first, self.count_up_to(&other.last))
     }
 
+    /// Whether a table overlaps the keys from `first` to `last`.
+    pub(crate) fn overlaps(&self, first: &[u8], last: &[u8]) -> bool {
+        !self.between(first, self.count_up_to(last)).is_empty()
+    }
+
     /// The tables before index `end` that reach `from`.
     fn between(&self, from: &[u8], end: usize) -> &[Arc<Table>] {
         let tables = self.tables.items();

@@ -1,7 +1,8 @@
 //! Runs one compaction: divides it into parts, and commits their outputs together.
 //!
 //! Invariant: one manifest edit adds the outputs and removes the inputs. A job whose inputs were removed meanwhile by a
-//! range drop is discarded. Output tables take the age of the newest input, and have all active drops applied.
+//! range drop is discarded, and so is one whose output would overlap a table that was ingested meanwhile.
+//! Output tables take the age of the newest input, and have all active drops applied.
 
 use std::iter;
 use std::sync::Arc;

@@ -345,6 +345,25 @@ fn runs_stay_bounded_above_a_corrupt_table() {
     assert_eq!(store.tables.view().get(&slot).expect("sound").as_deref(), value.get(&slot).map(Vec::as_slice));
 }
 
+#[test]
+fn compaction_is_discarded_if_an_ingest_has_filled_its_gap() {
+    let mut store = Store::new(69);
+    let (mut all, ingested) = (fill((0..10).map(|slot| slot * 100), 2), fill(450..451, 3));
+    place(&store, 3, &fill(0..1, 1));
+    place(&store, 2, &all);
+    let view = store.tables.view();
+    let limits = store.compactor.shared.plan_limits(u64::MAX);
+    let Some(CompactionPlan::Merge(merge)) = move_down(&view, limits, 2, &UnreadableTables::default()) else {
+        panic!("the two tables overlap");
+    };
+    store.compactor.start_job(&view, merge);
+    drop(view);
+    place(&store, 3, &ingested);
+    store.compact().expect("sound");
+    all.extend(ingested);
+    assert_eq!(live_entries(&store.reopen().tables.view()), all);
+}
+
 /// Adds `batch` as a new run of level 1, or as the only run of a deeper level.
 pub(super) fn place(store: &Store, level: u8, batch: &Map) {
     let shared = &store.compactor.shared;

@@ -12,6 +12,7 @@
 //! an empty range is therefore never durable without the drop.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use annulus_base::types::Lsn;
 use parking_lot::MutexGuard;
@@ -42,6 +43,7 @@ impl Engine {
         }
         shared.make_room_for_drop(&mut shared.flusher.lock());
         shared.shards.iter().for_each(|shard| shard.0.lock().block_writes());
+        shared.drops.fetch_add(1, Ordering::Relaxed);
         let ranges = select_ranges();
         // Keep flushes from freezing dropped entries before the shards apply the drop. Not earlier, because the
         // callback may take the ledger's lock.

@@ -179,16 +179,27 @@ impl EngineShared {
 
     fn begin_flush(&self, finished: FrozenGeneration) -> Flush {
         let FrozenGeneration { generation, end, .. } = finished;
-        let mut frozen: Vec<FrozenShard> = Vec::with_capacity(self.shards.len());
-        for index in 0..self.shards.len() {
-            let mut shard = self.shard(index).lock();
-            shard.rotate(generation + 1);
-            frozen.push(shard.frozen(generation).expect("a rotated shard has every unflushed generation").clone());
-        }
-        let counts = key_counts::encode(generation, frozen.iter().map(|frozen| &*frozen.key_counts));
+        let frozen = self.frozen_shards(generation);
+        let counts = encode_counts(generation, &frozen);
         let trees = frozen.into_iter().map(|frozen| frozen.tree).filter(|tree| !tree.is_empty()).collect();
         let end = FlushInfo { max_lsn: Lsn(end), flushed_to: Lsn(end), generation, key_counts: counts };
         self.tables.flush((Box::new(TreesCursor::new(trees)), &self.filter), end)
+    }
+
+    /// Gives the running flush the key counts of its generation again, after an ingest has changed them.
+    pub(super) fn renew_flush_counts(&self, flusher: &mut Flusher) {
+        if let Some((finished, flush)) = &mut flusher.current {
+            flush.set_key_counts(encode_counts(finished.generation, &self.frozen_shards(finished.generation)));
+        }
+    }
+
+    fn frozen_shards(&self, generation: u64) -> Vec<FrozenShard> {
+        let frozen = |index| {
+            let mut shard = self.shard(index).lock();
+            shard.rotate(generation + 1);
+            shard.frozen(generation).expect("a rotated shard has every unflushed generation").clone()
+        };
+        (0..self.shards.len()).map(frozen).collect()
     }
 
     fn end_flush(&self, finished: FrozenGeneration, flusher: &mut MutexGuard<'_, Flusher>) -> Result<(), Error> {
@@ -222,7 +233,7 @@ impl EngineShared {
     }
 
     /// Throttles, stalls or resumes writes according to the level 0 backlog.
-    fn update_backpressure(&self) {
+    pub(super) fn update_backpressure(&self) {
         let (runs, stop) = (self.tables.borrow_view().level0_runs(), self.options.stop_runs);
         let debt = WriteDebt::from_backlog(runs, self.options.slowdown_runs(), stop);
         self.wal.with_buffer(|buffer| {
@@ -320,6 +331,10 @@ impl EngineShared {
             }
         }
     }
+}
+
+fn encode_counts(generation: u64, shards: &[FrozenShard]) -> Vec<u8> {
+    key_counts::encode(generation, shards.iter().map(|frozen| &*frozen.key_counts))
 }
 
 /// A cursor over the concatenation of several memtable trees.

@@ -45,9 +45,15 @@ impl Engine {
             }
         });
         let mut shard = shard.lock();
+        // An ingest may have installed entries that it has yet to count. The page is then read again.
+        let is_ingesting = shard.ingest.is_some();
         let Some(live) = &mut shard.live_bytes else { return Ok(None) };
         let next = next.inspect_err(|_| live.abandon_page())?;
-        live.end_page(next, &found);
+        if is_ingesting {
+            live.abandon_page()
+        } else {
+            live.end_page(next, &found)
+        }
         Ok(Some(bytes))
     }
 

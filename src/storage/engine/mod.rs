@@ -21,6 +21,7 @@ mod due_index;
 mod exclusive;
 mod flush;
 mod idle_flush;
+mod ingest;
 mod live_bytes;
 mod look_ahead;
 mod open;
@@ -132,10 +133,15 @@ pub(crate) struct EngineShared {
     slow_downs: AtomicU64,
     background: pacing::BackgroundWork,
     due: DueIndex,
+    /// How often [`Engine::drop_ranges`] has blocked all writes. It changes only while they are blocked.
+    drops: AtomicU64,
+    /// The last result of [`Engine::mark_lsn`], or a bound on those of earlier runs. Used under the drop lock.
+    marked_lsn: AtomicU64,
     // Guarded.
     shards: Box<[PaddedShard]>,
     hook: RwLock<Option<DurableHook>>,
     flusher: Mutex<Flusher>,
+    /// Held by range drops and ingests, and by whatever must not see one half done.
     drop_lock: Mutex<()>,
     last_error: Mutex<Option<String>>,
     corrupt_tables: CorruptTables,

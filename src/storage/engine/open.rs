@@ -74,6 +74,8 @@ impl Engine {
             filter,
             _lock: lock,
             wakers: OnceLock::new(),
+            drops: AtomicU64::new(0),
+            marked_lsn: AtomicU64::new(begun.appended()),
             wal: begun,
             tables,
             compaction_queue: Arc::clone(compactor.queue()),

@@ -33,7 +33,7 @@ impl Engine {
     /// # Errors
     /// As [`Engine::sync_to`].
     pub fn save_range_hashes(&self) -> Result<SavedHashes, Error> {
-        let lsn = self.appended();
+        let lsn = self.mark_lsn();
         // Until then a write may replace a record in the WAL buffer, and keep its LSN.
         self.sync_to(lsn)?;
         let copy = |(partition, index)| {
@@ -59,7 +59,8 @@ impl Engine {
                 hashes.restore(leaves);
             }
         }
-        // Checked last, because a flush may have emptied the memtables meanwhile. A table repair flushes too.
+        // Checked last, because a flush may have emptied the memtables meanwhile. A table repair flushes too,
+        // and so does the first ingest after a save.
         let has_drops = self.shared.view().drops.ranges().iter().any(|numbered| numbered.drop.lsn > lsn);
         if has_drops || self.shared.tables.flushed_to() > lsn || self.appended() < lsn {
             self.enable_range_hashes();
@@ -94,7 +95,11 @@ impl Engine {
                 found.push((key.to_vec(), hash));
             }
         })?;
-        if let Some(hashes) = shard.lock().range_hashes() {
+        let mut shard = shard.lock();
+        // An ingest may have installed entries that it has yet to add to the hashes. The page is then read again.
+        if shard.ingest.is_none()
+            && let Some(hashes) = shard.range_hashes()
+        {
             hashes.end_page(next, &found);
         }
         Ok(Some(bytes))

@@ -20,6 +20,7 @@ use std::sync::Arc;
 use annulus_base::types::Lsn;
 
 use crate::change_map::ChangeMap;
+use crate::ingest::IngestPart;
 use crate::key_counts::KeyCounts;
 use crate::live_bytes::LiveBytes;
 use crate::memtable::hash_index::{EntryIndex, HashTag};
@@ -61,6 +62,8 @@ pub(crate) struct Shard {
     write_blockers: u32,
     /// The keys that only the holder of the exclusive lock may write.
     pub(crate) locked_keys: BTreeSet<Vec<u8>>,
+    /// The entries that are being ingested, whose keys nobody may write.
+    pub(crate) ingest: Option<Arc<IngestPart>>,
     /// The ranges that views are reading.
     pub(crate) saved: SavedRanges,
 }
@@ -287,6 +290,24 @@ impl Shard {
         }
     }
 
+    /// Accounts for the installed entries of `part`, which have these `counts`. They precede all unflushed generations.
+    pub(crate) fn count_ingested(&mut self, part: &IngestPart, counts: &KeyCounts) {
+        self.key_counts_mut().add_all(counts);
+        self.frozen.iter_mut().for_each(|frozen| Arc::make_mut(&mut frozen.key_counts).add_all(counts));
+        for entry in part.accepted() {
+            let key = entry.key();
+            if let Some(hashes) = &mut self.range_hashes {
+                hashes.apply(key, entry.delta.sum);
+            }
+            if let Some(live) = &mut self.live_bytes {
+                live.apply(key, 0, entry.record());
+            }
+            if let Some(changes) = &mut self.changes {
+                changes.record(key);
+            }
+        }
+    }
+
     /// Clears the key counts and range hashes of `[from, to)`. Returns the number of keys removed per database.
     pub(crate) fn clear_counts(&mut self, from: &[u8], to: &[u8]) -> BTreeMap<u8, i64> {
         if let Some(hashes) = &mut self.range_hashes {
@@ -303,6 +324,12 @@ impl Shard {
     /// Whether writes of `key` must stall.
     #[inline]
     pub(crate) fn is_write_blocked(&self, key: &[u8]) -> bool {
+        self.is_locked(key) || self.ingest.as_ref().is_some_and(|part| part.has_key(key))
+    }
+
+    /// Whether they must for another reason than an ingest.
+    #[inline]
+    pub(crate) fn is_locked(&self, key: &[u8]) -> bool {
         self.write_blockers > 0 || !self.locked_keys.is_empty() && self.locked_keys.contains(key)
     }
 

@@ -15,7 +15,7 @@ use crate::range_drop::TableAge;
 use crate::table::bounds::shorten_between;
 use crate::table::info::TableInfo;
 use crate::table::reader::{TableContext, table_path};
-use crate::table::writer::{TableOptions, TableWriter};
+use crate::table::writer::{SYNC_BYTES, TableOptions, TableWriter};
 
 /// Options for writing a run.
 #[derive(Clone, Copy, Debug)]
@@ -38,6 +38,7 @@ pub(crate) struct RunWriter {
     current: Option<(u64, TableWriter)>,
     entry_bytes: EntryBytes,
     finished: Vec<TableInfo>,
+    sync_bytes: u64,
 }
 
 /// Uncompressed entry bytes of the current table.
@@ -50,7 +51,20 @@ struct EntryBytes {
 impl RunWriter {
     /// Creates an empty run that takes its table numbers from `numbers`.
     pub(crate) fn new(context: Arc<TableContext>, numbers: Arc<AtomicU64>, options: RunOptions) -> Self {
-        RunWriter { context, numbers, options, current: None, entry_bytes: EntryBytes::default(), finished: Vec::new() }
+        RunWriter {
+            context,
+            numbers,
+            options,
+            current: None,
+            entry_bytes: EntryBytes::default(),
+            finished: Vec::new(),
+            sync_bytes: SYNC_BYTES,
+        }
+    }
+
+    /// Sets the bytes that are written between two fsyncs, from the next table on.
+    pub(crate) fn set_sync_bytes(&mut self, bytes: u64) {
+        self.sync_bytes = bytes;
     }
 
     /// Adds an entry, and counts it as expiring if `filter` says so. `key` must be greater than all earlier keys.
@@ -71,7 +85,8 @@ impl RunWriter {
         if self.current.is_none() {
             let number = self.numbers.fetch_add(1, Ordering::Relaxed);
             let path = table_path(&self.context.dir, number);
-            let writer = TableWriter::create(&*self.context.disk, &path, self.options.table)?;
+            let mut writer = TableWriter::create(&*self.context.disk, &path, self.options.table)?;
+            writer.set_sync_bytes(self.sync_bytes);
             self.current = Some((number, writer));
         }
         self.entry_bytes.total += (key.len() + value.len()) as u64;

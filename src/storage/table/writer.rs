@@ -22,8 +22,8 @@ const MAX_FAILED_COMPRESSIONS: u32 = 32;
 const RETRY_BLOCKS: u32 = 16;
 /// Bytes buffered before a write.
 const WRITE_BYTES: usize = 256 << 10;
-/// Bytes written between two fsyncs.
-const SYNC_BYTES: u64 = 1 << 20;
+/// Bytes written between two fsyncs, by default.
+pub(super) const SYNC_BYTES: u64 = 1 << 20;
 
 /// Options for writing a table.
 #[derive(Clone, Copy, Debug)]
@@ -78,7 +78,13 @@ impl TableWriter {
         Ok(TableWriter {
             path: path.to_owned(),
             options,
-            out: Output { file, buffer: Vec::with_capacity(WRITE_BYTES + options.block_bytes), offset: 0, synced: 0 },
+            out: Output {
+                file,
+                buffer: Vec::with_capacity(WRITE_BYTES + options.block_bytes),
+                offset: 0,
+                synced: 0,
+                sync_bytes: SYNC_BYTES,
+            },
             compression: CompressionChoice::default(),
             data: BlockBuilder::default(),
             data_first: Vec::new(),
@@ -93,6 +99,10 @@ impl TableWriter {
             keys: 0,
             raw_blocks: 0,
         })
+    }
+
+    pub(super) fn set_sync_bytes(&mut self, bytes: u64) {
+        self.out.sync_bytes = bytes;
     }
 
     /// The file's current length, without index and filters.
@@ -234,6 +244,7 @@ struct Output {
     buffer: Vec<u8>,
     offset: u64,
     synced: u64,
+    sync_bytes: u64,
 }
 
 impl Output {
@@ -252,7 +263,7 @@ impl Output {
             return Ok(());
         }
         self.write(path)?;
-        if self.offset - self.synced >= SYNC_BYTES {
+        if self.offset - self.synced >= self.sync_bytes {
             self.file.sync().map_err(|source| Error::io(path, source))?;
             self.synced = self.offset;
         }

@@ -1,5 +1,5 @@
 //! The table set: all SSTables of a store, their current view, and the operations that change it (flush, compaction,
-//! range drops).
+//! ingests, range drops).
 //!
 //! Invariant: every change is one manifest edit, durable before the new view is installed. The manifest lock orders the
 //! edits.
@@ -9,6 +9,7 @@
 //!
 //! Opening is in `open`. The engine owns the memtables, the WAL and the directory lock.
 
+mod ingest;
 mod next_view;
 mod open;
 mod rewrite;
@@ -286,7 +287,7 @@ impl TableSetShared {
     }
 
     /// Makes `edit` durable and installs the resulting view. Returns `false` and changes nothing if a table that the
-    /// edit removes or trims no longer exists.
+    /// edit removes or trims no longer exists, or if one that it adds would overlap another in its run.
     pub(crate) fn commit(&self, edit: ManifestEdit) -> Result<bool, Error> {
         self.commit_if(edit, &|_| true)
     }
@@ -304,7 +305,7 @@ impl TableSetShared {
         let mut manifest = self.manifest.lock();
         let mut named = edit.removed.iter().chain(edit.trimmed.iter().map(|(number, _)| number));
         let is_current = named.all(|number| manifest.state.tables.contains_key(number));
-        if ready.is_err() || !is_current || !is_valid(&manifest) {
+        if ready.is_err() || !is_current || !self.has_room_for(&edit) || !is_valid(&manifest) {
             self.discard(&edit);
             return ready.map(|()| false);
         }
@@ -329,6 +330,20 @@ impl TableSetShared {
             state.next_number = self.numbers.load(Ordering::Relaxed);
         }
         Ok(true)
+    }
+
+    /// Whether the tables that `edit` adds overlap none that stay in their runs. An ingest may fill the gap that a running
+    /// compaction is about to span, or the reverse. The caller holds the manifest's lock.
+    fn has_room_for(&self, edit: &ManifestEdit) -> bool {
+        let view = self.view.load();
+        let is_replaced = |table: &Arc<Table>| {
+            let number = table.info.number;
+            edit.removed.contains(&number) || edit.trimmed.iter().any(|(trimmed, _)| *trimmed == number)
+        };
+        edit.added.iter().all(|placed| {
+            let run = view.levels[usize::from(placed.level)].iter().find(|run| run.number() == placed.run);
+            run.is_none_or(|run| run.overlapping_table(&placed.info).iter().all(is_replaced))
+        })
     }
 
     /// Removes the new files of an abandoned edit. A failure leaves orphans, which the next open removes.
