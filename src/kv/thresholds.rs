@@ -175,7 +175,7 @@ thresholds! {
     CopiedRecords: 1, 4 << 20;
     /// A move starts to commit the records that it has merged once the WAL has this many bytes that are not durable.
     MoveCommitBytes: 64, 1 << 20;
-    /// The syncs of moves with one member that may wait for their last fsyncs while the next one runs.
+    /// The syncs of moves with one member that may wait for an ingest or their last fsyncs while the next one runs.
     EndingMoves: 1, 16;
     /// The bytes of hints that are handed off together.
     HandoffPageBytes: 64, 128 << 10;
@@ -191,6 +191,12 @@ thresholds! {
     BulkBytes: 32, 64 << 10;
     /// A replica that has read more bytes for a lock request leaves the remaining keys to the next, whatever their limits are.
     MaxGrantReadBytes: 256, 32 << 20;
+
+    // Ingests.
+    /// A new replica buffers the records of a partition for ingests once a response has this many bytes.
+    IngestedResponseBytes: 16, 64 << 10;
+    /// Fewer buffered bytes than this go through the WAL after all.
+    MinIngestBytes: 16, 4 << 20;
 }
 
 impl Threshold {

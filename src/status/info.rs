@@ -355,6 +355,7 @@ fn hint_lines(hints: &HintsStatus, topology: &Topology, lines: &mut Lines) {
         ("exchange_received_bytes", exchange.received_bytes),
         ("exchange_sent_bytes", exchange.sent_bytes),
         ("moved_bytes", exchange.moved_bytes),
+        ("move_ingested_bytes", exchange.ingested_bytes),
     ]);
     for (node, seconds) in &exchange.in_sync_seconds {
         lines.line(&format!("copies_alike_with_{}", name_of(*node)), format_args!("seconds_ago={seconds:.1}"));

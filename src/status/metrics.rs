@@ -399,6 +399,7 @@ fn hints(board: &mut MetricsSnapshot, status: &HintsStatus, topology: &Topology)
         board.count(&metrics::EXCHANGE_BYTES, &[direction], bytes);
     }
     board.count(&metrics::MOVE_BYTES, &[], status.anti_entropy.moved_bytes);
+    board.count(&metrics::MOVE_INGESTED_BYTES, &[], status.anti_entropy.ingested_bytes);
     board.gauge(&metrics::MOVE_BANDWIDTH, &[], status.anti_entropy.move_bandwidth as f64);
     board.gauge(&metrics::HINTS_LIMIT, &[], status.store.limit_bytes as f64);
     board.gauge(&metrics::HINTS_MARKED, &[], status.store.dirty_partitions as f64);

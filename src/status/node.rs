@@ -319,6 +319,8 @@ pub(crate) struct AntiEntropyStatus {
     pub sent_bytes: u64,
     /// Bytes read, sent or merged for rebalancing.
     pub moved_bytes: u64,
+    /// Bytes of copied records that were stored without the WAL.
+    pub ingested_bytes: u64,
     /// The rebalancing rate limit in bytes per second; 0 if there is none.
     pub move_bandwidth: u64,
 }

@@ -266,11 +266,10 @@ topics! {
             &[],
             "Estimated bytes still to be transferred for rebalancing."
         );
-        MOVE_BYTES = counter(
-            "annulus_move_bytes_total",
-            &[],
-            "Bytes that this node read, sent or merged for rebalancing."
-        );
+        MOVE_BYTES =
+            counter("annulus_move_bytes_total", &[], "Bytes that this node read, sent or merged for rebalancing.");
+        MOVE_INGESTED_BYTES =
+            counter("annulus_move_ingested_bytes_total", &[], "Bytes of copied records stored without the WAL.");
         MOVE_BANDWIDTH = gauge(
             "annulus_move_bandwidth_bytes",
             &[],

@@ -88,7 +88,7 @@ impl FloorLsns {
     /// Returns the scans for the partitions that have no sample. Those without new entries get one at once.
     fn begin_pass(&mut self, replica: &Replica) -> Result<Vec<Scan>, Failure> {
         self.store(replica)?;
-        let (facts, end) = (replica.ledger().facts(), replica.visible_lsn());
+        let (facts, end) = (replica.ledger().facts(), replica.engine().mark_lsn());
         let is_due = |partition: &PartitionId| {
             facts.partition(*partition).floor > Time::ZERO
                 && facts.floor_lsn(*partition) < end

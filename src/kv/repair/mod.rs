@@ -6,6 +6,7 @@
 //!   and `anti_entropy/service.rs` (the responding side). `anti_entropy/locality.rs` makes missing data cross to another data centre only once.
 //! - Range hashes (`repair/range_hash/mod.rs`) detect within seconds where replicas differ, and queue those ranges for anti-entropy.
 //! - Rebalancing (`rebalance.rs`) tracks the partitions that change owners, which are synced before all others.
+//!   `anti_entropy/ingester.rs` stores their records without the WAL.
 //! - Tombstone GC (`tombstone_gc.rs`) drops the tombstones that every replica has stored. `floor_lsn.rs` finds the SSTables
 //!   that syncs need not read any more.
 //!

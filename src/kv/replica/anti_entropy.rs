@@ -3,7 +3,8 @@
 use annulus_base::types::{Lsn, PartitionId};
 use annulus_model::causality::{HashBounds, RecordView, Time, record_hash};
 use annulus_model::membership::ProtocolLevel;
-use annulus_storage::{ScanLimit, ScanRange};
+use annulus_storage as storage;
+use annulus_storage::{IngestedTables, ScanLimit, ScanRange, VisitEntry};
 
 use crate::replica::cell_op::view;
 use crate::replica::key::{is_chunk_key, key_head, skip_chunks, slot_at};
@@ -60,13 +61,39 @@ impl Replica {
         is_incremental: bool,
         visit: &mut dyn FnMut(&[u8], &RecordView<'_>, u64),
     ) -> Result<HashedPage, Failure> {
-        let (mut bytes, mut failure, mut skipped_bytes) = (Vec::new(), None, 0);
         let lsn = if is_incremental {
             self.ledger.facts().floor_lsn(self.layout().partition_of(slot_at(&range.from)))
         } else {
             Lsn(0)
         };
-        let next = self.engine.scan_after(lsn, range, limit, &mut |key, value| {
+        self.hash_page(range, common, is_incremental, visit, |each| self.engine.scan_after(lsn, range, limit, each))
+    }
+
+    /// Like a [`Replica::scan_hashed`] that is not incremental, but may leave out the records that are in `tables`.
+    ///
+    /// # Errors
+    /// Fails on a storage error or an undecodable record.
+    pub(crate) fn scan_hashed_except(
+        &self,
+        tables: &IngestedTables,
+        range: &ScanRange,
+        limit: ScanLimit,
+        common: HashBounds,
+        visit: &mut dyn FnMut(&[u8], &RecordView<'_>, u64),
+    ) -> Result<HashedPage, Failure> {
+        self.hash_page(range, common, false, visit, |each| self.engine.scan_except(tables, range, limit, each))
+    }
+
+    fn hash_page(
+        &self,
+        range: &ScanRange,
+        common: HashBounds,
+        is_incremental: bool,
+        visit: &mut dyn FnMut(&[u8], &RecordView<'_>, u64),
+        scan: impl FnOnce(VisitEntry<'_>) -> Result<Option<Vec<u8>>, storage::Error>,
+    ) -> Result<HashedPage, Failure> {
+        let (mut bytes, mut failure, mut skipped_bytes) = (Vec::new(), None, 0);
+        let next = scan(&mut |key, value| {
             // Chunk layout is local to each replica.
             if is_chunk_key(key) {
                 return;

@@ -31,6 +31,7 @@ mod failure;
 mod flush_db;
 pub(crate) mod gc;
 mod in_place;
+mod ingest;
 mod key;
 mod large;
 mod leader;

@@ -191,7 +191,7 @@ impl Replica {
     }
 
     /// Whether this replica has yet to receive the data of `partition`.
-    fn is_pending(&self, partition: PartitionId) -> bool {
+    pub(crate) fn is_pending(&self, partition: PartitionId) -> bool {
         self.partition_state(partition).is_some_and(|partition| partition.is_pending.load(Ordering::Acquire))
     }
 

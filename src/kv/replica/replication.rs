@@ -81,6 +81,20 @@ pub struct RecordOrigin {
     pub commit: Option<Committed>,
 }
 
+impl RecordOrigin {
+    /// The origin of a record that `node`, which has `fence`, returns to a sync.
+    pub(crate) fn of_sync(node: NodeNumber, fence: Time) -> RecordOrigin {
+        RecordOrigin {
+            fence,
+            latest: None,
+            may_be_late: false,
+            counts_for_quorum: false,
+            bootstrap_source: Some(node),
+            commit: None,
+        }
+    }
+}
+
 /// A record from a transaction log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Committed {
@@ -245,7 +259,7 @@ impl Replica {
         })
     }
 
-    fn merge_into<C: Cells>(
+    pub(super) fn merge_into<C: Cells>(
         &self,
         cells: &mut C,
         cell: &[u8],
@@ -341,7 +355,7 @@ impl Replica {
 
     /// Empties the local record if `fence` rejects a version that was to replace one of `theirs`. Otherwise its context
     /// would remain, and delete that version everywhere.
-    fn forget_fenced_overwrite(
+    pub(super) fn forget_fenced_overwrite(
         &self,
         cell: &[u8],
         (theirs, fence): (&RecordView<'_>, Time),
@@ -361,7 +375,7 @@ impl Replica {
         merge_result(applied)
     }
 
-    fn defer_in<C: Cells>(
+    pub(super) fn defer_in<C: Cells>(
         &self,
         cells: &mut C,
         cell: &[u8],

@@ -192,6 +192,7 @@ impl RepairServices {
                 received_bytes: load(&self.anti_entropy_stats.received_bytes),
                 sent_bytes: load(&self.anti_entropy_stats.sent_bytes),
                 moved_bytes: load(&self.anti_entropy_stats.moved_bytes),
+                ingested_bytes: load(&self.anti_entropy_stats.ingested_bytes),
                 move_bandwidth: load(&self.move_bandwidth),
             },
         }

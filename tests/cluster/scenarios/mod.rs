@@ -35,6 +35,7 @@ pub(crate) mod heavy_transactions;
 pub(crate) mod hint_delivery;
 pub(crate) mod in_flight;
 mod incremental_backups;
+mod ingests;
 pub(crate) mod key_locks;
 pub(crate) mod key_locks_cluster;
 pub(crate) mod key_locks_log;

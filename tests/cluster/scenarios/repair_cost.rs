@@ -128,7 +128,7 @@ fn crash_purge_and_flipped_bit_cost_no_more_on_ten_times_the_data() {
     assert!((0..3).all(is_cheap), "read {small:?}, and {large:?} with {stored} bytes stored");
 }
 
-/// Returns what the cluster reads until the moves to a new node end, and what that node stores. It replaces the last node or joins.
+/// Returns what the cluster reads until the moves to a new node end, and the bytes of that node's values. It replaces the last node or joins.
 fn cost_of_a_new_node(keys: u64, replaces: bool) -> (u64, u64) {
     let mut cluster = Cluster::with_nodes(3, 6906, SETTINGS);
     for tag in 0..20 {
@@ -159,10 +159,9 @@ fn cost_of_a_new_node(keys: u64, replaces: bool) -> (u64, u64) {
         after = if has_ended { after } else { read };
         has_ended
     });
-    cluster.flush_memtable(new);
-    let tables =
-        cluster.world.with_coordinator(node_name(new), |it| async move { it.replica().engine().stats().levels });
-    (after - before, tables.iter().map(|level| level.bytes).sum())
+    // Its SSTables are no measure, because ingests compress better than the flushes of its sources.
+    let keys = cluster.world.with_coordinator(node_name(new), |it| async move { it.replica().count(Database(0)) });
+    (after - before, keys * 2000)
 }
 
 fn check_data_is_read_once(replaces: bool) {

@@ -7,12 +7,13 @@
 //! which may have lost hints. Otherwise the member with the lower number starts one daily, and after a cluster recovery.
 //!
 //! A move has three or more syncs for each partition, and each ends with an fsync on both sides. So its queue sets a job
-//! aside for that, and starts the next.
+//! aside for that, and starts the next. A new replica stores most records through the [`Ingester`].
 //!
 //! Invariant: a dirty mark is cleared, and a round advances, only after the partition was compared from start to end
 //! with unchanged replica lists. No partial progress is stored: after a failure the partition restarts, and only
 //! records that are still missing are transferred.
 
+mod ingester;
 pub(crate) mod locality;
 mod loss_repair;
 pub(crate) mod message;
@@ -42,6 +43,7 @@ use tokio::time::Instant;
 use crate::hints::{DirtyMark, HintStore};
 use crate::ledger::SuspectData;
 use crate::peer::CallContext;
+use crate::repair::anti_entropy::ingester::Ingester;
 use crate::repair::anti_entropy::loss_repair::LossRepair;
 use crate::repair::anti_entropy::peer_queue::{MOVE_BACKOFF, PeerQueue, SyncReason};
 use crate::repair::anti_entropy::suspect_ranges::SuspectRanges;
@@ -106,6 +108,8 @@ pub struct AntiEntropyStats {
     pub sent_bytes: AtomicU64,
     /// Bytes read, sent or merged for rebalancing.
     pub moved_bytes: AtomicU64,
+    /// Bytes of copied records that were stored without the WAL.
+    pub ingested_bytes: AtomicU64,
     /// Sync jobs that failed and must be repeated.
     pub failed: AtomicU64,
     /// Partitions still to be compared, by member.
@@ -131,6 +135,7 @@ pub struct AntiEntropy {
     /// Additional queues for members in other data centres.
     extra_queues: BTreeMap<(NodeNumber, u8), PeerQueue>,
     rebalancer: Rebalancer,
+    ingester: Ingester,
     /// Partitions that are currently being synced for rebalancing.
     moves_in_progress: BTreeSet<PartitionId>,
     /// Since when there have been partitions that were handed over and are not dropped yet.
@@ -161,11 +166,16 @@ impl AntiEntropy {
     /// Creates an idle worker.
     #[must_use]
     pub fn new(parts: AntiEntropyParts) -> Self {
-        let (stats, waker, queues, rebalancer) =
-            (Arc::default(), Arc::<ResponseWaker>::default(), BTreeMap::new(), Rebalancer::new(parts.me));
+        let (stats, waker, queues, rebalancer) = (
+            Arc::<AntiEntropyStats>::default(),
+            Arc::<ResponseWaker>::default(),
+            BTreeMap::new(),
+            Rebalancer::new(parts.me),
+        );
         let suspect_ranges = Arc::new(SuspectRanges::new(Arc::clone(&waker)));
         AntiEntropy {
             parts,
+            ingester: Ingester::new(Arc::clone(&stats), Arc::clone(&waker)),
             stats,
             waker,
             queues,
@@ -406,6 +416,8 @@ impl AntiEntropy {
         let Some((mut job, reason)) = queue.job.take() else { return POLL_INTERVAL };
         let limiters = self.limiters(matches!(reason, SyncReason::Move), self.adds_to_backlog(&job));
         let pause = limiters.map(|(limiter, limit)| limiter.delay(limit, now)).max().unwrap_or_default();
+        // The end of the ingest wakes the worker.
+        let pause = if self.ingester.is_full() && job.is_buffering() { POLL_INTERVAL } else { pause };
         if !pause.is_zero() {
             queue.job = Some((job, reason));
             return pause;
@@ -658,6 +670,9 @@ impl Worker for AntiEntropy {
         }
         let now = self.parts.clock.monotonic();
         let topology = Arc::clone(&self.parts.topology.borrow());
+        if !self.ingester.permits(&topology) {
+            return WorkState::Idle(POLL_INTERVAL);
+        }
         self.update_queues(&topology, now);
         self.rebalancer.apply_topology(&topology, |partition| self.parts.replica.has_data(partition).unwrap_or(true));
         self.track_data_loss(&topology, now);
@@ -671,7 +686,7 @@ impl Worker for AntiEntropy {
             }
         }
         let (mut queues, mut extra_queues) = (std::mem::take(&mut self.queues), std::mem::take(&mut self.extra_queues));
-        (self.moves_in_progress, self.jobs_in_progress) = (BTreeSet::new(), BTreeSet::new());
+        (self.moves_in_progress, self.jobs_in_progress) = (self.ingester.partitions().collect(), BTreeSet::new());
         let all = queues.iter().map(|(node, queue)| (*node, queue));
         for (node, queue) in all.chain(extra_queues.iter().map(|((node, _), queue)| (*node, queue))) {
             for (partition, is_move) in queue.partitions() {
@@ -683,6 +698,10 @@ impl Worker for AntiEntropy {
         let all = all.chain(extra_queues.iter_mut().map(|((node, _), queue)| (*node, queue)));
         let pause =
             all.map(|(node, queue)| self.step(node, queue, (&topology, now))).fold(POLL_INTERVAL, Duration::min);
+        let mut moves: Vec<_> =
+            queues.values_mut().chain(extra_queues.values_mut()).flat_map(PeerQueue::moves_mut).collect();
+        let has_taken_buffers = self.ingester.step(&self.parts, &mut moves, pause.is_zero(), now);
+        let pause = if has_taken_buffers { Duration::ZERO } else { pause };
         (self.queues, self.extra_queues) = (queues, extra_queues);
         // Progress need not be published after every step.
         if !pause.is_zero() || now.saturating_sub(self.published_at) >= PUBLISH_INTERVAL {

@@ -2,9 +2,11 @@
 //!
 //! The source had every write up to its fence, so the new replica has them too. But it had no fence of its own during the
 //! copy, and may have accepted a stale value whose tombstone is gone. A full sync would remove that. So it checks each
-//! local record that it leaves out against the hashes of the source's records.
+//! local record that it leaves out against the hashes of the source's records. The tables into which it has ingested the
+//! copy need no such check, and are not even read unless they have a record above the floor.
 
 use annulus_model::causality::{HashBounds, RecordView, Time, record_hash};
+use annulus_storage::IngestedTables;
 
 use crate::thresholds::Threshold;
 
@@ -21,6 +23,9 @@ pub(crate) struct PartitionCopy {
     fence: Time,
     /// The hashes of the source's records, sorted.
     hashes: Vec<u64>,
+    /// Tables whose records of this partition are all from the source, and have no dot after `newest_ingested`.
+    ingested: IngestedTables,
+    newest_ingested: Time,
 }
 
 impl CopyRecorder {
@@ -44,11 +49,11 @@ impl CopyRecorder {
         self.fence > Time::ZERO && self.hashes.len() <= Threshold::CopiedRecords.get()
     }
 
-    /// Call it once the sync has succeeded.
-    pub(crate) fn finish(mut self) -> PartitionCopy {
+    /// Call it once the sync has succeeded. No record in the tables that it has `ingested` is later than `newest_ingested`.
+    pub(crate) fn finish(mut self, ingested: IngestedTables, newest_ingested: Time) -> PartitionCopy {
         self.hashes.sort_unstable();
         self.hashes.shrink_to_fit();
-        PartitionCopy { fence: self.fence, hashes: self.hashes }
+        PartitionCopy { fence: self.fence, hashes: self.hashes, ingested, newest_ingested }
     }
 }
 
@@ -61,6 +66,11 @@ impl PartitionCopy {
     /// Whether the source had a record with this hash.
     pub(crate) fn contains(&self, hash: u64) -> bool {
         self.hashes.binary_search(&hash).is_ok()
+    }
+
+    /// The tables that a sync need not read if it leaves out the records up to `floor`.
+    pub(crate) fn tables_until(&self, floor: Time) -> Option<&IngestedTables> {
+        (self.newest_ingested <= floor).then_some(&self.ingested)
     }
 
     pub(crate) fn records(&self) -> usize {

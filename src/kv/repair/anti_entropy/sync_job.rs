@@ -3,10 +3,10 @@
 //! ```text
 //! scan    hash local records until there are enough for a request
 //! await   the member returns the records that match none of the hashes
-//! merge   merge those records locally; small collections come with their elements
+//! merge   merge those records locally, or buffer them for an ingest; small collections come with their elements
 //! fetch   wait for a catch-up of each larger collection that is missing, and merge its record again
 //! send    send the records that the member is missing; then go on to the next range
-//! commit  wait until the local records are on disk
+//! commit  wait until the local records are ingested and on disk
 //! close   the member confirms that it has everything on disk
 //! ```
 //!
@@ -23,19 +23,24 @@
 //! The exceptions are records that a fence rejects while the local replica has no gaps, and a former replica's records
 //! that are fenced, or have an old ballot or a missing base.
 
+mod commit;
+mod ingest;
+
 use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_base::types::{Epoch, Lsn, NodeNumber, PartitionId};
 use annulus_model::causality::{HashBounds, RecordDraft, RecordView, Time};
-use annulus_storage::{Durability, Engine, Fetched, ScanLimit, ScanRange};
+use annulus_storage::{Fetched, ScanLimit, ScanRange};
 
 use crate::peer::CallContext;
 use crate::repair::anti_entropy::message::{self, DiffRecord, RepairRequest};
 use crate::repair::anti_entropy::missing_collections::{MissingCollection, MissingCollections};
 use crate::repair::anti_entropy::partition_copy::{CopyRecorder, PartitionCopy};
-use crate::repair::anti_entropy::range_diff::{DiffProgress, RangeDiff};
+use crate::repair::anti_entropy::range_diff::RangeDiff;
 use crate::repair::anti_entropy::service::MAX_SCANNED_BYTES;
+use crate::repair::anti_entropy::sync_job::commit::CommitState;
+use crate::repair::anti_entropy::sync_job::ingest::JobIngest;
 use crate::repair::pending_requests::{PendingRequests, ResponseWaker};
 use crate::repair::{AntiEntropyStats, RepairTransport};
 use crate::replica::{
@@ -46,6 +51,8 @@ use crate::wire::{
     self, Frame, ITEMS_LIMIT, MessageBuilder, MessageKind, PeerMessage, PeerResponse, RefusalReason, WriteAnswer,
     WriteItem, topic,
 };
+
+pub(crate) use crate::repair::anti_entropy::sync_job::ingest::IngestShare;
 
 /// How much one step reads or merges.
 const STEP_LIMIT: ScanLimit = ScanLimit { entries: 4096, bytes: 256 << 10 };
@@ -58,13 +65,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Delay between two checks whether transactions have released their locks.
 const LOCK_POLL: Duration = Duration::from_millis(2);
-
-/// Delay between two checks whether the commit thread has fsynced the merged records, and the number of checks after
-/// which the job fsyncs them itself.
-const COMMIT_POLL: Duration = Duration::from_millis(1);
-const MAX_COMMIT_POLLS: u32 = 20;
-/// The checks before a move asks for that fsync. Other partitions are copied meanwhile, and share it.
-const GROUP_COMMIT_POLLS: u32 = 10;
 
 /// The peer and the resources that a job step uses.
 pub(crate) struct SyncContext<'a> {
@@ -121,6 +121,8 @@ pub(crate) struct SyncJob {
     copy: Option<Arc<PartitionCopy>>,
     /// Without that, what this job copies.
     recorder: Option<CopyRecorder>,
+    /// Present if the job makes the first copy of a pending replica.
+    ingest: Option<JobIngest>,
     has_refused: bool,
     /// Whether the member could not store a record.
     has_peer_failed: bool,
@@ -143,16 +145,6 @@ enum SyncStep {
     Send(SendState),
     Commit(CommitState),
     Close,
-}
-
-/// The end of a job whose ranges are all in sync.
-struct CommitState {
-    /// The WAL position that must be on stable storage.
-    position: Lsn,
-    polls: u32,
-    /// The member's purge floor and fence in its last response.
-    floor: Time,
-    fence: Time,
 }
 
 /// A response that is being merged.
@@ -214,6 +206,7 @@ impl SyncJob {
             move_floor: None,
             copy: None,
             recorder: None,
+            ingest: None,
             has_refused: false,
             has_peer_failed: false,
             missing: MissingCollections::default(),
@@ -246,6 +239,9 @@ impl SyncJob {
     pub(crate) fn for_move(mut self, replica: &Replica, copy: Option<Arc<PartitionCopy>>, floor: Time) -> Self {
         self.move_floor = Some(Time::ZERO);
         self.diff.raise_floor(floor);
+        if self.has_gaps && copy.is_none() && replica.is_pending(self.partition) {
+            self.ingest = Some(JobIngest::new(self.partition));
+        }
         if self.has_gaps && replica.has_incremental_syncs() {
             self.recorder = copy.is_none().then(CopyRecorder::new);
             self.copy = copy;
@@ -260,7 +256,9 @@ impl SyncJob {
 
     /// Takes the copy that the job has made. Call it only if the job has succeeded.
     pub(crate) fn take_copy(&mut self) -> Option<PartitionCopy> {
-        self.recorder.take().filter(|recorder| recorder.is_useful() && !self.peer_quarantined).map(CopyRecorder::finish)
+        let recorder = self.recorder.take().filter(|recorder| recorder.is_useful() && !self.peer_quarantined)?;
+        let (tables, newest) = self.ingest.take().map(|ingest| (ingest.tables, ingest.newest)).unwrap_or_default();
+        Some(recorder.finish(tables, newest))
     }
 
     fn is_complete_until(&self, replica: &Replica, floor: Time) -> bool {
@@ -281,7 +279,7 @@ impl SyncJob {
         !self.push_only && matches!(&self.step, SyncStep::Merge(merging) if merging.count > 0)
     }
 
-    /// Whether everything is transferred, and only the fsyncs of the two sides remain.
+    /// Whether everything is transferred, and only an ingest and the fsyncs of the two sides remain.
     pub(crate) fn is_ending(&self) -> bool {
         matches!(self.step, SyncStep::Commit(_) | SyncStep::Close)
     }
@@ -299,6 +297,9 @@ impl SyncJob {
         blockers.retain(|locks| !locks.released.is_cancelled());
         if !blockers.is_empty() {
             return Ok(SyncProgress::Later(LOCK_POLL));
+        }
+        if let Some(progress) = self.merge_left(context)? {
+            return Ok(progress);
         }
         match std::mem::replace(&mut self.step, SyncStep::Scan) {
             SyncStep::Scan => self.scan(context),
@@ -319,13 +320,17 @@ impl SyncJob {
         let copy = self.copy.as_deref().filter(|_| is_incremental);
         let may_skip = is_incremental && copy.is_none();
         let mut has_uncopied = false;
-        let page = context.replica.scan_hashed(&range, (limit, common), may_skip, &mut |key, record, hash| {
+        let visit = &mut |key: &[u8], record: &RecordView<'_>, hash: u64| {
             match copy.filter(|_| record.newest_time() <= common.floor) {
                 Some(copy) => has_uncopied |= !copy.contains(hash),
                 None => diff.add(key, hash),
             }
             bytes += key.len() + record.versions().map(|version| version.payload.len()).sum::<usize>();
-        })?;
+        };
+        let page = match copy.and_then(|copy| copy.tables_until(common.floor)) {
+            Some(tables) => context.replica.scan_hashed_except(tables, &range, limit, common, visit)?,
+            None => context.replica.scan_hashed(&range, (limit, common), may_skip, visit)?,
+        };
         if has_uncopied {
             diff.set_incremental(false);
         } else {
@@ -383,6 +388,9 @@ impl SyncJob {
                     recorder.add_response(answer.fence, self.diff.matched(&answer));
                     !recorder.is_useful()
                 });
+                if let Some(ingest) = &mut self.ingest {
+                    ingest.on_response(bytes.len(), answer.fence);
+                }
                 let (floor, fence, next) = (answer.floor, answer.fence, answer.next.map(<[u8]>::to_vec));
                 let keys = self.diff.keys_to_send(&answer).into_iter().map(|key| (key, PeerRecord::Missing)).collect();
                 let (count, left) = (answer.records().count(), SendState { keys, sent: 0, floor, fence, next });
@@ -434,7 +442,7 @@ impl SyncJob {
                 }
                 let received = Received { cell: &cell, record, fence: answer.fence, attempts: 0 };
                 let merged = loop {
-                    match self.merge_received(&received, &fetched, context)? {
+                    match self.merge_or_buffer(&received, &fetched, context)? {
                         MergeResult::Cold => fetched = fetch(context.replica, &cell, records.clone())?,
                         merged => break merged,
                     }
@@ -491,6 +499,20 @@ impl SyncJob {
         Ok(progress)
     }
 
+    fn merge_or_buffer(
+        &mut self,
+        received: &Received<'_>,
+        fetched: &[Fetched],
+        context: &SyncContext<'_>,
+    ) -> Result<MergeResult, Failure> {
+        let (replica, floor) = (context.replica, self.diff.common().floor);
+        let Received { cell, record, fence, .. } = received;
+        match self.ingest.as_mut().and_then(|ingest| ingest.buffer_for(replica, received, floor)) {
+            Some(buffer) => replica.merge_or_buffer(cell, record, context.node, *fence, fetched, buffer),
+            None => self.merge_received(received, fetched, context),
+        }
+    }
+
     fn merge_received(
         &self,
         Received { cell, record, fence, .. }: &Received<'_>,
@@ -503,15 +525,7 @@ impl SyncJob {
         if self.has_gaps && *fence > Time::ZERO {
             return context.replica.defer_to(cell, (context.node, record, *fence), fetched);
         }
-        let origin = RecordOrigin {
-            fence: *fence,
-            latest: None,
-            may_be_late: false,
-            counts_for_quorum: false,
-            bootstrap_source: Some(context.node),
-            commit: None,
-        };
-        context.replica.merge_record(cell, (record, origin), fetched)
+        context.replica.merge_record(cell, (record, RecordOrigin::of_sync(context.node, *fence)), fetched)
     }
 
     /// Handles the result of merging a record, and notes whether the member needs the local one.
@@ -676,76 +690,6 @@ impl SyncJob {
             WriteAnswer::Refused(refusal) if refusal.reason == RefusalReason::Deposed => self.has_refused = true,
             WriteAnswer::Refused(_) => self.has_peer_failed = true,
         }
-    }
-
-    /// Moves past a range that is in sync, and closes the job after the last one.
-    fn next_range(&mut self, sending: &SendState, context: &SyncContext<'_>) -> Result<SyncProgress, Failure> {
-        let engine = context.replica.engine();
-        let waiting_bytes = engine.appended().0.saturating_sub(engine.durable().0);
-        if !self.is_move() || waiting_bytes >= Threshold::MoveCommitBytes.get() as u64 {
-            self.start_commit(engine);
-        }
-        if self.diff.advance(sending.floor, sending.next.as_deref()) != DiffProgress::Done {
-            return Ok(SyncProgress::Busy(0));
-        }
-        // Even if this job merged nothing, an earlier one may have failed between merging and its fsync.
-        let position = context.replica.visible_lsn();
-        self.commit(CommitState { position, polls: 0, floor: sending.floor, fence: sending.fence }, context)
-    }
-
-    /// Ends the job once the merged records are on disk. An fsync on this thread would stop all other jobs meanwhile.
-    fn commit(&mut self, committing: CommitState, context: &SyncContext<'_>) -> Result<SyncProgress, Failure> {
-        let (CommitState { position, polls, floor, fence }, engine) = (committing, context.replica.engine());
-        let group_polls = if self.is_move() { GROUP_COMMIT_POLLS } else { 0 };
-        let commit_polls = if engine.durability() == Durability::Sync { MAX_COMMIT_POLLS } else { 0 };
-        if !engine.is_synced(position) && polls < group_polls + commit_polls {
-            if self.is_move() && polls == group_polls {
-                self.start_commit(engine);
-            }
-            self.step = SyncStep::Commit(CommitState { position, polls: polls + 1, floor, fence });
-            return Ok(SyncProgress::Later(COMMIT_POLL));
-        }
-        engine.sync_to(position)?;
-        if self.has_peer_failed {
-            return Ok(SyncProgress::Failed);
-        }
-        if self.has_refused {
-            return Ok(SyncProgress::Refused);
-        }
-        if self.has_gaps && fence > Time::ZERO {
-            self.adopt_floor(context.replica, floor)?;
-        }
-        if std::mem::take(&mut self.needs_remote_sync) {
-            return Ok(self.request_diff(context, SyncStep::Close));
-        }
-        Ok(SyncProgress::Done)
-    }
-
-    /// A move stores the floors of many partitions together, because a write of the ledger takes three fsyncs. Its fence
-    /// rises at once all the same.
-    fn adopt_floor(&mut self, replica: &Replica, floor: Time) -> Result<(), Failure> {
-        let gc = replica.gc();
-        if !self.is_move() {
-            return gc.adopt_floors(&[(self.partition, floor)]);
-        }
-        if floor > gc.floor(self.partition) {
-            gc.floors.raise_fence(self.partition, floor);
-            self.move_floor = Some(floor);
-        }
-        Ok(())
-    }
-
-    /// Starts writing the WAL, so that the disk works while the next records are transferred.
-    fn start_commit(&self, engine: &Engine) {
-        if engine.durability() != Durability::Sync {
-            // The fsync at the end of the job reports a failure.
-            return drop(engine.write_out());
-        }
-        // Otherwise the commit thread would follow the copy with one small fsync after another.
-        if self.is_move() {
-            engine.expedite(engine.appended());
-        }
-        engine.request_sync(0);
     }
 }
 

@@ -14,7 +14,7 @@ use annulus_storage::{Durability, Engine, Options};
 use tokio::sync::watch;
 
 use crate::hints::{HintSettings, HintStore, HintStoreParts};
-use crate::ledger::Ledger;
+use crate::ledger::{Candidacy, ClusterId, Membership, Secret};
 use crate::peer::{CallContext, CallError};
 use crate::repair::tests::framed_at;
 use crate::repair::{
@@ -43,13 +43,22 @@ pub(in crate::repair) struct TestMember {
 
 impl TestMember {
     pub(in crate::repair) fn new(number: u64, topology: &Topology) -> TestMember {
-        TestMember::with_durability(number, topology, Durability::None)
+        TestMember::with_ledger_of(NodeNumber(1), number, topology, Durability::None)
     }
 
-    pub(in crate::repair) fn with_durability(number: u64, topology: &Topology, durability: Durability) -> TestMember {
+    /// A member that takes itself for `node`, and has `number` as its seed.
+    pub(in crate::repair) fn with_ledger_of(
+        node: NodeNumber,
+        number: u64,
+        topology: &Topology,
+        durability: Durability,
+    ) -> TestMember {
         let machine = SimMachine::new(number);
         let (env, dir, layout) = (machine.env(), Path::new("data"), topology.layout());
-        let ledger = Ledger::found(env.disk.clone(), &*env.random, dir, layout).expect("an empty disk");
+        let candidacy = Candidacy::begin(env.disk.clone(), &*env.random, dir).expect("an empty disk");
+        let (node_id, cluster_id, secret) = (candidacy.id(), ClusterId([7; 20]), Secret([3; 32]));
+        let membership = Membership { node_id, node_number: node, cluster_id, secret, layout, topology: None };
+        let ledger = candidacy.become_member(membership).expect("a sound disk");
         let actor = ledger.raise(env.clock.wall_ms()).expect("a sound disk");
         let floors = PurgeFloors::new(&ledger.facts());
         let filter = Arc::<PurgeFloors>::clone(&floors);
