@@ -13,15 +13,18 @@ pub(crate) enum CommandOrdering {
     Global,
     /// Those of one slot, as in Redis Cluster.
     Slot,
+    /// Only one key, for bulk loads. A connection can choose it, and the setting cannot.
+    Key,
 }
 
 impl CommandOrdering {
-    /// The value of the setting `ordering`.
+    /// The word that `CONSISTENCY ORDERING` shows.
     #[must_use]
     pub(crate) fn name(self) -> &'static str {
         match self {
             CommandOrdering::Global => "global",
             CommandOrdering::Slot => "slot",
+            CommandOrdering::Key => "key",
         }
     }
 }

@@ -6,7 +6,6 @@
 //! Invariant: a restore succeeds only if every selected key was written, or listed as kept or expired, in some run.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use annulus_base::types::{DATABASES, plain};
@@ -128,7 +127,6 @@ async fn restore_under_claim(
         access: access.clone(),
         options: options.clone(),
         marker: Mutex::new(marker.clone()),
-        uses_local_quorum: AtomicBool::new(!options.is_live()),
         large_values: Semaphore::new(LARGE_VALUE_MEGABYTES),
         progress: Progress::new("restoring", manifest.keys()),
     });
@@ -223,8 +221,6 @@ struct Restore {
     access: Access,
     options: RestoreOptions,
     marker: Mutex<RestoreMarker>,
-    /// See [`KeySender::uses_local_quorum`]. It ends if a second data centre is added.
-    uses_local_quorum: AtomicBool,
     large_values: Semaphore,
     progress: Progress,
 }
@@ -286,7 +282,6 @@ impl Restore {
 
     /// Sends all ranges while it records their progress, and then removes the marker.
     async fn send_all(self: &Arc<Self>, manifest: &Manifest, target: &mut KeySender) -> Result<Vec<RangeState>> {
-        self.check_local_quorums(target).await?;
         let jobs = manifest.ranges.iter().cloned().enumerate().map(|(index, range)| {
             let shared = Arc::clone(self);
             async move || shared.send_range(index, range).await
@@ -300,18 +295,10 @@ impl Restore {
         let record = async {
             while timeout(CHECKPOINT_INTERVAL, finished.notified()).await.is_err() {
                 marker().save(target).await?;
-                self.check_local_quorums(target).await?;
             }
             marker().remove(target).await
         };
         tokio::try_join!(send, record).map(|(states, ())| states)
-    }
-
-    async fn check_local_quorums(&self, target: &mut KeySender) -> Result<()> {
-        if self.uses_local_quorum.load(Ordering::Relaxed) && !target.has_local_quorums().await? {
-            self.uses_local_quorum.store(false, Ordering::Relaxed);
-        }
-        Ok(())
     }
 
     async fn send_range(&self, index: usize, range: SlotRange) -> Result<RangeState> {
@@ -378,7 +365,6 @@ impl Restore {
     async fn send(&self, sender: &mut KeySender, entry: Entry<'_>, chunks: &Arc<Mutex<ChunkReader>>) -> Result<u64> {
         let expiry = i64::try_from(entry.expiry).ok().filter(|expiry| *expiry > 0);
         sender.select(entry.database);
-        sender.uses_local_quorum = self.uses_local_quorum.load(Ordering::Relaxed);
         let value = match &entry.value {
             Value::Inline(value @ [BackupSibling::TYPE, ..]) => return self.send_siblings(sender, &entry, value).await,
             Value::Inline(value) => {

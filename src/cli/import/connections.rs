@@ -38,6 +38,8 @@ pub(super) struct Connections {
     access: Access,
     fails_over: bool,
     uses_quorums: bool,
+    /// Whether only the requests on one key have to stay in order.
+    orders_by_key: bool,
     /// Whether the server is the node that is written to.
     is_target: bool,
     /// Whether a transaction may be open between two calls, so that a connection must not be replaced unnoticed.
@@ -61,6 +63,7 @@ impl Connections {
             access: access.clone(),
             fails_over: false,
             uses_quorums: false,
+            orders_by_key: false,
             is_target: false,
             holds_transactions: false,
             fence: None,
@@ -72,7 +75,7 @@ impl Connections {
         let mut connections = Connections::open(address, access).await?;
         connections.is_target = true;
         connections.open[0].raise_weak_levels().await?;
-        connections.open[0].order_by_slot().await?;
+        connections.open[0].set_ordering(b"SLOT").await?;
         Ok(connections)
     }
 
@@ -81,7 +84,7 @@ impl Connections {
     pub(super) async fn open_with_failover(address: &str, access: &Access) -> io::Result<Connections> {
         let mut first = Connection::open(address, access).await?;
         first.use_quorums().await?;
-        first.order_by_slot().await?;
+        first.set_ordering(b"SLOT").await?;
         let mut addresses = vec![address.to_owned()];
         for member in first.members(address).await? {
             if !addresses.contains(&member) {
@@ -93,6 +96,7 @@ impl Connections {
             access: access.clone(),
             fails_over: true,
             uses_quorums: true,
+            orders_by_key: false,
             is_target: true,
             holds_transactions: false,
             fence: None,
@@ -122,6 +126,12 @@ impl Connections {
         self.open.clear();
     }
 
+    /// Lets the connections that are opened from now on write the keys of one slot concurrently. To keep them in order, a
+    /// node would run a transaction, which logs each value.
+    pub(super) fn order_by_key(&mut self) {
+        self.orders_by_key = true;
+    }
+
     /// Closes the connections. Those that replace them have this fence.
     pub(super) fn set_fence(&mut self, fence: Option<Fence>) {
         self.fence = fence;
@@ -141,30 +151,6 @@ impl Connections {
         };
         let replies = sent.await;
         self.fail_over(replies, count)
-    }
-
-    /// Returns whether writes are at `QUORUM` in a cluster with one data centre, where `LOCAL_QUORUM` is the same majority.
-    pub(super) async fn has_local_quorums(&mut self, database: u64) -> io::Result<bool> {
-        let requests = [encode_request(&[b"CONSISTENCY"]), encode_request(&[b"RING", b"NODES"])].concat();
-        let [levels, nodes] =
-            self.pipeline(database, &requests, 2).await?.try_into().map_err(|_| unexpected_reply())?;
-        Ok(pairs(levels)["write"].as_str() == Some("QUORUM") && is_cluster_in_one_dc(nodes))
-    }
-
-    /// Like [`Connections::pipeline`], but writes at `LOCAL_QUORUM` and then returns to `QUORUM`.
-    pub(super) async fn pipeline_at_local_quorum(
-        &mut self,
-        database: u64,
-        requests: &[u8],
-        count: usize,
-    ) -> io::Result<Vec<OwnedFrame>> {
-        let [before, after] =
-            ["LOCAL_QUORUM", "QUORUM"].map(|level| encode_request(&[b"CONSISTENCY", b"WRITE", level.as_bytes()]));
-        let mut replies = self.pipeline(database, &[&before[..], requests, &after[..]].concat(), count + 2).await?;
-        if replies.pop().as_ref().and_then(error).is_some() {
-            self.open.clear();
-        }
-        Ok(replies.split_off(1))
     }
 
     /// Sends requests that may run in any order, and returns their replies in the order given.
@@ -244,7 +230,10 @@ impl Connections {
                 connection.raise_weak_levels().await?;
             }
             if self.is_target {
-                connection.order_by_slot().await?;
+                connection.set_ordering(b"SLOT").await?;
+            }
+            if self.orders_by_key {
+                connection.set_ordering(b"KEY").await?;
             }
             if let Some(requests) = self.fence.as_ref().map(Fence::requests) {
                 Fence::check_replies(&connection.send(&requests.concat(), requests.len()).await?)?;
@@ -314,8 +303,8 @@ impl Connection {
     }
 
     /// Lets the node write different keys concurrently. That affects only speed, so the error of an earlier release is ignored.
-    async fn order_by_slot(&mut self) -> io::Result<()> {
-        self.send_one(&[b"CONSISTENCY", b"ORDERING", b"SLOT"]).await.map(drop)
+    async fn set_ordering(&mut self, ordering: &[u8]) -> io::Result<()> {
+        self.send_one(&[b"CONSISTENCY", b"ORDERING", ordering]).await.map(drop)
     }
 
     async fn use_quorums(&mut self) -> io::Result<()> {
@@ -352,12 +341,6 @@ impl Connection {
             _ => Ok(replies),
         }
     }
-}
-
-/// Whether the reply to RING NODES has several nodes, all in the same data centre.
-fn is_cluster_in_one_dc(nodes: OwnedFrame) -> bool {
-    let dcs = Vec::from_iter(into_items(nodes).unwrap_or_default().into_iter().map(|node| pairs(node)["dc"].clone()));
-    dcs.len() > 1 && dcs.iter().all(|dc| dc.is_string() && *dc == dcs[0])
 }
 
 fn timed_out() -> io::Error {
@@ -424,20 +407,4 @@ pub(super) fn first_cursor() -> Cursor {
 pub(super) fn scan_page(reply: OwnedFrame) -> io::Result<(Cursor, Vec<Vec<u8>>)> {
     let [cursor, items] = into_items(reply)?.try_into().map_err(|_| unexpected_reply())?;
     Ok((Some(into_bytes(cursor)?).filter(|cursor| cursor != b"0"), into_strings(items)?))
-}
-
-#[cfg(test)]
-mod tests {
-    use redis_protocol::resp2::types::OwnedFrame;
-
-    use super::is_cluster_in_one_dc;
-
-    #[test]
-    fn local_quorum_is_no_substitute_with_several_or_unknown_data_centres() {
-        let node = |dc: &&str| OwnedFrame::Array(["dc", *dc].map(|word| OwnedFrame::BulkString(word.into())).into());
-        let nodes = |dcs: &[&str]| OwnedFrame::Array(dcs.iter().map(node).collect());
-        assert!(is_cluster_in_one_dc(nodes(&["a", "a", "a"])));
-        assert!(!is_cluster_in_one_dc(nodes(&["a", "a", "b"])));
-        assert!(!is_cluster_in_one_dc(OwnedFrame::Error("NOPERM no".to_owned())));
-    }
 }

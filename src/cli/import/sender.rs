@@ -127,9 +127,6 @@ pub(in crate::cli) struct KeySender {
     /// Whether a collection that cannot appear at once is built under its key, at the risk of clients' writes, or refused.
     pub(in crate::cli) allows_in_place: bool,
     uses_mset: bool,
-    /// Whether strings are written at `LOCAL_QUORUM`, where a node need not keep those of one slot in order. That takes a
-    /// transaction, which logs each value. See [`KeySender::has_local_quorums`].
-    pub(in crate::cli) uses_local_quorum: bool,
     /// The database and printable name of each key that existed under [`WriteMode::Keep`], until the caller takes them.
     pub(in crate::cli) kept: Vec<(u64, String)>,
     pub(in crate::cli) refused: RefusedKeys,
@@ -150,7 +147,6 @@ impl KeySender {
             mode: WriteMode::InPlace,
             allows_in_place: false,
             uses_mset: false,
-            uses_local_quorum: false,
             kept: Vec::new(),
             refused: RefusedKeys::default(),
         }
@@ -165,14 +161,10 @@ impl KeySender {
     pub(in crate::cli) fn set_mode(&mut self, mode: WriteMode) {
         self.mode = mode;
         self.uses_mset = true;
+        self.connections.order_by_key();
         if mode != WriteMode::InPlace {
             self.connections.require_quorums();
         }
-    }
-
-    /// Returns whether `LOCAL_QUORUM` now waits for the same replicas as this sender's writes.
-    pub(in crate::cli) async fn has_local_quorums(&mut self) -> io::Result<bool> {
-        self.connections.has_local_quorums(self.database).await
     }
 
     /// Selects the database for the following keys and commands.
@@ -576,7 +568,7 @@ impl KeySender {
                 let requests: Vec<&[u8]> = keys.iter().map(|key| key.request.as_slice()).collect();
                 replies.append(&mut match group(&keys[0]) {
                     (database, _, true) => self.send_as_mset(database, &requests).await?,
-                    (database, true, _) => self.send_strings(database, &requests.concat(), keys.len()).await?,
+                    (database, true, _) => self.connections.pipeline(database, &requests.concat(), keys.len()).await?,
                     (database, false, _) => self.connections.spread(database, &requests).await?,
                 });
             }
@@ -599,26 +591,19 @@ impl KeySender {
         Ok(())
     }
 
-    /// Sends plain SETs as one MSET, which runs key by key if it has several slots. A pipeline with several keys of a slot
-    /// would be a transaction at `QUORUM`. After an error it sends the SETs, so that each key gets its own reply.
+    /// Sends plain SETs as one MSET, which runs key by key. After an error it sends the SETs, so that each key gets its own
+    /// reply.
     async fn send_as_mset(&mut self, database: u64, sets: &[&[u8]]) -> io::Result<Vec<OwnedFrame>> {
         if sets.len() > 1 && self.uses_mset {
             let mut mset = format!("*{}\r\n$4\r\nMSET\r\n", 1 + 2 * sets.len()).into_bytes();
             mset.reserve(sets.iter().map(|set| set.len()).sum());
             sets.iter().for_each(|set| mset.extend_from_slice(&set[PLAIN_SET.len()..]));
-            match self.send_strings(database, &mset, 1).await?.pop().ok_or_else(unexpected_reply)? {
+            match self.connections.pipeline(database, &mset, 1).await?.pop().ok_or_else(unexpected_reply)? {
                 OwnedFrame::Error(why) => self.uses_mset = !why.starts_with("NOPERM "),
                 reply => return Ok(vec![reply; sets.len()]),
             }
         }
-        self.send_strings(database, &sets.concat(), sets.len()).await
-    }
-
-    async fn send_strings(&mut self, database: u64, requests: &[u8], count: usize) -> io::Result<Vec<OwnedFrame>> {
-        match self.uses_local_quorum {
-            true => self.connections.pipeline_at_local_quorum(database, requests, count).await,
-            false => self.connections.pipeline(database, requests, count).await,
-        }
+        self.connections.pipeline(database, &sets.concat(), sets.len()).await
     }
 }
 

@@ -66,12 +66,12 @@ static SUBCOMMANDS: &[Command] = &[
     )
     .role(CommandRole::SetLevels),
     sub(
-        "ordering [GLOBAL | SLOT]",
+        "ordering [GLOBAL | SLOT | KEY]",
         -2,
         COLD,
         (plan_ordering, finish_ordering),
         "Sets or returns where this connection's commands stay in order and MSET, MGET and DEL are atomic: among all \
-         keys, or within a slot.",
+         keys, within a slot, or only for one key.",
     ),
     sub("default", 2, QUICK, (plan_default, finish_ok), "Restores the server's default levels and ordering.")
         .role(CommandRole::SetLevels),
@@ -153,6 +153,7 @@ fn plan_ordering(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
         2 => return Ok(()),
         3 if is_word(args.get(2), "GLOBAL") => Some(CommandOrdering::Global),
         3 if is_word(args.get(2), "SLOT") => Some(CommandOrdering::Slot),
+        3 if is_word(args.get(2), "KEY") => Some(CommandOrdering::Key),
         _ => return Err(CommandError::SYNTAX),
     };
     Ok(())

@@ -18,7 +18,7 @@ use crate::server::pipeline::order::BatchOrder;
 use crate::server::txn::touches_keys;
 use crate::session::CommandOrdering;
 
-/// Under `slot`, a batch of this many commands is preferred to a longer run.
+/// Under `slot` and `key`, a batch of this many commands is preferred to a longer run.
 const MIN_SLOT_BATCH: usize = 16;
 /// The longest run while the buffer budget is scarce. All replies of a run are in memory at once.
 const SCARCE_RUN_UNITS: usize = 16;
@@ -201,7 +201,11 @@ impl Connection {
         let ParsedCommand { resolved, args } = *command;
         let slot = |index| slot_of(self.session.database, args.get(index));
         let first = slot(1);
-        ordering == CommandOrdering::Global || resolved.command.key_indexes(args).all(|index| slot(index) == first)
+        match ordering {
+            CommandOrdering::Global => true,
+            CommandOrdering::Slot => resolved.command.key_indexes(args).all(|index| slot(index) == first),
+            CommandOrdering::Key => false,
+        }
     }
 }
 

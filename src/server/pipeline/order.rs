@@ -50,6 +50,7 @@ impl BatchOrder {
         let is_in_order = match self.ordering {
             Some(CommandOrdering::Global) => self.key.is_some(),
             Some(CommandOrdering::Slot) => self.add_slots(command),
+            Some(CommandOrdering::Key) => true,
             None => self.key.is_some() || self.command.is_some(),
         };
         is_in_order || Bug::ReadOvertakesWrite.is_planted()

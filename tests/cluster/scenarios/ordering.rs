@@ -71,6 +71,8 @@ fn ordering_and_levels_decide_what_is_a_transaction() {
         ("CONSISTENCY ORDERING SLOT; MSET {t}a 1 {t}b 2", "+OK +OK", 1),
         ("CONSISTENCY ORDERING SLOT; SET {t}a 1; SET {t}b 2", "+OK +OK +OK", 1),
         ("CONSISTENCY ORDERING SLOT; CONSISTENCY ORDERING; RESET; CONSISTENCY ORDERING", "+OK slot +RESET global", 0),
+        ("CONSISTENCY ORDERING KEY; SET {t}a 3; SET {t}b 4; INCR {t}a; MGET {t}a {t}b", "+OK +OK +OK :4 *2 4 4", 0),
+        ("CONSISTENCY ORDERING KEY; MSET {t}a 1 {t}b 2; GET {t}b; CONSISTENCY ORDERING", "+OK +OK 2 key", 0),
         ("CONSISTENCY WRITE LOCAL_QUORUM; SET a 1; SET b 2; MSET a 1 b 2", "+OK +OK +OK +OK", 0),
         ("CONSISTENCY NEXT WRITE ONE; MSET c 1 d 2; MSET e 1 f 2", "+OK +OK +OK", 1),
         ("GET a; GET b; SELECT 1; GET a; GET b", "1 2 +OK $-1 $-1", 2),
