@@ -62,7 +62,7 @@ impl Replica {
     /// Applies the flushes that the cluster has agreed on, superseding all versions up to each database's flush time.
     /// Idempotent. Blocks on disk, so call it only on the blocking pool.
     ///
-    /// Partitions without newer writes are dropped as ranges. In the others the data is hidden at once, and the reaper
+    /// Partitions without newer writes of that database are dropped as ranges. In the others the data is hidden at once, and the reaper
     /// removes it record by record.
     ///
     /// # Errors
@@ -116,7 +116,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Returns the ranges of the flushed databases in partitions without newer writes. Adds databases that also have
+    /// Returns the ranges of the flushed databases in partitions where they have no newer writes. Adds databases that also have
     /// keys in other partitions to `needs_scan`.
     fn droppable_ranges(&self, flushes: &[(Database, Time)], needs_scan: &mut BTreeSet<Database>) -> Vec<ScanRange> {
         let mut ranges = Vec::new();
@@ -124,7 +124,7 @@ impl Replica {
             let stored = self.engine.databases_of(partition);
             let mut droppable = Vec::new();
             for (database, time) in flushes.iter().filter(|(database, _)| stored.contains(database)) {
-                if newest.of_keys() <= *time {
+                if newest.of_database(*database) <= *time {
                     droppable.push(*database);
                 } else {
                     needs_scan.insert(*database);

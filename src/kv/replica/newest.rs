@@ -2,32 +2,44 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use annulus_base::types::Database;
+use annulus_base::types::{DATABASES, Database};
 use annulus_model::causality::Time;
 
-/// The bounds of one partition. Its transaction log has its own, because a flush is committed there after its time is
-/// chosen, and must still find the keys unchanged to drop them as ranges.
+/// The bounds of one partition. Each database and the transaction log have their own, because they are written after the time of a flush is
+/// chosen, which must still find its database unchanged to drop that as ranges.
 pub(super) struct NewestDots {
+    /// The greatest of `databases`.
     keys: AtomicU64,
     txn_log: AtomicU64,
+    databases: Box<[AtomicU64]>,
 }
 
 impl NewestDots {
     pub(super) fn new(time: Time) -> NewestDots {
-        NewestDots { keys: time.0.into(), txn_log: time.0.into() }
+        let databases = (0..DATABASES).map(|_| time.0.into()).collect();
+        NewestDots { keys: time.0.into(), txn_log: time.0.into(), databases }
     }
 
     pub(super) fn reset(&self, time: Time) {
-        [&self.keys, &self.txn_log].into_iter().for_each(|bound| bound.store(time.0, Ordering::Release));
+        let bounds = [&self.keys, &self.txn_log].into_iter().chain(&self.databases);
+        bounds.for_each(|bound| bound.store(time.0, Ordering::Release));
     }
 
     /// Call it under the partition's shard lock, which excludes other writers.
     #[inline]
     pub(super) fn raise(&self, database: Database, time: Time) {
-        let bound = if database == Database::TXN_LOGS { &self.txn_log } else { &self.keys };
-        if bound.load(Ordering::Relaxed) < time.0 {
-            bound.store(time.0, Ordering::Release);
-        }
+        let raise = |bound: &AtomicU64| {
+            if bound.load(Ordering::Relaxed) < time.0 {
+                bound.store(time.0, Ordering::Release);
+            }
+        };
+        raise(if database == Database::TXN_LOGS { &self.txn_log } else { &self.keys });
+        self.databases.get(usize::from(database.0)).into_iter().for_each(raise);
+    }
+
+    /// The bound for one of the clients' databases.
+    pub(super) fn of_database(&self, database: Database) -> Time {
+        Time(self.databases[usize::from(database.0)].load(Ordering::Acquire))
     }
 
     /// The bound for clients' keys.

@@ -83,6 +83,16 @@ fn cluster_flush_removes_only_writes_up_to_its_time() {
 }
 
 #[test]
+fn cluster_flush_counts_at_once_beside_newer_writes_of_another_database() {
+    let node = filled(1, &[0, 3]);
+    let time = Time::from_ms(node.now_ms() + 100);
+    node.advance(200);
+    names(1000).iter().for_each(|key| node.set(3, key, b"newer"));
+    node.replica.apply_flushes([(Database(0), time)]).expect("a sound disk");
+    assert_eq!((node.count(0), node.count(3)), (0, 1000));
+}
+
+#[test]
 fn flush_stored_with_its_topology_is_not_finished_before_it_is_applied() {
     for restarts in [false, true] {
         let mut node = filled(1, &[0, 3]);
