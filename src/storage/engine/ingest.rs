@@ -2,7 +2,7 @@
 //!
 //! 1. [`Engine::update_or_buffer`] collects the first records of keys that are absent.
 //! 2. Writes of those keys stall. An entry whose key has been written meanwhile is refused, and returned to the caller.
-//! 3. The entries for the due index are logged and fsynced, and the tables are written.
+//! 3. The entries for the expiry index are logged and fsynced, and the tables are written.
 //! 4. One manifest edit installs the tables, and adds their keys to the counts of the last flush.
 //! 5. The counts, hashes and sizes in memory are updated, and the writes resume.
 //!
@@ -127,7 +127,7 @@ impl Engine {
         shared.commit_ingest(writer.inspect_err(|error| shared.ingest_failed(error))?, parts)
     }
 
-    /// Makes the entries in the due index durable. Whoever visits one early finds its key stalled, and not absent.
+    /// Adds the keys with a TTL to the expiry index, durably. If one expires before its table is installed, its removal stalls until then.
     fn index_parts(&self, parts: &[Arc<IngestPart>]) -> Result<(), Error> {
         let mut has_due = false;
         for entry in parts.iter().flat_map(|part| part.accepted()) {
