@@ -88,6 +88,8 @@ impl ProtocolLevel {
     pub const DEFERRED_GRANTS: ProtocolLevel = ProtocolLevel(3);
     /// A transaction that only changes the TTL of a long string commits a record without it.
     pub const OMITTED_STRINGS: ProtocolLevel = ProtocolLevel(3);
+    /// A replica may ask an executor to leave a key unlocked for a while.
+    pub const KEY_PAUSES: ProtocolLevel = ProtocolLevel(3);
 
     /// The level as gossip and the ledger store it.
     #[must_use]

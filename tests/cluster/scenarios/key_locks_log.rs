@@ -68,6 +68,21 @@ fn executor_releases_nothing_after_a_failed_write_of_the_log() {
     assert_eq!(test.read_both(leader), [Some(2); 2]);
 }
 
+/// The second candidate has stood in for the first, which takes over again with a script that locks the database.
+#[test]
+fn deposed_executor_learns_the_outcome_during_a_long_batch_of_its_successor() {
+    let mut test = LockCluster::found(&[]);
+    let [first, second, _] = test.log;
+    test.between(&[first], &[second], Fault::Hold);
+    assert_eq!(test.cluster.ask(second, &test.incr_both()), ":2\r\n");
+    let txn = test.run_until_commit(second, &test.incr_both());
+    test.cluster.world.machine(node_name(first)).cpu().set_script_time(4 * SECOND);
+    let script = test.cluster.send(first, "EVAL \"redis.call('dbsize') for i = 1, 400000 do end return 1\" 0");
+    test.advance(SECOND);
+    test.heal();
+    assert_eq!([txn, script].map(|pending| test.reply(&pending)), [":3\r\n", ":1\r\n"]);
+}
+
 /// Replicas a and c store the record and a later batch rewrites the log, all while lock holder b hears nothing.
 #[test]
 fn lock_holder_gets_its_record_from_the_next_executor() {

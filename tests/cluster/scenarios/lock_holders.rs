@@ -93,6 +93,34 @@ fn updates_of_a_hot_key_outlast_a_long_transaction_and_run_once() {
     }
 }
 
+/// No batch is long enough to count as progress, and a round trip misses the moment between two of them.
+#[test]
+fn commands_get_their_turn_on_keys_that_transactions_keep_locking() {
+    for nodes in [3, 5] {
+        let (mut cluster, [leader, ..]) = found(nodes, 5539);
+        let other = find_key(&mut cluster, |list| list[0] != leader);
+        for node in 0..nodes {
+            (0..node).for_each(|peer| cluster.inject(Fault::Delay(node, peer, 8)));
+            cluster.world.machine(node_name(node)).cpu().set_script_time(400 * MS);
+        }
+        let script = format!("EVAL {LONG_SCRIPT} 3 k {{k}}plain {other}");
+        let scripts = Vec::from_iter((0..24).map(|client| cluster.send(client % nodes, &script)));
+        cluster.world.advance(2 * SECOND);
+        for command in ["INCR k", "GET k", "SET {k}plain 7", "INCR k\nINCR k"] {
+            let waiting = Vec::from_iter((0..nodes).map(|node| cluster.send(node, command)));
+            cluster.world.advance(1600 * MS);
+            for pending in waiting {
+                assert!(pending.is_finished(), "{command} on {nodes} nodes: {:?}", cluster.await_reply(&pending));
+                let reply = cluster.await_reply(&pending).unwrap();
+                assert!(!is_error(&reply), "{command} on {nodes} nodes: {reply}");
+            }
+        }
+        assert!(scripts.iter().any(|pending| !pending.is_finished()), "the scripts have ended too soon");
+        assert!(scripts.iter().all(|pending| !is_error(&cluster.await_reply(pending).unwrap())));
+        assert_eq!(cluster.get(leader, "k"), Some((24 + 3 * nodes).to_string()));
+    }
+}
+
 /// A write at `TWO` has no query, so it is stored before it meets the lock.
 #[test]
 fn stored_write_waits_for_a_long_transaction_and_stays_one_version() {

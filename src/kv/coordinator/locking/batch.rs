@@ -280,6 +280,8 @@ impl ExecutorTask {
             requests = self.guess_keys(batch, keys).await;
         }
         for round in 1.. {
+            // Scripts may have found paused keys.
+            self.executor.queue.lock().pause.hold_back(&mut requests);
             requests.iter().for_each(|request| keys.want(request));
             if is_shared && round <= 2 {
                 self.admit(&mut requests, keys);

@@ -19,6 +19,7 @@ use crate::coordinator::cluster::ClusterStats;
 use crate::coordinator::locking::batch::TurnRequest;
 use crate::coordinator::locking::completions::{Acknowledgement, AttemptId, Lookup};
 use crate::coordinator::locking::delivery::{DeliveryResult, LoggedRecord, NextStep};
+use crate::coordinator::locking::fairness::KeyPause;
 use crate::coordinator::locking::holder::LastTurn;
 use crate::coordinator::locking::message::{Blob, LockRequest, LockResponse, NodeKeys, TxnRequest};
 use crate::coordinator::locking::outcome::extend_for_recovery;
@@ -43,6 +44,8 @@ pub(super) struct Executor {
     pub(super) is_running_turns: AtomicBool,
     pub(super) last_turn: Mutex<Option<LastTurn>>,
     pub(super) stage: Mutex<Option<BatchStage>>,
+    /// The ballot of its last recovery, and what that has found. It is final for all earlier ballots.
+    pub(super) recovered: Mutex<Option<(Ballot, TxnHistory)>>,
 }
 
 /// How far the executor's current batch has got.
@@ -56,9 +59,10 @@ pub(super) enum BatchStage {
 #[derive(Default)]
 pub(super) struct Queue {
     pub(super) waiting: VecDeque<TurnRequest>,
+    pub(super) pause: KeyPause,
     inquiries: Inquiries,
     pub(super) acknowledgements: Vec<Acknowledgement>,
-    is_running: bool,
+    pub(super) is_running: bool,
     /// The first reactor that has submitted work to the running task, with its commit queue.
     reactor: Option<(Handle, Arc<CommitQueue>)>,
     /// What the last task has left.
@@ -132,6 +136,7 @@ impl Executor {
             is_running_turns: false.into(),
             last_turn: Mutex::default(),
             stage: Mutex::default(),
+            recovered: Mutex::default(),
         })
     }
 
@@ -191,6 +196,10 @@ impl Coordinator {
         commit: Option<&Arc<CommitQueue>>,
     ) -> Result<TxnHistory, Failure> {
         let (executor, (sender, receiver)) = (cluster.executors().get(log).ok_or(Failure::Moved)?, oneshot::channel());
+        // The running batch may take longer than the asker waits.
+        if let Some((_, history)) = executor.recovered.lock().as_ref().filter(|(ballot, _)| *ballot > after) {
+            return Ok(history.clone());
+        }
         if after.node() == cluster.me() {
             self.resign_log(cluster, log, after);
         }
@@ -253,7 +262,12 @@ impl ExecutorTask {
     async fn run(mut self) {
         let (mut last_batch, mut next_send) = (Instant::now(), Instant::now());
         loop {
-            if self.executor.queue.lock().has_work() {
+            let (has_work, end_of_pause) = {
+                let mut queue = self.executor.queue.lock();
+                queue.update_pause();
+                (queue.has_work(), queue.pause.end())
+            };
+            if has_work {
                 let reactor = if self.queue.is_none() { self.executor.queue.lock().reactor.clone() } else { None };
                 if let Some((runtime, commit)) = reactor {
                     return self.move_to(&runtime, commit);
@@ -264,16 +278,16 @@ impl ExecutorTask {
                 (last_batch, next_send) = (Instant::now(), Instant::now());
                 continue;
             }
-            let (now, end) = (Instant::now(), last_batch + LINGER);
+            let (now, end) = (Instant::now(), end_of_pause.unwrap_or(last_batch + LINGER));
             if now >= next_send && now < end {
                 self.release();
                 next_send = now + RESEND_PAUSE;
             }
-            let is_over = now >= end || self.cluster.background().is_closed();
+            let is_over = end_of_pause.is_none() && (now >= end || self.cluster.background().is_closed());
             if is_over && self.in_flight.is_empty() {
                 self.clean_up().await;
                 let mut queue = self.executor.queue.lock();
-                if !queue.has_work() {
+                if !queue.has_work() && queue.pause.end().is_none() {
                     (queue.is_running, queue.state) = (false, Some(self.state));
                     return;
                 }
@@ -322,7 +336,10 @@ impl ExecutorTask {
     }
 
     pub(super) fn fail_waiting(&self, failure: &Failure) {
-        let waiting = std::mem::take(&mut self.executor.queue.lock().waiting);
+        let mut queue = self.executor.queue.lock();
+        queue.end_pause();
+        let waiting = std::mem::take(&mut queue.waiting);
+        drop(queue);
         waiting.into_iter().for_each(|request| request.fail(failure.clone()));
     }
 

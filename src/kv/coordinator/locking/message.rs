@@ -87,6 +87,8 @@ pub(super) enum TxnRequest {
     Values(Vec<ValueRequest>),
     /// Read these keys from disk. The answer is the size of their values. It needs protocol level 3.
     Prefetch(Vec<Blob>),
+    /// From a replica on which a command starves: leave this key unlocked after the running batch. It needs protocol level 3.
+    Pause { log: PartitionId, cell: Blob, length: Duration },
 }
 
 /// The variants of [`TxnRequest`] in the same order, to decode only the start of a request.
@@ -106,6 +108,7 @@ enum TxnRequestKind {
     Holder,
     Values,
     Prefetch,
+    Pause,
 }
 
 impl TxnRequest {
@@ -131,7 +134,8 @@ impl TxnRequest {
             | TxnRequest::Store(..)
             | TxnRequest::Holder(_)
             | TxnRequest::Values(_)
-            | TxnRequest::Prefetch(_) => None,
+            | TxnRequest::Prefetch(_)
+            | TxnRequest::Pause { .. } => None,
         }
     }
 }

@@ -13,7 +13,8 @@
 //! ```
 //!
 //! `executor.rs` has the task that drives these steps, `serve.rs` and `grant.rs` the replica's side, and `wait.rs` what other commands do
-//! at a locked key. `time.rs` chooses the time at which transactions run, and `choice.rs` and `spread.rs` their log.
+//! at a locked key. `fairness.rs` keeps them from starving there.
+//! `time.rs` chooses the time at which transactions run, and `choice.rs` and `spread.rs` their log.
 //! `long.rs` and `prefetch.rs` keep long and cold ones from holding up others. `values.rs` fetches what grants omit.
 //! `origin.rs` and `completions.rs` let a forwarded transaction run exactly once. `holder.rs` decides what follows a timeout.
 //!
@@ -25,6 +26,7 @@ mod choice;
 mod completions;
 mod delivery;
 mod executor;
+mod fairness;
 mod flush;
 mod grant;
 mod holder;

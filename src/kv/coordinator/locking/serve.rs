@@ -88,6 +88,10 @@ impl Coordinator {
             Ok(TxnRequest::Holder(query)) => Ok(encode(&self.local_holder(cluster, &query))),
             Ok(TxnRequest::Values(requests)) => self.read_values(&requests).await.map(|values| encode(&values)),
             Ok(TxnRequest::Prefetch(cells)) => self.prefetch_locally(&cells).await.map(|bytes| encode(&bytes)),
+            Ok(TxnRequest::Pause { log, cell, length }) => {
+                cluster.pause_key(log, cell, length);
+                Ok(Vec::new())
+            }
             Err(_) => return refusal_message(RefusalReason::Malformed, "invalid transaction message"),
         };
         match answer {

@@ -68,6 +68,7 @@ impl ExecutorTask {
             let (ballot, image) = Box::pin(self.log().recover()).await?;
             let (log, batches) = LogContents::decode(&image)
                 .ok_or_else(|| Failure::Storage("the transaction log cannot be decoded".into()))?;
+            *self.executor.recovered.lock() = Some((ballot, log.history.clone()));
             self.state.term = Some(Term { ballot, log, checked_epoch: None, deferred: BTreeMap::new() });
             for RecoveredBatch { records, section } in batches {
                 ClusterStats::add(&self.cluster.stats().txn_recovered, records.len() as u64);

@@ -33,6 +33,9 @@ impl Coordinator {
         let blockers = || self.replica.locks().blockers(cell, is_quorum);
         let Some(locks) = blockers().and_then(|blockers| blockers.into_iter().next()) else { return Ok(None) };
         let waiter = LockWaiter::new(&locks);
+        if let Some(cluster) = self.cluster() {
+            self.request_pause_if_starved(cluster, &locks, cell, deadline);
+        }
         self.await_batch(&locks, deadline, || blockers().is_none()).await?;
         Ok(Some(waiter))
     }

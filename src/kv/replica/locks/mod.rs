@@ -123,6 +123,8 @@ pub(crate) struct BatchLocks {
     pub released: CancellationToken,
     /// Whether a waiter is already asking the log's leader about these locks.
     pub is_resolving: AtomicBool,
+    /// The longest pause that was asked for each engine key.
+    pauses: Mutex<BTreeMap<Box<[u8]>, Duration>>,
     has_databases: AtomicBool,
     /// Calls of [`KeyLocks::age`] that have found these locks.
     age: AtomicU32,
@@ -140,6 +142,7 @@ impl BatchLocks {
             description: Mutex::default(),
             progress: Mutex::default(),
             uncommitted_at: Mutex::default(),
+            pauses: Mutex::default(),
             released,
             is_resolving,
             has_databases,
@@ -152,6 +155,16 @@ impl BatchLocks {
     /// Whether the batch has locked whole databases.
     pub(crate) fn has_databases(&self) -> bool {
         self.has_databases.load(Ordering::Acquire)
+    }
+
+    /// Records a request to leave `cell` unlocked for `length` after this batch, unless an earlier one was nearly as long.
+    pub(crate) fn raise_pause(&self, cell: &[u8], length: Duration) -> bool {
+        let mut pauses = self.pauses.lock();
+        let is_longer = pauses.get(cell).is_none_or(|earlier| length > *earlier * 3 / 2);
+        if is_longer {
+            pauses.insert(cell.into(), length);
+        }
+        is_longer
     }
 
     /// Waits until all that waited for these locks have had their turn.

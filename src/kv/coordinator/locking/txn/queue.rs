@@ -64,9 +64,7 @@ impl Coordinator {
                     }
                     let request = txn.request(&self.replica, cluster)?;
                     match txn.reserve(self, cluster, &request) {
-                        None => {
-                            executor.submit(cluster, batch.commit_queue(), |queue| queue.waiting.push_back(request))
-                        }
+                        None => executor.submit(cluster, batch.commit_queue(), |queue| queue.push(request)),
                         Some(end) => Box::pin(self.await_earlier(cluster, txn, &end)).await?,
                     }
                 }
