@@ -338,7 +338,8 @@ fn describe_loss(what: &LossKind) -> String {
             "all later writes and deletes in this file; older values may reappear".to_owned()
         }
         LossKind::Manifest => {
-            "the list of live SSTables, now inferred from their age; flushed or purged keys may reappear".to_owned()
+            "the list of live SSTables, now inferred from their age; older values and deleted keys may reappear"
+                .to_owned()
         }
         LossKind::Counters => "the key counts, which will be rebuilt".to_owned(),
     }

@@ -160,7 +160,9 @@ impl<'a> InFlight<'a> {
     fn dispatch(&mut self, message: &PeerMessage, requests: &[ReplicaRequest], sent_at: Instant) {
         let (node, epoch, requests) = (requests[0].node, self.terms.epoch, ReplicaRequests::from_slice(requests));
         let sent_epoch = if self.has_recent_topology { self.cluster.epoch_to_send(message, epoch) } else { epoch };
-        match self.cluster.members().request(node, message, &CallContext { epoch: sent_epoch, ..self.terms }) {
+        // A replica learns from the time left whether a read starves. Other messages keep a whole timeout without progress.
+        let now = if message.is_timed_by_progress() { self.terms.now } else { sent_at };
+        match self.cluster.members().request(node, message, &CallContext { epoch: sent_epoch, now, ..self.terms }) {
             Ok(answering) => {
                 self.sent.push(SentMessage { node, requests, sent_at, hedged: 0, epoch, sent_epoch, answering })
             }
