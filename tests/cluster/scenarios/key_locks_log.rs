@@ -76,7 +76,7 @@ fn deposed_executor_learns_the_outcome_during_a_long_batch_of_its_successor() {
     test.between(&[first], &[second], Fault::Hold);
     assert_eq!(test.cluster.ask(second, &test.incr_both()), ":2\r\n");
     let txn = test.run_until_commit(second, &test.incr_both());
-    test.cluster.world.machine(node_name(first)).cpu().set_script_time(3 * SECOND);
+    test.cluster.world.machine(node_name(first)).cpu().set_script_time(1500 * MS);
     let script = test.cluster.send(first, "EVAL \"redis.call('dbsize') for i = 1, 400000 do end return 1\" 0");
     test.advance(SECOND / 2);
     test.cluster.inject(Fault::Release(first, second));
