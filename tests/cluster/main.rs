@@ -77,6 +77,8 @@
 //! | a replica reads a bounded size for one lock request | `keys_that_take_longer_than_a_timeout_to_read_are_locked_in_parts` |
 //! | a write stall counts as progress while flushes advance | `no_command_times_out_in_a_stall_that_makes_progress` |
 //! | time in a moving queue does not count towards a transaction's timeout | `transactions_that_queue_for_longer_than_the_timeout_all_run_once`, `transaction_whose_locks_were_refused_waits_in_a_long_queue` |
+//! | transactions that miss the same chunk share its fetch | `transactions_that_pop_one_remote_queue_share_their_fetches` |
+//! | the end of a slow query counts as progress | `write_has_a_timeout_of_its_own_after_a_slow_query` |
 //! | transactions do not starve other commands on their keys | `commands_get_their_turn_on_keys_that_transactions_keep_locking` |
 //! | an undecided batch is decided while the next executor runs a long one | `deposed_executor_learns_the_outcome_during_a_long_batch_of_its_successor` |
 //! | a shared batch does not spend a whole timeout on one key | `key_that_cannot_be_locked_fails_no_other_transaction_on_slow_links` |

@@ -110,8 +110,8 @@ pub use operation::{
 };
 pub(crate) use outline::put_limited;
 pub(crate) use overlay::{
-    Attempt, BatchWrites, ChunkFetch, ChunkRequest, FirstMicro, KeyListing, LockedKey, MissingListing, Overlay,
-    ReadCoverage, ValueFetches, large_versions_hash,
+    Attempt, BatchWrites, ChunkFetch, ChunkFetches, ChunkRequest, FirstMicro, KeyListing, LockedKey, MissingListing,
+    Overlay, ReadCoverage, ValueFetches, large_versions_hash,
 };
 pub use quarantine::RepairProgress;
 pub(crate) use read::chunked_string_len;

@@ -90,6 +90,26 @@ fn script_that_pops_a_remote_queue_runs_a_logarithmic_number_of_times() {
 }
 
 #[test]
+fn transactions_that_pop_one_remote_queue_share_their_fetches() {
+    const CLIENTS: usize = 200;
+    const JOB_BYTES: usize = 2000;
+    let (mut cluster, executor) = found(5, &[]);
+    let queue = find_key(&mut cluster, |list| !list.contains(&executor));
+    let job = format!("redis.call('rpush', KEYS[1], string.rep('x', {JOB_BYTES}) .. i)");
+    assert_eq!(cluster.ask(executor, &repeat(2 * CLIENTS, &job, &[&queue])), ":1\r\n");
+    cluster.world.advance(SECOND);
+    let before = cluster.world.network.sent_bytes();
+    let pop = format!("EVAL \"return #redis.call('lpop', KEYS[1])\" 2 {queue} other");
+    for pending in Vec::from_iter((0..CLIENTS).map(|_| cluster.send(executor, &pop))) {
+        let reply = cluster.await_reply(&pending).unwrap();
+        assert!(reply.starts_with(":200"), "{reply}");
+    }
+    let sent = cluster.world.network.sent_bytes() - before;
+    assert_eq!(cluster.ask(executor, &format!("LLEN {queue}")), format!(":{CLIENTS}\r\n"));
+    assert!(sent < 10 * CLIENTS * JOB_BYTES, "{sent} bytes");
+}
+
+#[test]
 fn buckets_of_a_remote_hash_that_split_or_merge_are_fetched_together() {
     let (mut cluster, executor) = found(5, &[]);
     let hash = find_key(&mut cluster, |list| !list.contains(&executor));

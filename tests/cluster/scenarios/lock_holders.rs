@@ -139,6 +139,28 @@ fn stored_write_waits_for_a_long_transaction_and_stays_one_version() {
     assert_eq!(cluster.ask(holder, "VGET k").matches("\r\nnew\r\n").count(), 1);
 }
 
+/// The query and the write each take less than a timeout, and together more.
+#[test]
+fn write_has_a_timeout_of_its_own_after_a_slow_query() {
+    let (mut cluster, [coordinator, others @ ..]) = found(3, 5540);
+    let set_links = |cluster: &mut Cluster, fault: fn(usize, usize) -> Fault| {
+        others.iter().for_each(|other| cluster.inject(fault(coordinator, *other)));
+    };
+    set_links(&mut cluster, |one, other| Fault::Delay(one, other, 20));
+    let write = cluster.send(coordinator, "SET k new");
+    cluster.world.advance(10 * MS);
+    for _ in 0..2 {
+        set_links(&mut cluster, Fault::Hold);
+        cluster.world.advance(1300 * MS);
+        assert!(!write.is_finished(), "{:?}", cluster.await_reply(&write));
+        set_links(&mut cluster, Fault::Release);
+        while cluster.local_get(coordinator, "k").is_none() && !write.is_finished() {
+            cluster.world.advance(MS);
+        }
+    }
+    assert_eq!(cluster.await_reply(&write).unwrap(), "+OK\r\n");
+}
+
 #[test]
 fn flush_waits_for_a_transaction_that_makes_progress() {
     let (mut cluster, _) = found(3, 5538);

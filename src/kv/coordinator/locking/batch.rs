@@ -14,7 +14,7 @@ use annulus_model::causality::Time;
 use annulus_model::membership::ProtocolLevel;
 use futures_util::future::{BoxFuture, FutureExt as _};
 use parking_lot::Mutex;
-use tokio::sync::{OnceCell, OwnedMutexGuard, SetOnce, oneshot};
+use tokio::sync::{OnceCell, OwnedMutexGuard, Semaphore, SetOnce, oneshot};
 use tokio::task::coop::unconstrained;
 use tokio::time::Instant;
 
@@ -28,6 +28,7 @@ use crate::coordinator::locking::executor::{BatchStage, Executor, ExecutorTask, 
 use crate::coordinator::locking::locker::{BatchKeys, StringNeed};
 use crate::coordinator::locking::log::Section;
 use crate::coordinator::locking::message::Blob;
+use crate::coordinator::locking::turn::CHUNKS_IN_FLIGHT;
 use crate::planted::Bug;
 use crate::replica::{BatchWrites, DatabaseSet, Failure, Moment, Overlay, Replica, Sequence};
 use crate::thresholds::Threshold;
@@ -122,6 +123,8 @@ pub(super) struct OpenBatch {
     pub(super) executor: Arc<Executor>,
     pub(super) sequence: Sequence,
     pub(super) overlay: Arc<tokio::sync::Mutex<Overlay>>,
+    /// One for each chunk that may be requested from a replica now.
+    pub(super) chunk_permits: Semaphore,
     /// The number of turns that have to be repeated.
     pub(super) turns: AtomicU64,
     /// The number of turns whose scripts have used up their time.
@@ -205,6 +208,7 @@ impl ExecutorTask {
             executor: Arc::clone(&self.executor),
             sequence,
             overlay: Arc::new(overlay.into()),
+            chunk_permits: Semaphore::new(CHUNKS_IN_FLIGHT),
             turns: 0.into(),
             slow_turns: 0.into(),
             retries: Mutex::default(),

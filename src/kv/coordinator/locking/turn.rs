@@ -18,9 +18,15 @@ use crate::coordinator::receipt::{ReplicaAnswer, newest_dot};
 use crate::coordinator::request::BatchRequest;
 use crate::coordinator::{Batch, Cluster, Coordinator, GlobalRequest, TxnView};
 use crate::replica::{
-    Attempt, ChunkFetch, ChunkRequest, Failure, MissingListing, Moment, Outcome, Overlay, PageLimit, PageRequest,
-    ReadCoverage, Replica, WatchState, WatchedKey,
+    Attempt, ChunkFetch, ChunkFetches, ChunkRequest, Failure, MissingListing, Moment, Outcome, Overlay, PageLimit,
+    PageRequest, ReadCoverage, Replica, WatchState, WatchedKey,
 };
+
+/// How many chunks a batch asks for at a time. Replicas buffer their answers.
+pub(super) const CHUNKS_IN_FLIGHT: usize = 4096;
+/// The least and the most that one request counts for. A chunk may be large, and an answer ends at 4 MB.
+const MIN_REQUEST_CHUNKS: usize = 32;
+const MAX_REQUEST_CHUNKS: usize = 512;
 
 /// Exclusive access to the overlay of a batch.
 pub struct TxnTurn {
@@ -129,10 +135,20 @@ impl Coordinator {
         &self,
         cluster: &Cluster,
         open: &OpenBatch,
-        (chunks, listing): (Vec<ChunkFetch>, Option<MissingListing>),
+        (ChunkFetches { own, guard, awaited }, listing): (ChunkFetches, Option<MissingListing>),
     ) -> Result<bool, Failure> {
-        let fetches = chunks.into_iter().map(|fetch| self.fetch_chunks(cluster, open, fetch));
-        let are_current = try_join_all(fetches).await?.into_iter().all(|is_current| is_current);
+        let fetches = own.into_iter().map(|fetch| self.fetch_chunks(cluster, open, fetch));
+        let mut are_current = try_join_all(fetches).await?.into_iter().all(|is_current| is_current);
+        // Otherwise two transactions could wait for each other.
+        drop(guard);
+        if are_current && !awaited.is_empty() {
+            for (_, end) in &awaited {
+                end.cancelled().await;
+            }
+            // If all repeated a failed fetch, one after the other, each would take a timeout.
+            let overlay = open.overlay.lock().await;
+            are_current = awaited.iter().all(|(chunk, _)| overlay.has_chunk(chunk));
+        }
         if let Some(listing) = listing.filter(|_| are_current) {
             Box::pin(self.fetch_listing(cluster, open, listing)).await?;
         }
@@ -146,9 +162,14 @@ impl Coordinator {
         ChunkFetch { source, mut request, is_read_ahead }: ChunkFetch,
     ) -> Result<bool, Failure> {
         while !request.chunks.is_empty() {
-            if is_read_ahead && !open.overlay.lock().await.has_room_to_read_ahead() {
+            let weight = request.chunks.len().clamp(MIN_REQUEST_CHUNKS, MAX_REQUEST_CHUNKS) as u32;
+            let _permit = open.chunk_permits.acquire_many(weight).await.expect("the semaphore is never closed");
+            let overlay = open.overlay.lock().await;
+            if is_read_ahead && !overlay.has_room_to_read_ahead() {
                 break;
             }
+            overlay.check_size(self.replica.max_pair_bytes())?;
+            drop(overlay);
             let chunks = match source {
                 None => self.local_chunks(request.clone()).await?,
                 Some(node) => {

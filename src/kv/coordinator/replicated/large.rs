@@ -198,12 +198,12 @@ impl<'a> SegmentRun<'a> {
         let mut fetch = pin!(coordinator.fetch_first(cold));
         loop {
             let fetched = timeout(SCAN_POLL, &mut fetch).await;
-            if Instant::now() >= self.scan_progress.unwrap_or(self.begun) + self.cluster.options().timeout {
+            if Instant::now() >= self.own_progress.unwrap_or(self.begun) + self.cluster.options().timeout {
                 return Err(Failure::not_executed(SEARCH_STALLED));
             }
             let before = std::mem::replace(&mut scanned, coordinator.replica.large_store().scanned_list_chunks());
             if scanned > before {
-                self.record_scan_progress();
+                self.record_own_progress();
             }
             if let Ok(fetched) = fetched {
                 return fetched;

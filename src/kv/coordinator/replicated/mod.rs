@@ -153,8 +153,8 @@ struct SegmentRun<'a> {
     tentative_read: Option<large::TentativeRead>,
     /// Large collections that this run has fetched itself.
     collections: Vec<(OwnedKey, TransferPermit)>,
-    /// When a list scan that it has waited for last made progress, if that was after `begun`.
-    scan_progress: Option<Instant>,
+    /// When a list scan that it waits for last made progress, or slow reads have ended, if that was after `begun`.
+    own_progress: Option<Instant>,
     /// Whether a timeout has turned out to be final.
     has_given_up: bool,
     /// Whether it has waited for followers to catch up.
@@ -192,7 +192,7 @@ impl<'a> SegmentRun<'a> {
             begun_ms,
             tentative_read: None,
             collections,
-            scan_progress: None,
+            own_progress: None,
             has_given_up: false,
             has_repaired: false,
             stops_at_lock: false,
@@ -309,6 +309,9 @@ impl<'a> SegmentRun<'a> {
     async fn end_segment(&mut self, first: usize, writes: WriteRound<'_>, elsewhere: Vec<(usize, NodeOrder)>) {
         let epoch = writes.epoch();
         let passed: Vec<usize> = elsewhere.iter().map(|(index, _)| *index).collect();
+        if !writes.is_empty() {
+            self.record_start_of_writes();
+        }
         let unfinished = self.replicate_writes(writes, elsewhere).await;
         if !unfinished.is_empty() {
             Box::pin(self.replan_writes(epoch, unfinished)).await;

@@ -19,6 +19,8 @@ use crate::replica::{Replica, Repropose};
 
 /// How often a result is reproposed when replicas refuse its ballot.
 const MAX_REFUSALS: u8 = 8;
+/// Reads are slow if they take this part of the request timeout.
+const SLOW_READ_DIVISOR: u32 = 4;
 /// How often a write that waits for a catch-up asks for its progress.
 const PROGRESS_POLL: Duration = Duration::from_millis(200);
 
@@ -34,12 +36,19 @@ impl SegmentRun<'_> {
         self.may_restart().then(|| self.batch.progress.clone().unwrap_or_else(CommandProgress::start))
     }
 
-    /// Records that the list scan which this run waits for has made progress.
-    pub(super) fn record_scan_progress(&mut self) {
+    /// Records that this run has made progress, or the list scan that it waits for.
+    pub(super) fn record_own_progress(&mut self) {
         if self.may_restart() {
             let now = Instant::now();
-            self.scan_progress = Some(now);
+            self.own_progress = Some(now);
             self.batch.progress.iter().for_each(|reported| reported.record(now));
+        }
+    }
+
+    /// Gives the writes a request timeout of their own if the steps before them have used much of the first.
+    pub(super) fn record_start_of_writes(&mut self) {
+        if self.begun.elapsed() >= self.cluster.options().timeout / SLOW_READ_DIVISOR {
+            self.record_own_progress();
         }
     }
 
@@ -67,12 +76,16 @@ impl SegmentRun<'_> {
         if !self.may_restart() || was_suspended {
             return None;
         }
-        if let Some(progress) = self.scan_progress.take().filter(|progress| progress.elapsed() < options.timeout) {
+        if let Some(progress) = self.own_progress.take().filter(|progress| progress.elapsed() < options.timeout) {
             return Some(progress);
         }
         // The process has been paused.
         if waited >= options.timeout * 3 / 2 {
             return None;
+        }
+        // On a busy node this may run late. A forwarded command keeps the margin that the question needs.
+        if let Some((reported, time)) = self.batch.progress.as_ref().zip(Instant::now().checked_sub(options.timeout)) {
+            reported.record(time);
         }
         let operations = operations.filter_map(|index| self.batch.cell(index));
         let cells = operations.map(|it| Replica::cell(it.database, self.batch.operand(it.key, self.input)));

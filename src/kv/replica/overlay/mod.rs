@@ -23,7 +23,7 @@ mod unit;
 mod values;
 
 pub(crate) use cells::{ChunkRequest, large_versions_hash};
-pub(crate) use fetch::ChunkFetch;
+pub(crate) use fetch::{ChunkFetch, ChunkFetches};
 pub(crate) use listing::{KeyListing, MissingListing};
 pub(crate) use micros::FirstMicro;
 pub(crate) use values::ValueFetches;
@@ -35,6 +35,7 @@ use annulus_base::types::{Database, NodeNumber};
 use annulus_model::causality::{Ballot, RecordView, Time};
 use foldhash::fast::RandomState;
 use smallvec::SmallVec;
+use tokio_util::sync::CancellationToken;
 
 use crate::planted::Bug;
 use crate::replica::apply::{Applied, Workspace, needs_chunks, operand_bytes};
@@ -202,6 +203,8 @@ pub(crate) struct Overlay {
     pub(crate) attempt: Attempt,
     /// Bytes read of each large collection.
     chunk_reads: BTreeMap<Vec<u8>, usize>,
+    /// The chunks that transactions have set out to fetch, each with a token for the end of that.
+    requested_chunks: BTreeMap<Vec<u8>, CancellationToken>,
     listings: Vec<KeyListing>,
     counts: BTreeMap<Database, u64>,
     /// The keys that finished transactions have only read.
@@ -242,6 +245,7 @@ impl Overlay {
             speculative,
             attempt,
             chunk_reads,
+            requested_chunks: BTreeMap::new(),
             listings,
             counts,
             used,

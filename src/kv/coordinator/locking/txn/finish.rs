@@ -210,7 +210,7 @@ impl Coordinator {
             return Ok(());
         }
         let Some(values) = values else { return Ok(()) };
-        txn.fetched_chunks += chunks.iter().map(|fetch| fetch.request.chunks.len()).sum::<usize>();
+        txn.fetched_chunks += chunks.own.iter().map(|fetch| fetch.request.chunks.len()).sum::<usize>();
         if txn.fetched_chunks > Threshold::ShortTxnChunks.get() {
             txn.leave_ordinary_log(self, cluster)?;
         }
