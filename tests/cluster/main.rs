@@ -78,6 +78,7 @@
 //! | a write stall counts as progress while flushes advance | `no_command_times_out_in_a_stall_that_makes_progress` |
 //! | time in a moving queue does not count towards a transaction's timeout | `transactions_that_queue_for_longer_than_the_timeout_all_run_once`, `transaction_whose_locks_were_refused_waits_in_a_long_queue` |
 //! | transactions that miss the same chunk share its fetch | `transactions_that_pop_one_remote_queue_share_their_fetches` |
+//! | transactions that would repeat each other's fetches take turns | `crowd_that_pops_a_remote_sorted_set_runs_a_few_times_each`, `scripts_of_a_batch_share_a_listing` |
 //! | the end of a slow query counts as progress | `write_has_a_timeout_of_its_own_after_a_slow_query` |
 //! | transactions do not starve other commands on their keys | `commands_get_their_turn_on_keys_that_transactions_keep_locking` |
 //! | an undecided batch is decided while the next executor runs a long one | `deposed_executor_learns_the_outcome_during_a_long_batch_of_its_successor` |

@@ -28,6 +28,7 @@ use crate::coordinator::leader::handover::{LeaderHandover, OrderAge};
 use crate::coordinator::locking::Executors;
 use crate::coordinator::quarantine::{Quarantine, SharedQuarantine};
 use crate::coordinator::replicated::TxnLogStates;
+use crate::coordinator::scan::ScanPermits;
 use crate::hints::HintStore;
 use crate::peer::{CallContext, CallError, Responsiveness};
 use crate::repair::RepairTransport;
@@ -219,6 +220,7 @@ pub struct Cluster {
     executors: Executors,
     transfers: Transfers,
     catch_ups: CatchUps,
+    scan_permits: ScanPermits,
     members: Arc<dyn Members>,
     hints: Arc<dyn HintSink>,
     timeout_ms: AtomicU64,
@@ -261,6 +263,7 @@ impl Cluster {
             txn_logs,
             transfers: Transfers::default(),
             catch_ups: CatchUps::default(),
+            scan_permits: ScanPermits::default(),
             members,
             hints,
             timeout_ms: AtomicU64::new(options.timeout.as_millis() as u64),
@@ -307,6 +310,10 @@ impl Cluster {
 
     pub(super) fn transfers(&self) -> &Transfers {
         &self.transfers
+    }
+
+    pub(super) fn scan_permits(&self) -> &ScanPermits {
+        &self.scan_permits
     }
 
     pub(super) fn catch_ups(&self) -> &CatchUps {

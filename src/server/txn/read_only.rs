@@ -235,24 +235,17 @@ impl ReadOnlyTxn<'_> {
 struct Savepoint {
     output: OutputMark,
     operations: usize,
-    arena_bytes: usize,
     settings: SessionSettings,
 }
 
 impl Savepoint {
     fn new(exec: &ExecContext<'_>) -> Savepoint {
-        Savepoint {
-            output: OutputMark::new(exec),
-            operations: exec.batch.len(),
-            arena_bytes: exec.batch.arena_bytes(),
-            settings: exec.session.settings(),
-        }
+        Savepoint { output: OutputMark::new(exec), operations: exec.batch.len(), settings: exec.session.settings() }
     }
 
     fn roll_back(&self, exec: &mut ExecContext<'_>) {
         self.output.roll_back(exec);
         exec.batch.discard_from(self.operations);
-        exec.batch.truncate_arena(self.arena_bytes);
         exec.session.restore(self.settings);
     }
 }

@@ -238,9 +238,10 @@ impl<'a> Txn<'a> {
     }
 }
 
-/// The end of the replies, messages, denials and trace before an attempt.
+/// The end of the replies, values, messages, denials and trace before an attempt.
 pub(super) struct OutputMark {
     pub(super) output_bytes: usize,
+    arena_bytes: usize,
     deferred_bytes: usize,
     denials: usize,
     trace_bytes: usize,
@@ -250,6 +251,7 @@ impl OutputMark {
     pub(super) fn new(exec: &ExecContext<'_>) -> OutputMark {
         OutputMark {
             output_bytes: exec.output.len(),
+            arena_bytes: exec.batch.arena_bytes(),
             deferred_bytes: exec.batch.deferred_bytes(),
             denials: exec.session.script_denials.len(),
             trace_bytes: exec.session.script_trace.as_ref().map_or(0, |trace| trace.as_bytes().len()),
@@ -258,6 +260,8 @@ impl OutputMark {
 
     pub(super) fn roll_back(&self, exec: &mut ExecContext<'_>) {
         exec.output.truncate(self.output_bytes);
+        // Nothing accounts for its values while the transaction waits for memory.
+        exec.batch.truncate_arena(self.arena_bytes);
         exec.batch.truncate_deferred(self.deferred_bytes);
         exec.session.script_denials.truncate(self.denials);
         exec.session.script_trace.iter_mut().for_each(|trace| trace.truncate(self.trace_bytes));

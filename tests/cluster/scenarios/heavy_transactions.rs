@@ -1,5 +1,6 @@
 //! Tests that heavy transactions finish without starting again at each obstacle, and hold up only those that need their keys.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use annulus_env::sim::Cached;
@@ -107,6 +108,39 @@ fn transactions_that_pop_one_remote_queue_share_their_fetches() {
     let sent = cluster.world.network.sent_bytes() - before;
     assert_eq!(cluster.ask(executor, &format!("LLEN {queue}")), format!(":{CLIENTS}\r\n"));
     assert!(sent < 10 * CLIENTS * JOB_BYTES, "{sent} bytes");
+}
+
+/// Each pop needs the bucket of its member, which no read-ahead can guess.
+#[test]
+fn crowd_that_pops_a_remote_sorted_set_runs_a_few_times_each() {
+    const CLIENTS: usize = 150;
+    let (mut cluster, executor) = found(5, &[]);
+    let set = find_key(&mut cluster, |list| !list.contains(&executor));
+    let add = "redis.call('zadd', KEYS[1], i, string.rep('x', 1000) .. i)";
+    assert_eq!(cluster.ask(executor, &repeat(10 * CLIENTS, add, &[&set])), ":1\r\n");
+    let before = statistic(&mut cluster, executor, "coordinated_txn_reruns");
+    let pop = format!("EVAL \"return 0 + redis.call('zpopmin', KEYS[1])[2]\" 2 {set} other");
+    let pending = Vec::from_iter((0..CLIENTS).map(|_| cluster.send(executor, &pop)));
+    let scores = BTreeSet::from_iter(pending.iter().map(|pending| cluster.await_reply(pending).unwrap()));
+    assert_eq!(scores, BTreeSet::from_iter((1..=CLIENTS).map(|score| format!(":{score}\r\n"))));
+    let reruns = statistic(&mut cluster, executor, "coordinated_txn_reruns") - before;
+    assert!(reruns < 12 * CLIENTS, "{reruns}");
+}
+
+#[test]
+fn scripts_of_a_batch_share_a_listing() {
+    let (mut cluster, executor) = found(3, &[]);
+    assert_eq!(cluster.ask(executor, &repeat(500, "redis.call('set', string.rep('k', 200) .. i, 1)", &[])), ":1\r\n");
+    let sent = [1, 30].map(|clients| {
+        cluster.world.advance(SECOND);
+        let before = cluster.world.network.sent_bytes();
+        let keys = "EVAL \"return #redis.call('keys', 'k*')\" 0";
+        for pending in Vec::from_iter((0..clients).map(|_| cluster.send(executor, keys))) {
+            assert_eq!(cluster.await_reply(&pending).unwrap(), ":500\r\n");
+        }
+        cluster.world.network.sent_bytes() - before
+    });
+    assert!(sent[1] < 8 * sent[0], "{sent:?}");
 }
 
 #[test]

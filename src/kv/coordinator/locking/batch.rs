@@ -21,14 +21,15 @@ use tokio::time::Instant;
 use crate::coordinator::TxnMessages;
 use crate::coordinator::cluster::ClusterStats;
 use crate::coordinator::large_copy::pause_after_keys;
-use crate::coordinator::leader::OwnedKey;
 use crate::coordinator::locking::completions::{AttemptId, Completion};
 use crate::coordinator::locking::delivery::LoggedRecord;
 use crate::coordinator::locking::executor::{BatchStage, Executor, ExecutorTask, RESEND_PAUSE, is_away};
+use crate::coordinator::locking::lagging::LaggingKey;
 use crate::coordinator::locking::locker::{BatchKeys, StringNeed};
 use crate::coordinator::locking::log::Section;
 use crate::coordinator::locking::message::Blob;
 use crate::coordinator::locking::turn::CHUNKS_IN_FLIGHT;
+use crate::coordinator::locking::txn::{FetchPermit, FetchQueue};
 use crate::planted::Bug;
 use crate::replica::{BatchWrites, DatabaseSet, Failure, Moment, Overlay, Replica, Sequence};
 use crate::thresholds::Threshold;
@@ -48,7 +49,7 @@ pub(super) enum Refusal {
     /// Another log has locked a key.
     Conflict,
     /// Too few replicas have the current versions of these large collections.
-    Lagging(Vec<OwnedKey>),
+    Lagging(Vec<Arc<LaggingKey>>),
     /// Reading a key would have delayed the batch.
     Deferred,
     TooLarge,
@@ -125,6 +126,7 @@ pub(super) struct OpenBatch {
     pub(super) overlay: Arc<tokio::sync::Mutex<Overlay>>,
     /// One for each chunk that may be requested from a replica now.
     pub(super) chunk_permits: Semaphore,
+    pub(super) fetch_queue: FetchQueue,
     /// The number of turns that have to be repeated.
     pub(super) turns: AtomicU64,
     /// The number of turns whose scripts have used up their time.
@@ -164,12 +166,13 @@ impl Drop for Ticket {
 pub(super) struct Admission {
     pub(super) ticket: Ticket,
     place: Option<BoxFuture<'static, OwnedMutexGuard<Overlay>>>,
+    pub(super) fetch_permit: Option<FetchPermit>,
 }
 
 impl Admission {
     /// Its turn comes whenever its task asks for it.
     pub(super) fn unordered(ticket: Ticket) -> Admission {
-        Admission { ticket, place: None }
+        Admission { ticket, place: None, fetch_permit: None }
     }
 
     /// Its turn comes after those of the earlier admissions of this kind, on whichever reactors they wait.
@@ -179,7 +182,12 @@ impl Admission {
         if let Some(overlay) = (&mut place).now_or_never() {
             place = std::future::ready(overlay).boxed();
         }
-        Admission { ticket, place: Some(place) }
+        Admission { ticket, place: Some(place), fetch_permit: None }
+    }
+
+    /// Like [`Admission::unordered`], for the next attempt in the same round.
+    pub(super) fn again(ticket: Ticket, fetch_permit: Option<FetchPermit>) -> Admission {
+        Admission { ticket, place: None, fetch_permit }
     }
 
     pub(super) async fn lock_overlay(&mut self) -> OwnedMutexGuard<Overlay> {
@@ -209,6 +217,7 @@ impl ExecutorTask {
             sequence,
             overlay: Arc::new(overlay.into()),
             chunk_permits: Semaphore::new(CHUNKS_IN_FLIGHT),
+            fetch_queue: FetchQueue::default(),
             turns: 0.into(),
             slow_turns: 0.into(),
             retries: Mutex::default(),

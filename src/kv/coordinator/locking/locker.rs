@@ -20,6 +20,7 @@ use crate::coordinator::leader::owned_key;
 use crate::coordinator::locking::batch::{Refusal, TurnRequest};
 use crate::coordinator::locking::delivery::Nodes;
 use crate::coordinator::locking::executor::{Answer, ExecutorTask, is_away};
+use crate::coordinator::locking::lagging::LaggingKey;
 use crate::coordinator::locking::message::{Blob, KeyRequest, KeyResponse, NodeKeys, ReadLimits};
 use crate::coordinator::locking::quorum::{NotLocked, Vote, count_votes};
 use crate::coordinator::locking::time::BatchTime;
@@ -332,7 +333,7 @@ impl BatchKeys {
                 Err(NotLocked::TooLarge) => Refusal::TooLarge,
                 Err(NotLocked::Failed(failure)) => Refusal::Failed(failure),
                 Err(NotLocked::Lagging) if round >= LAGGING_AFTER || is_last => {
-                    Refusal::Lagging(owned_key(&cell.0).into_iter().collect())
+                    Refusal::Lagging(owned_key(&cell.0).map(LaggingKey::new).into_iter().collect())
                 }
                 Err(_) if is_last => Refusal::Later,
                 result @ Err(_) => {

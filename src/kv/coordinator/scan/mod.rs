@@ -16,11 +16,14 @@
 
 mod count;
 mod merge;
+mod permits;
 mod round;
 mod serve;
 #[cfg(test)]
 mod tests;
 mod window;
+
+pub(super) use permits::ScanPermits;
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -264,12 +267,17 @@ impl<'a> ClusterScan<'a> {
     /// Scans one part from the start of the range, with at least one key if there is any.
     async fn scan_part(&mut self, range: Range<u64>, examine: usize) -> Result<PartProgress, Failure> {
         let Some(from) = slot_at(range.start) else { return Ok(PartProgress { next: range.end, examined: 0 }) };
+        // The other members have about as many keys. A transaction holds up its database, and lists once at a time.
+        let keys = examine.min(self.coordinator.replica.count(self.database) as usize);
+        let permit =
+            if self.unverified.is_none() { Some(self.cluster.scan_permits().acquire(keys).await) } else { None };
         self.round.restart_timer();
         let union = loop {
             if let Some(union) = self.query_window((range.clone(), from), examine).await? {
                 break union;
             }
         };
+        drop(permit);
         self.keys.append(&union.agreed)?;
         match &mut self.unverified {
             Some(unverified) => unverified.append(&union.disputed).and(self.keys.append(&union.disputed))?,

@@ -16,7 +16,8 @@ use crate::coordinator::locking::completions::Completion;
 use crate::coordinator::locking::long::LogRole;
 use crate::coordinator::locking::message::Blob;
 use crate::coordinator::locking::outcome::timed_out;
-use crate::coordinator::locking::txn::{LockError, LockingTxn, Position, TurnResult};
+use crate::coordinator::locking::txn::fetch_queue::MAX_SHARED_FETCHES;
+use crate::coordinator::locking::txn::{FetchPermit, LockError, LockingTxn, Position, TurnResult};
 use crate::coordinator::locking::values::FetchedValues;
 use crate::coordinator::replicated::is_at_most_a_majority;
 use crate::coordinator::{Batch, Cluster, Coordinator, TxnMessages};
@@ -40,6 +41,11 @@ impl LockingTxn {
             return Err(Failure::NotFirst.into());
         }
         Ok(TurnResult::Retry)
+    }
+
+    fn needs_fetch_permit(&self, attempt: &Attempt) -> bool {
+        attempt.missing_listing.is_some()
+            || self.shared_fetches >= MAX_SHARED_FETCHES && !attempt.missing_chunks.is_empty()
     }
 
     /// The engine keys of `attempt` that have to reach more than a majority.
@@ -146,9 +152,11 @@ impl Coordinator {
         batch: &Batch,
     ) -> Result<TurnResult, LockError> {
         let cluster = self.cluster().ok_or(Failure::Stopping)?;
-        if !matches!(std::mem::replace(&mut txn.position, Position::Outside), Position::Admitted(_)) {
+        let Position::Admitted(mut admission) = std::mem::replace(&mut txn.position, Position::Outside) else {
             return Ok(TurnResult::Retry);
-        }
+        };
+        let permit = admission.fetch_permit.take();
+        drop(admission);
         txn.deadline = Instant::now() + cluster.options().timeout;
         let is_valid = !overlay.attempt.is_speculative && !overlay.attempt.has_missing_data();
         let has_guessed = overlay.attempt.is_speculative || !overlay.attempt.missing_values.is_empty();
@@ -169,7 +177,7 @@ impl Coordinator {
                 self.fill_receipt(batch, (&overlay, &attempt), txn.level);
                 let open = Arc::clone(&ticket.0);
                 let unconfirmed = txn.unconfirmed(&attempt);
-                drop((overlay, ticket, attempt));
+                drop((overlay, ticket, attempt, permit));
                 return self.await_commit(cluster, &open, txn, &unconfirmed).await;
             }
         } else if is_valid {
@@ -178,13 +186,13 @@ impl Coordinator {
             // A watched key may expire only at the attempt's time, which can lie ahead.
             let now_ms = self.replica.clock().txn_time().own_ms().max(overlay.time.chosen_ms());
             let early_ms = overlay.time.own_ms().saturating_sub(now_ms);
-            drop(overlay);
+            drop((overlay, permit));
             if early_ms > 0 {
                 sleep(Duration::from_millis(early_ms)).await;
             }
             return Ok(TurnResult::RolledBack);
         }
-        self.prepare_rerun(cluster, txn, overlay, ticket).await.map(|()| TurnResult::Retry)
+        self.prepare_rerun(cluster, txn, overlay, ticket, permit).await.map(|()| TurnResult::Retry)
     }
 
     /// Ends an attempt that has lacked keys or data, and obtains them.
@@ -194,11 +202,27 @@ impl Coordinator {
         txn: &mut LockingTxn,
         mut overlay: OwnedMutexGuard<Overlay>,
         ticket: Ticket,
+        mut permit: Option<FetchPermit>,
     ) -> Result<(), LockError> {
         ClusterStats::add(&cluster.stats().txn_reruns, 1);
         let last_turn = Some(ticket.0.turns.fetch_add(1, Ordering::Relaxed));
         let mut attempt = overlay.abandon();
+        if permit.is_none() && txn.needs_fetch_permit(&attempt) {
+            permit = ticket.0.fetch_queue.try_acquire(cluster);
+            if permit.is_none() && !attempt.is_speculative {
+                drop((overlay, attempt));
+                // What it has lacked may have arrived by then.
+                if let permit @ Some(_) = ticket.0.fetch_queue.acquire(cluster).await {
+                    txn.position = Position::Admitted(Admission::again(ticket, permit));
+                }
+                txn.deadline = Instant::now() + cluster.options().timeout;
+                return Ok(());
+            }
+            // A speculative attempt gets its listing in the next round.
+            attempt.missing_listing.take_if(|_| permit.is_none());
+        }
         let chunks = overlay.plan_fetches(std::mem::take(&mut attempt.missing_chunks), &mut txn.fetches);
+        txn.shared_fetches += usize::from(!chunks.awaited.is_empty());
         let values = txn.plan_value_fetches(&mut overlay, &attempt.missing_values)?;
         drop(overlay);
         txn.has_replaced_keys = !txn.used.iter().all(|cell| attempt.cells.contains_key(cell));
@@ -226,7 +250,7 @@ impl Coordinator {
                 Some(_) => txn.position = Position::Outside,
             }
         } else if is_current {
-            txn.position = Position::Admitted(Admission::unordered(ticket));
+            txn.position = Position::Admitted(Admission::again(ticket, permit));
         }
         Ok(())
     }

@@ -3,8 +3,11 @@
 //!
 //! Invariant: a transaction that has not finished a turn has no effect, so it may give up or be retried at any time.
 
+mod fetch_queue;
 mod finish;
 mod queue;
+
+pub(super) use fetch_queue::{FetchPermit, FetchQueue};
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -91,6 +94,8 @@ pub struct LockingTxn {
     /// How often it has fetched chunks of each collection, and how many in all.
     fetches: BTreeMap<Vec<u8>, u32>,
     fetched_chunks: usize,
+    /// How often it has waited for chunks that others were fetching.
+    shared_fetches: usize,
     /// How often it has fetched omitted strings, and their bytes.
     value_fetches: u32,
     fetched_bytes: usize,
@@ -152,6 +157,7 @@ impl LockingTxn {
             first_conflict: None,
             fetches: BTreeMap::new(),
             fetched_chunks: 0,
+            shared_fetches: 0,
             value_fetches: 0,
             fetched_bytes: 0,
             whole_cells: BTreeSet::new(),

@@ -173,9 +173,7 @@ impl Coordinator {
             Refusal::Failed(Failure::TimedOut(_) | Failure::Deposed | Failure::Moved) | Refusal::Later => LOCK_TIMEOUT,
             Refusal::Failed(failure) => return Err(failure.into()),
             Refusal::Lagging(keys) => {
-                if let Ok(Err(failure)) = timeout_at(txn.deadline, self.repropose_urgently(cluster, keys)).await {
-                    tracing::debug!(%failure, "cannot reconcile keys that differ between replicas now");
-                }
+                timeout_at(txn.deadline, self.repair_lagging(cluster, &keys)).await.unwrap_or(());
                 IN_TRANSFER
             }
         };
