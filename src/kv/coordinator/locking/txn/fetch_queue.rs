@@ -25,18 +25,17 @@ pub(in crate::coordinator::locking) struct FetchQueue(Arc<Mutex<Option<Instant>>
 pub(in crate::coordinator::locking) type FetchPermit = OwnedMutexGuard<Option<Instant>>;
 
 impl FetchQueue {
-    /// Returns a permit if the queue is empty and has time left.
-    pub(super) fn try_acquire(&self, cluster: &Cluster) -> Option<FetchPermit> {
-        if_in_time(cluster, Arc::clone(&self.0).try_lock_owned().ok()?)
+    /// Returns a permit if the queue is empty. That has no time limit, or a transaction with several listings might never finish.
+    pub(super) fn try_acquire(&self) -> Option<FetchPermit> {
+        let mut permit = Arc::clone(&self.0).try_lock_owned().ok()?;
+        permit.get_or_insert_with(Instant::now);
+        Some(permit)
     }
 
     /// Waits for a permit. Returns `None` if the transaction has to leave the batch.
     pub(super) async fn acquire(&self, cluster: &Cluster) -> Option<FetchPermit> {
-        if_in_time(cluster, Arc::clone(&self.0).lock_owned().await)
+        let mut permit = Arc::clone(&self.0).lock_owned().await;
+        let elapsed = permit.get_or_insert_with(Instant::now).elapsed();
+        (elapsed < cluster.options().timeout / TIME_DIVISOR).then_some(permit)
     }
-}
-
-fn if_in_time(cluster: &Cluster, mut permit: FetchPermit) -> Option<FetchPermit> {
-    let elapsed = permit.get_or_insert_with(Instant::now).elapsed();
-    (elapsed < cluster.options().timeout / TIME_DIVISOR).then_some(permit)
 }

@@ -208,7 +208,7 @@ impl Coordinator {
         let last_turn = Some(ticket.0.turns.fetch_add(1, Ordering::Relaxed));
         let mut attempt = overlay.abandon();
         if permit.is_none() && txn.needs_fetch_permit(&attempt) {
-            permit = ticket.0.fetch_queue.try_acquire(cluster);
+            permit = ticket.0.fetch_queue.try_acquire();
             if permit.is_none() && !attempt.is_speculative {
                 drop((overlay, attempt));
                 // What it has lacked may have arrived by then.
