@@ -228,6 +228,33 @@ def crowd_hmget(job: Job) -> None:
     crowd(job, ["HMGET", "wide", *["field"] * 4], [value("wide", MB)] * 4)
 
 
+def crowd_multi(job: Job) -> None:
+    """400 clients GET the value of 4 MB in a MULTI that also writes."""
+    commands, wanted = multi([["GET", "large"], ["SET", "seen", 1]]), [value("large", 4 * MB), b"OK"]
+
+    def read(client: Client) -> Reply:
+        reply = client.exchange(request(commands), len(commands))[-1]
+        if not job.is_refused(reply, NO_MEMORY):
+            expect(reply, wanted)
+
+    together(job, [job.connect() for _ in range(job.size(400))], read)
+
+
+def crowd_hgetall(job: Job) -> None:
+    """400 clients HGETALL a hash of 1 MB."""
+    fields = {b"%d" % number: value(number, 100) for number in range(10_000)}
+    job.store([["HSET", "narrow", *itertools.chain.from_iterable(fields.items())]])
+    data, wanted = request([["HGETALL", "narrow"]]), [2 * len(fields)] * job.size(400)
+    replies = together(job, [job.connect() for _ in wanted], lambda client: client.exchange(data, 1)[0])
+    expect([len(reply) if isinstance(reply, list) else reply for reply in replies], wanted)
+
+
+def crowd_keys(job: Job) -> None:
+    """100 clients send KEYS to a database of 300,000 keys."""
+    replies = together(job, [job.connect() for _ in range(100)], lambda client: client.call("KEYS", "small:0"))
+    expect(replies, [[b"small:0"]] * 100)
+
+
 def crowd_set(job: Job) -> None:
     """150 clients each SET 4 MB."""
     body = value("upload", 4 * MB)
@@ -383,17 +410,20 @@ CASES = [
     Case(pages_expire, store_pages),
     Case(pages_unlink, store_pages),
     Case(script_scan, store_small_keys),
+    Case(crowd_keys, store_small_keys),
     Case(many_mget, store_small_keys),
     Case(many_mset, store_small_keys),
     Case(many_del, store_small_keys),
     Case(crowd_get, store_large_values),
     Case(crowd_mget, store_large_values),
     Case(crowd_hmget, store_large_values),
+    Case(crowd_multi, store_large_values),
     Case(repeated_field, store_large_values),
     Case(publish_small),
     Case(publish_large),
     Case(client_names),
     Case(lua_memory),
+    Case(crowd_hgetall),
     Case(crowd_set),
     Case(slow_uploads),
     Case(open_blocks),

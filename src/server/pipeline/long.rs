@@ -183,6 +183,8 @@ impl Connection {
                 }
             }
             is_partly_sent = true;
+            // The rest may take minutes, and needs only a page at a time.
+            work.batch.release_read_memory();
             if !matches!(timeout_at(deadline, self.deliver_part(work)).await, Ok(Ok(())))
                 || self.session.client.is_closing()
             {

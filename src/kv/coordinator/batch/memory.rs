@@ -4,7 +4,8 @@
 //! waits without its value, and runs again. So each reactor has at most one unreserved value at a time.
 //!
 //! In a cluster, a read round also reserves memory for the records that it collects. It leaves the operations that get none,
-//! updates too, to a later segment (`replicated/read_round`). A read of a large collection reserves an estimate before it begins.
+//! updates too, to a later segment (`replicated/read_round`). A read of a large collection reserves an estimate before it begins,
+//! and starts again with more if that was far too low.
 //!
 //! A transaction that gets no memory is rolled back as a whole, and reserves what it has needed before its next attempt.
 //!

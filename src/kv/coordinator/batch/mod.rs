@@ -185,6 +185,21 @@ impl Batch {
         was_enabled
     }
 
+    /// Has the next read of a large collection fail as a long one beyond this many bytes of chunks.
+    pub(in crate::coordinator) fn begin_limited_read(&mut self, bytes: usize) {
+        self.scratch.work_limit.reserved_limit = Some(bytes).filter(|_| self.uses_client_memory);
+    }
+
+    /// Returns whether that read has failed only because of this limit, and then forgets its failure.
+    pub(in crate::coordinator) fn end_limited_read(&mut self, is_long: bool) -> bool {
+        let limit = &mut self.scratch.work_limit;
+        let is_cause = limit.reserved_limit.take().is_some() && is_long;
+        if is_cause {
+            (limit.is_exceeded, limit.snapshot) = (false, None);
+        }
+        is_cause
+    }
+
     /// Whether an operation fails if it would take long.
     #[inline]
     #[must_use]

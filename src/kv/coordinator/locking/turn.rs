@@ -129,13 +129,13 @@ impl TxnView for TxnTurn {
 }
 
 impl Coordinator {
-    /// Adds chunks and listings to the overlay of `open`. Returns `false` if a collection cannot be read at the version
+    /// Adds chunks to the overlay of `open`. Returns `false` if a collection cannot be read at the version
     /// that the batch has locked.
     pub(super) async fn fetch_missing(
         &self,
         cluster: &Cluster,
         open: &OpenBatch,
-        (ChunkFetches { own, guard, awaited }, listing): (ChunkFetches, Option<MissingListing>),
+        ChunkFetches { own, guard, awaited }: ChunkFetches,
     ) -> Result<bool, Failure> {
         let fetches = own.into_iter().map(|fetch| self.fetch_chunks(cluster, open, fetch));
         let mut are_current = try_join_all(fetches).await?.into_iter().all(|is_current| is_current);
@@ -148,9 +148,6 @@ impl Coordinator {
             // If all repeated a failed fetch, one after the other, each would take a timeout.
             let overlay = open.overlay.lock().await;
             are_current = awaited.iter().all(|(chunk, _)| overlay.has_chunk(chunk));
-        }
-        if let Some(listing) = listing.filter(|_| are_current) {
-            Box::pin(self.fetch_listing(cluster, open, listing)).await?;
         }
         Ok(are_current)
     }
@@ -198,7 +195,13 @@ impl Coordinator {
         Ok(chunks.map(|chunks| chunks.iter().map(|chunk| chunk[..].into()).collect()))
     }
 
-    async fn fetch_listing(&self, cluster: &Cluster, open: &OpenBatch, missing: MissingListing) -> Result<(), Failure> {
+    /// Adds a listing or a count to the overlay of `open`.
+    pub(super) async fn fetch_listing(
+        &self,
+        cluster: &Cluster,
+        open: &OpenBatch,
+        missing: MissingListing,
+    ) -> Result<(), Failure> {
         match missing {
             MissingListing::Count(database) => {
                 let count = self.count_cluster_keys(cluster, database).await?;

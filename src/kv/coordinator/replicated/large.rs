@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_base::types::NodeNumber;
+use annulus_env::yield_to_ready;
 use annulus_model::causality::{Dot, RecordView};
 use annulus_model::quorum::LiveDot;
 use annulus_storage::Fetched;
@@ -28,6 +29,7 @@ use crate::coordinator::replicated::quorum_read::CellRead;
 use crate::coordinator::replicated::segment::{BatchSegment, LocalOp, OpPlan};
 use crate::coordinator::replicated::{CurrentOp, SegmentRun};
 use crate::replica::{Action, Applied, Failure, Outcome, ReadResult, Replica, Repropose, Retry, has_delta};
+use crate::thresholds::Threshold;
 
 const IN_TRANSFER: &str =
     "the collection is being copied to a replica that has missed changes; the command was not executed";
@@ -42,6 +44,10 @@ const THROTTLE_PAUSE: Duration = Duration::from_millis(2);
 
 /// How often the progress of a list scan is checked.
 const SCAN_POLL: Duration = Duration::from_millis(50);
+
+/// A read may go through this many times the bytes that it has reserved, or that need no reservation. If that is too few, it
+/// reserves as much, so the reservations also bound the time for which a crowd of reads occupies the reactors.
+const READ_LIMIT_FACTOR: usize = 4;
 
 /// Which replica an update has to wait for.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -238,6 +244,7 @@ impl<'a> SegmentRun<'a> {
             return tentative.outcome;
         }
         let cell = Replica::cell(turn.operation.database, self.batch.operand(turn.operation.key, self.input));
+        let mut least_bytes = 0;
         while !self.is_past_deadline() {
             let (mut own, mut expected_bytes) = (None, 0);
             let operand = self.batch.operand(turn.operation.action.params().operand, self.input);
@@ -250,7 +257,13 @@ impl<'a> SegmentRun<'a> {
                 self.fetch_cold_from(turn.index).await?;
                 continue;
             }
-            self.reserve_elements(expected_bytes)?;
+            let reserved_bytes = self.batch.reserved_value_bytes();
+            self.reserve_elements(expected_bytes.max(least_bytes))?;
+            if self.batch.reserved_value_bytes() > reserved_bytes {
+                // The other reads that are ready find this reservation, and wait outside their timeouts if there is no room.
+                yield_to_ready().await;
+                continue;
+            }
             let (dot, kept) = (own.map(|own| own.dot), self.batch.arena_bytes());
             let is_held = dot == held.map(|held| held.dot);
             if !is_held && !descends_from(own, held) {
@@ -258,28 +271,24 @@ impl<'a> SegmentRun<'a> {
                     self.batch.is_routed && self.cluster.yields(self.cluster.view().placement(turn.local.partition));
                 return Err(if is_yielded { Failure::NotFirst } else { Failure::Moved });
             }
+            let limit = READ_LIMIT_FACTOR * reserved_bytes.max(Threshold::FreeReadBytes.get());
+            self.batch.begin_limited_read(limit);
             let applied = replica.apply_at_version(&turn.operation, (&cell, dot), self.batch.workspace(self.input));
+            let is_long = matches!(&applied, Some(Applied::Failed { failure, .. }) if failure.is_long());
+            if self.batch.end_limited_read(is_long) {
+                least_bytes = limit;
+                continue;
+            }
             let now_ms = replica.clock().expiry_time(self.batch.now()).own_ms();
             match applied.filter(|_| reads_siblings || !own.is_some_and(|own| own.is_expired(now_ms))) {
                 Some(Applied::Done { outcome, position }) => {
                     self.batch.raise_position(position);
-                    self.tentative_read = own.filter(|_| !is_held).map(|version| TentativeRead {
-                        index: turn.index,
-                        version,
-                        outcome: Ok(outcome),
-                    });
-                    return if is_held { Ok(outcome) } else { Err(Failure::Moved) };
+                    return self.answer_if_held(turn.index, Ok(outcome), own, is_held);
                 }
                 Some(Applied::Failed { failure, position }) => {
                     self.batch.raise_position(position);
                     // A long read has left a snapshot of this version.
-                    let version = own.filter(|_| !is_held && failure.is_long());
-                    self.tentative_read = version.map(|version| TentativeRead {
-                        index: turn.index,
-                        version,
-                        outcome: Err(failure.clone()),
-                    });
-                    return Err(if is_held { failure } else { Failure::Moved });
+                    return self.answer_if_held(turn.index, Err(failure), own.filter(|_| is_long), is_held);
                 }
                 Some(Applied::Cold | Applied::Busy) => self.fetch_cold_from(turn.index).await?,
                 // Another reactor has written meanwhile, or the key has expired since the read round.
@@ -290,6 +299,21 @@ impl<'a> SegmentRun<'a> {
             }
         }
         Err(self.deadline_error())
+    }
+
+    /// Returns `outcome` if a majority stores the version that was read. Otherwise keeps it until the replicas are read again.
+    fn answer_if_held(
+        &mut self,
+        index: usize,
+        outcome: Result<Outcome, Failure>,
+        version: Option<LiveDot>,
+        is_held: bool,
+    ) -> Result<Outcome, Failure> {
+        if is_held {
+            return outcome;
+        }
+        self.tentative_read = version.map(|version| TentativeRead { index, version, outcome });
+        Err(Failure::Moved)
     }
 }
 

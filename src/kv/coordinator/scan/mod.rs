@@ -35,6 +35,7 @@ use tokio::time::Instant;
 
 use crate::coordinator::locking::HolderQuery;
 use crate::coordinator::scan::merge::{KeyList, MergedPage, merge_pages};
+use crate::coordinator::scan::permits::SHORT_PART_KEYS;
 use crate::coordinator::scan::round::{MemberPage, ScanRound};
 use crate::coordinator::scan::window::{ScanWindow, next_window};
 use crate::coordinator::{Batch, Cluster, ClusterView, ConsistencyLevels, Coordinator, GlobalRequest};
@@ -248,7 +249,10 @@ impl<'a> ClusterScan<'a> {
         let (mut examined, mut parts) = (0, 0);
         while !range.is_empty() && examined < wanted && parts < most_parts {
             parts += 1;
-            let part = self.scan_part(range.clone(), PART_KEYS.min(wanted - examined)).await?;
+            // Listing a small database needs no permit for a long part.
+            let may_be_small = wanted == usize::MAX && examined < SHORT_PART_KEYS && self.unverified.is_none();
+            let examine = if may_be_small { SHORT_PART_KEYS } else { PART_KEYS.min(wanted - examined) };
+            let part = self.scan_part(range.clone(), examine).await?;
             range.start = part.next;
             examined += part.examined;
             match limit {
@@ -267,10 +271,9 @@ impl<'a> ClusterScan<'a> {
     /// Scans one part from the start of the range, with at least one key if there is any.
     async fn scan_part(&mut self, range: Range<u64>, examine: usize) -> Result<PartProgress, Failure> {
         let Some(from) = slot_at(range.start) else { return Ok(PartProgress { next: range.end, examined: 0 }) };
-        // The other members have about as many keys. A transaction holds up its database, and lists once at a time.
-        let keys = examine.min(self.coordinator.replica.count(self.database) as usize);
+        // A transaction holds up its database, and its batch runs one listing at a time.
         let permit =
-            if self.unverified.is_none() { Some(self.cluster.scan_permits().acquire(keys).await) } else { None };
+            if self.unverified.is_none() { Some(self.cluster.scan_permits().acquire(examine).await) } else { None };
         self.round.restart_timer();
         let union = loop {
             if let Some(union) = self.query_window((range.clone(), from), examine).await? {

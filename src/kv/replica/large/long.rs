@@ -41,6 +41,8 @@ pub(crate) struct WorkLimit {
     pub(crate) snapshot: Option<Box<CollectionSnapshot>>,
     /// The bytes that a transaction's operations have copied or scanned, if those are limited.
     pub(crate) total_bytes: Option<usize>,
+    /// A lower limit for the next read, which follows from its reservation. It is cleared if the read's own limit is no higher.
+    pub(crate) reserved_limit: Option<usize>,
 }
 
 impl WorkLimit {
@@ -88,6 +90,7 @@ impl WorkLimit {
         current: Option<&OwnedValue>,
         room: usize,
     ) -> Result<usize, Failure> {
+        let reserved_limit = self.reserved_limit.take();
         // A chunked string is limited like a whole one: by its maximum size, and by the transaction's total.
         if let Some(OwnedValue { kind: kind @ ValueKind::ChunkedString, value, .. }) = current
             && !matches!(action, Action::Store { .. })
@@ -106,7 +109,9 @@ impl WorkLimit {
         let Some(OwnedValue { kind, value, .. }) = current else { return Ok(room) };
         let average = element_bytes(*kind, value) / large_count(*kind, value).unwrap_or(1).max(1);
         let budget = average.saturating_mul(READ_ELEMENTS).max(MIN_READ_BYTES).min(Threshold::ShortReadBytes.get());
-        Ok(budget.max(average.saturating_mul(MIN_READ_ELEMENTS)).min(room))
+        let budget = budget.max(average.saturating_mul(MIN_READ_ELEMENTS)).min(room);
+        self.reserved_limit = reserved_limit.filter(|limit| *limit < budget);
+        Ok(self.reserved_limit.unwrap_or(budget))
     }
 
     /// Returns the `result` of `action`, unless it changes too many chunks.
@@ -139,7 +144,12 @@ impl Action {
             Reach::Page => elements(second),
             Reach::Random => elements(first.saturating_abs()),
             Reach::Range { .. } => elements(third),
-            Reach::IndexRange => elements(second.saturating_sub(first)).saturating_add(1),
+            Reach::IndexRange => {
+                let position = |index: i64| if index < 0 { index.saturating_add(count as i64).max(0) } else { index };
+                usize::try_from(position(second) - position(first)).map_or(0, |distance| distance.saturating_add(1))
+            }
+            Reach::Members if version.kind == ValueKind::List => 0,
+            Reach::All | Reach::Members => count,
             _ => ASSUMED_ELEMENTS,
         };
         (average * wanted.min(count)).min(Threshold::ShortReadBytes.get().max(MIN_READ_ELEMENTS * average))

@@ -16,7 +16,6 @@ use crate::coordinator::locking::completions::Completion;
 use crate::coordinator::locking::long::LogRole;
 use crate::coordinator::locking::message::Blob;
 use crate::coordinator::locking::outcome::timed_out;
-use crate::coordinator::locking::txn::fetch_queue::MAX_SHARED_FETCHES;
 use crate::coordinator::locking::txn::{FetchPermit, LockError, LockingTxn, Position, TurnResult};
 use crate::coordinator::locking::values::FetchedValues;
 use crate::coordinator::replicated::is_at_most_a_majority;
@@ -41,11 +40,6 @@ impl LockingTxn {
             return Err(Failure::NotFirst.into());
         }
         Ok(TurnResult::Retry)
-    }
-
-    fn needs_fetch_permit(&self, attempt: &Attempt) -> bool {
-        attempt.missing_listing.is_some()
-            || self.shared_fetches >= MAX_SHARED_FETCHES && !attempt.missing_chunks.is_empty()
     }
 
     /// The engine keys of `attempt` that have to reach more than a majority.
@@ -207,19 +201,16 @@ impl Coordinator {
         ClusterStats::add(&cluster.stats().txn_reruns, 1);
         let last_turn = Some(ticket.0.turns.fetch_add(1, Ordering::Relaxed));
         let mut attempt = overlay.abandon();
-        if permit.is_none() && txn.needs_fetch_permit(&attempt) {
-            permit = ticket.0.fetch_queue.try_acquire();
-            if permit.is_none() && !attempt.is_speculative {
+        if permit.is_none() && !attempt.is_speculative && txn.needs_fetch_permit(&attempt) {
+            permit = txn.try_fetch_permit(&ticket.0);
+            if permit.is_none() {
                 drop((overlay, attempt));
                 // What it has lacked may have arrived by then.
-                if let permit @ Some(_) = ticket.0.fetch_queue.acquire(cluster).await {
+                if let permit @ Some(_) = txn.await_fetch_permit(cluster, &ticket.0).await {
                     txn.position = Position::Admitted(Admission::again(ticket, permit));
                 }
-                txn.deadline = Instant::now() + cluster.options().timeout;
                 return Ok(());
             }
-            // A speculative attempt gets its listing in the next round.
-            attempt.missing_listing.take_if(|_| permit.is_none());
         }
         let chunks = overlay.plan_fetches(std::mem::take(&mut attempt.missing_chunks), &mut txn.fetches);
         txn.shared_fetches += usize::from(!chunks.awaited.is_empty());
@@ -241,15 +232,26 @@ impl Coordinator {
         let FetchedValues { replaced, is_unanswered } = Box::pin(self.fetch_values(cluster, &ticket.0, values)).await?;
         let has_values = replaced.is_empty() && !is_unanswered;
         txn.whole_cells.extend(replaced);
-        let is_current =
-            has_values && self.fetch_missing(cluster, &ticket.0, (chunks, attempt.missing_listing)).await?;
-        if is_current && attempt.is_speculative {
+        if !has_values || !self.fetch_missing(cluster, &ticket.0, chunks).await? {
+            return Ok(());
+        }
+        if let Some(listing) = attempt.missing_listing {
+            // Not before its chunks have arrived, for which the holder of the permit may be waiting.
+            if permit.is_none() {
+                permit = txn.await_fetch_permit(cluster, &ticket.0).await;
+            }
+            if permit.is_none() {
+                return Ok(());
+            }
+            Box::pin(self.fetch_listing(cluster, &ticket.0, listing)).await?;
+        }
+        if attempt.is_speculative {
             let request = txn.request(&self.replica, cluster)?;
             match txn.reserve(self, cluster, &request) {
                 None => ticket.0.retries.lock().push(TurnRequest { last_turn, ..request }),
                 Some(_) => txn.position = Position::Outside,
             }
-        } else if is_current {
+        } else {
             txn.position = Position::Admitted(Admission::again(ticket, permit));
         }
         Ok(())

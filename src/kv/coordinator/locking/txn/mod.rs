@@ -96,6 +96,8 @@ pub struct LockingTxn {
     fetched_chunks: usize,
     /// How often it has waited for chunks that others were fetching.
     shared_fetches: usize,
+    /// The last batch in which it has had a [`FetchPermit`].
+    permitted_in: Option<Sequence>,
     /// How often it has fetched omitted strings, and their bytes.
     value_fetches: u32,
     fetched_bytes: usize,
@@ -158,6 +160,7 @@ impl LockingTxn {
             fetches: BTreeMap::new(),
             fetched_chunks: 0,
             shared_fetches: 0,
+            permitted_in: None,
             value_fetches: 0,
             fetched_bytes: 0,
             whole_cells: BTreeSet::new(),
@@ -186,7 +189,7 @@ impl LockingTxn {
 
     /// Moves it to another log.
     pub fn move_to(&mut self, log: PartitionId) {
-        (self.log, self.position, self.reservation) = (log, Position::Outside, None);
+        (self.log, self.position, self.reservation, self.permitted_in) = (log, Position::Outside, None, None);
     }
 
     /// The log that it is on.
