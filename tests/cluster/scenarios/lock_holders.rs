@@ -104,9 +104,9 @@ fn commands_get_their_turn_on_keys_that_transactions_keep_locking() {
             cluster.world.machine(node_name(node)).cpu().set_script_time(400 * MS);
         }
         let script = format!("EVAL {LONG_SCRIPT} 3 k {{k}}plain {other}");
-        let scripts = Vec::from_iter((0..24).map(|client| cluster.send(client % nodes, &script)));
-        cluster.world.advance(2 * SECOND);
         for command in ["INCR k", "GET k", "SET {k}plain 7", "INCR k\nINCR k"] {
+            let scripts = Vec::from_iter((0..10).map(|client| cluster.send(client % nodes, &script)));
+            cluster.world.advance(SECOND);
             let waiting = Vec::from_iter((0..nodes).map(|node| cluster.send(node, command)));
             cluster.world.advance(1600 * MS);
             for pending in waiting {
@@ -114,10 +114,10 @@ fn commands_get_their_turn_on_keys_that_transactions_keep_locking() {
                 let reply = cluster.await_reply(&pending).unwrap();
                 assert!(!is_error(&reply), "{command} on {nodes} nodes: {reply}");
             }
+            assert!(scripts.iter().any(|pending| !pending.is_finished()), "the scripts have ended too soon");
+            assert!(scripts.iter().all(|pending| !is_error(&cluster.await_reply(pending).unwrap())));
         }
-        assert!(scripts.iter().any(|pending| !pending.is_finished()), "the scripts have ended too soon");
-        assert!(scripts.iter().all(|pending| !is_error(&cluster.await_reply(pending).unwrap())));
-        assert_eq!(cluster.get(leader, "k"), Some((24 + 3 * nodes).to_string()));
+        assert_eq!(cluster.get(leader, "k"), Some((40 + 3 * nodes).to_string()));
     }
 }
 
