@@ -29,7 +29,7 @@ use crate::server::backlog::Backlog;
 use crate::server::backpressure::{self, PacedWrite};
 use crate::server::buffer_budget::{BufferAdmission, BufferBudget, BufferShare};
 use crate::server::buffer_pool::{BufferPool, BufferSet, READ_BYTES};
-use crate::server::forward::ForwardBatcher;
+use crate::server::forward::{ForwardBatcher, PageQueues};
 use crate::server::pause_detector::PauseDetector;
 use crate::server::pipeline::crowding::BatchRoom;
 use crate::server::pipeline::durable::ExecutedBatch;
@@ -89,6 +89,7 @@ pub(super) struct Reactor {
     pub(super) last_buffers_warning: Cell<Option<Duration>>,
     pub(super) scripting: ScriptRuntime,
     pub(super) forward_batcher: ForwardBatcher,
+    pub(super) page_queues: PageQueues,
 }
 
 impl Reactor {

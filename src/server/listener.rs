@@ -25,7 +25,7 @@ use crate::server::accept_backoff::AcceptBackoff;
 use crate::server::buffer_budget::BufferBudget;
 use crate::server::buffer_pool::BufferPool;
 use crate::server::connection::{Connection, ConnectionLimits, Reactor};
-use crate::server::forward::ForwardBatcher;
+use crate::server::forward::{ForwardBatcher, PageQueues};
 use crate::server::pause_detector::PauseDetector;
 use crate::server::pipeline::sampling::KeySampler;
 use crate::server::scripts::ScriptRuntime;
@@ -105,6 +105,7 @@ impl Server {
                     pool: BufferPool::default(),
                     key_sampler: KeySampler::default(),
                     forward_batcher: ForwardBatcher::default(),
+                    page_queues: PageQueues::default(),
                     limits: options.limits,
                     buffers: options.buffers,
                     spill: options.spill,

@@ -8,10 +8,15 @@
 //!
 //! The answer to `reply page` is the page followed by 1 if there is another and by 0 if not, or the text of an error followed by 2.
 
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
 use annulus_base::types::{Args, Database, NodeNumber};
 use annulus_kv::coordinator::{ConsistencyLevels, ForwardRetry, ForwardTarget, ForwardedReply, OutboundCommand};
 use annulus_kv::replica::Failure;
 use annulus_kv::wire::RespVersion;
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use crate::command::{CommandError, FIRST_PAGE_TIMEOUT, ResolvedCommand, StreamedReply};
@@ -27,6 +32,19 @@ const FETCH_PAGES: u8 = 2;
 const LAST_PAGE: u8 = 0;
 const MORE_PAGES: u8 = 1;
 const FAILED: u8 = 2;
+
+/// How many pages a reactor fetches from one node at a time. Other requests to that node wait behind them.
+const PAGES_IN_FLIGHT: usize = 4;
+
+/// The queues for fetching pages, by node and by whether the page is the first. A reply expires sooner before that.
+#[derive(Default)]
+pub(in crate::server) struct PageQueues(RefCell<BTreeMap<(NodeNumber, bool), Rc<Semaphore>>>);
+
+impl PageQueues {
+    fn get(&self, node: NodeNumber, is_first: bool) -> Rc<Semaphore> {
+        Rc::clone(self.0.borrow_mut().entry((node, is_first)).or_insert_with(|| Semaphore::new(PAGES_IN_FLIGHT).into()))
+    }
+}
 
 /// Whether `reply` says that its command is long.
 #[inline]
@@ -67,7 +85,14 @@ impl ExecContext<'_> {
 
 impl Reactor {
     /// Returns the next page of the reply `id` on `node`, and whether another follows.
-    pub(in crate::server) async fn fetch_page(&self, node: NodeNumber, id: u64) -> Result<(Vec<u8>, bool), Failure> {
+    pub(in crate::server) async fn fetch_page(
+        &self,
+        node: NodeNumber,
+        id: u64,
+        is_first: bool,
+    ) -> Result<(Vec<u8>, bool), Failure> {
+        let queue = self.page_queues.get(node, is_first);
+        let _permit = queue.acquire().await.expect("the semaphore is never closed");
         let mut page = self.ask_about_reply(node, Envelope::NextPage(id)).await?.bytes;
         match page.pop() {
             Some(end @ (LAST_PAGE | MORE_PAGES)) => Ok((page, end == MORE_PAGES)),

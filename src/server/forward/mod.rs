@@ -20,6 +20,7 @@ mod serve;
 
 pub(super) use batch::ForwardBatcher;
 pub(super) use envelope::Envelope;
+pub(super) use long::PageQueues;
 pub(crate) use serve::ForwardedService;
 pub(super) use serve::is_single_key;
 

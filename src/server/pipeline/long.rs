@@ -40,14 +40,14 @@ pub(crate) enum PageSource {
 }
 
 impl PageSource {
-    async fn next_page(self, reactor: &Reactor) -> Result<(Vec<u8>, Option<PageSource>), Failure> {
+    async fn next_page(self, reactor: &Reactor, is_first: bool) -> Result<(Vec<u8>, Option<PageSource>), Failure> {
         match self {
             PageSource::Local(reply) => {
                 let (page, rest) = reply.next_page(&reactor.services.coordinator).await?;
                 Ok((page, rest.map(PageSource::Local)))
             }
             PageSource::Remote(node, id) => {
-                let (page, has_more) = reactor.fetch_page(node, id).await?;
+                let (page, has_more) = reactor.fetch_page(node, id, is_first).await?;
                 Ok((page, has_more.then_some(self)))
             }
         }
@@ -162,7 +162,7 @@ impl Connection {
             (Rc::clone(&self.reactor), work.output.len(), Instant::now() + GRACE_PERIOD);
         let (mut rest, mut is_partly_sent) = (Some(source), false);
         while let Some(source) = rest.take_if(|_| self.session.replies.is_on()) {
-            let (begun, page) = (Instant::now(), source.next_page(&reactor).await);
+            let (begun, page) = (Instant::now(), source.next_page(&reactor, !is_partly_sent).await);
             match page {
                 Ok((page, next)) => {
                     work.output.extend_from_slice(&page);
