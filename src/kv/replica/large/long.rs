@@ -82,7 +82,7 @@ impl WorkLimit {
     /// Returns the bytes of chunks that `action` may read from `current`, at most `room`.
     ///
     /// # Errors
-    /// Fails if the action stores a large value.
+    /// Fails if the action stores a large value, or is known to need more.
     #[inline]
     pub(super) fn read_budget(
         &mut self,
@@ -110,6 +110,9 @@ impl WorkLimit {
         let average = element_bytes(*kind, value) / large_count(*kind, value).unwrap_or(1).max(1);
         let budget = average.saturating_mul(READ_ELEMENTS).max(MIN_READ_BYTES).min(Threshold::ShortReadBytes.get());
         let budget = budget.max(average.saturating_mul(MIN_READ_ELEMENTS)).min(room);
+        if action.reads_whole(*kind) && element_bytes(*kind, value) > budget {
+            return Err(Failure::Retry(Retry::Long));
+        }
         self.reserved_limit = reserved_limit.filter(|limit| *limit < budget);
         Ok(self.reserved_limit.unwrap_or(budget))
     }
@@ -129,6 +132,12 @@ impl WorkLimit {
 }
 
 impl Action {
+    /// Whether it reads all elements of a collection of this `kind`, and changes none.
+    fn reads_whole(&self, kind: ValueKind) -> bool {
+        let Action::Examine(_, Params { reach, .. }) = *self else { return false };
+        reach == Reach::All || reach == Reach::Members && kind.visible() != ValueKind::List
+    }
+
     /// Estimates the bytes of elements that a read of the stored `version` of a collection copies.
     pub(crate) fn expected_bytes(&self, operand: &[u8], version: &Version<'_>) -> usize {
         let Action::Examine(_, Params { reach, numbers: [first, second, third], .. }) = *self else { return 0 };
@@ -148,8 +157,7 @@ impl Action {
                 let position = |index: i64| if index < 0 { index.saturating_add(count as i64).max(0) } else { index };
                 usize::try_from(position(second) - position(first)).map_or(0, |distance| distance.saturating_add(1))
             }
-            Reach::Members if version.kind == ValueKind::List => 0,
-            Reach::All | Reach::Members => count,
+            _ if self.reads_whole(version.kind) => count,
             _ => ASSUMED_ELEMENTS,
         };
         (average * wanted.min(count)).min(Threshold::ShortReadBytes.get().max(MIN_READ_ELEMENTS * average))
