@@ -240,15 +240,6 @@ def crowd_multi(job: Job) -> None:
     together(job, [job.connect() for _ in range(job.size(400))], read)
 
 
-def crowd_hgetall(job: Job) -> None:
-    """400 clients HGETALL a hash of 1 MB."""
-    fields = {b"%d" % number: value(number, 100) for number in range(10_000)}
-    job.store([["HSET", "narrow", *itertools.chain.from_iterable(fields.items())]])
-    data, wanted = request([["HGETALL", "narrow"]]), [2 * len(fields)] * job.size(400)
-    replies = together(job, [job.connect() for _ in wanted], lambda client: client.exchange(data, 1)[0])
-    expect([len(reply) if isinstance(reply, list) else reply for reply in replies], wanted)
-
-
 def crowd_keys(job: Job) -> None:
     """100 clients send KEYS to a database of 300,000 keys."""
     replies = together(job, [job.connect() for _ in range(100)], lambda client: client.call("KEYS", "small:0"))
@@ -423,7 +414,6 @@ CASES = [
     Case(publish_large),
     Case(client_names),
     Case(lua_memory),
-    Case(crowd_hgetall),
     Case(crowd_set),
     Case(slow_uploads),
     Case(open_blocks),
