@@ -3,7 +3,7 @@
 //! A command needs several rounds, and waits for one batch in each. If that has used up a part of its time, the replica asks the
 //! executor for a *pause*, in which no batch locks the key. This affects only speed.
 //!
-//! Invariant: the transactions that a pause has held back get a batch before the next pause begins.
+//! The transactions that a pause has held back return to the front of the queue, and one batch runs before the next pause begins.
 
 use std::collections::HashSet;
 use std::time::Duration;
