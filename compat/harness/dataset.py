@@ -27,6 +27,8 @@ SMALL_WEIGHTS = (60, 2, 8, 7, 15, 5, 3)
 # The largest inline collections at the default `collection-inline-max`.
 INLINE_BYTES = {"list": 1 << 10, "stream": 1 << 10, "set": 4 << 10, "hash": 4 << 10, "zset": 4 << 10}
 MAX_VALUE_BYTES = 4 << 20
+# Above the collections that just exceed the inline limit.
+LARGE_VALUE_BYTES = 8 << 10
 # The limits of one command, and of one pipeline.
 PAGE_BYTES, PAGE_ELEMENTS = 64 << 10, 500
 BATCH_BYTES, BATCH_COMMANDS = 256 << 10, 100
@@ -300,6 +302,8 @@ class DataSet:
     seed: int = 1
     has_field_ttls: bool = True
     revision: int = 0
+    # Large values get so many times longer elements. Loading costs mostly per element, so the same bytes then take less time.
+    large_factor: int = 1
 
     @functools.cached_property
     def count(self) -> int:
@@ -327,6 +331,8 @@ class DataSet:
         # Shorter members of a set could collide.
         element_bytes = int(size) if kind == "string" else max(12, int(min(size / 2, 2 ** draw.uniform(4, 9))), int(size / 4000))
         count = 1 if kind == "string" else int(size / element_bytes) + 1
+        if size > LARGE_VALUE_BYTES:
+            element_bytes *= min(self.large_factor, int(MAX_VALUE_BYTES / size))
         return Value(
             seed=self.seed, number=number, kind=kind, database=DATABASES[draw.random() < 0.2], element_bytes=max(1, element_bytes),
             first=0, end=count, stride=max(3, count // 16), expiry=FAR + number if draw.random() < 0.25 else None,
