@@ -6,6 +6,7 @@ use std::ops::ControlFlow;
 use annulus_base::types::{DATABASES, Database};
 use annulus_model::causality::{RecordDraft, Time};
 use annulus_model::collection::chunks::{ChunkAccess, MissingChunk};
+use annulus_model::collection::{element_bytes, has_chunks};
 use annulus_storage::{ChangedRanges, ReadView, ScanLimit, ScanRange};
 
 use crate::replica::cell_op::view;
@@ -60,31 +61,34 @@ impl ReplicaView {
         &self.flush_times
     }
 
-    /// Encodes a stored record without its flushed versions.
-    fn visible(&self, database: Database, stored: &[u8]) -> Result<Vec<u8>, Failure> {
+    /// Encodes a stored record without its flushed versions. Also returns the approximate size of the key's chunks.
+    fn visible(&self, database: Database, stored: &[u8]) -> Result<(Vec<u8>, usize), Failure> {
         let flushed = self.flush_times.get(usize::from(database.0)).copied().unwrap_or_default();
         let (record, mut bytes) = (view(Some(stored), flushed)?, Vec::with_capacity(stored.len()));
         if record.entries().len() > 0 {
             RecordDraft::from_record(&record).encode(&mut bytes);
         }
-        Ok(bytes)
+        let large = record.versions().filter(|version| has_chunks(version.kind, version.payload));
+        Ok((bytes, large.map(|version| element_bytes(version.kind, version.payload)).max().unwrap_or(0)))
     }
 
     /// Returns the record at the engine key `cell`; empty if there is none.
     pub(crate) fn record(&self, cell: &[u8]) -> Result<Vec<u8>, Failure> {
         let (_, database) = key_head(cell).unwrap_or_default();
-        self.store.get(cell)?.map_or(Ok(Vec::new()), |stored| self.visible(database, &stored))
+        self.store.get(cell)?.map_or(Ok(Vec::new()), |stored| Ok(self.visible(database, &stored)?.0))
     }
 
     /// Passes a page of clients' engine keys and their records in the sorted `ranges` to `visit`, including tombstones.
     /// Returns the key to continue from, which is finally the end of the last range.
+    ///
+    /// Chunks count towards the limit. A reader stops when its own page is full of them, and drops the remaining records.
     pub(crate) fn page(
         &self,
         mut ranges: VecDeque<ScanRange>,
         limit: ScanLimit,
         mut visit: impl FnMut(&[u8], &[u8]),
     ) -> Result<Vec<u8>, Failure> {
-        let (mut entries, mut bytes) = (0, 0);
+        let (mut entries, mut bytes) = (0, 0_usize);
         let is_full = |entries, bytes| entries >= limit.entries || bytes >= limit.bytes;
         let mut reached = Vec::new();
         for _ in 0..MAX_SEEKS {
@@ -98,11 +102,13 @@ impl ReplicaView {
                 if is_full(entries, bytes) {
                     return ControlFlow::Break(Ok(cell.to_vec()));
                 }
-                (entries, bytes) = (entries + 1, bytes + cell.len() + stored.len());
-                match self.visible(database, stored) {
-                    Ok(record) if record.is_empty() => {}
-                    Ok(record) => visit(cell, &record),
+                let (record, chunk_bytes) = match self.visible(database, stored) {
+                    Ok(visible) => visible,
                     Err(failure) => return ControlFlow::Break(Err(failure)),
+                };
+                (entries, bytes) = (entries + 1, chunk_bytes.saturating_add(bytes + cell.len() + stored.len()));
+                if !record.is_empty() {
+                    visit(cell, &record);
                 }
                 ControlFlow::Continue(())
             })?;

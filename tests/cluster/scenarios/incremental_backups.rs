@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_base::types::{SLOTS, Slot};
-use annulus_kv::coordinator::{BackupReadOptions, BackupToken, Coordinator, EncodePiece};
+use annulus_kv::coordinator::{BackupReadOptions, BackupToken, Coordinator, EncodePiece, Piece};
 use annulus_kv::thresholds::Threshold;
 
 use crate::sim::cluster::{Cluster, Overrides};
@@ -96,6 +96,36 @@ fn backup_reads_only_what_has_changed_at_any_size() {
         }
     }
     Threshold::ChangedRanges.set(Threshold::ChangedRanges.production());
+}
+
+/// Returns how many bytes of records one node reads for each of `keys` large lists in one slot.
+fn record_bytes_per_list(keys: usize) -> usize {
+    const LIST_BYTES: usize = 5000;
+    let padding: EncodePiece = |_, _, _| Ok(Piece { bytes: vec![0; LIST_BYTES], next: None });
+    let (mut cluster, _) = found(0, &[]);
+    let elements = vec!["e".repeat(LIST_BYTES / 10); 10].join(" ");
+    for first in (0..keys).step_by(50) {
+        let pushes = Vec::from_iter((first..first + 50).map(|number| format!("RPUSH {{tag}}{number} {elements}")));
+        run(&mut cluster, &pushes.join("\n"));
+    }
+    let (items, read) = cluster.world.with_coordinator(node_name(0), move |coordinator: Arc<Coordinator>| async move {
+        let token = coordinator.backups().start().await.unwrap().token;
+        let (mut cursor, mut items) = (Some(Vec::new()), 0);
+        while let Some(position) = cursor {
+            let (slots, options) = (Slot(0)..=Slot(SLOTS - 1), BackupReadOptions::default());
+            let page = coordinator.backups().read(&token, slots, &position, options, padding).await.unwrap();
+            (cursor, items) = (page.next, items + page.items.len());
+        }
+        (items, coordinator.backups().stats().read_bytes as usize)
+    });
+    assert_eq!(items, keys);
+    read / keys - LIST_BYTES
+}
+
+#[test]
+fn backup_does_not_read_the_records_of_large_collections_again_for_each_page() {
+    let [few, many] = [100, 1000].map(record_bytes_per_list);
+    assert!(many <= 2 * few, "{many} bytes per key, and {few} among a tenth of the keys");
 }
 
 #[test]
