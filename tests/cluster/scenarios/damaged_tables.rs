@@ -251,6 +251,38 @@ fn lost_chunks_of_every_type_are_restored() {
     assert!(trio.ask(1, "INFO keyspace").contains("keys=7,"));
 }
 
+#[test]
+fn damage_is_repaired_during_a_join() {
+    let mut cluster = Cluster::with_nodes(3, 6901, &[("move-bandwidth", "16KB")]);
+    let is_moving = |cluster: &mut Cluster| !cluster.ask(0, "RING").contains("moving-arcs\r\n:0\r\n");
+    let value = |number| (0..10).map(|part| element("string", part, number)).collect::<String>();
+    let sets = Vec::from_iter((0..3000).map(|number| format!("SET key{number} {}", value(number))));
+    sets.chunks(100).for_each(|part| assert!(!cluster.ask_at(0, "ALL", &part.join("\n")).contains('-')));
+    cluster.flush_memtable(1);
+    let new = cluster.join(0);
+    while !is_moving(&mut cluster) {
+        cluster.world.advance(SECOND / 2);
+    }
+    damage_middle(&cluster.stop_for_damage(1));
+    cluster.start_and_find_damage(1);
+    assert_eq!(cluster.persistence_field(1, "tables_damaged"), "1");
+    let end = cluster.world.elapsed() + REPAIR_TIMEOUT;
+    while cluster.persistence_field(1, "tables_damaged") != "0" {
+        assert!(is_moving(&mut cluster) && cluster.world.elapsed() < end, "the salvage has waited for the join");
+        cluster.world.advance(SECOND / 2);
+    }
+    while is_moving(&mut cluster) {
+        assert!(cluster.world.elapsed() < end, "{}", cluster.ask(0, "RING"));
+        cluster.world.advance(SECOND);
+    }
+    cluster.wait_until_repaired(1);
+    for (node, first) in [1, new].into_iter().flat_map(|node| (0..3000).step_by(100).map(move |first| (node, first))) {
+        let gets = Vec::from_iter((first..first + 100).map(|number| format!("GET key{number}"))).join("\n");
+        let expected: String = (first..first + 100).map(|number| format!("$320\r\n{}\r\n", value(number))).collect();
+        assert!(cluster.ask_at(node, "ONE", &gets) == expected, "node {node}, from key {first}");
+    }
+}
+
 /// The older chunks have the same size, and the records are in the memtable.
 #[test]
 fn older_chunks_do_not_reappear() {

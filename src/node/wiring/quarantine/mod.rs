@@ -93,12 +93,10 @@ pub(crate) struct QuarantineMonitor {
     pub(crate) pool: Arc<dyn Pool>,
 }
 
-/// Returns whether some partition has no majority of replicas outside `nodes`.
+/// Returns whether some partition has no majority of replicas outside `nodes`, before or after its move.
 fn leave_no_majority(topology: &Topology, nodes: &BTreeSet<NodeNumber>) -> bool {
-    topology.partitions().iter().any(|placement| {
-        let among = placement.replicas.iter().filter(|replica| nodes.contains(&replica.node)).count();
-        2 * among >= placement.replicas.len()
-    })
+    let mut lists = topology.partitions().iter().flat_map(|it| std::iter::once(&it.replicas).chain(&it.next));
+    lists.any(|list| 2 * list.iter().filter(|replica| nodes.contains(&replica.node)).count() >= list.len())
 }
 
 /// Quarantines a node until its monitor decides otherwise.

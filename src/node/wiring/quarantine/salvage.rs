@@ -23,7 +23,6 @@ impl QuarantineMonitor {
         let is_reachable = |member: &Member| self.cluster.members().is_reachable(member.number);
         (!self.replica.engine().damage().is_empty() || self.replica.damaged_collections().has_repairable())
             && self.replica.failure().is_none()
-            && !topology.is_moving()
             && !leave_no_majority(topology, &BTreeSet::from([self.cluster.me()]))
             && topology.members().iter().all(|member| member.number == self.cluster.me() || is_reachable(member))
     }
