@@ -111,6 +111,7 @@ impl ClusterStatus {
         let sections = [
             ("if a data centre is lost", self.dc_loss_lines(partitions)),
             ("in progress", self.progress()),
+            ("in progress on the queried node", self.lines("scans")),
             ("upgrade", self.lines("upgrade")),
             ("warnings from the queried node", self.lines("concerns")),
         ];

@@ -199,7 +199,7 @@ fn finish_ring(finishing: &mut FinishContext<'_>) -> FinishResult {
     let ring = RingView::new(finishing);
     let status = finishing.services.admin.status();
     let reply = &mut finishing.reply;
-    reply.map(15);
+    reply.map(16);
     let topology = &ring.topology;
     number_field(reply, "epoch", topology.epoch().0);
     number_field(reply, "nodes", topology.members().len() as u64);
@@ -231,6 +231,10 @@ fn finish_ring(finishing: &mut FinishContext<'_>) -> FinishResult {
     reply.array(upgrade.len());
     upgrade.iter().for_each(|line| reply.bulk(line.as_bytes()));
     reply_remedies(reply, &concerns);
+    let scans = finishing.services.coordinator.replica().describe_scans();
+    reply.bulk(b"scans");
+    reply.array(scans.len());
+    scans.iter().for_each(|line| reply.bulk(line.as_bytes()));
     FinishResult::Done
 }
 

@@ -7,21 +7,25 @@ pub(crate) mod fields;
 pub(super) mod index;
 mod indexer;
 pub(crate) mod reaper;
+mod scans;
 mod schedule;
 pub(crate) mod timer;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use annulus_base::types::PartitionLayout;
+use parking_lot::Mutex;
 
 use crate::replica::expiry::fields::DueHashes;
 use crate::replica::expiry::index::ExpiryIndex;
+use crate::replica::expiry::scans::Scans;
 use crate::replica::expiry::schedule::ExpirySchedule;
 
 /// Tracks when keys and hash fields expire next, and counts what has expired.
 #[derive(Debug)]
 pub struct ExpiryTracker {
     index: ExpiryIndex,
+    scans: Mutex<Scans>,
     pub(super) schedule: ExpirySchedule,
     pub(crate) due_hashes: DueHashes,
     // Number of versions and flushed records removed.
@@ -35,6 +39,7 @@ impl ExpiryTracker {
     pub(super) fn new(layout: PartitionLayout) -> ExpiryTracker {
         ExpiryTracker {
             index: ExpiryIndex::default(),
+            scans: Mutex::default(),
             schedule: ExpirySchedule::new(layout),
             due_hashes: DueHashes::default(),
             reaped: AtomicU64::new(0),

@@ -16,13 +16,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use annulus_base::types::{DATABASES, Database};
 use annulus_env::worker::{WorkState, Worker, WorkerField};
 use annulus_model::causality::RecordView;
 use annulus_storage::{DueTime, ScanRange};
 
 use crate::replica::expiry::deadlines::next_visit;
 use crate::replica::expiry::index::{IndexCursor, IndexReader, PAGE};
+use crate::replica::expiry::scans::ScanProgress;
 use crate::replica::flush_db::UnfinishedFlush;
+use crate::replica::key::slot_at;
 use crate::replica::{Failure, GRACE_MS, Replica};
 
 /// How long the reaper sleeps when nothing is due.
@@ -140,6 +143,16 @@ impl Reaper {
         has_more.map(|_| true)
     }
 
+    fn publish_scans(&self) {
+        let replica = &*self.replica;
+        let partitions = replica.expiry.index.progress.lock().unindexed.len();
+        let (mut scans, now) = (replica.expiry.scans.lock(), replica.clock.monotonic());
+        // A new store builds its index too, in a moment.
+        let has_keys = partitions > 0 && (0..DATABASES).any(|database| replica.count(Database(database)) > 0);
+        ScanProgress::update(&mut scans.index, if has_keys { partitions } else { 0 }, now);
+        ScanProgress::update(&mut scans.flush, self.flush.as_ref().map_or(0, FlushSweep::slots_left), now);
+    }
+
     /// Whether the time has advanced evenly for long enough and is confirmed.
     fn has_stable_clock(&mut self) -> bool {
         let clock = &self.replica.clock;
@@ -157,7 +170,9 @@ impl Worker for Reaper {
         if self.replica.clock.is_time_confirmed() {
             self.replica.clock.save(self.replica.engine.appended(), self.replica.max_dot_time());
         }
-        match (self.reap_page(), self.sweep_flush()) {
+        let results = (self.reap_page(), self.sweep_flush());
+        self.publish_scans();
+        match results {
             (Ok(false), Ok(false)) => return WorkState::Idle(IDLE_INTERVAL),
             (Ok(_), Ok(_)) => {}
             (Err(Failure::Busy { .. }), _) | (Ok(_), Err(Failure::Busy { .. })) => {
@@ -188,6 +203,13 @@ impl Worker for Reaper {
 }
 
 impl FlushSweep {
+    fn slots_left(&self) -> usize {
+        self.ranges
+            .iter()
+            .map(|range| usize::from(slot_at(&range.to).0.saturating_sub(slot_at(&range.from).0).max(1)))
+            .sum()
+    }
+
     /// Removes the flushed versions from one page of records. Returns whether more follow.
     fn step(&mut self, replica: &Replica, scanned: &mut u64) -> Result<bool, Failure> {
         if self.found.is_empty()
