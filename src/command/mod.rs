@@ -15,6 +15,7 @@ mod admin;
 mod arguments;
 mod backup;
 mod blocking;
+mod build;
 mod cluster;
 mod collections;
 mod connection;

@@ -76,6 +76,11 @@ pub trait Clock: Send + Sync {
     fn boot(&self) -> u64 {
         0
     }
+    /// Blocks the calling thread, which must be a job's own. Returns `false` at once if nothing else could run meanwhile, as
+    /// in a simulation.
+    fn block_for(&self, _length: Duration) -> bool {
+        false
+    }
 }
 
 /// A source of random bytes.

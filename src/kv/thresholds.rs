@@ -143,6 +143,10 @@ thresholds! {
     ShortReadBytes: 64, 4 << 20;
     /// The chunks that it may change or remove there.
     ShortChangedChunks: 1, 4096;
+    /// A list or stream that loses more chunks at once is built again from the others.
+    RemovedChunks: 1, 128 << 10;
+    /// A build computes this many bytes of members at a time.
+    BuildStepBytes: 64, 2 << 20;
     /// A delta that removes more elements is long. One that adds elements is bounded by a client's arguments.
     ShortRemovedElements: 1, 4096;
     /// So is one with more edits, each of which may rewrite a chunk.

@@ -15,6 +15,7 @@ use annulus_base::types::Lsn;
 use parking_lot::{Mutex, MutexGuard};
 use smallvec::{SmallVec, smallvec};
 
+use crate::ExclusiveLock;
 use crate::companions::Companions;
 use crate::engine::{
     Change, DatabaseDeltas, Engine, EngineShared, PendingInsert, PrefetchHandle, RangeView, Visit, growth,
@@ -137,6 +138,25 @@ impl Engine {
     /// As [`Engine::update`].
     pub fn begin_at_once<'a>(&'a self, keys: &[&'a [u8]], mode: (Access, usize)) -> Result<Begin<'a>, Error> {
         self.begin_with(keys, &[], mode, Mutex::try_lock)
+    }
+
+    /// Begins a transaction on companion cells of `key` that nothing refers to yet, so no lock of a key applies to them. Returns
+    /// `None` during a write stall, and while the whole store is locked, unless by `own_lock`.
+    ///
+    /// # Errors
+    /// As [`Engine::update`].
+    pub fn begin_companions(
+        &self,
+        key: &[u8],
+        own_lock: Option<&ExclusiveLock>,
+    ) -> Result<Option<Transaction<'_>>, Error> {
+        let Begin::Ready(mut transaction) = self.begin(&[], &[], (Access::Change, 0))? else { return Ok(None) };
+        let index = self.shared().shard_index(key);
+        let shard = self.shared().shard(index).lock();
+        let is_blocked = shard.write_blockers() > usize::from(own_lock.is_some_and(ExclusiveLock::covers_all_keys));
+        transaction.shards.push((index, shard));
+        transaction.remove_size_limit();
+        Ok((!is_blocked).then_some(transaction))
     }
 
     fn begin_with<'a>(

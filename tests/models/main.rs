@@ -5,3 +5,4 @@
 mod incremental_sync;
 mod replacing_writes;
 mod search;
+mod staged_versions;

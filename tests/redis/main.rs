@@ -13,6 +13,7 @@ mod backup_tools;
 mod bitmaps;
 mod blocking;
 mod bootstrap;
+mod built_results;
 mod cache_mode;
 mod cancellation;
 mod client_memory;

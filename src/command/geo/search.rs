@@ -3,7 +3,7 @@
 use std::ops::{ControlFlow, Range};
 
 use annulus_base::codec::{Items, put_item};
-use annulus_base::types::{Args, Span};
+use annulus_base::types::{Args, Span, ValueKind};
 use annulus_kv::replica::{Action, Answer, Current, Inputs, Reach};
 use annulus_model::collection::Unreadable;
 use annulus_model::collection::sorted::{Scored, encode, order};
@@ -16,8 +16,8 @@ use crate::command::geo::geohash::GeoPoint;
 use crate::command::geo::index::GeoIndex;
 use crate::command::geo::options::{GeoCommand, GeoOrder, GeoOutput, GeoQuery};
 use crate::command::geo::{write_distance, write_point};
-use crate::command::sorted::range::{finish_stored, is_stored, plan_store_result};
 use crate::command::sorted::{READ, WRITE, params, score_of};
+use crate::command::sources::store::{finish_stored, is_stored, plan_store_result};
 use crate::command::table::{Command, CommandFlags, CommandGroup, KeyRange};
 
 const STORE: CommandFlags = WRITE.with(CommandFlags::DENYOOM).with(CommandFlags::UNBATCHED).with(CommandFlags::ATOMIC);
@@ -224,7 +224,7 @@ fn finish(finishing: &mut FinishContext<'_>) -> FinishResult {
         elements.sort_unstable_by(|one, another| order(*one, *another));
         let mut value = Vec::new();
         encode(&elements, &mut value);
-        return plan_store_result(finishing, target, &value);
+        return plan_store_result(finishing, target, (ValueKind::SortedSet, &value));
     }
     finishing.reply.array(count);
     found.for_each(|found| write_match(&mut finishing.reply, output, found));

@@ -3,10 +3,11 @@
 //! They always run under the locks of both keys.
 
 use annulus_base::types::{Args, Database, ValueKind};
-use annulus_kv::replica::{Action, Current, Draft, Effect, Found, Inputs, Operand, Params, Reach};
+use annulus_kv::replica::{Action, Current, Draft, Effect, Found, Inputs, Operand, Outcome, Params, Reach, Recipe};
 use annulus_kv::wire::ErrorKind;
 
 use crate::command::arguments::is_word;
+use crate::command::build::Build;
 use crate::command::connection::parse_database;
 use crate::command::context::{FinishContext, FinishResult, PlanContext, finish_ok};
 use crate::command::error::{CommandError, Result};
@@ -85,7 +86,9 @@ fn plan_move(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
 }
 
 fn plan_reads(planning: &mut PlanContext<'_>, args: Args<'_>, to: Destination, existing: Existing) {
-    planning.push_op(args, 1, Action::ReadAny);
+    // Where a large value can be built, it is copied only once the destination is known to take it.
+    let read = if planning.batch.may_build() { Action::Stat } else { Action::ReadAny };
+    planning.push_op(args, 1, read);
     // A write that has read its key is ordered before the SETs that it has not seen.
     if existing == Existing::Keep {
         planning.batch.push(to.database, Operand::Input(args.span(to.key)), Action::Stat);
@@ -138,29 +141,42 @@ fn reply_is_done(finishing: &mut FinishContext<'_>, state: RenameState) -> Finis
 
 fn rename_step(finishing: &mut FinishContext<'_>, to: Destination, existing: Existing) -> RenameState {
     let (args, database) = (finishing.args, finishing.session.database);
-    let batch = &mut finishing.batch;
-    let first = finishing.first;
     debug_assert!(finishing.is_isolated, "a key is moved without locks");
-    match finishing.phase {
-        0 => {
-            let Some(source) = batch.found(first + SOURCE) else { return RenameState::NoSource };
-            if (database, args.get(1)) == (to.database, args.get(to.key)) {
-                // Redis answers OK to RENAME and 0 to RENAMENX.
-                return RenameState::Skipped;
-            }
-            if existing == Existing::Keep && batch.found(first + TARGET).is_some() {
-                return RenameState::Skipped;
-            }
-            batch.push(to.database, Operand::Input(args.span(to.key)), write_action(source));
-            RenameState::InProgress
+    if finishing.phase == 0 {
+        if finishing.batch.found(finishing.first + SOURCE).is_none() {
+            return RenameState::NoSource;
         }
-        1 => {
-            let removal = Action::Change(remove, Params { kind: None, reach: Reach::Nothing, ..Params::default() });
-            batch.push(database, Operand::Input(args.span(1)), removal);
-            RenameState::InProgress
+        // Redis answers OK to RENAME and 0 to RENAMENX.
+        let is_same = (database, args.get(1)) == (to.database, args.get(to.key));
+        if is_same || existing == Existing::Keep && finishing.batch.found(finishing.first + TARGET).is_some() {
+            return RenameState::Skipped;
         }
-        _ => RenameState::Done,
     }
+    if matches!(finishing.batch.outcome(finishing.end - 1), Outcome::Changed(_)) {
+        return RenameState::Done;
+    }
+    if copy_step(finishing, to) {
+        let removal = Action::Change(remove, Params { kind: None, reach: Reach::Nothing, ..Params::default() });
+        finishing.batch.push(database, Operand::Input(args.span(1)), removal);
+    }
+    RenameState::InProgress
+}
+
+/// Returns whether the source, which exists, has been copied. Otherwise plans the next step of that.
+fn copy_step(finishing: &mut FinishContext<'_>, to: Destination) -> bool {
+    let (args, database, batch) = (finishing.args, finishing.session.database, &mut *finishing.batch);
+    let last = if finishing.phase == 0 { finishing.first + SOURCE } else { finishing.end - 1 };
+    let target = (to.database, Operand::Input(args.span(to.key)));
+    match (batch.cell(last).map(|operation| operation.action), batch.outcome(last)) {
+        (Some(Action::Stat), _) => {
+            let sources = (database, std::iter::once(args.get(1)));
+            Build { target, recipe: Recipe::Copy, argument: &[], params: Params::default(), sources }.plan(batch);
+        }
+        (_, Outcome::Found(value)) => _ = batch.push(target.0, target.1, write_action(value)),
+        (Some(Action::Build(..)), _) => _ = batch.push(database, Operand::Input(args.span(1)), Action::ReadAny),
+        _ => return true,
+    }
+    false
 }
 
 /// Returns the action that writes the destination.
@@ -211,26 +227,17 @@ fn plan_copy(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
 }
 
 fn finish_copy(finishing: &mut FinishContext<'_>) -> FinishResult {
-    let (args, first) = (finishing.args, finishing.first);
-    let batch = &mut finishing.batch;
-    if finishing.phase > 0 {
-        finishing.reply.integer(1);
-        return FinishResult::Done;
-    }
-    let parsed = match CopyArguments::parse(args, finishing.session.database) {
+    let parsed = match CopyArguments::parse(finishing.args, finishing.session.database) {
         Ok(parsed) => parsed,
         Err(error) => return finishing.fail(&error),
     };
-    match batch.found(first + SOURCE) {
-        Some(source) if parsed.existing == Existing::Replace || batch.found(first + TARGET).is_none() => {
-            batch.push(parsed.database, Operand::Input(args.span(2)), write_action(source));
-            FinishResult::More
-        }
-        _ => {
-            finishing.reply.integer(0);
-            FinishResult::Done
-        }
+    let exists = |index| finishing.batch.found(finishing.first + index).is_some();
+    let copies = finishing.phase > 0 || exists(SOURCE) && (parsed.existing == Existing::Replace || !exists(TARGET));
+    if copies && !copy_step(finishing, Destination { database: parsed.database, key: 2 }) {
+        return FinishResult::More;
     }
+    finishing.reply.integer(i64::from(copies));
+    FinishResult::Done
 }
 
 fn plan_swapdb(_: &mut PlanContext<'_>, _: Args<'_>) -> Result<()> {

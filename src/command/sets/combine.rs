@@ -6,16 +6,15 @@ use std::ops::Range;
 
 use annulus_base::types::{Args, ValueKind};
 use annulus_kv::coordinator::BatchResults;
-use annulus_kv::replica::{Action, Operand};
-use annulus_model::collection::sorted::Combination;
+use annulus_model::collection::sorted::{Aggregate, Combination};
 use annulus_model::collection::{ElementSet, Set, difference, intersection, union};
 
 use crate::command::arguments::{integer, is_word};
 use crate::command::context::{FinishContext, FinishResult, PlanContext};
 use crate::command::error::{CommandError, Result};
-use crate::command::sorted::range::{finish_stored, is_stored};
 use crate::command::sources::SourceKeys;
-use crate::command::sources::probe::{SetInput, SetSources};
+use crate::command::sources::probe::{SetInput, SetSources, StoredFrom};
+use crate::command::sources::store::{finish_stored, is_stored, plan_store_built, plan_store_result};
 use crate::command::table::{Command, CommandFlags, CommandGroup, KeyRange};
 
 const READ: CommandFlags = CommandFlags::READONLY.with(CommandFlags::UNBATCHED);
@@ -24,7 +23,7 @@ const STORE: CommandFlags =
 
 /// This family's entries in the command table.
 pub(in crate::command) static COMMANDS: &[Command] = &[
-    Command::new("sunion key ...", -2, READ, (plan_union::<1>, finish_union)).keys(KeyRange::ALL).docs(
+    Command::new("sunion key ...", -2, READ, (plan_union, finish_union)).keys(KeyRange::ALL).docs(
         CommandGroup::Set,
         "1.0.0",
         "Returns the union of sets.",
@@ -42,7 +41,7 @@ pub(in crate::command) static COMMANDS: &[Command] = &[
     Command::new("sintercard numkeys key ... [LIMIT limit]", -3, READ, (plan_counted, finish_count))
         .numkeys_at(1)
         .docs(CommandGroup::Set, "7.0.0", "Returns the size of the intersection of sets."),
-    Command::new("sunionstore destination key ...", -3, STORE, (plan_union::<2>, store_union))
+    Command::new("sunionstore destination key ...", -3, STORE, (plan_probes::<2>, store_union))
         .keys(KeyRange::ALL)
         .key_flags(&["OW update", "RO access"])
         .docs(CommandGroup::Set, "1.0.0", "Stores the union of sets."),
@@ -61,8 +60,8 @@ fn sources(keys: Range<usize>) -> SourceKeys {
     SourceKeys { keys, kinds: &[ValueKind::Set] }
 }
 
-fn plan_union<const FIRST_KEY: usize>(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
-    sources(FIRST_KEY..args.count()).plan(planning, args);
+fn plan_union(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
+    sources(1..args.count()).plan(planning, args);
     Ok(())
 }
 
@@ -164,21 +163,16 @@ fn store(finishing: &mut FinishContext<'_>, combination: Combination) -> FinishR
         return finish_stored(finishing);
     }
     let sources = SetSources { keys: sources(2..finishing.args.count()), combination, limit: usize::MAX };
-    let Some(inputs) = sources.read(finishing).transpose() else { return FinishResult::More };
+    let weights = vec![1.0; sources.keys.keys.len()];
+    let inputs = match sources.read_or_build(finishing, (ValueKind::Set, Aggregate::Max), &weights) {
+        Ok(None) => return FinishResult::More,
+        Ok(Some(StoredFrom::Built(built))) => return plan_store_built(finishing, built),
+        Ok(Some(StoredFrom::Inputs(inputs))) => Ok(inputs),
+        Err(error) => Err(error),
+    };
     let mut value = Vec::new();
-    let stored = combine_inputs(finishing.batch, inputs, combination).map(|members| {
-        Set::put_all(&mut value, members.elements());
-        members.len()
-    });
-    let count = match stored {
-        Ok(count) => count,
-        Err(error) => return finishing.fail(&error),
-    };
-    finishing.batch.phase_state().number = count;
-    let action = match count {
-        0 => Action::Delete,
-        _ => Action::Store { kind: ValueKind::Set, value: finishing.batch.store(&value), expiry: None },
-    };
-    finishing.batch.push(finishing.session.database, Operand::Input(finishing.args.span(1)), action);
-    FinishResult::More
+    match combine_inputs(finishing.batch, inputs, combination).map(|it| Set::put_all(&mut value, it.elements())) {
+        Ok(()) => plan_store_result(finishing, 1, (ValueKind::Set, &value)),
+        Err(error) => finishing.fail(&error),
+    }
 }

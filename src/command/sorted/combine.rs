@@ -8,10 +8,10 @@ use annulus_resp::{Protocol, parse_double, parse_i64};
 use crate::command::arguments::{integer, is_word};
 use crate::command::context::{FinishContext, FinishResult, PlanContext};
 use crate::command::error::{CommandError, Result};
-use crate::command::sorted::range::{finish_stored, is_stored, plan_store_result};
 use crate::command::sorted::{READ, WRITE, write_scored};
 use crate::command::sources::SourceKeys;
-use crate::command::sources::probe::{SetInput, SetSources};
+use crate::command::sources::probe::{SetInput, SetSources, StoredFrom};
+use crate::command::sources::store::{finish_stored, is_stored, plan_store_built, plan_store_result};
 use crate::command::table::{Command, CommandFlags, CommandGroup, KeyRange};
 
 const MULTI_KEY_READ: CommandFlags = READ.with(CommandFlags::UNBATCHED);
@@ -24,7 +24,7 @@ pub(in crate::command) static COMMANDS: &[Command] = &[
         "zunion numkeys key ... [WEIGHTS weight ...] [AGGREGATE (SUM | MIN | MAX)] [WITHSCORES]",
         -3,
         MULTI_KEY_READ,
-        (plan_union::<1>, finish_union),
+        (plan_union, finish_union),
     )
     .numkeys_at(1)
     .docs(CommandGroup::SortedSet, "6.2.0", "Returns the union of sorted sets."),
@@ -46,7 +46,7 @@ pub(in crate::command) static COMMANDS: &[Command] = &[
         "zunionstore destination numkeys key ... [WEIGHTS weight ...] [AGGREGATE (SUM | MIN | MAX)]",
         -4,
         STORE,
-        (plan_union::<2>, store_union),
+        (plan_probes::<2>, store_union),
     )
     .keys(KeyRange::ONE)
     .numkeys_at(2)
@@ -69,9 +69,9 @@ pub(in crate::command) static COMMANDS: &[Command] = &[
         .docs(CommandGroup::SortedSet, "6.2.0", "Stores the difference between the first sorted set and the others."),
 ];
 
-fn plan_union<const NUMKEYS_INDEX: usize>(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
-    check_numkeys(args, NUMKEYS_INDEX)?;
-    sources(args, NUMKEYS_INDEX).plan(planning, args);
+fn plan_union(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
+    check_numkeys(args, 1)?;
+    sources(args, 1).plan(planning, args);
     Ok(())
 }
 
@@ -192,12 +192,19 @@ fn finish(finishing: &mut FinishContext<'_>, (combination, output): (Combination
     let options = CombineOptions::parse(finishing.args.from(keys.keys.end), keys.keys.len(), (combination, output));
     let sources = SetSources { keys, combination, limit: options.as_ref().map_or(0, |options| options.limit) };
     // Redis validates the options only after it has looked up the keys.
-    let (inputs, options) = match (sources.read(finishing), options) {
+    let read = match (&options, output) {
+        (Ok(options), Output::Stored) => {
+            sources.read_or_build(finishing, (ValueKind::SortedSet, options.aggregate), &options.weights)
+        }
+        _ => sources.read(finishing).map(|inputs| inputs.map(StoredFrom::Inputs)),
+    };
+    let (inputs, options) = match (read, options) {
         (Ok(None), _) => return FinishResult::More,
-        (Ok(Some(inputs)), Ok(options)) => (inputs, options),
+        (Ok(Some(StoredFrom::Built(built))), _) => return plan_store_built(finishing, built),
+        (Ok(Some(StoredFrom::Inputs(inputs))), Ok(options)) => (inputs, options),
         (Err(error), _) | (_, Err(error)) => return finishing.fail(&error),
     };
-    let elements = match combine_inputs(finishing.batch, inputs, &options, combination) {
+    let elements = match combine_inputs(finishing.batch, &inputs, &options, &sources) {
         Ok(elements) => elements,
         Err(error) => return finishing.fail(&error),
     };
@@ -214,7 +221,7 @@ fn finish(finishing: &mut FinishContext<'_>, (combination, output): (Combination
         Output::Stored => {
             let mut value = Vec::new();
             encode(&elements, &mut value);
-            return plan_store_result(finishing, 1, &value);
+            return plan_store_result(finishing, 1, (ValueKind::SortedSet, &value));
         }
     }
     sources.finish(finishing)
@@ -222,15 +229,11 @@ fn finish(finishing: &mut FinishContext<'_>, (combination, output): (Combination
 
 fn combine_inputs<'a>(
     batch: &'a BatchResults,
-    inputs: Vec<SetInput>,
+    inputs: &[SetInput],
     options: &CombineOptions,
-    combination: Combination,
+    sources: &SetSources,
 ) -> Result<Vec<Scored<'a>>> {
-    let mut weighted: Vec<(SetInput, f64)> = inputs.into_iter().zip(options.weights.iter().copied()).collect();
-    if combination != Combination::Difference {
-        // Redis starts with the smallest collection, and floating-point sums depend on the order.
-        weighted.sort_by_key(|(input, _)| input.count);
-    }
-    let opened = weighted.into_iter().map(|(input, weight)| Ok((input.open(batch)?, weight)));
-    Ok(combine(combination, &opened.collect::<Result<Vec<_>>>()?, options.aggregate)?)
+    let opened =
+        sources.order(inputs).into_iter().map(|index| Ok((inputs[index].open(batch)?, options.weights[index])));
+    Ok(combine(sources.combination, &opened.collect::<Result<Vec<_>>>()?, options.aggregate)?)
 }

@@ -1,10 +1,11 @@
 //! ZRANGE with all its options, its legacy variants, and ZRANGESTORE.
 
-use std::ops::Range;
+use std::ops::{Deref, Range};
 
 use annulus_base::types::{Args, ValueKind};
+use annulus_kv::coordinator::BatchPlan;
 use annulus_kv::replica::{
-    Action, Answer, CollectionSnapshot, Current, Examine, Inputs, MAX_FULL_SCAN, Operand, Outcome, Reach,
+    Action, Answer, CollectionSnapshot, Current, Examine, Inputs, MAX_FULL_SCAN, Operand, Reach, Recipe,
 };
 use annulus_model::collection::chunks::MissingChunk;
 use annulus_model::collection::sorted::{
@@ -14,12 +15,14 @@ use annulus_model::collection::{Unreadable, large_count};
 use annulus_resp::{Protocol, Reply};
 
 use crate::command::arguments::{integer, is_word};
+use crate::command::build::Build;
 use crate::command::collections::try_read;
 use crate::command::context::{FinishContext, FinishResult, PlanContext};
 use crate::command::error::{CommandError, Result};
 use crate::command::keys::dump::pieces::NO_INLINE_LIMIT;
 use crate::command::sorted::bounds::BoundKind;
 use crate::command::sorted::{READ, WRITE, finish_scored, params, put_element, set_of};
+use crate::command::sources::store::{finish_stored, is_stored, plan_store_built, plan_store_result};
 use crate::command::streamed::{Pages, Step};
 use crate::command::table::{Command, CommandFlags, CommandGroup, KeyRange};
 
@@ -75,6 +78,8 @@ struct RangeVariant {
     is_reverse: bool,
     stores: bool,
 }
+
+const STORES: RangeVariant = RangeVariant { bounds: None, is_reverse: false, stores: true };
 
 /// A parsed range query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -186,22 +191,20 @@ fn plan_reverse_by_member(planning: &mut PlanContext<'_>, args: Args<'_>) -> Res
 }
 
 fn plan(planning: &mut PlanContext<'_>, args: Args<'_>, variant: RangeVariant) -> Result<()> {
-    plan_on(planning, args, (1, variant), read_range)
+    let (query, range) = parse_query(args, 1, variant)?;
+    let read = read_action(planning.batch, query, &range, read_range);
+    planning.push_op(args, 1, read);
+    Ok(())
 }
 
-/// Plans a read of the sorted set at argument `key`, which is followed by the bounds and the options.
-fn plan_on(
-    planning: &mut PlanContext<'_>,
-    args: Args<'_>,
-    (key, variant): (usize, RangeVariant),
-    read: Examine,
-) -> Result<()> {
+/// Parses the bounds and the options that follow the sorted set at argument `key`. Returns the range encoded.
+fn parse_query(args: Args<'_>, key: usize, variant: RangeVariant) -> Result<(RangeQuery, impl Deref<Target = [u8]>)> {
     let query = RangeQuery::parse(args, key + 3, variant)?;
-    let range = query.range(args.get(key + 1), args.get(key + 2))?.encode();
-    let reach = Reach::Range { is_reverse: query.is_reverse };
-    let scope = (reach, planning.batch.store(&range));
-    planning.push_op(args, key, Action::Examine(read, params(query.numbers(), scope)));
-    Ok(())
+    Ok((query, query.range(args.get(key + 1), args.get(key + 2))?.encode()))
+}
+
+fn read_action(batch: &mut BatchPlan, query: RangeQuery, range: &[u8], read: Examine) -> Action {
+    Action::Examine(read, params(query.numbers(), (Reach::Range { is_reverse: query.is_reverse }, batch.store(range))))
 }
 
 /// Answers the selected members in the requested order.
@@ -280,7 +283,16 @@ impl Pages for RangePages {
 }
 
 fn plan_store(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
-    plan_on(planning, args, (2, RangeVariant { stores: true, ..RangeVariant::default() }), read_range_as_set)
+    let ((query, range), database) = (parse_query(args, 2, STORES)?, planning.session.database);
+    if planning.batch.may_build() {
+        let params = params(query.numbers(), (Reach::Range { is_reverse: query.is_reverse }, Operand::default()));
+        let (target, sources) = ((database, Operand::Input(args.span(1))), (database, std::iter::once(args.get(2))));
+        Build { target, recipe: Recipe::Range, argument: &range, params, sources }.plan(planning.batch);
+    } else {
+        let read = read_action(planning.batch, query, &range, read_range_as_set);
+        planning.push_op(args, 2, read);
+    }
+    Ok(())
 }
 
 /// Answers the selected members encoded as a sorted set.
@@ -299,40 +311,21 @@ fn finish_store(finishing: &mut FinishContext<'_>) -> FinishResult {
     if is_stored(finishing) {
         return finish_stored(finishing);
     }
-    match finishing.answer(0) {
+    let (args, last) = (finishing.args, finishing.end - 1);
+    if let Some(Action::Build(..)) = finishing.batch.cell(last).map(|operation| operation.action) {
+        if let Some(built) = finishing.batch.found(last) {
+            return plan_store_built(finishing, built);
+        }
+        let (query, range) = parse_query(args, 2, STORES).expect("the arguments were parsed for the plan");
+        let read = read_action(finishing.batch, query, &range, read_range_as_set);
+        finishing.batch.push(finishing.session.database, Operand::Input(args.span(2)), read);
+        return FinishResult::More;
+    }
+    match finishing.answer(last - finishing.first) {
         Answer::Bytes(span) => {
             let value = finishing.batch.bytes(span).to_vec();
-            plan_store_result(finishing, 1, &value)
+            plan_store_result(finishing, 1, (ValueKind::SortedSet, &value))
         }
-        _ => finishing.reply_answer(0),
+        _ => finishing.reply_answer(last - finishing.first),
     }
-}
-
-/// Plans writing the sorted set `value` to the key at argument `target`, or deleting that key if the set is empty.
-pub(in crate::command) fn plan_store_result(
-    finishing: &mut FinishContext<'_>,
-    target: usize,
-    value: &[u8],
-) -> FinishResult {
-    let count = SortedSet::read(value).map_or(0, |set| set.len());
-    let action = match count {
-        0 => Action::Delete,
-        _ => Action::Store { kind: ValueKind::SortedSet, value: finishing.batch.store(value), expiry: None },
-    };
-    finishing.batch.phase_state().number = count;
-    let key = Operand::Input(finishing.args.span(target));
-    finishing.batch.push(finishing.session.database, key, action);
-    FinishResult::More
-}
-
-/// Whether the write that [`plan_store_result`] planned has been executed.
-pub(in crate::command) fn is_stored(finishing: &FinishContext<'_>) -> bool {
-    matches!(finishing.batch.outcome(finishing.end - 1), Outcome::Written | Outcome::Deleted(_))
-}
-
-/// Replies with the number of members that [`plan_store_result`] wrote.
-pub(in crate::command) fn finish_stored(finishing: &mut FinishContext<'_>) -> FinishResult {
-    let count = finishing.batch.phase_state().number;
-    finishing.reply.integer(count as i64);
-    FinishResult::Done
 }

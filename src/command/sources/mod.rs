@@ -5,6 +5,7 @@
 //! for intersections and differences.
 
 pub(super) mod probe;
+pub(super) mod store;
 
 use std::ops::Range;
 

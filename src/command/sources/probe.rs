@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! count   read inline inputs whole, and the number of members of large ones; usually that is all
+//! build   on a thread, have a large result that is to be stored built in chunks; then that is all
 //! size    read the size of each large input
 //! walk    read the smallest input of an intersection, or the first of a difference, and inputs of a similar size
 //! probe   look up its members in the remaining inputs
@@ -18,10 +19,11 @@ use std::ops::Range;
 use annulus_base::codec::put_item;
 use annulus_base::types::{Span, ValueKind};
 use annulus_kv::coordinator::BatchResults;
-use annulus_kv::replica::{Action, Answer, Current, Inputs, MAX_TXN_BYTES, Operand, Params, Reach};
+use annulus_kv::replica::{Action, Answer, Current, Found, Inputs, MAX_TXN_BYTES, Operand, Params, Reach, Recipe};
 use annulus_model::collection::sorted::{Aggregate, Combination, CombineInput, SortedSet, combine, encode};
 use annulus_model::collection::{Element, Set, Unreadable};
 
+use crate::command::build::Build;
 use crate::command::context::{FinishContext, FinishResult};
 use crate::command::error::Result;
 use crate::command::sources::{MAX_TOTAL_BYTES, SourceKeys, TypedValue, checked, read, take_answers, typed_value};
@@ -40,8 +42,8 @@ const MAX_SAMPLE_BYTES: usize = 1 << 20;
 /// A page of a collection with fewer members may contain all of them.
 const MIN_SAMPLED_COUNT: usize = 1024;
 
-/// The source keys of a set operation, which starts with [`SourceKeys::plan`] if it is a union, and otherwise with
-/// [`SourceKeys::plan_counts`].
+/// The source keys of a set operation, which starts with [`SourceKeys::plan`] if it replies with a union, and otherwise
+/// with [`SourceKeys::plan_counts`].
 pub(in crate::command) struct SetSources {
     pub(in crate::command) keys: SourceKeys,
     pub(in crate::command) combination: Combination,
@@ -90,11 +92,58 @@ impl SetInput {
     }
 }
 
+/// What a command stores.
+pub(in crate::command) enum StoredFrom {
+    /// The result of these inputs.
+    Inputs(Vec<SetInput>),
+    /// This result.
+    Built(Found),
+}
+
 impl SetSources {
     /// Returns the inputs in key order, or `None` after planning further reads.
     pub(in crate::command) fn read(&self, finishing: &mut FinishContext<'_>) -> Result<Option<Vec<SetInput>>> {
         let mut reader = InputReader { sources: self, reads: finishing.first..finishing.end, finishing };
-        let Some(mut inputs) = reader.count()? else { return Ok(None) };
+        let Some(inputs) = reader.count()? else { return Ok(None) };
+        self.read_large(&mut reader, inputs)
+    }
+
+    /// Like [`SetSources::read`], for a command that stores its result in its first key. Each input has one of `weights`.
+    pub(in crate::command) fn read_or_build(
+        &self,
+        finishing: &mut FinishContext<'_>,
+        (kind, aggregate): (ValueKind, Aggregate),
+        weights: &[f64],
+    ) -> Result<Option<StoredFrom>> {
+        let mut reader = InputReader { sources: self, reads: finishing.first..finishing.end, finishing };
+        let Some(inputs) = reader.count()? else { return Ok(None) };
+        if reader.finishing.batch.may_build() && self.limit > 0 && !unread(&inputs).is_empty() {
+            let Some(build) = reader.reads.next() else {
+                reader.plan_build(&inputs, Recipe::Combine { kind, combination: self.combination, aggregate }, weights);
+                return Ok(None);
+            };
+            if let Some(built) = reader.finishing.batch.found(build) {
+                return Ok(Some(StoredFrom::Built(built)));
+            }
+        }
+        Ok(self.read_large(&mut reader, inputs)?.map(StoredFrom::Inputs))
+    }
+
+    /// The indexes of `inputs` in the order in which their scores are combined.
+    pub(in crate::command) fn order(&self, inputs: &[SetInput]) -> Vec<usize> {
+        let mut order = Vec::from_iter(0..inputs.len());
+        if self.combination != Combination::Difference {
+            // Redis starts with the smallest collection, and floating-point sums depend on the order.
+            order.sort_by_key(|index| inputs[*index].count);
+        }
+        order
+    }
+
+    fn read_large(&self, reader: &mut InputReader<'_, '_>, mut inputs: Vec<SetInput>) -> Result<Option<Vec<SetInput>>> {
+        if self.combination == Combination::Union && self.limit > 0 {
+            let large = unread(&inputs);
+            return Ok(reader.load(&mut inputs, &large, (Reach::Members, 0))?.then_some(inputs));
+        }
         let walked = match self.combination {
             Combination::Intersection => (0..inputs.len()).min_by_key(|index| inputs[*index].count).unwrap_or(0),
             Combination::Union | Combination::Difference => 0,
@@ -181,6 +230,15 @@ impl InputReader<'_, '_> {
             Ok(SetInput { count: input.open(self.finishing.batch)?.len(), ..input })
         };
         answers.into_iter().map(input).collect::<Result<_>>().map(Some)
+    }
+
+    fn plan_build(&mut self, inputs: &[SetInput], recipe: Recipe, weights: &[f64]) {
+        let (args, database, order) =
+            (self.finishing.args, self.finishing.session.database, self.sources.order(inputs));
+        let weights = Vec::from_iter(order.iter().flat_map(|index| weights[*index].to_le_bytes()));
+        let keys = order.iter().map(|index| args.get(self.sources.keys.keys.start + index));
+        let (target, params) = ((database, Operand::Input(args.span(1))), Params::default());
+        Build { target, recipe, argument: &weights, params, sources: (database, keys) }.plan(self.finishing.batch);
     }
 
     fn size(&mut self, inputs: &mut [SetInput]) -> Result<bool> {

@@ -46,6 +46,12 @@ impl Clock for OsClock {
         Duration::from_nanos(monotonic_ns().saturating_sub(self.start_ns))
     }
 
+    #[expect(clippy::disallowed_methods, reason = "this is the only way in which a job waits for a time")]
+    fn block_for(&self, length: Duration) -> bool {
+        std::thread::sleep(length);
+        true
+    }
+
     fn asleep(&self) -> Duration {
         let up = Duration::from_secs(up_secs().saturating_sub(self.up_secs));
         let asleep = up.saturating_sub(self.monotonic());

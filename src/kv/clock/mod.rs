@@ -362,6 +362,10 @@ impl Clock for TimeSource {
     fn asleep(&self) -> Duration {
         self.clock.asleep()
     }
+
+    fn block_for(&self, length: Duration) -> bool {
+        self.clock.block_for(length)
+    }
 }
 
 /// The own time as a clock, for measuring ages across steps of the wall clock.

@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use annulus_base::codec::Reader;
 use annulus_base::types::{Database, Lsn, ValueKind};
 use annulus_model::causality::{Context, Dot, FormatError};
+use annulus_model::collection::has_chunks;
 use annulus_storage::{Fetched, Read};
 
 use crate::replica::cell_op::CellOp;
@@ -283,11 +284,12 @@ impl Replica {
             }
             Action::Store { kind, value, expiry } => {
                 let value = operand_bytes(value, input, arena);
-                if self.large_store.should_split(kind, value.len()) {
+                if self.large_store.should_split(kind, value.len()) && !has_chunks(kind, value) {
                     return Applied::Failed { failure: Failure::Retry(Retry::Large), position: Lsn(0) };
                 }
                 self.check_pair_size(key_bytes + value.len()).and_then(|()| op.store_kind(kind, value, expiry))
             }
+            Action::Build(..) => Ok(Applied::Done { outcome: Outcome::Absent, position: Lsn(0) }),
             Action::Delete => op.delete(),
             Action::Versions => op.versions(arena),
             Action::ReplaceCovered { token, value, expiry } => {

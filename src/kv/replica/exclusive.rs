@@ -9,11 +9,12 @@ use annulus_model::causality::Time;
 use annulus_storage::{ExclusiveLock, Fetched};
 use parking_lot::Mutex;
 
+use crate::replica::Action;
 use crate::replica::apply::{Applied, Workspace, operand_bytes};
 use crate::replica::cells::ExclusiveCells;
 use crate::replica::changes::FeedItem;
 use crate::replica::gc::chunks::SparedSet;
-use crate::replica::large::rewrite::LongCells;
+use crate::replica::large::long_cells::LongCells;
 use crate::replica::newest::NewestDots;
 use crate::replica::operation::Operation;
 use crate::replica::{Failure, KeySet, Replica};
@@ -28,6 +29,15 @@ pub(crate) struct ExclusiveTxn {
 }
 
 impl ExclusiveTxn {
+    pub(super) fn has_flushed(&self) -> bool {
+        !self.flushed.lock().is_empty()
+    }
+
+    /// Keeps a new chunk set until the commit.
+    pub(super) fn keep(&self, set: SparedSet) {
+        self.spared.lock().push(set);
+    }
+
     /// Number of keys in a database, as the transaction sees it.
     #[must_use]
     pub(crate) fn live_count(&self, replica: &Replica, database: Database) -> u64 {
@@ -104,14 +114,18 @@ impl Replica {
     /// Like [`Replica::apply`], within the transaction and on top of its staged changes.
     pub(crate) fn apply_exclusive(&self, txn: &ExclusiveTxn, operation: &Operation, work: Workspace<'_>) -> Applied {
         let mut cells = ExclusiveCells { lock: &txn.lock, fetched: work.fetched };
-        if txn.lock.covers_all_keys() {
+        if txn.lock.covers_all_keys() && !work.scratch.work_limit.may_build {
             return self.apply_with_chunks(&mut cells, operation, work);
         }
         if !txn.lock.covers(&Replica::cell(operation.database, operand_bytes(operation.key, work.input, work.arena))) {
             let failure = Failure::Refused("the operation cannot run under per-key locks".into());
             return Applied::Failed { failure, position: Lsn(0) };
         }
-        self.apply_with_chunks(&mut LongCells { replica: self, cells, spared: &txn.spared }, operation, work)
+        let cells = &mut LongCells { replica: self, cells, txn };
+        match operation.action {
+            Action::Build(recipe, params) => self.apply_build(cells, (operation, recipe, params), work),
+            _ => self.apply_with_chunks(cells, operation, work),
+        }
     }
 
     /// Flushes `databases` within the transaction; others see the flush at commit. Can be slow, so call it on the
@@ -125,7 +139,7 @@ impl Replica {
             let previous = txn.flushed.lock().get(database).copied().unwrap_or_else(|| self.flush_time(*database));
             self.advance_watches(*database, (previous, time), Some(txn));
         }
-        txn.lock.empty(databases, self.database_ranges(databases));
+        txn.lock.empty(databases, self.database_ranges(databases, !txn.spared.lock().is_empty()));
         txn.flushed.lock().extend(databases.iter().map(|database| (*database, time)));
     }
 

@@ -154,10 +154,10 @@ impl Replica {
     }
 
     /// Returns ranges that cover `databases`: one range over all slots if no other database has keys, otherwise one per
-    /// non-empty slot and database.
-    pub(super) fn database_ranges(&self, databases: &[Database]) -> Vec<ScanRange> {
+    /// non-empty slot and database. With `has_new_chunks`, the store has chunks of keys that are not committed yet.
+    pub(super) fn database_ranges(&self, databases: &[Database], has_new_chunks: bool) -> Vec<ScanRange> {
         let others = (0..DATABASES).map(Database).filter(|database| !databases.contains(database));
-        if others.map(|other| self.count(other)).sum::<u64>() == 0 {
+        if !has_new_chunks && others.map(|other| self.count(other)).sum::<u64>() == 0 {
             let bound = |slot: u16| slot.to_be_bytes().to_vec();
             return vec![ScanRange { from: bound(0), to: bound(SLOTS) }];
         }

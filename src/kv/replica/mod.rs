@@ -74,6 +74,7 @@ pub(crate) use expiry::reaper::Reaper;
 pub(crate) use expiry::timer::ExpiryTimer;
 pub(crate) use failure::Retry;
 pub use failure::{Failure, Timeout, split_cause};
+pub(crate) use gc::chunks::SparedSet;
 pub use gc::floors::PurgeFloors;
 pub(crate) use gc::purger::Purger;
 pub(crate) use gc::rounds::{Gc, PurgeStep};
@@ -82,6 +83,8 @@ pub(crate) use key::{cursor_for_key, is_valid_key};
 pub(crate) use large::LargeStore;
 pub use large::MAX_FULL_SCAN;
 pub(crate) use large::audit::{AUDIT_STEP_BYTES, AuditGoal, AuditResult, AuditedDot, CollectionAudit};
+pub use large::build::Recipe;
+pub(crate) use large::build::SourcePage;
 pub(crate) use large::catch_up_requests::{MAX_SYNC_CATCH_UPS, SyncCatchUp};
 pub(crate) use large::copy_source::{ChunkPage, EditPage};
 pub(crate) use large::copy_target::Preparation;
@@ -97,6 +100,7 @@ pub use large::offline::{affected_collections, amend_collections, inconsistent_c
 pub(crate) use large::omitted::{OmittedString, put_omitting};
 pub use large::snapshot::CollectionSnapshot;
 pub use large::sorted_reader::SortedSetReader;
+pub(crate) use large::staged::{StagedEnd, StagedId};
 pub use large::strings::StringReader;
 pub(crate) use leader::{BaseRule, LeaderContext, Leadership, MajorityRead, Repropose, has_unconfirmed_expiry};
 pub(crate) use locked::LockResult;
@@ -113,6 +117,7 @@ pub(crate) use overlay::{
     Attempt, BatchWrites, ChunkFetch, ChunkFetches, ChunkRequest, FirstMicro, KeyListing, LockedKey, MissingListing,
     Overlay, ReadCoverage, ValueFetches, large_versions_hash,
 };
+pub(crate) use overlay::{BuiltVersion, ChunkSetKey, SourceRequest};
 pub use quarantine::RepairProgress;
 pub(crate) use read::chunked_string_len;
 pub use recount::recount;
@@ -226,7 +231,6 @@ impl Replica {
     /// Opens the replica over an engine that has recovered.
     #[must_use]
     pub fn open(parts: ReplicaParts, options: ReplicaOptions) -> Replica {
-        parts.floors.chunk_gc.attach(&parts.engine);
         let partitions = options.layout.partitions();
         let facts = parts.ledger.facts();
         let (disk, dir) = parts.ledger.place();
@@ -263,6 +267,9 @@ impl Replica {
             waiting: BlockedClients::default(),
             absent_watches: absent_watches::AbsentWatches::default(),
         };
+        // Compaction keeps all chunks until it is attached. `load_locks` reports an error.
+        drop(replica.restore_staged_versions());
+        replica.gc.floors.chunk_gc.attach(&replica.engine);
         replica.open_expiry_index();
         replica
     }

@@ -17,6 +17,7 @@ use annulus_model::collection::stream::StreamRows;
 use annulus_model::collection::string;
 
 use crate::planted::Bug;
+use crate::replica::Recipe;
 use crate::replica::{Moment, SortedSetReader, StringReader, Wakes};
 use crate::wire::ErrorKind;
 
@@ -108,6 +109,9 @@ pub enum Action {
     },
     /// A read-modify-write.
     Change(Change, Params),
+    /// Writes the chunks of a large value for this key, without changing the key. It finds their header, or a short value,
+    /// for `Store` in the same transaction. It finds nothing if the command has to compute the value itself.
+    Build(Recipe, Params),
 }
 
 impl Action {
@@ -201,7 +205,8 @@ pub enum Reach {
     Page,
     /// The element that the operand names, with its rank given by the number of elements before and after it.
     Rank,
-    /// The elements in the range that the operand encodes. A negative `limit` is none. A write replaces the given elements.
+    /// The elements in the range that the operand encodes. A negative `limit` is none. An update must remove them, and answer
+    /// their number.
     /// Numbers: `[_, offset, limit]`.
     Range { is_reverse: bool },
     /// No elements, or all of them. The answer is the number of elements in the range.

@@ -286,6 +286,6 @@ pub(super) fn read_outcome(
             return Some(run_examine(record, now, (examine, (params.kind, params.reach), &inputs), arena));
         }
         Action::Write { .. } | Action::Store { .. } | Action::Delete | Action::Change(..) => return None,
-        Action::ReplaceCovered { .. } | Action::RemoveCovered { .. } => return None,
+        Action::ReplaceCovered { .. } | Action::RemoveCovered { .. } | Action::Build(..) => return None,
     }))
 }

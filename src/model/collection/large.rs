@@ -135,6 +135,6 @@ pub fn longest_element(kind: ValueKind, value: &[u8]) -> Result<usize, Unreadabl
 }
 
 /// Decodes the header, which is the same for large sets, sorted sets and hashes.
-fn map_header(value: &[u8]) -> Result<LargeMap<HashCodec>, Unreadable> {
+pub(super) fn map_header(value: &[u8]) -> Result<LargeMap<HashCodec>, Unreadable> {
     LargeMap::decode(&mut Reader::new(value), 0)
 }

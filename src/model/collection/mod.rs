@@ -23,6 +23,7 @@ mod hash;
 mod large;
 pub mod list;
 mod map;
+pub mod members;
 mod sample;
 mod scan;
 mod set;

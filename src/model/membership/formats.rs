@@ -90,6 +90,8 @@ impl ProtocolLevel {
     pub const OMITTED_STRINGS: ProtocolLevel = ProtocolLevel(3);
     /// A replica may ask an executor to leave a key unlocked for a while.
     pub const KEY_PAUSES: ProtocolLevel = ProtocolLevel(3);
+    /// The lock holders of a key store a large result before its transaction commits.
+    pub const STAGED_VERSIONS: ProtocolLevel = ProtocolLevel(3);
 
     /// The level as gossip and the ledger store it.
     #[must_use]

@@ -74,7 +74,10 @@ impl ExecContext<'_> {
             let mut lent = lent.lock();
             let Some((session, batch, output, turn)) = &mut *lent else { return Ok(()) };
             let mut exec = ExecContext { session, services: &services, batch, output, is_isolated: true, is_counted };
-            exec.run_thread_commands(&commands, &thread, turn)
+            exec.batch.allow_builds(true);
+            let result = exec.run_thread_commands(&commands, &thread, turn);
+            exec.batch.allow_builds(false);
+            result
         };
         let ran = scripts.supervise(self.services.coordinator.run_on_own_thread(name, job)).await;
         (*self.session, *self.batch, *self.output, *turn) =

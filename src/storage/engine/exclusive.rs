@@ -173,6 +173,12 @@ impl ExclusiveLock {
         self.staged.lock().stage(&self.engine.shared, Draft::companion(cell, record, keys));
     }
 
+    /// Visits the staged writes in `range`.
+    pub fn scan_staged(&self, range: &ScanRange, visit: VisitEntry<'_>) {
+        let bounds = (Bound::Included(range.from.as_slice()), Bound::Excluded(range.to.as_slice()));
+        self.staged.lock().entries.range::<[u8], _>(bounds).for_each(|(key, staged)| visit(key, staged.record()));
+    }
+
     /// Like [`Engine::scan`], including staged writes, which do not count towards the limit.
     ///
     /// # Errors

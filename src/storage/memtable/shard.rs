@@ -338,6 +338,11 @@ impl Shard {
         self.write_blockers += 1;
     }
 
+    /// How many operations block all writes.
+    pub(crate) fn write_blockers(&self) -> usize {
+        self.write_blockers as usize
+    }
+
     /// Undoes one block; writes resume when none is left.
     pub(crate) fn unblock_writes(&mut self) {
         self.write_blockers -= 1;

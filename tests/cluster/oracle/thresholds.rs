@@ -6,7 +6,8 @@ use crate::oracle::mix::{Feature, Mix};
 use crate::sim::faults::Rng;
 
 /// With these, a command may take a round trip for each of its keys.
-const ROUND_TRIP_THRESHOLDS: [Threshold; 10] = [
+const ROUND_TRIP_THRESHOLDS: [Threshold; 11] = [
+    Threshold::FrameBytes,
     Threshold::GrantBytes,
     Threshold::MaxGrantReadBytes,
     Threshold::ReleaseBytes,

@@ -97,6 +97,7 @@ pub(crate) mod shared_scripts;
 mod shared_writes;
 mod slow_links;
 mod slow_uploads;
+mod staged_versions;
 mod stop_check_links;
 pub(crate) mod sync_status;
 pub(crate) mod tombstone_gc;

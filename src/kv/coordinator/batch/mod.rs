@@ -177,6 +177,11 @@ impl Batch {
         std::mem::replace(&mut limit.is_enabled, is_enabled)
     }
 
+    /// Lets operations build large results. They must run on a thread of their own, in a transaction.
+    pub fn allow_builds(&mut self, is_allowed: bool) {
+        (self.scratch.work_limit.may_build, self.results.plan.may_build) = (is_allowed, is_allowed);
+    }
+
     /// Like [`Batch::limit_work`], and also limits the operations together. Any of them may then fail, so the caller
     /// must be able to roll back all.
     pub fn limit_txn_work(&mut self, is_enabled: bool) -> bool {

@@ -61,6 +61,7 @@ pub struct BatchPlan {
     pub(in crate::coordinator) expected: Option<Fingerprint>,
     /// Whether updates may be rerouted if another replica has become the leader.
     pub(in crate::coordinator) is_routed: bool,
+    pub(super) may_build: bool,
     /// Each entry gives the levels from an operation index on.
     levels: Vec<(usize, ConsistencyLevels)>,
     /// Pub/sub messages to publish once the enclosing transaction has taken effect, as three items each.
@@ -96,6 +97,12 @@ impl BatchPlan {
         self.phase_state = PhaseState::default();
         self.arena.clear();
         self.shrink_arena();
+    }
+
+    /// Whether commands may ask for an [`Action::Build`].
+    #[must_use]
+    pub fn may_build(&self) -> bool {
+        self.may_build
     }
 
     #[inline]

@@ -212,6 +212,7 @@ impl ExecutorTask {
     fn open_batch(&self, sequence: Sequence) -> Arc<OpenBatch> {
         let mut overlay = Overlay::new(sequence.ballot);
         overlay.may_commit_omitted = self.cluster.level() >= ProtocolLevel::OMITTED_STRINGS;
+        overlay.may_stage = self.cluster.level() >= ProtocolLevel::STAGED_VERSIONS;
         Arc::new(OpenBatch {
             executor: Arc::clone(&self.executor),
             sequence,

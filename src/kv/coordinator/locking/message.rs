@@ -15,10 +15,12 @@ use crate::coordinator::large_copy::yield_after_copy;
 use crate::coordinator::locking::completions::{Acknowledgement, AttemptId};
 use crate::coordinator::locking::holder::HolderQuery;
 use crate::coordinator::locking::snapshot::OpenRequest;
+use crate::coordinator::locking::staging::StageRequest;
 use crate::coordinator::locking::store::StoreRequest;
 use crate::coordinator::locking::values::ValueRequest;
 use crate::coordinator::{Cluster, Coordinator};
 use crate::peer::{CallContext, RequestClass};
+use crate::replica::SourceRequest;
 use crate::replica::{ChunkRequest, DatabaseSet, GLOBAL_LOG, Sequence, is_global_log};
 use crate::wire::{PeerMessage, PeerResponse, RefusalReason, topic};
 
@@ -89,6 +91,10 @@ pub(super) enum TxnRequest {
     Prefetch(Vec<Blob>),
     /// From a replica on which a command starves: leave this key unlocked after the running batch. It needs protocol level 3.
     Pause { log: PartitionId, cell: Blob, length: Duration },
+    /// The answer is a page of chunks, or none if the collection has changed. It needs protocol level 3.
+    SourcePage(SourceRequest),
+    /// To a replica that has locked the key. It needs protocol level 3.
+    Stage(StageRequest),
 }
 
 /// The variants of [`TxnRequest`] in the same order, to decode only the start of a request.
@@ -109,14 +115,19 @@ enum TxnRequestKind {
     Values,
     Prefetch,
     Pause,
+    SourcePage,
+    Stage,
 }
 
 impl TxnRequest {
     pub(super) fn to_message(&self) -> PeerMessage {
         let put = |body| postcard::to_extend(self, body).expect("encoding into memory cannot fail");
         let message = PeerMessage::cold_with(topic::TXN, put).unordered();
-        let has_large_answer = matches!(self, TxnRequest::Chunks(_) | TxnRequest::Values(_));
-        if has_large_answer { message.timed_by_progress() } else { message }
+        let is_large = matches!(
+            self,
+            TxnRequest::Chunks(_) | TxnRequest::Values(_) | TxnRequest::SourcePage(_) | TxnRequest::Stage(_)
+        );
+        if is_large { message.timed_by_progress() } else { message }
     }
 
     /// The log whose leader has to serve it, if any.
@@ -135,6 +146,8 @@ impl TxnRequest {
             | TxnRequest::Holder(_)
             | TxnRequest::Values(_)
             | TxnRequest::Prefetch(_)
+            | TxnRequest::SourcePage(_)
+            | TxnRequest::Stage(_)
             | TxnRequest::Pause { .. } => None,
         }
     }

@@ -16,7 +16,7 @@
 //! at a locked key. `fairness.rs` keeps them from starving there.
 //! `time.rs` chooses the time at which transactions run, and `choice.rs` and `spread.rs` their log.
 //! `long.rs` and `prefetch.rs` keep long and cold ones from holding up others. `values.rs` fetches what grants omit.
-//! `lagging.rs` has collections repaired that cannot be locked.
+//! `lagging.rs` has collections repaired that cannot be locked. `staging.rs` moves large sources and results.
 //! `origin.rs` and `completions.rs` let a forwarded transaction run exactly once. `holder.rs` decides what follows a timeout.
 //!
 //! Invariant: a replica never has to learn whether a batch has committed. Any later message of the log carries the
@@ -43,6 +43,7 @@ mod quorum;
 mod serve;
 mod snapshot;
 mod spread;
+mod staging;
 mod store;
 mod term;
 #[cfg(test)]

@@ -88,6 +88,8 @@ impl Coordinator {
             Ok(TxnRequest::Holder(query)) => Ok(encode(&self.local_holder(cluster, &query))),
             Ok(TxnRequest::Values(requests)) => self.read_values(&requests).await.map(|values| encode(&values)),
             Ok(TxnRequest::Prefetch(cells)) => self.prefetch_locally(&cells).await.map(|bytes| encode(&bytes)),
+            Ok(TxnRequest::SourcePage(request)) => self.serve_source_page(request).await.map(|page| encode(&page)),
+            Ok(TxnRequest::Stage(request)) => Ok(encode(&self.serve_stage(cluster, request, None).await)),
             Ok(TxnRequest::Pause { log, cell, length }) => {
                 cluster.pause_key(log, cell, length);
                 Ok(Vec::new())
@@ -234,13 +236,19 @@ impl Coordinator {
         }
         let cells = request.keys.iter().map(|key| Arc::clone(&key.cell.0));
         let acquired = locks.acquire(log, batch.unwrap_or(request.sequence), cells, request.databases);
-        if locks.is_stored(log) && released.is_none() {
-            return Ok(acquired);
+        if !locks.is_stored(log) || released.is_some() {
+            self.store_locks(log, request.sequence).await?;
         }
+        self.replica.large_store().staged.release(log, batch);
+        Ok(acquired)
+    }
+
+    /// Writes the locks of `log`, which `message` has set, to the WAL.
+    pub(super) async fn store_locks(&self, log: PartitionId, message: Sequence) -> Result<(), Failure> {
         let (mut fetched, mut stall_timer) = (Vec::new(), StallTimer::default());
         loop {
-            match self.replica.store_locks((log, request.sequence), &fetched)? {
-                Update::Done(_) => return Ok(acquired),
+            match self.replica.store_locks((log, message), &fetched)? {
+                Update::Done(_) => return Ok(()),
                 Update::Cold => fetched = self.fetch_some(vec![Replica::lock_cell(log)]).await?,
                 Update::Stalled => self.await_admission(&mut stall_timer).await?,
             }

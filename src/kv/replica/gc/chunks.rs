@@ -3,7 +3,7 @@
 //!
 //! Invariant: a chunk is dropped only after the WAL is fsynced up to the record that orphaned it. Otherwise a power
 //! loss could undo the delete after the chunks were dropped, and leave a collection without its elements.
-//! Invariant: the chunk set of a copy from another replica is spared until a record refers to it. A crash leaves it as
+//! Invariant: the chunk set of a copy or a build is spared until a record refers to it. A crash leaves it as
 //! garbage.
 
 use std::collections::BTreeMap;
@@ -49,7 +49,7 @@ struct SparedSets {
 }
 
 /// Keeps a chunk set from being collected until dropped.
-pub(in crate::replica) struct SparedSet {
+pub(crate) struct SparedSet {
     all: Arc<Mutex<SparedSets>>,
     id: u64,
 }
@@ -60,7 +60,7 @@ impl SparedSet {
     }
 
     /// Whether the set still has all chunks that were written to it.
-    pub(in crate::replica) fn is_intact(&self) -> bool {
+    pub(crate) fn is_intact(&self) -> bool {
         self.all.lock().partitions.contains_key(&self.id)
     }
 }

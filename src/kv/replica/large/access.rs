@@ -4,6 +4,7 @@ use annulus_storage as storage;
 use annulus_storage::{Fetched, PrefetchHandle, RangeView, Read, Transaction};
 
 use crate::replica::cells::{Cells, ExclusiveCells, ReadFn};
+use crate::replica::large::build::BuildScope;
 use crate::replica::large::chunk_store::ChunkWrites;
 
 /// Reads chunks. It is used as a trait object, so that the code of large collections is compiled only once.
@@ -36,6 +37,10 @@ pub(in crate::replica) trait CellAccess: Cells + ChunkReads {
     fn put_chunk(&mut self, cell: Vec<u8>, record: &[u8], keys: i8);
     /// Like [`Transaction::range_view`], where that is possible.
     fn range_view(&mut self, _prefix: Vec<u8>) -> Option<RangeView> {
+        None
+    }
+    /// The transaction, if its operations run on a thread of their own.
+    fn build_scope(&mut self) -> Option<&mut dyn BuildScope> {
         None
     }
     /// May store `chunks` before their `header` is written, and then takes them and adjusts the header.

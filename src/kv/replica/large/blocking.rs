@@ -9,11 +9,11 @@ use crate::replica::large::{CellAccess, ChunkReads};
 use crate::replica::{Failure, MAX_TXN_BYTES};
 
 /// Read-only access to any cell. No lock is held between two reads.
-pub(super) struct BlockingCells<'a>(pub(super) &'a Engine);
+pub(in crate::replica) struct BlockingCells<'a>(pub(in crate::replica) &'a Engine);
 
 impl<'a> BlockingCells<'a> {
     /// Returns the contents of `cell`, and the LSN that must be durable before they are revealed.
-    pub(super) fn get(&self, cell: &[u8]) -> Result<(Option<Vec<u8>>, Lsn), storage::Error> {
+    pub(in crate::replica) fn get(&self, cell: &[u8]) -> Result<(Option<Vec<u8>>, Lsn), storage::Error> {
         let (mut found, mut fetched) = (None, Vec::new());
         loop {
             match self.0.read(cell, fetched.first(), &mut |bytes| found = bytes.map(<[u8]>::to_vec))? {

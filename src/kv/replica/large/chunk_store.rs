@@ -9,6 +9,7 @@ use annulus_storage::{Fetched, Read};
 
 use crate::replica::Failure;
 use crate::replica::key::{chunk_key, renumber};
+use crate::replica::large::number_ranges::NumberRanges;
 use crate::replica::large::{CHUNK_TOMBSTONE, ChunkReads, LargeError};
 
 /// Maximum number of chunks fetched together.
@@ -31,6 +32,8 @@ pub(super) struct ChunkStore<'a> {
     /// Recently read chunks, which are often read again or changed.
     cache: Vec<(i64, Option<Vec<u8>>)>,
     changed: ChunkChanges,
+    /// If set, it takes the removed chunks in place of `changed`. Such a result can only be copied to a new chunk set.
+    pub(super) removed: Option<Box<NumberRanges>>,
     /// Bytes that may still be read.
     read_budget: usize,
     failure: Option<Failure>,
@@ -64,6 +67,7 @@ impl<'a> ChunkStore<'a> {
             cell,
             cache: cached,
             changed,
+            removed: None,
             read_budget,
             failure: None,
         }
@@ -72,6 +76,7 @@ impl<'a> ChunkStore<'a> {
     /// Switches to a new, empty chunk set.
     pub(super) fn start_chunk_set(&mut self, chunk_set: u64) {
         self.changed.clear();
+        self.removed = None;
         self.cache.clear();
         (self.cell, self.chunk_set) = (chunk_key(self.key, chunk_set, 0), chunk_set);
     }
@@ -106,6 +111,9 @@ impl<'a> ChunkStore<'a> {
 
     /// Reads a chunk as stored, ignoring buffered changes.
     fn fetch(&mut self, number: i64) -> Result<Option<Vec<u8>>, MissingChunk> {
+        if self.removed.as_ref().is_some_and(|removed| removed.contains(number)) {
+            return Ok(None);
+        }
         renumber(&mut self.cell, number);
         let mut found = None;
         let visit =
@@ -176,6 +184,11 @@ impl ChunkAccess for ChunkStore<'_> {
     }
 
     fn remove(&mut self, number: i64) {
+        if let Some(removed) = &mut self.removed {
+            self.changed.remove(&number);
+            self.cache.retain(|(cached, _)| *cached != number);
+            return removed.insert(number);
+        }
         let was_there = self.changed.get(&number).is_none_or(|(was_there, _)| *was_there);
         self.changed.insert(number, (was_there, None));
     }

@@ -247,7 +247,11 @@ impl Replica {
     }
 
     /// Decodes the stored record of `cell`, without flushed versions.
-    pub(super) fn visible_record<'a>(&self, cell: &[u8], bytes: Option<&'a [u8]>) -> Result<RecordView<'a>, Failure> {
+    pub(in crate::replica) fn visible_record<'a>(
+        &self,
+        cell: &[u8],
+        bytes: Option<&'a [u8]>,
+    ) -> Result<RecordView<'a>, Failure> {
         view(bytes, self.flush_time(key_head(cell).unwrap_or_default().1))
     }
 }

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_base::types::{Lsn, NodeNumber};
-use annulus_model::causality::{Dot, Record, RecordView, Version};
+use annulus_model::causality::{Dot, Record, RecordView, Time, Version};
 use annulus_model::collection::{chunk_set_id, has_chunks, set_chunk_set_id};
 use annulus_storage::Access;
 use parking_lot::Mutex;
@@ -288,10 +288,7 @@ impl Replica {
 
     /// Begins to receive a copy of the collection at `cell`, into a new chunk set.
     pub(crate) fn begin_copy(&self, cell: &[u8]) -> IncomingCopy {
-        let hlc = &self.large_store.hlc;
-        let id = hlc.next(self.clock.now().own_ms(), hlc.last()).0;
-        let set = self.gc.floors.chunk_gc.spare(self.partition_of_cell(cell), id);
-        IncomingCopy { cell: cell.to_vec(), set: Arc::new(set) }
+        IncomingCopy { cell: cell.to_vec(), set: Arc::new(self.new_chunk_set(cell, Time::ZERO)) }
     }
 
     /// Writes a page of a copy, and returns its LSN, or `None` during a write stall. After the last page, the copy is

@@ -89,7 +89,7 @@ impl DamagedCollections {
 
     /// Fails if the chunk set of the key `cell` waits for its repair.
     #[inline]
-    pub(super) fn check(&self, cell: &[u8], chunk_set: u64) -> Result<(), Failure> {
+    pub(in crate::replica) fn check(&self, cell: &[u8], chunk_set: u64) -> Result<(), Failure> {
         let is_refused = |copy: &DamagedCopy| copy.is_repairable && copy.chunk_set == chunk_set;
         if self.has_repairable() && self.all.lock().get(cell).is_some_and(is_refused) {
             return Err(Failure::Storage("this replica's copy of the collection is damaged and awaits repair".into()));

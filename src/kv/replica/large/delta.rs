@@ -167,6 +167,10 @@ impl DeltaChain {
         }
     }
 
+    pub(in crate::replica) fn leads_to(&self, dot: Dot) -> bool {
+        self.last == Some(dot)
+    }
+
     fn base(&self) -> Option<DeltaBase<'_>> {
         self.full_value.as_deref().map(DeltaBase::Full).or(self.base_dot.map(DeltaBase::Version))
     }

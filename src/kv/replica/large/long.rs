@@ -38,6 +38,8 @@ const MIN_COUNTED_BYTES: usize = 4 << 10;
 pub(crate) struct WorkLimit {
     pub(crate) is_enabled: bool,
     pub(crate) is_exceeded: bool,
+    /// Whether the operations run on a thread of their own.
+    pub(crate) may_build: bool,
     pub(crate) snapshot: Option<Box<CollectionSnapshot>>,
     /// The bytes that a transaction's operations have copied or scanned, if those are limited.
     pub(crate) total_bytes: Option<usize>,

@@ -11,7 +11,8 @@
 
 mod access;
 pub(super) mod audit;
-mod blocking;
+pub(super) mod blocking;
+pub(super) mod build;
 pub(super) mod catch_up_requests;
 mod chunk_store;
 mod coalesce;
@@ -26,16 +27,19 @@ mod list_scans;
 mod list_search;
 mod lists;
 pub(super) mod long;
+pub(super) mod long_cells;
 mod long_merge;
 pub(super) mod merge;
 mod missing;
+mod number_ranges;
 pub(super) mod offline;
 pub(super) mod omitted;
 pub(super) mod replicate;
-pub(super) mod rewrite;
+mod rewrite;
 pub(super) mod snapshot;
 mod sorted;
 pub(super) mod sorted_reader;
+pub(super) mod staged;
 pub(super) mod strings;
 mod value;
 mod write;
@@ -54,6 +58,7 @@ use crate::replica::apply::{Applied, Workspace, check_pair_size, detached_operan
 use crate::replica::cell_op::{CellOp, view};
 use crate::replica::key::CHUNK_DATABASE_OFFSET;
 use crate::replica::large::audit::AuditSessions;
+use crate::replica::large::build::RangeDelete;
 use crate::replica::large::catch_up_requests::CatchUpRequests;
 use crate::replica::large::chunk_store::{ChunkStore, ChunkWrites};
 use crate::replica::large::copy_source::CopySources;
@@ -65,6 +70,7 @@ use crate::replica::large::list_scans::ListScans;
 use crate::replica::large::long_merge::PreparedMerges;
 use crate::replica::large::missing::MissingChunks;
 use crate::replica::large::snapshot::OpenSnapshots;
+use crate::replica::large::staged::StagedVersions;
 use crate::replica::large::value::{ElementQuery, LargeValue, with_inputs};
 use crate::replica::operation::{
     Action, Answer, Change, Current, Draft, Effect, Examine, Existed, Found, Inputs, Operation, Outcome, Params, Reach,
@@ -151,6 +157,7 @@ pub struct LargeStore {
     pub(crate) edit_log: EditLog,
     pub(crate) sources: CopySources,
     targets: CopyTargets,
+    pub(crate) staged: StagedVersions,
     pub(crate) audits: AuditSessions,
     damaged: DamagedCollections,
     pub(crate) requests: CatchUpRequests,
@@ -171,6 +178,7 @@ impl LargeStore {
             edit_log: EditLog::new(MAX_EDIT_LOG_BYTES),
             sources: CopySources::default(),
             targets: CopyTargets::default(),
+            staged: StagedVersions::default(),
             audits: AuditSessions::default(),
             damaged: DamagedCollections::default(),
             requests: CatchUpRequests::default(),
@@ -435,9 +443,14 @@ impl Replica {
         let (params, own_ms) = (operation.action.params(), expiry_time.own_ms());
         let room = MAX_TXN_BYTES + self.options.max_pair_bytes;
         let room = scratch.work_limit.read_budget(&operation.action, state.current.as_ref(), room)?;
-        let mut store = ChunkStore::new((&mut *access, fetched, &mut *missing), (key, chunk_set), room);
         let operand = &*detached_operand(params.operand, input, arena);
         let request = ElementQuery { reach: params.reach, inputs: Inputs::at(now, params.numbers, operand), own_ms };
+        let mut built = None;
+        if let (true, Action::Change(change, _)) = (scratch.work_limit.may_build, operation.action) {
+            let delete = RangeDelete { key, state: &state, update: (change, params), query: &request, now };
+            built = self.delete_range(access, delete, (fetched, &mut *missing), arena)?;
+        }
+        let mut store = ChunkStore::new((&mut *access, fetched, &mut *missing), (key, chunk_set), room);
         let outcome = match operation.action {
             Action::Examine(examine, _) => {
                 let existed = if state.current.is_some() { Existed::Yes } else { Existed::No };
@@ -466,7 +479,9 @@ impl Replica {
                 return self.large_store.write_large(op.with_traces(&mut scratch.traces), chunks, step);
             }
             Action::Change(change, _) => {
-                let result = if params.reach == Reach::Bytes {
+                let result = if let Some(result) = built {
+                    Ok(result)
+                } else if params.reach == Reach::Bytes {
                     self.large_store.edit_string(state, change, &request, arena, now, &mut store)
                 } else {
                     let (start, times) = ((state.current.as_ref(), state.large), (now, newest));
@@ -474,20 +489,28 @@ impl Replica {
                 };
                 let mut new = scratch.work_limit.check_changes(&operation.action, result?)?;
                 access.write_ahead(key, &mut new.value, &mut new.chunks);
-                let UpdateResult { effect, kind, value, expiry, answer, has_shrunk, chunks, .. } = new;
-                let reported = (answer, new.has_side_effect, new.wakes);
-                scratch.delta = if self.is_clustered() { new.delta } else { ElementChange::Nothing };
-                let is_swept = params.reach == Reach::SweepExpired && self.is_clustered();
-                let step = |op: &mut CellOp<'_, S>| match is_swept {
-                    true => op.sweep((effect, &value), answer),
-                    false => op.write_large((effect, has_shrunk), (kind, &value, expiry), reported),
-                };
+                scratch.delta =
+                    if self.is_clustered() { std::mem::take(&mut new.delta) } else { ElementChange::Nothing };
                 let op = CellOp::new(self, access, key, now).with_replication(replication).with_leader(leader);
-                return self.large_store.write_large(op.with_traces(&mut scratch.traces), chunks, step);
+                return self.store_update(op.with_traces(&mut scratch.traces), params.reach, new);
             }
             _ => return Err(Failure::Retry(Retry::Large).into()),
         };
         Ok(Applied::Done { outcome, position })
+    }
+
+    fn store_update<S: CellAccess>(
+        &self,
+        op: CellOp<'_, S>,
+        reach: Reach,
+        new: UpdateResult,
+    ) -> Result<Applied, LargeError> {
+        let UpdateResult { effect, kind, value, expiry, answer, has_shrunk, has_side_effect, wakes, chunks, .. } = new;
+        let step = |op: &mut CellOp<'_, S>| match reach == Reach::SweepExpired && self.is_clustered() {
+            true => op.sweep((effect, &value), answer),
+            false => op.write_large((effect, has_shrunk), (kind, &value, expiry), (answer, has_side_effect, wakes)),
+        };
+        self.large_store.write_large(op, chunks, step)
     }
 
     /// Reads the key's state, and fails if its value has the wrong type.

@@ -64,7 +64,7 @@ pub(super) fn count_range(
 }
 
 /// Returns the ranks that an operation selects, or `None` if that requires all elements.
-fn selected_ranks(
+pub(super) fn selected_ranks(
     set: &LargeSortedSet,
     query: &ElementQuery<'_>,
     chunks: &mut impl ChunkAccess,

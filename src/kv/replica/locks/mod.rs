@@ -314,6 +314,12 @@ impl KeyLocks {
         cells.map(|cell| has_locks && table.logs_at(cell).contains(&log)).collect()
     }
 
+    /// Whether `batch` of `log` has locked `cell`.
+    pub(crate) fn is_locked_by(&self, log: PartitionId, batch: Sequence, cell: &[u8]) -> bool {
+        let table = self.table.lock();
+        table.held.get(&log).is_some_and(|held| held.locks.batch == batch) && table.logs_at(cell).contains(&log)
+    }
+
     /// Whether `log` has locked whole databases.
     pub(crate) fn has_databases(&self, log: PartitionId) -> bool {
         self.table.lock().held.get(&log).is_some_and(|held| !held.databases.is_empty())

@@ -4,8 +4,10 @@
 //!
 //! ```text
 //! key     16384 u16 BE | database 32 u8 | log u16 BE
-//! value   0x80, which starts no record | version u8 = 1
+//! value   0x80, which starts no record | version u8: 2 if it has staged versions, else 1
 //!         | unless nothing is locked: ballot, two u64 | message varint | batch varint | databases varint
+//!         | in version 2: varint count of staged versions, each: engine key, prefixed | actor u64 | time u64
+//!           | chunk set u64 | varint count of chunks | header, prefixed
 //!         | to the end: engine keys, each prefixed
 //! ```
 
@@ -19,10 +21,12 @@ use annulus_model::causality::Ballot;
 use annulus_model::collection::chunks::CHUNK_TAG;
 use annulus_storage::{Fetched, ScanLimit, ScanRange, Update, Verdict};
 
+use crate::replica::large::staged::StoredVersion;
 use crate::replica::locks::{BatchLocks, DatabaseSet, GLOBAL_LOG, Held, Sequence};
 use crate::replica::{Failure, Replica};
 
 const PREFIX: [u8; 2] = [CHUNK_TAG, 1];
+const STAGED_PREFIX: [u8; 2] = [CHUNK_TAG, 2];
 
 /// The contents of a lock cell.
 #[derive(Debug, PartialEq, Eq)]
@@ -30,25 +34,37 @@ struct StoredLocks<'a> {
     message: Sequence,
     batch: u64,
     databases: DatabaseSet,
+    staged: Vec<StoredVersion>,
     cells: Vec<&'a [u8]>,
 }
 
 impl<'a> StoredLocks<'a> {
-    fn encode(&self, out: &mut Vec<u8>) {
-        self.message.ballot.to_words().into_iter().for_each(|word| put_u64(out, word));
-        [self.message.number, self.batch, self.databases.0].into_iter().for_each(|number| put_varint(out, number));
-        self.cells.iter().for_each(|cell| put_bytes(out, cell));
+    fn encode(&self) -> Vec<u8> {
+        let mut out = if self.staged.is_empty() { PREFIX } else { STAGED_PREFIX }.to_vec();
+        self.message.ballot.to_words().into_iter().for_each(|word| put_u64(&mut out, word));
+        [self.message.number, self.batch, self.databases.0].into_iter().for_each(|number| put_varint(&mut out, number));
+        if !self.staged.is_empty() {
+            put_varint(&mut out, self.staged.len() as u64);
+            self.staged.iter().for_each(|version| version.encode(&mut out));
+        }
+        self.cells.iter().for_each(|cell| put_bytes(&mut out, cell));
+        out
     }
 
     fn decode(bytes: &'a [u8]) -> Option<StoredLocks<'a>> {
+        let (prefix, bytes) = bytes.split_first_chunk().filter(|(it, _)| [PREFIX, STAGED_PREFIX].contains(it))?;
         let mut reader = Reader::new(bytes);
         let ballot = Ballot::from_words([reader.u64().ok()?, reader.u64().ok()?])?;
         let message = Sequence { ballot, number: reader.varint().ok()? };
-        let (batch, databases, mut cells) = (reader.varint().ok()?, DatabaseSet(reader.varint().ok()?), Vec::new());
+        let (batch, databases) = (reader.varint().ok()?, DatabaseSet(reader.varint().ok()?));
+        let (mut staged, mut cells) = (Vec::new(), Vec::new());
+        for _ in 0..if *prefix == STAGED_PREFIX { reader.varint().ok()? } else { 0 } {
+            staged.push(StoredVersion::decode(&mut reader).ok()?);
+        }
         while !reader.is_empty() {
             cells.push(reader.prefixed().ok()?);
         }
-        Some(StoredLocks { message, batch, databases, cells })
+        Some(StoredLocks { message, batch, databases, staged, cells })
     }
 }
 
@@ -70,7 +86,8 @@ impl Replica {
         let (key, mut value) = (Replica::lock_cell(log), PREFIX.to_vec());
         if let Some(held) = self.locks.table.lock().held.get(&log) {
             let (batch, cells) = (held.locks.batch.number, held.cells.iter().map(|cell| &**cell).collect());
-            StoredLocks { message, batch, databases: held.databases, cells }.encode(&mut value);
+            let staged = self.large_store.staged.stored(log, held.locks.batch);
+            value = StoredLocks { message, batch, databases: held.databases, staged, cells }.encode();
         }
         let update = self.engine.update(&key, Fetched::find(fetched, &key), &mut |_, draft| {
             draft.value(value.len()).extend_from_slice(&value);
@@ -89,6 +106,20 @@ impl Replica {
     /// Fails if they cannot be read.
     pub(crate) fn load_locks(&self, timeout: Duration) -> Result<(), Failure> {
         self.locks.old_answers_until_ms.store((self.clock.monotonic() + timeout).as_millis() as u64, Ordering::Relaxed);
+        self.for_each_stored(|log, locks| self.restore_locks(log, locks))?;
+        self.check_restored_versions()
+    }
+
+    /// Keeps the chunks of the versions that were staged when the node stopped. Blocks on disk.
+    pub(in crate::replica) fn restore_staged_versions(&self) -> Result<(), Failure> {
+        self.for_each_stored(|log, StoredLocks { message, batch, staged, .. }| {
+            let batch = Sequence { number: batch, ..message };
+            staged.into_iter().for_each(|version| self.restore_staged(log, batch, version));
+            Some(())
+        })
+    }
+
+    fn for_each_stored(&self, visit: impl Fn(PartitionId, StoredLocks<'_>) -> Option<()>) -> Result<(), Failure> {
         let mut range = ScanRange {
             from: Replica::lock_cell(PartitionId(0)),
             to: [&Replica::lock_cell(GLOBAL_LOG)[..], &[0]].concat(),
@@ -100,16 +131,16 @@ impl Replica {
             range.from = next;
         }
         for (key, value) in &found {
-            let restored = self.restore_locks(key, value);
+            let log = key.last_chunk().map(|log| PartitionId(u16::from_be_bytes(*log)));
+            let restored = log.zip(StoredLocks::decode(value)).and_then(|(log, locks)| visit(log, locks));
             restored.ok_or_else(|| Failure::Storage("the locks of a transaction cannot be decoded".into()))?;
         }
         Ok(())
     }
 
     /// Restores locks even if they conflict: a log may have released a key, and another locked it, before the release was stored.
-    fn restore_locks(&self, key: &[u8], value: &[u8]) -> Option<()> {
-        let log = PartitionId(u16::from_be_bytes(*key.last_chunk()?));
-        let StoredLocks { message, batch, databases, cells } = StoredLocks::decode(value.strip_prefix(&PREFIX)?)?;
+    fn restore_locks(&self, log: PartitionId, stored: StoredLocks<'_>) -> Option<()> {
+        let StoredLocks { message, batch, databases, cells, .. } = stored;
         *self.locks.applied(log)?.try_lock().ok()? = Some(message);
         let locks = BatchLocks::new(log, Sequence { number: batch, ..message });
         locks.has_databases.store(!databases.is_empty(), Ordering::Release);
@@ -131,11 +162,20 @@ mod tests {
     #[test]
     fn the_format_is_stable() {
         let message = Sequence { ballot: Ballot::from_words([2, 3]).expect("a ballot"), number: 300 };
-        let (locks, mut bytes) =
-            (StoredLocks { message, batch: 7, databases: DatabaseSet(5), cells: vec![b"ab"] }, vec![]);
-        locks.encode(&mut bytes);
-        assert_eq!(bytes, b"\x02\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\xac\x02\x07\x05\x02ab");
+        let locks = StoredLocks { message, batch: 7, databases: DatabaseSet(5), staged: vec![], cells: vec![b"ab"] };
+        let bytes = locks.encode();
+        assert_eq!(bytes, b"\x80\x01\x02\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\xac\x02\x07\x05\x02ab");
         assert_eq!(StoredLocks::decode(&bytes), Some(locks));
         assert_eq!(StoredLocks::decode(&bytes[..bytes.len() - 1]), None);
+    }
+
+    #[test]
+    fn the_format_with_staged_versions_is_stable() {
+        let word = |number: u64| number.to_le_bytes();
+        let staged = [&b"\x01\x02ab"[..], &word(4), &word(5), &word(6), b"\x09\x03hdr"].concat();
+        let bytes = [&b"\x80\x02"[..], &word(2), &word(3), b"\x01\x07\x00", &staged, b"\x02ab"].concat();
+        let locks = StoredLocks::decode(&bytes).expect("it is valid");
+        assert_eq!((locks.batch, locks.staged.len(), &locks.cells[..]), (7, 1, &[&b"ab"[..]][..]));
+        assert_eq!(locks.encode(), bytes);
     }
 }

@@ -16,6 +16,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use crate::replica::cell_op::raw_view;
 use crate::replica::cells::{Cells, ReadFn, UpdateFn};
 use crate::replica::key::{chunk_key, chunk_number, is_chunk_key, key_head, parse_chunk_key};
+use crate::replica::large::blocking::BlockingCells;
+use crate::replica::large::build::BuildScope;
 use crate::replica::large::delta::is_large;
 use crate::replica::large::{CellAccess, ChunkReads};
 use crate::replica::overlay::Overlay;
@@ -193,6 +195,9 @@ impl Cells for OverlayCells<'_> {
 impl ChunkReads for OverlayCells<'_> {
     fn private_chunks(&self, cell: &[u8], chunk_set: u64) -> Option<Vec<i64>> {
         let Overlay { keys, attempt, speculative, batch, .. } = &*self.overlay;
+        if self.overlay.has_built(cell, chunk_set) {
+            return None;
+        }
         let (locked, current) = (keys.get(cell).filter(|key| key.source.is_none())?, self.replica.read_warm(cell)?);
         let hash = |record: &[u8]| large_versions_hash(&RecordView::decode(record).ok()?);
         let cells = chunk_key(cell, chunk_set, i64::MIN)..=chunk_key(cell, chunk_set, i64::MAX);
@@ -207,6 +212,11 @@ impl ChunkReads for OverlayCells<'_> {
             show(chunk);
             return Ok(Read::Done(Lsn(0)));
         }
+        let is_built = |(key, chunk_set): (Vec<u8>, u64)| self.overlay.has_built(&key, chunk_set);
+        if !self.overlay.attempt.built.is_empty() && parse_chunk_key(cell).is_some_and(is_built) {
+            show(&BlockingCells(&self.replica.engine).get(cell)?.0.unwrap_or_default());
+            return Ok(Read::Done(Lsn(0)));
+        }
         Ok(self.stored_chunk(cell).map_or(Read::Cold, |chunk| {
             show(&chunk);
             Read::Done(Lsn(0))
@@ -215,6 +225,10 @@ impl ChunkReads for OverlayCells<'_> {
 }
 
 impl CellAccess for OverlayCells<'_> {
+    fn build_scope(&mut self) -> Option<&mut dyn BuildScope> {
+        Some(self)
+    }
+
     fn put_chunk(&mut self, cell: Vec<u8>, record: &[u8], _: i8) {
         self.stage(cell, record);
     }

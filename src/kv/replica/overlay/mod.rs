@@ -15,6 +15,7 @@
 //!
 //! Invariant: results are computed versions under the ballot of each key's leader, as if that leader had computed them.
 
+mod builds;
 mod cells;
 mod fetch;
 mod listing;
@@ -22,6 +23,7 @@ mod micros;
 mod unit;
 mod values;
 
+pub(crate) use builds::{BuiltVersion, ChunkSetKey, SourceRequest};
 pub(crate) use cells::{ChunkRequest, large_versions_hash};
 pub(crate) use fetch::{ChunkFetch, ChunkFetches};
 pub(crate) use listing::{KeyListing, MissingListing};
@@ -31,7 +33,7 @@ pub(crate) use values::ValueFetches;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use annulus_base::types::{Database, NodeNumber};
+use annulus_base::types::{Database, Lsn, NodeNumber};
 use annulus_model::causality::{Ballot, RecordView, Time};
 use foldhash::fast::RandomState;
 use smallvec::SmallVec;
@@ -50,6 +52,7 @@ use crate::replica::overlay::cells::OverlayCells;
 use crate::replica::overlay::micros::BatchMicros;
 use crate::replica::overlay::unit::{ExecutionUnit, base_of};
 use crate::replica::txn_log::delta_bases;
+use crate::replica::{Action, Retry, SparedSet};
 use crate::replica::{
     BaseRule, DatabaseSet, Existed, Failure, GRACE_MS, LeaderContext, Moment, Operation, Outcome, Replica, Repropose,
     TxnRecords, WatchedKey,
@@ -114,6 +117,10 @@ pub(crate) struct Attempt {
     pub missing_chunks: BTreeSet<Vec<u8>>,
     /// The engine keys whose omitted strings have to be fetched.
     pub missing_values: BTreeSet<Vec<u8>>,
+    /// The sources of builds that have to be copied.
+    pub missing_sources: BTreeSet<ChunkSetKey>,
+    /// The chunk sets that it has built, by engine key.
+    built: BTreeMap<Vec<u8>, Vec<Arc<SparedSet>>>,
     /// The keys of a database that have to be listed or counted.
     pub missing_listing: Option<MissingListing>,
     /// Why it cannot commit.
@@ -136,7 +143,8 @@ impl Attempt {
 
     /// Whether an operation could not run for lack of data.
     pub(crate) fn has_missing_data(&self) -> bool {
-        !self.missing_chunks.is_empty() || !self.missing_values.is_empty() || self.missing_listing.is_some()
+        let has_chunks = self.missing_chunks.is_empty() && self.missing_sources.is_empty();
+        !has_chunks || !self.missing_values.is_empty() || self.missing_listing.is_some()
     }
 
     /// Whether it may depend on what `database` contained before its first flush, which is still to come.
@@ -190,6 +198,10 @@ pub(crate) struct Overlay {
     pub(crate) value_bytes: usize,
     /// Whether all replicas can apply a record that omits its string.
     pub(crate) may_commit_omitted: bool,
+    /// Whether they can stage a version.
+    pub(crate) may_stage: bool,
+    /// The local copies of chunk sets that other replicas store.
+    copied_sources: BTreeMap<ChunkSetKey, Arc<SparedSet>>,
     /// Bytes of omitted strings that replicas store again for the finished transactions.
     finished_rewrites: usize,
     /// The locked keys in order, as of the last listing.
@@ -237,6 +249,8 @@ impl Overlay {
             omitted_keys: 0,
             value_bytes: 0,
             may_commit_omitted: false,
+            may_stage: false,
+            copied_sources: BTreeMap::new(),
             finished_rewrites: 0,
             sorted_keys: BTreeSet::new(),
             databases,
@@ -362,6 +376,19 @@ impl Replica {
             "an attempt has one time, taken after its locks"
         );
         let cell = Replica::cell(operation.database, operand_bytes(operation.key, input, arena));
+        let limit = &mut scratch.work_limit;
+        if !limit.may_build && overlay.attempt.built.contains_key(&cell) {
+            // Its chunks may be on disk, and another attempt would build them again.
+            limit.is_exceeded = true;
+            return Applied::Failed { failure: Failure::Retry(Retry::Long), position: Lsn(0) };
+        }
+        if let Action::Build(recipe, params) = operation.action {
+            // The key has to be locked, but nothing is learned about it.
+            overlay.attempt.cells.entry(cell.clone()).or_insert(u32::MAX);
+            overlay.attempt.is_speculative |= overlay.key(&cell).is_none();
+            let work = Workspace { input, arena, scratch, fetched: &[], now, replication: None, leader: None };
+            return self.apply_build(&mut OverlayCells { overlay, replica: self }, (operation, recipe, params), work);
+        }
         let (leader, last_user) = self.use_key(overlay, &cell);
         if operation.action.needs_string() {
             self.supply_value(overlay, &cell);
@@ -489,9 +516,11 @@ impl Replica {
             return Ok(Some(staged.to_vec()));
         }
         let (mut record, mut missing) = (Vec::new(), Vec::new());
-        put_replicated(&view, Some(chain), &mut record);
+        // The lock holders have staged these, with all later changes.
+        let built = Vec::from_iter(view.versions().filter(|it| overlay.built_set(cell, it).is_some()).map(|it| it.dot));
+        put_replicated(&view, Some(chain).filter(|chain| !built.iter().any(|dot| chain.leads_to(*dot))), &mut record);
         let before = raw_view(overlay.finished_record(cell))?;
-        let is_known = |base| before.versions().any(|version| version.dot == base);
+        let is_known = |base| built.contains(&base) || before.versions().any(|version| version.dot == base);
         if delta_bases(&raw_view(Some(&record))?).into_iter().all(is_known) {
             return Ok(Some(record));
         }

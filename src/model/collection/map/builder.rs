@@ -44,10 +44,16 @@ impl<F: ElementCodec> MapBuilder<F> {
     }
 
     /// Returns the encoded value.
-    pub(crate) fn finish(self) -> Vec<u8> {
+    pub(crate) fn finish(mut self) -> Vec<u8> {
+        self.take_with_prefix(&[])
+    }
+
+    /// Returns the encoded value after `prefix`, and leaves the builder empty.
+    pub(crate) fn take_with_prefix(&mut self, prefix: &[u8]) -> Vec<u8> {
         let mut value = Vec::with_capacity(self.elements.len() + 32);
-        put_header(&mut value, self.count, self.has_field_ttls);
-        value.extend_from_slice(&self.elements);
+        value.extend_from_slice(prefix);
+        put_header(&mut value, std::mem::take(&mut self.count), std::mem::take(&mut self.has_field_ttls));
+        value.append(&mut self.elements);
         value
     }
 }

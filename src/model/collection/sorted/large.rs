@@ -24,7 +24,7 @@ const LEAF_BYTES: usize = 640;
 
 /// The element encoding in buckets: the member, then its 8-byte score.
 #[derive(Clone, Copy, Debug)]
-enum ScoreCodec {}
+pub(crate) enum ScoreCodec {}
 
 impl ElementCodec for ScoreCodec {
     const MAY_EXPIRE: bool = false;
@@ -65,9 +65,8 @@ impl LargeSortedSet {
     ) -> Result<LargeSortedSet, MissingChunk> {
         let elements = decode_all(value)?;
         let members = LargeMap::from_inline((chunk_set, inline_max), &encode_for_buckets(&elements), chunks)?;
-        let mut tree = RankTree::new(inline_max).with_leaf_limit(LEAF_BYTES);
-        tree.edit(&elements.iter().map(|element| (*element, true)).collect::<Vec<_>>(), chunks)?;
-        Ok(LargeSortedSet { members, tree, staged: Vec::new() })
+        let mut set = LargeSortedSet::without_tree(members);
+        set.extend_tree(&elements, chunks).map(|()| set)
     }
 
     /// Decodes the value in the key's cell.
@@ -77,10 +76,28 @@ impl LargeSortedSet {
     pub fn read(value: &[u8], inline_max: usize) -> Result<LargeSortedSet, Unreadable> {
         let mut reader = Reader::new(value);
         let (members, tree) = (LargeMap::decode(&mut reader, inline_max)?, RankTree::decode(&mut reader, inline_max)?);
-        if members.len() != tree.count()? {
-            return Err(Unreadable);
-        }
-        Ok(LargeSortedSet { members, tree: tree.with_leaf_limit(LEAF_BYTES), staged: Vec::new() })
+        let set = LargeSortedSet { members, tree: tree.with_leaf_limit(LEAF_BYTES), staged: Vec::new() };
+        set.check_count().map(|()| set)
+    }
+
+    /// Returns a set that is complete once [`LargeSortedSet::extend_tree`] has got all `members`.
+    pub(crate) fn without_tree(members: LargeMap<ScoreCodec>) -> LargeSortedSet {
+        let tree = RankTree::new(members.inline_max()).with_leaf_limit(LEAF_BYTES);
+        LargeSortedSet { members, tree, staged: Vec::new() }
+    }
+
+    /// Adds `elements`, which are in order, to the tree alone.
+    pub(crate) fn extend_tree(
+        &mut self,
+        elements: &[Scored<'_>],
+        chunks: &mut impl ChunkAccess,
+    ) -> Result<(), MissingChunk> {
+        self.tree.edit(&elements.iter().map(|element| (*element, true)).collect::<Vec<_>>(), chunks)
+    }
+
+    /// Fails unless the buckets and the tree have the same number of members.
+    pub(crate) fn check_count(&self) -> Result<(), Unreadable> {
+        if self.members.len() == self.tree.count()? { Ok(()) } else { Err(Unreadable) }
     }
 
     /// Appends the value for the key's cell.
@@ -303,7 +320,7 @@ fn element((score, member): Scored<'_>) -> ScoredElement<'_> {
     ScoredElement { member, score, start: 0, end: 0 }
 }
 
-fn score_of(member: collection::Element<'_>) -> f64 {
+pub(crate) fn score_of(member: collection::Element<'_>) -> f64 {
     member.value.try_into().map(f64::from_le_bytes).unwrap_or_default()
 }
 

@@ -18,6 +18,7 @@ mod tree;
 pub use combine::{Aggregate, Combination, CombineInput, combine};
 pub use edit::{AddError, AddOptions, AddOutcome, add, remove, remove_ranks};
 pub use large::LargeSortedSet;
+pub(super) use large::{ScoreCodec, score_of};
 pub use range::{LexBound, LexRange, ScoreRange, SortedRange, apply_limit};
 pub(super) use tree::RankTree;
 

@@ -27,6 +27,8 @@ use crate::thresholds::Threshold;
 const UNDECIDED: &str = "too few replicas of the transaction log answered in time; the command may still take effect, entirely or not at all";
 /// How many changes of executor a transaction goes through before it returns to its origin.
 const MAX_ABORTS: usize = 2;
+const MAX_FAILED_COPIES: usize = 3;
+const NOT_COPIED: &str = "a large value could not be copied between the replicas; the command was not executed";
 /// A shared batch fetches as many strings as this many transactions may before they are long.
 const SHORT_TXNS_PER_BATCH: usize = 4;
 const READ_AHEAD_GROWTH: usize = 4;
@@ -38,6 +40,16 @@ impl LockingTxn {
         self.aborts += 1;
         if self.aborts > MAX_ABORTS || !coordinator.is_log_leader(self.log) {
             return Err(Failure::NotFirst.into());
+        }
+        Ok(TurnResult::Retry)
+    }
+
+    /// Retries in another batch, which may have other lock holders, after a source or a result could not be copied.
+    fn after_failed_copy(&mut self, cluster: &Cluster) -> Result<TurnResult, LockError> {
+        self.failed_copies += 1;
+        self.deadline = Instant::now() + cluster.options().timeout;
+        if self.failed_copies > MAX_FAILED_COPIES {
+            return Err(Failure::Unavailable(NOT_COPIED.into()).into());
         }
         Ok(TurnResult::Retry)
     }
@@ -164,6 +176,13 @@ impl Coordinator {
             if written_bytes > Threshold::ShortTxnBytes.get() && overlay.attempt.databases.is_empty() {
                 txn.leave_ordinary_log(self, cluster).inspect_err(|_| overlay.attempt = Attempt::default())?;
             }
+            for version in overlay.built_versions() {
+                let staged = Box::pin(self.stage(cluster, &ticket.0, version)).await;
+                if !matches!(staged, Ok(true)) {
+                    overlay.attempt = Attempt::default();
+                    return staged.map_err(LockError::from).and_then(|_| txn.after_failed_copy(cluster));
+                }
+            }
             let result = txn.take_result(&overlay.attempt, used_us);
             let finished;
             (overlay, finished) = self.finish_attempt(overlay, &ticket.0, result).await?;
@@ -234,6 +253,10 @@ impl Coordinator {
         txn.whole_cells.extend(replaced);
         if !has_values || !self.fetch_missing(cluster, &ticket.0, chunks).await? {
             return Ok(());
+        }
+        let needs_sources = !attempt.missing_sources.is_empty() && !attempt.is_speculative;
+        if needs_sources && !Box::pin(self.copy_sources(cluster, &ticket.0, attempt.missing_sources)).await? {
+            return txn.after_failed_copy(cluster).map(drop);
         }
         if let Some(listing) = attempt.missing_listing {
             // Not before its chunks have arrived, for which the holder of the permit may be waiting.

@@ -108,6 +108,7 @@ pub struct LockingTxn {
     has_prefetched: bool,
     /// How many attempts a change of executor has aborted.
     aborts: usize,
+    failed_copies: usize,
     reads_all_replicas: bool,
     deadline: Instant,
     begun: Instant,
@@ -167,6 +168,7 @@ impl LockingTxn {
             reads_values: false,
             has_prefetched: false,
             aborts: 0,
+            failed_copies: 0,
             reads_all_replicas: false,
             deadline,
             begun,

@@ -12,6 +12,10 @@
 //!
 //! Invariant: no field expires before the lesser of the two stored times, where 0 means never.
 
+mod writer;
+
+pub(crate) use writer::MapWriter;
+
 use std::collections::BTreeSet;
 use std::marker::PhantomData;
 
@@ -142,6 +146,10 @@ impl<F: ElementCodec> LargeMap<F> {
         self.count
     }
 
+    pub(crate) fn inline_max(&self) -> usize {
+        self.inline_max
+    }
+
     /// Returns the total size of the buckets, and their number.
     #[must_use]
     pub fn size(&self) -> (usize, u64) {
@@ -159,6 +167,11 @@ impl<F: ElementCodec> LargeMap<F> {
     #[must_use]
     pub fn bucket_of(&self, name: &[u8]) -> i64 {
         self.buckets.bucket_of(hash(name))
+    }
+
+    /// Returns the number of the chunk that a hash belongs to.
+    pub(crate) fn bucket_at(&self, hash: u32) -> i64 {
+        self.buckets.bucket_of(hash)
     }
 
     /// Returns the element with this name, even if it has expired.
@@ -626,7 +639,7 @@ impl<F: ElementCodec> LargeMap<F> {
     }
 }
 
-fn decode_bucket<F: ElementCodec>(cell: Option<&[u8]>) -> Result<MapView<'_, F>, Unreadable> {
+pub(crate) fn decode_bucket<F: ElementCodec>(cell: Option<&[u8]>) -> Result<MapView<'_, F>, Unreadable> {
     match cell {
         None => MapView::decode_or_empty(None),
         Some([CHUNK_TAG, value @ ..]) => MapView::decode_or_empty(Some(value)),

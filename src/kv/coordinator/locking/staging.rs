@@ -1,0 +1,300 @@
+//! Moves the chunk sets of a build, a page at a time: its sources to the executor, and its result to the replicas.
+//!
+//! Invariant: a batch commits a built version only after each of its lock holders has staged it durably. Other replicas get
+//! the pages too if they keep up, and catch up later otherwise.
+
+use std::collections::BTreeSet;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use annulus_base::types::{NodeNumber, PartitionId, ValueKind};
+use annulus_model::causality::{Actor, Dot, Time};
+use futures_util::future::join_all;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::coordinator::large_transfer::{PAGE_TIMEOUT, RETRY_PAUSE};
+use crate::coordinator::locking::batch::OpenBatch;
+use crate::coordinator::locking::delivery::Nodes;
+use crate::coordinator::locking::executor::is_away;
+use crate::coordinator::locking::message::{Blob, TxnRequest};
+use crate::coordinator::{Cluster, Coordinator, StallTimer};
+use crate::replica::{
+    BuiltVersion, ChunkSetKey, Failure, Sequence, SourcePage, SourceRequest, SparedSet, StagedEnd, StagedId,
+    is_valid_key,
+};
+use crate::thresholds::Threshold;
+
+/// A page waits this long at most for flushes and compaction to catch up.
+const MAX_PACE_PAUSE: Duration = Duration::from_secs(2);
+const PACE_POLL: Duration = Duration::from_millis(2);
+
+/// Chunks with their numbers.
+type Chunks = Arc<Vec<(i64, Blob)>>;
+
+/// A page of a source, and the number at which the next begins. `None` if the collection has changed.
+pub(super) type SourceResponse = Option<(Vec<(i64, Blob)>, Option<i64>)>;
+
+/// A part of a version that a batch is going to commit. It may be repeated.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct StageRequest {
+    log: PartitionId,
+    batch: Sequence,
+    cell: Blob,
+    actor: u64,
+    time: u64,
+    part: StagePart,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+enum StagePart {
+    /// Pages are numbered from 0.
+    Page {
+        number: u64,
+        chunks: Vec<(i64, Blob)>,
+    },
+    End {
+        kind: u8,
+        header: Blob,
+        chunks: u64,
+    },
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum StageResponse {
+    /// The part is durable.
+    Stored,
+    /// It has to be sent again.
+    Stalled,
+    /// The replica does not have the lock or an earlier page, or does not count.
+    Refused,
+    /// The error for the client, such as that of a full disk.
+    Failed(String),
+}
+
+impl StageRequest {
+    fn id(&self) -> StagedId {
+        let dot = Dot::new(Actor::from_bits(self.actor), Time(self.time));
+        StagedId { log: self.log, batch: self.batch, cell: self.cell.0.to_vec(), dot }
+    }
+}
+
+fn to_blobs(chunks: Vec<(i64, Vec<u8>)>) -> Vec<(i64, Blob)> {
+    chunks.into_iter().map(|(number, chunk)| (number, Blob(chunk.into()))).collect()
+}
+
+impl Coordinator {
+    /// Copies the `missing` sources to the local store. Returns `false` if one cannot be read at the version that is locked.
+    pub(super) async fn copy_sources(
+        &self,
+        cluster: &Cluster,
+        open: &OpenBatch,
+        missing: BTreeSet<ChunkSetKey>,
+    ) -> Result<bool, Failure> {
+        for source in missing {
+            let Some((node, mut request)) = open.overlay.lock().await.source_request(source.clone()) else {
+                return Ok(false);
+            };
+            let copy = Arc::new(self.replica.new_chunk_set(&request.cell, Time::ZERO));
+            loop {
+                let page = TxnRequest::SourcePage(request.clone());
+                let Some(Some((chunks, next))) = self.ask_until_away::<SourceResponse>(cluster, node, &page).await
+                else {
+                    return Ok(false);
+                };
+                self.write_copied((&request.cell, &copy), Arc::new(chunks)).await?;
+                let Some(next) = next else { break };
+                request.from = next;
+            }
+            open.overlay.lock().await.add_source(source, copy);
+        }
+        Ok(true)
+    }
+
+    async fn write_copied(&self, (cell, copy): (&[u8], &Arc<SparedSet>), chunks: Chunks) -> Result<(), Failure> {
+        let mut stall_timer = StallTimer::default();
+        loop {
+            let (replica, cell, copy, page) =
+                (Arc::clone(&self.replica), cell.to_vec(), Arc::clone(copy), Arc::clone(&chunks));
+            let write = move || replica.write_new_chunks((&cell, &copy), page.iter().map(|(at, it)| (*at, &*it.0)));
+            if let Some(position) = self.on_pool(write).await? {
+                // Keeps the fsyncs that clients wait for short.
+                self.await_durable(position, None).await?;
+                self.pace_page(&chunks).await;
+                return Ok(());
+            }
+            self.await_admission(&mut stall_timer).await?;
+        }
+    }
+
+    /// Waits for flushes and compaction after a page, because a write stall would affect all keys.
+    async fn pace_page(&self, chunks: &[(i64, Blob)]) {
+        let (engine, latest) = (self.replica.engine(), Instant::now() + MAX_PACE_PAUSE);
+        let goal = engine.pace(chunks.iter().map(|(_, chunk)| chunk.0.len()).sum());
+        while goal.is_some_and(|goal| engine.is_paced(goal)) && Instant::now() < latest {
+            sleep(PACE_POLL).await;
+        }
+    }
+
+    pub(super) async fn serve_source_page(&self, request: SourceRequest) -> Result<SourceResponse, Failure> {
+        let replica = Arc::clone(&self.replica);
+        let read =
+            move || Ok(replica.read_source(&request)?.map(|SourcePage { chunks, next }| (to_blobs(chunks), next)));
+        self.on_pool(read).await
+    }
+
+    /// Repeats `request` until `node` answers or is away, for one page's timeout at most.
+    async fn ask_until_away<T: DeserializeOwned>(
+        &self,
+        cluster: &Cluster,
+        node: NodeNumber,
+        request: &TxnRequest,
+    ) -> Option<T> {
+        let mut asking = pin!(async {
+            // Requests are refused while the two nodes are in different epochs.
+            loop {
+                match self.ask_txn(cluster, (node, PAGE_TIMEOUT), request).await {
+                    Ok(answer) => return answer,
+                    Err(_) => sleep(RETRY_PAUSE).await,
+                }
+            }
+        });
+        let deadline = Instant::now() + PAGE_TIMEOUT;
+        // A page on a slow link delays the pings behind it.
+        let is_sending = || cluster.members().pace_if_reachable(node).is_some_and(|pace| pace.is_transferring());
+        loop {
+            if let Ok(answer) = timeout(RETRY_PAUSE, &mut asking).await {
+                return Some(answer);
+            }
+            if is_away(cluster, node) && !is_sending() || Instant::now() >= deadline || cluster.is_stopping() {
+                return None;
+            }
+        }
+    }
+
+    /// Has the replicas stage `version`. Returns `false` if a lock holder has not.
+    ///
+    /// # Errors
+    /// Fails if the executor or a lock holder cannot read or store it.
+    pub(super) async fn stage(
+        &self,
+        cluster: &Cluster,
+        open: &OpenBatch,
+        version: BuiltVersion,
+    ) -> Result<bool, Failure> {
+        let version = Arc::new(version);
+        let BuiltVersion { cell, dot, kind, header, set, holders, .. } = &*version;
+        let request = |part| {
+            let (log, batch, cell) = (open.executor.log, open.sequence, cell[..].into());
+            StageRequest { log, batch, cell, actor: dot.actor.bits(), time: dot.time.0, part }
+        };
+        let mut nodes: Nodes = cluster.view().placement(self.replica.partition_of_cell(cell)).nodes().collect();
+        nodes.retain(|node| !holders.contains(node) && !is_away(cluster, *node));
+        nodes.extend(holders.iter().copied());
+        // This node has the chunks already.
+        let own = Some(set).filter(|_| version.chunks.is_stored());
+        let (mut next, mut number, mut count) = (Some(i64::MIN), 0, 0);
+        while let Some(from) = next {
+            let (replica, version) = (Arc::clone(&self.replica), Arc::clone(&version));
+            let read = move || {
+                let page = version.chunks.page(replica.engine(), from..=i64::MAX, Threshold::CatchUpPageBytes.get())?;
+                Ok((to_blobs(page.chunks), page.next))
+            };
+            let chunks;
+            (chunks, next) = self.on_pool(read).await?;
+            count += chunks.len() as u64;
+            let page = request(StagePart::Page { number, chunks });
+            if !self.send_part(cluster, (&mut nodes, holders), page, own).await? {
+                return Ok(false);
+            }
+            number += 1;
+        }
+        // Otherwise the pages may lack chunks.
+        if !set.is_intact() {
+            return Ok(false);
+        }
+        let end = request(StagePart::End { kind: *kind as u8, header: header[..].into(), chunks: count });
+        self.send_part(cluster, (&mut nodes, holders), end, own).await
+    }
+
+    /// Sends `request` to `nodes`, and removes those that have not stored it. Returns whether all `holders` have.
+    async fn send_part(
+        &self,
+        cluster: &Cluster,
+        (nodes, holders): (&mut Nodes, &[NodeNumber]),
+        request: StageRequest,
+        own: Option<&Arc<SparedSet>>,
+    ) -> Result<bool, Failure> {
+        let (message, deadline) = (TxnRequest::Stage(request.clone()), Instant::now() + PAGE_TIMEOUT);
+        let send = async |node: NodeNumber| loop {
+            let response = match node == cluster.me() {
+                true => Some(self.serve_stage(cluster, request.clone(), own).await),
+                false => self.ask_until_away(cluster, node, &message).await,
+            };
+            if !matches!(response, Some(StageResponse::Stalled)) || Instant::now() >= deadline {
+                return (node, response);
+            }
+            sleep(RETRY_PAUSE).await;
+        };
+        for (node, response) in join_all(nodes.iter().copied().map(send)).await {
+            match response {
+                Some(StageResponse::Stored) => {}
+                _ if !holders.contains(&node) => nodes.retain(|it| *it != node),
+                Some(StageResponse::Failed(text)) => return Err(Failure::Storage(text.into())),
+                _ => return Ok(false),
+            }
+        }
+        Ok(true)
+    }
+
+    /// Stores a part of a version. `own` has all its chunks, if this node has built them.
+    pub(super) async fn serve_stage(
+        &self,
+        cluster: &Cluster,
+        request: StageRequest,
+        own: Option<&Arc<SparedSet>>,
+    ) -> StageResponse {
+        match Box::pin(self.store_part(cluster, request, own)).await {
+            Ok(response) => response,
+            Err(Failure::Storage(text)) => StageResponse::Failed(text.to_string()),
+            Err(Failure::Busy { .. }) => StageResponse::Stalled,
+            Err(_) => StageResponse::Refused,
+        }
+    }
+
+    async fn store_part(
+        &self,
+        cluster: &Cluster,
+        request: StageRequest,
+        own: Option<&Arc<SparedSet>>,
+    ) -> Result<StageResponse, Failure> {
+        let (id, locks) = (request.id(), self.replica.locks());
+        // It keeps the release from passing between the check and the write.
+        let applied = locks.applied(id.log).filter(|_| is_valid_key(&id.cell)).ok_or(Failure::Changed)?.lock().await;
+        let counts = || cluster.counts_for([self.replica.partition_of_cell(&request.cell.0)].into_iter());
+        let message = applied.filter(|_| locks.is_locked_by(id.log, id.batch, &id.cell) && counts());
+        let message = message.ok_or(Failure::Changed)?;
+        match request.part {
+            StagePart::Page { .. } if own.is_some() => {}
+            StagePart::Page { number, chunks } => {
+                let (replica, chunks) = (Arc::clone(&self.replica), Arc::new(chunks));
+                let page = Arc::clone(&chunks);
+                let write = move || replica.stage_page(&id, number, page.iter().map(|(at, it)| (*at, &*it.0)));
+                let Some(position) = self.on_pool(write).await? else { return Ok(StageResponse::Stalled) };
+                drop(applied);
+                self.await_durable(position, None).await?;
+                self.pace_page(&chunks).await;
+            }
+            StagePart::End { kind, header, chunks } => {
+                let kind = ValueKind::of(kind).ok_or(Failure::Changed)?;
+                self.replica.complete_staged(&id, (kind, StagedEnd { header: header.0.to_vec(), chunks }), own)?;
+                self.store_locks(id.log, message).await?;
+                drop(applied);
+                self.await_durable(self.replica.engine().appended(), None).await?;
+            }
+        }
+        Ok(if counts() { StageResponse::Stored } else { StageResponse::Refused })
+    }
+}

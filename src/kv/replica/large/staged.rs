@@ -1,0 +1,220 @@
+//! Staged versions: the large results of a transaction, which its lock holders store before it commits. Its record then has only
+//! the header. `tests/models/staged_versions.rs` checks the rules.
+//!
+//! Invariant: a staged version is as durable as the lock of its key, and lasts until the release is in the WAL. *Breaks otherwise:*
+//! RENAME commits, all nodes lose power, and both keys are gone.
+//! Invariant: a replica that has lost chunks of one is quarantined. It would otherwise unlock without the committed record.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use annulus_base::codec::{DecodeError, Reader, put_bytes, put_u64, put_varint};
+use annulus_base::types::{Lsn, PartitionId, ValueKind};
+use annulus_model::causality::{Actor, Dot, Time};
+use annulus_model::collection::set_chunk_set_id;
+use parking_lot::Mutex;
+
+use crate::replica::gc::chunks::SparedSet;
+use crate::replica::large::blocking::BlockingCells;
+use crate::replica::large::build::ChunkSource;
+use crate::replica::{Failure, Replica, Sequence};
+
+/// Names a staged version.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct StagedId {
+    pub log: PartitionId,
+    /// The batch that has locked its key.
+    pub batch: Sequence,
+    pub cell: Vec<u8>,
+    pub dot: Dot,
+}
+
+struct StagedVersion {
+    id: StagedId,
+    set: Arc<SparedSet>,
+    /// Locked while a page is written.
+    received: Mutex<Received>,
+    /// Set once it is complete.
+    end: std::sync::OnceLock<StagedEnd>,
+}
+
+#[derive(Default)]
+struct Received {
+    pages: u64,
+    chunks: u64,
+}
+
+/// What a complete version has.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct StagedEnd {
+    pub header: Vec<u8>,
+    /// The number of its chunks.
+    pub chunks: u64,
+}
+
+/// A complete version as a lock cell stores it.
+#[derive(Debug, PartialEq, Eq)]
+pub(in crate::replica) struct StoredVersion {
+    cell: Vec<u8>,
+    dot: Dot,
+    chunk_set: u64,
+    end: StagedEnd,
+}
+
+impl StoredVersion {
+    pub(in crate::replica) fn encode(&self, out: &mut Vec<u8>) {
+        put_bytes(out, &self.cell);
+        [self.dot.actor.bits(), self.dot.time.0, self.chunk_set].into_iter().for_each(|word| put_u64(out, word));
+        put_varint(out, self.end.chunks);
+        put_bytes(out, &self.end.header);
+    }
+
+    pub(in crate::replica) fn decode(reader: &mut Reader<'_>) -> Result<StoredVersion, DecodeError> {
+        let cell = reader.prefixed()?.to_vec();
+        let (dot, chunk_set) = (Dot::new(Actor::from_bits(reader.u64()?), Time(reader.u64()?)), reader.u64()?);
+        let (chunks, header) = (reader.varint()?, reader.prefixed()?.to_vec());
+        Ok(StoredVersion { cell, dot, chunk_set, end: StagedEnd { header, chunks } })
+    }
+}
+
+/// The staged versions of this replica.
+#[derive(Default)]
+pub(crate) struct StagedVersions {
+    all: Mutex<Vec<Arc<StagedVersion>>>,
+    /// Lets merges and releases skip the lock.
+    has_any: AtomicBool,
+}
+
+impl StagedVersions {
+    fn update<T>(&self, change: impl FnOnce(&mut Vec<Arc<StagedVersion>>) -> T) -> T {
+        let mut all = self.all.lock();
+        let result = change(&mut all);
+        self.has_any.store(!all.is_empty(), Ordering::Release);
+        result
+    }
+
+    fn matching(&self, is_wanted: impl Fn(&StagedId) -> bool) -> Vec<Arc<StagedVersion>> {
+        if !self.has_any.load(Ordering::Acquire) {
+            return Vec::new();
+        }
+        self.all.lock().iter().filter(|version| is_wanted(&version.id)).cloned().collect()
+    }
+
+    /// Returns the version `id`, and adds it with the chunk set from `new` if it is unknown.
+    fn get_or_add(&self, id: &StagedId, new: impl FnOnce() -> Arc<SparedSet>) -> Arc<StagedVersion> {
+        self.update(|all| {
+            all.iter().find(|version| version.id == *id).cloned().unwrap_or_else(|| {
+                let (received, end) = Default::default();
+                let version = Arc::new(StagedVersion { id: id.clone(), set: new(), received, end });
+                all.push(Arc::clone(&version));
+                version
+            })
+        })
+    }
+
+    /// The header of the version `dot` of `cell`, if that is staged.
+    pub(super) fn header(&self, cell: &[u8], dot: Dot) -> Option<Vec<u8>> {
+        let versions = self.matching(|id| id.dot == dot && id.cell == cell);
+        versions.iter().filter(|version| version.set.is_intact()).find_map(|it| Some(it.end.get()?.header.clone()))
+    }
+
+    /// The complete versions of a batch.
+    pub(in crate::replica) fn stored(&self, log: PartitionId, batch: Sequence) -> Vec<StoredVersion> {
+        let to_stored = |version: &Arc<StagedVersion>| {
+            let end = version.end.get().filter(|_| version.set.is_intact())?.clone();
+            Some(StoredVersion { cell: version.id.cell.clone(), dot: version.id.dot, chunk_set: version.set.id(), end })
+        };
+        self.matching(|id| id.log == log && id.batch == batch).iter().filter_map(to_stored).collect()
+    }
+
+    /// Drops those of `log` unless they belong to the batch `keep`. Call it once their locks are released in the WAL.
+    pub(crate) fn release(&self, log: PartitionId, keep: Option<Sequence>) {
+        if self.has_any.load(Ordering::Acquire) {
+            self.update(|all| all.retain(|version| version.id.log != log || Some(version.id.batch) == keep));
+        }
+    }
+}
+
+impl Replica {
+    /// Writes the page with this `number`, unless it is there already. Returns `None` during a write stall. Blocks on disk.
+    ///
+    /// # Errors
+    /// Fails if an earlier page is missing, if the disk is full, and on storage errors.
+    pub(crate) fn stage_page<'c>(
+        &self,
+        id: &StagedId,
+        number: u64,
+        chunks: impl ExactSizeIterator<Item = (i64, &'c [u8])>,
+    ) -> Result<Option<Lsn>, Failure> {
+        let version = self.large_store.staged.get_or_add(id, || Arc::new(self.new_chunk_set(&id.cell, id.dot.time)));
+        let (mut received, count) = (version.received.lock(), chunks.len() as u64);
+        if number != received.pages {
+            return if number < received.pages { Ok(Some(self.engine.appended())) } else { Err(Failure::Changed) };
+        }
+        let position = self.write_new_chunks((&id.cell, &version.set), chunks)?;
+        if position.is_some() {
+            *received = Received { pages: number + 1, chunks: received.chunks + count };
+        }
+        Ok(position)
+    }
+
+    /// Completes a version, whose chunks are its pages or else those of `own`. The log's locks have to be stored afterwards.
+    ///
+    /// # Errors
+    /// Fails if chunks are missing.
+    pub(crate) fn complete_staged(
+        &self,
+        id: &StagedId,
+        (kind, mut end): (ValueKind, StagedEnd),
+        own: Option<&Arc<SparedSet>>,
+    ) -> Result<(), Failure> {
+        let new = || own.map_or_else(|| Arc::new(self.new_chunk_set(&id.cell, id.dot.time)), Arc::clone);
+        let version = self.large_store.staged.get_or_add(id, new);
+        let is_complete = own.is_some() || version.received.try_lock().is_some_and(|it| it.chunks == end.chunks);
+        if !is_complete || !version.set.is_intact() {
+            return Err(Failure::Changed);
+        }
+        set_chunk_set_id(kind, &mut end.header, version.set.id())?;
+        version.end.get_or_init(|| end);
+        Ok(())
+    }
+
+    /// Spares the chunks of a version that was staged when the node stopped.
+    pub(in crate::replica) fn restore_staged(&self, log: PartitionId, batch: Sequence, stored: StoredVersion) {
+        let StoredVersion { cell, dot, chunk_set, end } = stored;
+        let spare = || Arc::new(self.gc.floors.chunk_gc.spare(self.partition_of_cell(&cell), chunk_set));
+        let id = StagedId { log, batch, cell: cell.clone(), dot };
+        self.large_store.staged.get_or_add(&id, spare).end.get_or_init(|| end);
+    }
+
+    /// Checks that the restored versions have all their chunks, and drops those that have not. Blocks on disk.
+    ///
+    /// # Errors
+    /// Fails if one was dropped.
+    pub(in crate::replica) fn check_restored_versions(&self) -> Result<(), Failure> {
+        let (staged, mut result) = (&self.large_store.staged, Ok(()));
+        for version in staged.matching(|_| true) {
+            if let Err(failure) = self.check_chunks(&version) {
+                staged.update(|all| all.retain(|other| other.id != version.id));
+                result = Err(failure);
+            }
+        }
+        result
+    }
+
+    fn check_chunks(&self, StagedVersion { id, set, end, .. }: &StagedVersion) -> Result<(), Failure> {
+        let ((record, _), mut chunks) = (BlockingCells(&self.engine).get(&id.cell)?, 0);
+        // Once it is merged, later versions may change its chunks.
+        if self.visible_record(&id.cell, record.as_deref())?.covers(id.dot) {
+            return Ok(());
+        }
+        ChunkSource::new(&id.cell, set.id()).for_each(&self.engine, i64::MIN..=i64::MAX, &mut |_, _| {
+            chunks += 1;
+            Ok(())
+        })?;
+        match end.get() {
+            Some(end) if end.chunks == chunks => Ok(()),
+            _ => Err(Failure::Storage("chunks of a transaction's result are missing".into())),
+        }
+    }
+}
