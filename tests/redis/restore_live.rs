@@ -108,14 +108,12 @@ fn collection_that_is_sent_in_parts_appears_at_once() {
         client.check(&[("LLEN list", ":170\r\n"), ("DEL list", ":1\r\n"), ("KEYS *", "*0\r\n")]);
     }
     run(&node, "RPUSH list half-built; SET annulus:restoring:incomplete:list 1");
-    restore(&node, from, "--existing keep", 1, "is incomplete after an interrupted restore");
-    client.check(&[("LLEN list", ":1\r\n")]);
     restore(&node, from, "--existing keep --in-place", 0, "1 key written, 0 kept");
     client.check(&[("LLEN list", ":170\r\n"), ("KEYS annulus:*", "*0\r\n")]);
 }
 
 #[test]
-fn collection_that_is_too_large_to_rename_returns_only_on_request() {
+fn collection_above_64_mb_is_restored_beside_existing_keys() {
     let node = Server::start();
     let mut client = node.connect();
     let element = vec![b'x'; 100_000];
@@ -124,9 +122,7 @@ fn collection_that_is_too_large_to_rename_returns_only_on_request() {
     }
     let (backup, _) = back_up(&node, &[]);
     run(&node, "FLUSHALL");
-    restore(&node, path(&backup), "--existing keep --skip-refused", 1, "only with --in-place");
-    client.check(&[("KEYS *", "*0\r\n")]);
-    restore(&node, path(&backup), "--existing keep --in-place", 0, "`list` in database 0 cannot appear at once");
+    restore(&node, path(&backup), "--existing keep", 0, "1 key written, 0 kept");
     client.check(&[("RPUSH list new", ":681\r\n"), ("KEYS annulus:*", "*0\r\n")]);
     restore(&node, path(&backup), "--existing keep", 0, "0 keys written, 1 kept");
 }

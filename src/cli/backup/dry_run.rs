@@ -13,10 +13,9 @@ use crate::cli::backup::layers::LayerMerge;
 use crate::cli::backup::location::Location;
 use crate::cli::backup::manifest::Manifest;
 use crate::cli::backup::progress::{Progress, counted, print};
-use crate::cli::backup::record::Value;
 use crate::cli::backup::restore_options::RestoreOptions;
 use crate::cli::client::unexpected_reply;
-use crate::cli::import::{IN_PLACE_WARNING, KeySender, MAX_STAGED_BYTES, WriteMode, display_key};
+use crate::cli::import::{KeySender, WriteMode, display_key};
 
 /// Keys are looked up when they reach this number or size.
 const BATCH_KEYS: usize = 500;
@@ -82,13 +81,6 @@ pub(super) async fn preview_keys(
             if has_expired(&entry, &reader, options.now_ms())? {
                 expired += 1;
                 continue;
-            }
-            if let Value::Chunks(chunks) = &entry.value
-                && options.mode != WriteMode::InPlace
-                && chunks.iter().map(|chunk| chunk.length).sum::<u64>() > MAX_STAGED_BYTES
-            {
-                let key = display_key(entry.key);
-                progress.warn(&format!("`{key}` in database {} {IN_PLACE_WARNING}", entry.database));
             }
             let selected = databases.entry(entry.database).or_default();
             selected.add(entry.key);

@@ -145,7 +145,6 @@ async fn restore_under_claim(
 async fn connect(place: &str, access: &Access, options: &RestoreOptions) -> Result<KeySender> {
     let mut sender = KeySender::connect(place, access).await.map_err(|error| unusable(place, &error))?;
     sender.set_mode(options.mode);
-    sender.allows_in_place = options.allows_in_place;
     Ok(sender)
 }
 

@@ -40,7 +40,6 @@ impl Part {
 #[derive(Clone)]
 pub(super) struct RestoreOptions {
     pub(super) mode: WriteMode,
-    pub(super) allows_in_place: bool,
     pub(super) skips_refused: bool,
     pub(super) is_dry_run: bool,
     parts: Vec<Part>,
@@ -72,7 +71,7 @@ impl RestoreOptions {
                 .value_delimiter(',')
                 .action(ArgAction::Append),
             flag("dry-run", "Show what would be restored, and change nothing").action(ArgAction::SetTrue),
-            flag("in-place", "Also restore collections too large to appear at once; writes to them may be lost")
+            flag("in-place", "Has no effect: a collection of any size appears at once")
                 .requires("existing")
                 .action(ArgAction::SetTrue),
             flag("skip-refused", "List what the cluster refuses and go on, instead of stopping")
@@ -92,7 +91,6 @@ impl RestoreOptions {
         let named = texts("parts");
         let mut options = RestoreOptions {
             mode,
-            allows_in_place: flags.get_flag("in-place"),
             skips_refused: flags.get_flag("skip-refused"),
             is_dry_run: flags.get_flag("dry-run"),
             parts: Part::ALL.into_iter().filter(|part| named.contains(part.name())).collect(),

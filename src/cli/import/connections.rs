@@ -53,6 +53,7 @@ struct Connection {
     database: u64,
     /// When the last request was sent. The server's idle time starts no earlier.
     used_at: Instant,
+    reply_timeout: Duration,
 }
 
 impl Connections {
@@ -151,6 +152,20 @@ impl Connections {
         };
         let replies = sent.await;
         self.fail_over(replies, count)
+    }
+
+    /// Sends a request that may take `extra` time, and returns its reply.
+    pub(super) async fn call_slow(&mut self, database: u64, request: &[u8], extra: Duration) -> io::Result<OwnedFrame> {
+        let sent = async {
+            self.grow(1).await?;
+            let connection = &mut self.open[0];
+            connection.reply_timeout = TIMEOUT + extra;
+            let replies = connection.pipeline(database, request, 1).await;
+            connection.reply_timeout = TIMEOUT;
+            replies
+        };
+        let replies = sent.await;
+        self.fail_over(replies, 1)?.pop().ok_or_else(unexpected_reply)
     }
 
     /// Sends requests that may run in any order, and returns their replies in the order given.
@@ -263,7 +278,8 @@ impl Connections {
 impl Connection {
     async fn open(address: &str, access: &Access) -> io::Result<Connection> {
         let connected = timeout(CONNECT_TIMEOUT, NodeClient::connect_with(address, access)).await;
-        Ok(Connection { client: connected.map_err(|_| timed_out())??, database: 0, used_at: Instant::now() })
+        let client = connected.map_err(|_| timed_out())??;
+        Ok(Connection { client, database: 0, used_at: Instant::now(), reply_timeout: TIMEOUT })
     }
 
     /// Returns whether the server has kept the connection while it was idle. Every user may send HELLO.
@@ -335,7 +351,8 @@ impl Connection {
 
     async fn send(&mut self, requests: &[u8], count: usize) -> io::Result<Vec<OwnedFrame>> {
         self.used_at = Instant::now();
-        let replies = timeout(TIMEOUT, self.client.pipeline(requests, count)).await.map_err(|_| timed_out())??;
+        let replies =
+            timeout(self.reply_timeout, self.client.pipeline(requests, count)).await.map_err(|_| timed_out())??;
         match replies.last().and_then(error) {
             Some(why) if why.starts_with(FENCED) => Err(reply_error(why)),
             _ => Ok(replies),

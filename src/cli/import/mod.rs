@@ -47,7 +47,7 @@ pub(super) use large::encode_request;
 pub(super) use live::checkpoint::CHECKPOINT_KEY;
 pub(super) use rdb::RdbPair;
 pub(super) use reader::ReadAt;
-pub(super) use sender::{IN_PLACE_WARNING, KeySender, MAX_STAGED_BYTES, STAGING_PREFIX, WriteMode, key_id};
+pub(super) use sender::{KeySender, STAGING_PREFIX, WriteMode, key_id};
 
 /// Larger values are not buffered while the file is scanned, but read again later.
 const VALUE_BYTES: usize = 1 << 20;

@@ -1,13 +1,12 @@
 //! Sends keys to a node in batches, and retries those that fail with a transient error.
 
 use std::fmt;
-use std::io::{self, Write as _};
+use std::io;
 use std::time::Duration;
 
 use annulus_base::codec::{Reader, crc64};
 use annulus_base::types::{hash_slot, plain};
 use annulus_kv::coordinator::BackupSibling;
-use annulus_kv::replica::MAX_TXN_BYTES;
 use redis_protocol::resp2::types::OwnedFrame;
 use tokio::time::{Instant, sleep};
 
@@ -48,9 +47,8 @@ const STRING_TYPE: u8 = 0;
 const PLAIN_SET: &[u8] = b"*3\r\n$3\r\nSET\r\n";
 /// The start of the temporary keys for large collections.
 pub(in crate::cli) const STAGING_PREFIX: &str = "annulus:restoring:";
-/// RENAME moves no larger collection.
-pub(in crate::cli) const MAX_STAGED_BYTES: u64 = MAX_TXN_BYTES as u64;
-pub(in crate::cli) const IN_PLACE_WARNING: &str = "cannot appear at once, and is restored only with --in-place: while it is built, clients see a part of it, and their writes to it may be lost";
+/// The tool waits for a RENAME as if it moved this many bytes of the backup in a second.
+const SLOWEST_RENAME_RATE: u64 = 256 << 10;
 /// Its arguments are `keep` or `replace`, then each sibling's value and expiry. Like `SET NX`, it returns nil for a kept key.
 const SIBLINGS_SCRIPT: &[u8] = b"
 if ARGV[1] == 'keep' and redis.call('EXISTS', KEYS[1]) == 1 then return false end
@@ -72,7 +70,7 @@ return 1";
 pub(in crate::cli) enum WriteMode {
     /// Replaces keys. A large collection is visible while it is built.
     InPlace,
-    /// Replaces each key atomically. For one that is too large for that, see [`KeySender::allows_in_place`].
+    /// Replaces each key atomically.
     Replace,
     /// Like `Replace`, but only for keys that do not exist.
     Keep,
@@ -124,8 +122,6 @@ pub(in crate::cli) struct KeySender {
     batch: Vec<QueuedKey>,
     batch_bytes: usize,
     mode: WriteMode,
-    /// Whether a collection that cannot appear at once is built under its key, at the risk of clients' writes, or refused.
-    pub(in crate::cli) allows_in_place: bool,
     uses_mset: bool,
     /// The database and printable name of each key that existed under [`WriteMode::Keep`], until the caller takes them.
     pub(in crate::cli) kept: Vec<(u64, String)>,
@@ -145,7 +141,6 @@ impl KeySender {
             batch: Vec::new(),
             batch_bytes: 0,
             mode: WriteMode::InPlace,
-            allows_in_place: false,
             uses_mset: false,
             kept: Vec::new(),
             refused: RefusedKeys::default(),
@@ -304,92 +299,76 @@ impl KeySender {
             let plan = self.plan(large, key, expiry).await?;
             return self.replace_in_parts(large, key, &plan, reporter).await;
         }
-        // It tells a resumed restore that the key is its own half-built collection, which it must not keep.
+        // Earlier releases built the largest collections under their keys, and left this while one was incomplete.
         let marker = [STAGING_PREFIX.as_bytes(), b"incomplete:", key].concat();
-        let is_resumed = self.exists(&marker).await?;
-        if !is_resumed && size <= MAX_STAGED_BYTES && Box::pin(self.send_staged(large, key, expiry, reporter)).await? {
-            return Ok(());
-        }
-        let plan = self.plan(large, key, expiry).await?;
-        if !is_resumed && self.keep_existing(key).await? {
-            return Ok(());
-        }
-        if !self.allows_in_place {
-            let state = if is_resumed { "is incomplete after an interrupted restore. It " } else { "" };
-            return Err(SendError::Refused(format!("it {state}{IN_PLACE_WARNING}")));
-        }
-        self.warn(key, IN_PLACE_WARNING);
-        self.call_with_retry(&[b"SET", &marker, b""]).await.map_err(SendError::Failed)?;
-        let sent = Box::pin(self.replace_in_parts(large, key, &plan, reporter)).await;
-        if !matches!(sent, Err(SendError::Failed(_))) {
+        let is_incomplete = self.exists(&marker).await?;
+        let mode = if is_incomplete { WriteMode::Replace } else { self.mode };
+        Box::pin(self.send_staged((large, size), (key, mode), expiry, reporter)).await?;
+        if is_incomplete {
             self.call_with_retry(&[b"DEL", &marker]).await.map_err(SendError::Failed)?;
         }
-        sent
+        Ok(())
     }
 
-    /// Builds a collection under a temporary key and renames that. Returns `false` if it is too large to be renamed.
+    /// Builds a collection under a temporary key and renames that.
     async fn send_staged(
         &mut self,
-        large: &LargeValue,
-        key: &[u8],
+        (large, size): (&LargeValue, u64),
+        (key, mode): (&[u8], WriteMode),
         expiry: Option<&str>,
         reporter: &mut dyn FnMut(&str),
-    ) -> Result<bool, SendError> {
+    ) -> Result<(), SendError> {
         let staging = staging_key(key);
-        let sent = if self.keep_existing(key).await? {
-            Ok(true)
+        let sent = if mode == WriteMode::Keep && self.exists(key).await? {
+            self.record_kept(key);
+            Ok(())
         } else {
             let plan = self.plan(large, &staging, expiry).await?;
             match self.replace_in_parts(large, &staging, &plan, reporter).await {
-                Ok(()) => self.rename(&staging, key).await,
+                Ok(()) => self.rename((&staging, size), (key, mode)).await,
                 Err(SendError::Refused(why)) => {
                     Err(SendError::Refused(format!("it is unchanged, because its temporary key failed: {why}")))
                 }
-                Err(failed) => return Err(failed),
+                failed => failed,
             }
         };
-        // Also removes what an interrupted run has left.
-        self.call_with_retry(&[b"DEL", &staging]).await.map_err(SendError::Failed)?;
+        if !matches!(sent, Err(SendError::Failed(_))) {
+            // Also removes what an interrupted run has left.
+            self.call_with_retry(&[b"DEL", &staging]).await.map_err(SendError::Failed)?;
+        }
         sent
     }
 
-    /// Moves a complete collection to its key. Returns `false` if that takes too much memory or time.
-    async fn rename(&mut self, staging: &[u8], key: &[u8]) -> Result<bool, SendError> {
-        let command = if self.mode == WriteMode::Keep { "RENAMENX" } else { "RENAME" };
+    /// Moves a complete collection, which has `size` bytes in the backup, to its key.
+    async fn rename(
+        &mut self,
+        (staging, size): (&[u8], u64),
+        (key, mode): (&[u8], WriteMode),
+    ) -> Result<(), SendError> {
+        let command = if mode == WriteMode::Keep { "RENAMENX" } else { "RENAME" };
         let request = encode_request(&[command.as_bytes(), staging, key]);
-        let mut reply = self.pipeline(&request, 1).await.map_err(SendError::Failed)?.remove(0);
-        let is_repeated = error(&reply).is_some_and(is_transient);
-        if is_repeated {
-            reply = self.send_with_retry(&request).await.map_err(SendError::Failed)?;
-        }
-        if reply == OwnedFrame::Integer(0) {
-            self.record_kept(key);
-        }
-        match error(&reply) {
-            None => Ok(true),
-            // An attempt that timed out has moved it.
-            Some(NO_SUCH_KEY) if is_repeated => Ok(true),
-            // A collection can be larger on a node than in the backup.
-            Some(why) if is_transient(why) || (why.starts_with("ERR ") && why != NO_SUCH_KEY) => Ok(false),
-            Some(why) => Err(SendError::Refused(format!("{command} failed: {why}"))),
+        let (extra, mut first_failure) = (Duration::from_secs(size / SLOWEST_RENAME_RATE), None);
+        loop {
+            let reply = self.connections.call_slow(self.database, &request, extra).await.map_err(SendError::Failed)?;
+            if reply == OwnedFrame::Integer(0) {
+                self.record_kept(key);
+            }
+            match error(&reply) {
+                None => return Ok(()),
+                // An attempt that timed out has moved it.
+                Some(NO_SUCH_KEY) if first_failure.is_some() => return Ok(()),
+                Some(why) if !is_transient(why) => return Err(SendError::Refused(format!("{command} failed: {why}"))),
+                Some(why) if first_failure.get_or_insert_with(Instant::now).elapsed() > TIMEOUT + extra => {
+                    let message = format!("{command} to the key `{}` failed: {}", display_key(key), plain(why));
+                    return Err(SendError::Failed(io::Error::other(message)));
+                }
+                Some(_) => sleep(RETRY_DELAY).await,
+            }
         }
     }
 
     async fn exists(&mut self, key: &[u8]) -> Result<bool, SendError> {
         Ok(self.call_with_retry(&[b"EXISTS", key]).await.map_err(SendError::Failed)? == OwnedFrame::Integer(1))
-    }
-
-    /// Returns whether the key is kept, and records it if so.
-    async fn keep_existing(&mut self, key: &[u8]) -> Result<bool, SendError> {
-        let is_kept = self.mode == WriteMode::Keep && self.exists(key).await?;
-        if is_kept {
-            self.record_kept(key);
-        }
-        Ok(is_kept)
-    }
-
-    fn warn(&self, key: &[u8], text: &str) {
-        drop(writeln!(io::stderr(), "warning: `{}` in database {} {text}", display_key(key), self.database));
     }
 
     async fn plan(&mut self, large: &LargeValue, key: &[u8], expiry: Option<&str>) -> Result<SendPlan, SendError> {
@@ -415,7 +394,7 @@ impl KeySender {
         let (mut attempts, mut first_failure) = (0, None);
         let why = loop {
             let sent = match self.send_in_order(std::slice::from_ref(&plan.first), &mut 1).await {
-                Ok(()) => self.send_parts(large, key, plan, attempts > 0, reporter).await,
+                Ok(()) => self.send_parts(large, key, plan, reporter).await,
                 // The old value is still there.
                 Err(SendError::Refused(why)) if attempts == 0 && !is_transient(&why) => {
                     return Err(SendError::Refused(why));
@@ -445,7 +424,6 @@ impl KeySender {
         large: &LargeValue,
         key: &[u8],
         plan: &SendPlan,
-        is_repeated: bool,
         reporter: &mut dyn FnMut(&str),
     ) -> Result<(), SendError> {
         let limits = self.limits().await.map_err(SendError::Failed)?;
@@ -465,12 +443,7 @@ impl KeySender {
         let (counter, expected) = &plan.count;
         let count = self.call_with_retry(&[counter.as_bytes(), key]).await.map_err(SendError::Failed)?;
         if !matches!(count, OwnedFrame::Integer(count) if expected.contains(&count)) {
-            let has_clients = self.mode != WriteMode::InPlace && !key.starts_with(STAGING_PREFIX.as_bytes());
-            if is_repeated || !has_clients {
-                return Err(SendError::Refused("TIMEOUT a part that had timed out was applied later".to_owned()));
-            }
-            // Starting again would delete their writes, and might never end.
-            self.warn(key, "differs from the backup, because clients changed it while it was built");
+            return Err(SendError::Refused("TIMEOUT a part that had timed out was applied later".to_owned()));
         }
         // An XCLAIM costs far more than an XADD, so the window is reset.
         self.send_in_order(&plan.after, &mut 1).await
