@@ -6,13 +6,15 @@ import hashlib
 import itertools
 import random
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 from rounds.bystander.cluster import Client, Command, Reply, request
 from rounds.bystander.job import Job, expect
 
 KB, MB = 1000, 1_000_000
 FIELDS, JOBS, PAGES, ROWS, SMALL_KEYS = 100_000, 1000, 1000, 10_000, 300_000
+# The elements of a large collection, of 1 KB each.
+ELEMENTS = 100_000
 NO_MEMORY = "other requests use all memory for clients"
 # Counts to ARGV[1], which takes about a second for SPINS.
 SPIN = "local n = 0 for i = 1, ARGV[1] do n = n + 1 end "
@@ -71,6 +73,27 @@ def store_small_keys(job: Job) -> None:
 def store_large_values(job: Job) -> None:
     """A string of 4 MB, and a field of 1 MB."""
     job.store([["SET", "large", value("large", 4 * MB)], ["HSET", "wide", "field", value("wide", MB)]])
+
+
+def parts(job: Job) -> Iterator[range]:
+    """The numbers of a large collection's elements, 500 at a time."""
+    numbers = range(job.size(ELEMENTS))
+    return (numbers[first : first + 500] for first in numbers[::500])
+
+
+def store_catalogue(job: Job) -> None:
+    """A hash of 100 MB."""
+    job.store(["HSET", "catalogue:new", *(word for number in part for word in (number, value(number, KB)))] for part in parts(job))
+
+
+def store_events(job: Job) -> None:
+    """A sorted set of 100 MB."""
+    job.store(["ZADD", "events", *(word for number in part for word in (number, value(number, KB)))] for part in parts(job))
+
+
+def store_log(job: Job) -> None:
+    """A list of 100 MB."""
+    job.store(["RPUSH", "log", *(value(number, KB) for number in part)] for part in parts(job))
 
 
 def nothing(job: Job) -> None:
@@ -350,6 +373,41 @@ def pipeline_gigabyte(job: Job) -> None:
             expect([client.read(), client.read()], [b"OK", b"%d%s" % (number, page)])
 
 
+def large_rename(job: Job) -> None:
+    """MULTI replaces a key by a hash of 100 MB."""
+    client, numbers = job.connect(), range(job.size(ELEMENTS))
+    expect(client.call("HSET", "catalogue", "old", 1), 1)
+    expect(job.timed(client, multi([["DEL", "catalogue"], ["RENAME", "catalogue:new", "catalogue"]]))[-1], [1, b"OK"])
+    expect([client.call("HLEN", "catalogue"), client.call("EXISTS", "catalogue:new")], [len(numbers), 0])
+    expect(client.call("HMGET", "catalogue", *numbers[::997]), [value(number, KB) for number in numbers[::997]])
+
+
+def large_union(job: Job) -> None:
+    """ZUNIONSTORE of a sorted set of 100 MB and a small one."""
+    client, numbers = job.connect(), range(job.size(ELEMENTS))
+    expect(client.call("ZADD", "late", len(numbers), "late"), 1)
+    expect(job.timed(client, [["ZUNIONSTORE", "union", 2, "events", "late"]]), [len(numbers) + 1])
+    expect([client.call("ZRANK", "union", value(number, KB)) for number in numbers[::997]], list(numbers[::997]))
+
+
+def large_range_delete(job: Job) -> None:
+    """ZREMRANGEBYSCORE of nine tenths of that sorted set."""
+    client, numbers = job.connect(), range(job.size(ELEMENTS))
+    kept = numbers[len(numbers) * 9 // 10 :]
+    expect(job.timed(client, [["ZREMRANGEBYSCORE", "events", 0, f"({kept[0]}"]]), [len(numbers) - len(kept)])
+    expect([client.call("ZRANK", "events", value(number, KB)) for number in kept[::97]], list(range(len(kept))[::97]))
+    expect([client.call("ZCARD", "events"), client.call("ZSCORE", "events", value(0, KB))], [len(kept), None])
+
+
+def large_trim(job: Job) -> None:
+    """LTRIM of three quarters of a list of 100 MB."""
+    client, numbers = job.connect(), range(job.size(ELEMENTS))
+    kept = numbers[len(numbers) * 3 // 4 :]
+    expect(job.timed(client, [["LTRIM", "log", kept[0], -1]]), [b"OK"])
+    expect([client.call("LINDEX", "log", index) for index in range(len(kept))[::97]], [value(number, KB) for number in kept[::97]])
+    expect(client.call("LLEN", "log"), len(kept))
+
+
 def hset_bursts(job: Job) -> None:
     """With a node down, 56 clients each send three HSETs of 1 MB through a node that does not lead the key."""
     cluster, body, keys = job.cluster, value("body", MB), {}
@@ -419,6 +477,10 @@ CASES = [
     Case(open_blocks),
     Case(pipeline_rows),
     Case(pipeline_gigabyte),
+    Case(large_rename, store_catalogue),
+    Case(large_union, store_events),
+    Case(large_range_delete, store_events),
+    Case(large_trim, store_log),
     Case(hset_bursts, has_node_down=True),
     Case(slow_links, has_node_down=True),
 ]

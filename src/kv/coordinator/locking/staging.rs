@@ -273,7 +273,7 @@ impl Coordinator {
         let (id, locks) = (request.id(), self.replica.locks());
         // It keeps the release from passing between the check and the write.
         let applied = locks.applied(id.log).filter(|_| is_valid_key(&id.cell)).ok_or(Failure::Changed)?.lock().await;
-        let counts = || cluster.counts_for([self.replica.partition_of_cell(&request.cell.0)].into_iter());
+        let counts = || cluster.counts_for([self.replica.partition_of_cell(&request.cell.0)]);
         let message = applied.filter(|_| locks.is_locked_by(id.log, id.batch, &id.cell) && counts());
         let message = message.ok_or(Failure::Changed)?;
         match request.part {
