@@ -289,6 +289,15 @@ pub trait Pool: Send + Sync {
     /// Calls `step` repeatedly on a dedicated thread until it returns [`Step::Done`]. In simulation, the seed schedules
     /// it instead.
     fn drive(&self, name: &'static str, priority: Priority, step: Box<dyn FnMut() -> Step + Send>) -> Arc<dyn Wake>;
+    /// Like [`Pool::drive`], at normal priority while `is_awaited` and at low priority otherwise.
+    fn drive_boosted(
+        &self,
+        name: &'static str,
+        _is_awaited: Box<dyn Fn() -> bool + Send + Sync>,
+        step: Box<dyn FnMut() -> Step + Send>,
+    ) -> Arc<dyn Wake> {
+        self.drive(name, Priority::Low, step)
+    }
     /// Runs a long `job` once on a dedicated thread.
     ///
     /// # Errors

@@ -26,6 +26,8 @@ use crate::{Pool, PoolFull, Priority, Step, Wake, once};
 const LINGER: Duration = Duration::from_millis(200);
 
 type Job = Box<dyn FnOnce() + Send>;
+type StepFn = Box<dyn FnMut() -> Step + Send>;
+type IsAwaited = Arc<dyn Fn() -> bool + Send + Sync>;
 
 /// A pool of operating system threads.
 pub struct OsPool {
@@ -91,6 +93,15 @@ impl Pool for OsPool {
 
     fn drive(&self, name: &'static str, priority: Priority, step: Box<dyn FnMut() -> Step + Send>) -> Arc<dyn Wake> {
         self.spawn_task(name, priority, step).expect(STARTS)
+    }
+
+    fn drive_boosted(
+        &self,
+        name: &'static str,
+        is_awaited: Box<dyn Fn() -> bool + Send + Sync>,
+        step: Box<dyn FnMut() -> Step + Send>,
+    ) -> Arc<dyn Wake> {
+        self.drive(name, Priority::Low, boosted(name, is_awaited.into(), step))
     }
 
     fn run_apart(&self, name: &'static str, priority: Priority, job: Job) -> Result<(), PoolFull> {
@@ -252,6 +263,37 @@ impl Wake for TaskThread {
     }
 }
 
+/// Returns a step that has a second thread run `step` while `is_awaited`. A thread needs privileges to raise its priority
+/// again, and the second one keeps that of the caller. It ends when the result is dropped.
+fn boosted(name: &'static str, is_awaited: IsAwaited, step: StepFn) -> StepFn {
+    let (lend, lent) = mpsc::channel::<(IsAwaited, StepFn)>();
+    let (give_back, given_back) = mpsc::channel();
+    spawn(name.to_owned(), move || {
+        for (is_awaited, mut step) in lent {
+            let mut next = step();
+            while next == Step::Again && is_awaited() {
+                next = step();
+            }
+            // The task must be the last owner of what it refers to, so that all is released once it has been joined.
+            drop(is_awaited);
+            drop(give_back.send((next, step)));
+        }
+    });
+    let mut own = Some(step);
+    Box::new(move || {
+        let mut step = own.take().expect("the step has been given back");
+        let next;
+        if is_awaited() {
+            drop(lend.send((Arc::clone(&is_awaited), step)));
+            (next, step) = given_back.recv().expect("the step has not panicked");
+        } else {
+            next = step();
+        }
+        own = Some(step);
+        next
+    })
+}
+
 fn apply_priority(priority: Priority) {
     if priority == Priority::Low {
         native::lower_thread_priority();
@@ -403,6 +445,19 @@ mod tests {
         pool.drive("background", Priority::Low, Box::new(step)).join();
         let seen: Vec<_> = receive.iter().collect();
         assert_eq!(seen, vec![(Some("background".to_owned()), true); 3]);
+    }
+
+    #[test]
+    fn boosted_task_has_normal_priority_only_while_it_is_awaited() {
+        let (pool, steps, (send, receive)) = (OsPool::new(1, 1), Arc::new(AtomicUsize::new(0)), mpsc::channel());
+        let done = Arc::clone(&steps);
+        let is_awaited = move || [1, 2, 4].contains(&done.load(Ordering::Relaxed));
+        let step = move || {
+            send.send(crate::os::platform::native::has_low_priority()).unwrap();
+            if steps.fetch_add(1, Ordering::Relaxed) == 4 { Step::Done } else { Step::Again }
+        };
+        pool.drive_boosted("boosted", Box::new(is_awaited), Box::new(step)).join();
+        assert_eq!(receive.iter().collect::<Vec<_>>(), [true, false, false, true, false]);
     }
 
     #[test]

@@ -39,6 +39,7 @@ mod request_class;
 mod scan;
 mod scrub;
 mod snapshot_limit;
+mod stall;
 mod stats;
 mod txn_view;
 mod wakeups;
@@ -80,15 +81,15 @@ pub use request::GlobalRequest;
 pub use scrub::ScrubStats;
 
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
-use annulus_base::types::{Database, Lsn};
+use annulus_base::types::{DATABASES, Database, Lsn};
 use annulus_env::Pool;
-use annulus_storage::{Engine, Fetched};
+use annulus_storage::Fetched;
 use parking_lot::Mutex;
 use tokio::sync::{RwLock, oneshot};
 
 use crate::coordinator::backup::Snapshots;
+use crate::coordinator::stall::StallTimer;
 use crate::replica::{Failure, Replica};
 
 /// How far a batch got.
@@ -115,10 +116,6 @@ pub enum ExecMode {
     Receipt,
 }
 
-/// How long a stalled write waits for flushes and compaction to make progress before it fails.
-const BUSY_LIMIT: Duration = Duration::from_secs(10);
-/// Pause before a stalled write is retried.
-const BUSY_PAUSE: Duration = Duration::from_millis(2);
 /// Maximum number of cold keys that one job fetches.
 const FETCH_KEYS: usize = 1024;
 
@@ -137,7 +134,11 @@ pub struct Coordinator {
     overdue_scripts: Mutex<[usize; 2]>,
     /// Queues long commands. One holds the write lock while its keys are locked; blocked writers wait for a read lock.
     long_commands: RwLock<()>,
+    /// Held by the one stalled write that polls the store.
+    stall_poller: tokio::sync::Mutex<()>,
     client_memory: Arc<ClientMemory>,
+    /// Whether the node has started without keys.
+    was_empty: bool,
 }
 
 impl Coordinator {
@@ -166,6 +167,7 @@ impl Coordinator {
     fn from_parts(replica: Arc<Replica>, pool: Arc<dyn Pool>, cluster: Option<Arc<Cluster>>) -> Self {
         let (copying, snapshots, overdue_scripts) = Default::default();
         Coordinator {
+            was_empty: (0..DATABASES).all(|database| replica.count(Database(database)) == 0),
             replica,
             pool,
             snapshot_guard: copying,
@@ -174,6 +176,7 @@ impl Coordinator {
             snapshots,
             overdue_scripts,
             long_commands: RwLock::new(()),
+            stall_poller: tokio::sync::Mutex::default(),
             client_memory: ClientMemory::new(usize::MAX),
         }
     }
@@ -231,8 +234,7 @@ impl Coordinator {
             drop(self.long_commands.read().await);
             return Ok(());
         }
-        stall_timer.reset_on_progress(self.replica.engine());
-        stall_timer.wait().await.map_err(|failure| self.attribute_stall(failure))
+        self.await_store(stall_timer).await.map_err(|failure| self.attribute_stall(failure))
     }
 
     /// Reports a stall as [`Failure::StoreLocked`] if the exclusive lock, which also blocks writes, is the cause.
@@ -312,43 +314,6 @@ enum WaitReason {
     Capacity,
     /// The request concerns whole databases.
     Global(Database, GlobalRequest),
-}
-
-/// Limits the total time that a stalled operation is retried.
-#[derive(Default)]
-struct StallTimer {
-    waited: Duration,
-    operation: usize,
-    background_bytes: u64,
-    /// Makes flow control wait for the operation.
-    stalled_write: Option<Arc<()>>,
-}
-
-impl StallTimer {
-    /// Restarts the timer if `operation` is a new one: each operation gets the full time.
-    fn reset_for(&mut self, operation: usize) {
-        if self.operation != operation {
-            *self = StallTimer { operation, ..StallTimer::default() };
-        }
-    }
-
-    /// Restarts the timer if the store is stalled, and its background work has advanced.
-    fn reset_on_progress(&mut self, engine: &Engine) {
-        let done = engine.background_bytes();
-        if std::mem::replace(&mut self.background_bytes, done) < done && engine.is_stalled() {
-            self.waited = Duration::ZERO;
-        }
-    }
-
-    /// Sleeps before the next retry, or fails once the time is used up.
-    async fn wait(&mut self) -> Result<(), Failure> {
-        if self.waited >= BUSY_LIMIT {
-            return Err(Failure::Busy { waited_ms: self.waited.as_millis() as u64 });
-        }
-        tokio::time::sleep(BUSY_PAUSE).await;
-        self.waited += BUSY_PAUSE;
-        Ok(())
-    }
 }
 
 #[cfg(test)]

@@ -12,6 +12,10 @@ const WANTED_SAMPLES: f64 = 500.0;
 const WINDOW_SECONDS: usize = 10;
 /// Clients count as delayed above this multiple of the baseline.
 const TOLERATED_SLOWDOWN: f64 = 1.5;
+/// A percentile that scatters by itself may exceed the baseline by this many standard deviations, up to the multiple below.
+/// Otherwise one of the cluster's gauges would report a delay in nearly every second.
+const TOLERATED_DEVIATIONS: f64 = 2.5;
+const MAX_TOLERATED_SLOWDOWN: f64 = 3.0;
 /// The weight of the old baseline after one second, which gives a memory of about half a minute.
 const DECAY: f64 = 0.97;
 /// Long enough to halve any backup's rate down to the minimum.
@@ -45,6 +49,8 @@ pub(super) struct LatencyGauge {
     /// The latest percentile, and its mean while no partitions were moving, in nanoseconds.
     last: Option<f64>,
     baseline: Option<f64>,
+    /// The variance of the percentile's logarithm in that time.
+    variance: f64,
     /// For how long a backup has been slowed to find a baseline.
     slowed_seconds: u32,
 }
@@ -73,9 +79,11 @@ impl LatencyGauge {
     /// Updates the baseline after a second without moves.
     pub(super) fn update_baseline(&mut self) -> ClientImpact {
         let Some(last) = self.last else {
-            self.baseline = None;
+            (self.baseline, self.variance) = (None, 0.0);
             return ClientImpact::Idle;
         };
+        let deviation = (last / self.baseline.unwrap_or(last)).ln().abs().min(MAX_TOLERATED_SLOWDOWN.ln());
+        self.variance = DECAY * self.variance + (1.0 - DECAY) * deviation * deviation;
         // Use the geometric mean, so that one stall does not inflate the baseline.
         self.baseline = Some(self.baseline.map_or(last, |baseline| baseline.powf(DECAY) * last.powf(1.0 - DECAY)));
         ClientImpact::Normal
@@ -98,11 +106,13 @@ impl LatencyGauge {
 
     /// Classifies a second during which partitions moved.
     pub(super) fn assess(&self) -> ClientImpact {
+        let scatter = (TOLERATED_DEVIATIONS * self.variance.sqrt()).exp();
+        let tolerated = scatter.clamp(TOLERATED_SLOWDOWN, MAX_TOLERATED_SLOWDOWN);
         match (self.last, self.baseline) {
             (None, None) => ClientImpact::Idle,
             // The move may be the reason why so few commands completed.
             (None, Some(_)) => ClientImpact::Delayed,
-            (Some(last), Some(baseline)) if last > TOLERATED_SLOWDOWN * baseline => ClientImpact::Delayed,
+            (Some(last), Some(baseline)) if last > tolerated * baseline => ClientImpact::Delayed,
             _ => ClientImpact::Normal,
         }
     }
@@ -148,6 +158,23 @@ mod tests {
         pass(&mut gauge, 0, 0);
         assert_eq!(gauge.assess(), ClientImpact::Delayed);
         assert_eq!((gauge.update_baseline(), gauge.assess()), (ClientImpact::Idle, ClientImpact::Idle));
+    }
+
+    #[test]
+    fn usual_scatter_is_no_delay() {
+        let (waits, mut gauge) = (DurationHistogram::default(), LatencyGauge::default());
+        let second = |gauge: &mut LatencyGauge, ms| {
+            waits.add(BucketedDuration::from(Duration::from_millis(ms)), 1000);
+            gauge.record([waits.read()].iter());
+        };
+        for ms in [20, 80].repeat(50) {
+            second(&mut gauge, ms);
+            gauge.update_baseline();
+        }
+        for (ms, expected) in [(80, ClientImpact::Normal), (20, ClientImpact::Normal), (400, ClientImpact::Delayed)] {
+            second(&mut gauge, ms);
+            assert_eq!(gauge.assess(), expected, "{ms}");
+        }
     }
 
     #[test]

@@ -12,7 +12,7 @@ use std::sync::{Arc, OnceLock};
 use std::{io, iter};
 
 use annulus_base::types::Lsn;
-use annulus_env::{Disk, Env, FileLock, Priority, Wake};
+use annulus_env::{Disk, Env, FileLock, Priority, Step, Wake};
 use parking_lot::{Mutex, RwLock};
 
 use crate::engine::commit::Committer;
@@ -110,7 +110,7 @@ impl Engine {
         for _ in 0..count {
             let shared = Arc::clone(&self.shared);
             let step = Box::new(move || shared.compaction_helper_thread());
-            self.shared.compaction_queue.add_helper(self.shared.env.pool.drive("compaction", Priority::Low, step));
+            self.shared.compaction_queue.add_helper(self.shared.drive("compaction", step));
         }
     }
 
@@ -181,6 +181,12 @@ impl EngineShared {
         fixed.cloned().chain(self.compaction_queue.helpers()).collect()
     }
 
+    /// Starts a task that yields the CPU to clients, except while their writes wait for it.
+    fn drive(self: &Arc<Self>, name: &'static str, step: Box<dyn FnMut() -> Step + Send>) -> Arc<dyn Wake> {
+        let shared = Arc::clone(self);
+        self.env.pool.drive_boosted(name, Box::new(move || shared.wal.with_buffer(|buffer| buffer.is_behind())), step)
+    }
+
     fn start(self: &Arc<Self>, mut compactor: Compactor) {
         let pool = &self.env.pool;
         let mut committer = Committer::new(Arc::clone(self));
@@ -188,12 +194,8 @@ impl EngineShared {
         let compacting = Arc::clone(self);
         let wakes = Wakers {
             commit: pool.drive("commit", Priority::Normal, Box::new(move || committer.step())),
-            flush: pool.drive("flush", Priority::Low, Box::new(move || flushing.flush_thread())),
-            compaction: pool.drive(
-                "compaction",
-                Priority::Low,
-                Box::new(move || compacting.compaction_thread(&mut compactor)),
-            ),
+            flush: self.drive("flush", Box::new(move || flushing.flush_thread())),
+            compaction: self.drive("compaction", Box::new(move || compacting.compaction_thread(&mut compactor))),
         };
         // Wake-ups before this line were lost, which is harmless: each thread checks for work by itself.
         let _ = self.wakers.set(wakes);

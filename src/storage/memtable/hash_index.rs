@@ -116,9 +116,9 @@ impl HashIndex {
         Inserted { position: self.insert_unchecked(tag, entry), moved }
     }
 
-    /// All entries, unordered.
-    pub(crate) fn into_entries(self) -> impl Iterator<Item = MemtableEntry> {
-        self.entries.into_iter().flatten()
+    /// Moves an entry out of a table that is not searched any more.
+    pub(crate) fn take(&mut self, position: EntryIndex) -> Option<MemtableEntry> {
+        self.entries.get_mut(position as usize)?.take()
     }
 
     /// Grows the table by half, and returns a map from old positions to new ones.
@@ -181,6 +181,6 @@ mod tests {
             assert_eq!(entries.find(tag(number), |_| false), None, "the search ends");
         }
         assert!(entries.tags.len() < 3_000 * 2 + 8, "at most half is free");
-        assert_eq!(entries.into_entries().count(), 3_000);
+        assert_eq!(entries.len(), 3_000);
     }
 }

@@ -351,7 +351,10 @@ impl Shard {
     /// Applies a range drop, and returns the active entries it removed.
     pub(crate) fn apply_drop(&mut self, drop: &Arc<RangeDrop>) -> Vec<MemtableEntry> {
         let mut removed = Vec::new();
-        self.active.retain(|entry| !covers(drop, entry.key(), entry.lsn()), &mut removed);
+        let first = self.active.iter_from(self.active.seek(&HashedKey::new(&drop.from))).next();
+        if first.is_some_and(|entry| entry.key() < drop.to.as_slice()) {
+            self.active.retain(|entry| !covers(drop, entry.key(), entry.lsn()), &mut removed);
+        }
         if !self.saved.is_empty() {
             removed.iter().for_each(|entry| self.saved.save(entry.key(), Some(entry)));
         }

@@ -329,11 +329,12 @@ impl MemtableTree {
 
     /// Keeps the entries that `keep` accepts, and moves the rest to `out`.
     pub(crate) fn retain(&mut self, keep: impl Fn(&MemtableEntry) -> bool, out: &mut Vec<MemtableEntry>) {
-        for entry in std::mem::take(self).entries.into_entries() {
-            if keep(&entry) {
-                self.insert(entry);
-            } else {
-                out.push(entry);
+        let MemtableTree { leaves, mut entries, .. } = std::mem::take(self);
+        // In key order. In the order of their buckets, the entries would all collide in a table that is still small.
+        for position in leaves.iter().flat_map(|dir_entry| dir_entry.leaf.positions()) {
+            match entries.take(*position) {
+                Some(entry) if keep(&entry) => self.insert(entry),
+                removed => out.extend(removed),
             }
         }
     }

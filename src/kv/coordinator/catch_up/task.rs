@@ -15,6 +15,7 @@ use crate::coordinator::cluster::ClusterStats;
 use crate::coordinator::large_transfer::{PAGE_TIMEOUT, RETRY_PAUSE};
 use crate::coordinator::leader::{LeaderRequest, OwnedKey};
 use crate::coordinator::member_service::CellLoader;
+use crate::coordinator::stall::MAX_PACE_PAUSE;
 use crate::coordinator::{Cluster, Coordinator, StallTimer};
 use crate::replica::{EditStep, Failure, Preparation, SyncCatchUp};
 use crate::thresholds::Threshold;
@@ -25,10 +26,6 @@ const MAX_COPIES: usize = 4;
 const MIN_RETRY_TIME: Duration = Duration::from_millis(200);
 /// A copy retries for as long as it has run, up to this limit, because giving up wastes its work.
 const MAX_RETRY_TIME: Duration = Duration::from_secs(10);
-/// The longest pause between two pages, after which the sender is asked again whether clients are waiting.
-const MAX_PACE_PAUSE: Duration = Duration::from_secs(2);
-/// Pause between two checks whether compaction has caught up.
-const COMPACTION_PAUSE: Duration = Duration::from_millis(100);
 
 /// One catch-up. Dropping it ends the catch-up.
 pub(super) struct CatchUpTask {
@@ -239,7 +236,7 @@ impl CatchUpTask {
                 let (replica, copy, page) = (Arc::clone(replica), Arc::clone(&copy), Arc::clone(&page));
                 match self.coordinator.on_pool(move || replica.write_chunk_page(&copy, &page)).await? {
                     Some(position) => break position,
-                    None => stall_timer.wait().await?,
+                    None => self.coordinator.await_store(&mut stall_timer).await?,
                 }
             };
             if page.end.is_some() {
@@ -255,7 +252,8 @@ impl CatchUpTask {
         Ok(())
     }
 
-    /// Waits for the bandwidth of a page of `bytes`, and for compaction: a write stall would affect all keys.
+    /// Waits for the bandwidth of a page of `bytes`, and for the store. The pause is limited, so that the sender is asked
+    /// again whether clients are waiting.
     async fn pause_after(&self, bytes: usize) {
         let latest = Instant::now() + MAX_PACE_PAUSE;
         self.cluster.catch_ups().record_progress(&self.cell, latest);
@@ -264,9 +262,7 @@ impl CatchUpTask {
         } else {
             sleep_until(self.cluster.catch_ups().pace(bytes, self.cluster.options().copy_bandwidth).min(latest)).await;
         }
-        while Instant::now() < latest && self.coordinator.replica.engine().slow_down().is_some() {
-            sleep(COMPACTION_PAUSE).await;
-        }
+        self.coordinator.pace_transfer(bytes, latest).await;
     }
 
     /// Sends a request, and repeats it for up to `retry_time` if it fails.

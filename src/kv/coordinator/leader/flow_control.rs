@@ -130,7 +130,6 @@ impl Coordinator {
     /// Pauses before a write that the store has not admitted is retried. It counts as stalled until `timer` is dropped.
     pub(in crate::coordinator) async fn await_admission(&self, timer: &mut StallTimer) -> Result<(), Failure> {
         self.track_if_stalled(&mut timer.stalled_write);
-        timer.reset_on_progress(self.replica.engine());
-        timer.wait().await
+        self.await_store(timer).await
     }
 }

@@ -6,7 +6,6 @@
 use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
 
 use annulus_base::types::{NodeNumber, PartitionId, ValueKind};
 use annulus_model::causality::{Actor, Dot, Time};
@@ -20,16 +19,13 @@ use crate::coordinator::locking::batch::OpenBatch;
 use crate::coordinator::locking::delivery::Nodes;
 use crate::coordinator::locking::executor::is_away;
 use crate::coordinator::locking::message::{Blob, TxnRequest};
+use crate::coordinator::stall::MAX_PACE_PAUSE;
 use crate::coordinator::{Cluster, Coordinator, StallTimer};
 use crate::replica::{
     BuiltVersion, ChunkSetKey, Failure, Sequence, SourcePage, SourceRequest, SparedSet, StagedEnd, StagedId,
     is_valid_key,
 };
 use crate::thresholds::Threshold;
-
-/// A page waits this long at most for flushes and compaction to catch up.
-const MAX_PACE_PAUSE: Duration = Duration::from_secs(2);
-const PACE_POLL: Duration = Duration::from_millis(2);
 
 /// Chunks with their numbers.
 type Chunks = Arc<Vec<(i64, Blob)>>;
@@ -129,13 +125,8 @@ impl Coordinator {
         }
     }
 
-    /// Waits for flushes and compaction after a page, because a write stall would affect all keys.
     async fn pace_page(&self, chunks: &[(i64, Blob)]) {
-        let (engine, latest) = (self.replica.engine(), Instant::now() + MAX_PACE_PAUSE);
-        let goal = engine.pace(chunks.iter().map(|(_, chunk)| chunk.0.len()).sum());
-        while goal.is_some_and(|goal| engine.is_paced(goal)) && Instant::now() < latest {
-            sleep(PACE_POLL).await;
-        }
+        self.pace_transfer(chunks.iter().map(|(_, chunk)| chunk.0.len()).sum(), Instant::now() + MAX_PACE_PAUSE).await;
     }
 
     pub(super) async fn serve_source_page(&self, request: SourceRequest) -> Result<SourceResponse, Failure> {

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use annulus_base::types::{DATABASES, Database, SLOTS};
+use annulus_base::types::SLOTS;
 use annulus_env::Priority;
 use annulus_model::membership::ProtocolLevel;
 use annulus_storage::ScanRange;
@@ -77,7 +77,7 @@ impl Coordinator {
             if interval.is_zero() {
                 return std::future::pending().await;
             }
-            let is_empty = (0..DATABASES).all(|database| self.replica.count(Database(database)) == 0);
+            let is_empty = self.was_empty;
             let load = |replica: &Replica| {
                 let (disk, dir) = replica.ledger().place();
                 ScrubProgress::load(&**disk, dir)

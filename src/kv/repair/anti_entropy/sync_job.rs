@@ -274,8 +274,12 @@ impl SyncJob {
         self.peer_quarantined
     }
 
-    /// Whether the next step stores records of the member.
+    /// Whether the next step stores records of the member, or lets catch-ups store its collections.
     pub(crate) fn is_storing(&self) -> bool {
+        self.is_merging() || matches!(self.step, SyncStep::CatchUp(_))
+    }
+
+    fn is_merging(&self) -> bool {
         !self.push_only && matches!(&self.step, SyncStep::Merge(merging) if merging.count > 0)
     }
 

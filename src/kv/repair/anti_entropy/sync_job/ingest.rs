@@ -117,7 +117,7 @@ impl SyncJob {
 
     /// Whether the next step may add to them.
     pub(crate) fn is_buffering(&self) -> bool {
-        self.is_storing() && self.ingest.as_ref().is_some_and(|ingest| ingest.fence.is_some())
+        self.is_merging() && self.ingest.as_ref().is_some_and(|ingest| ingest.fence.is_some())
     }
 
     /// Whether it has received everything, and cannot end before an ingest has.
