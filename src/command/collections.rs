@@ -89,7 +89,7 @@ pub(super) fn plan_collection_scan(
         Ok(ScanOptions { count, pattern, .. }) => {
             let operand = pattern.map_or_else(Operand::default, |index| Operand::Input(args.span(index)));
             let numbers = [cursor as i64, count, i64::from(pattern.is_some())];
-            Action::Examine(read_page, Params { kind, numbers, operand, reach: Reach::Page })
+            Action::Examine(read_page, Params { kind, numbers, operand, reach: Reach::Page, has_uploads: false })
         }
         // Invalid options are an error only if the key exists; see `finish_collection_scan`.
         Err(_) => Action::Examine(exists, Params { kind, reach: Reach::Nothing, ..Params::default() }),
@@ -110,28 +110,31 @@ pub(super) struct LoadedElements<E> {
     pub(super) is_partial: bool,
 }
 
-/// Two functions on an element: one returns its name, the other appends its reply items.
-type ElementCodec<'a, E> = (fn(&'a E) -> &'a [u8], fn(&'a E, &mut Vec<u8>));
-
-/// Answers one page of a scan: the next cursor, then the items that `put` writes for each matching element.
-pub(super) fn scan_page<'a, E>(
+/// Returns the next cursor of a scan, and the matching elements of its page.
+pub(super) fn select_page<'a, E>(
     LoadedElements { elements, is_partial }: &'a LoadedElements<E>,
-    (name, put): ElementCodec<'a, E>,
+    name: fn(&'a E) -> &'a [u8],
     inputs: &Inputs<'_>,
-    arena: &mut Vec<u8>,
-) -> Answer {
+) -> (u64, impl Iterator<Item = &'a E>) {
     let [cursor, count, has_pattern] = inputs.numbers;
     let (cursor, count) = (cursor as u64, usize::try_from(count).unwrap_or(usize::MAX));
     let names = elements.iter().map(name);
     let page =
         if *is_partial { ScanPage::from_partial(names, cursor, count) } else { ScanPage::new(names, cursor, count) };
-    let start = arena.len();
-    put_item(arena, page.next.to_string().as_bytes());
-    let matches = |name: &[u8]| has_pattern == 0 || glob_match(inputs.operand, name);
-    elements
-        .iter()
-        .filter(|element| page.contains(name(element)) && matches(name(element)))
-        .for_each(|element| put(element, arena));
+    let matches = move |name: &[u8]| has_pattern == 0 || glob_match(inputs.operand, name);
+    (page.next, elements.iter().filter(move |element| page.contains(name(element)) && matches(name(element))))
+}
+
+/// Answers one page of a scan: the next cursor, then the items that `put` writes for each matching element.
+pub(super) fn scan_page<'a, E>(
+    loaded: &'a LoadedElements<E>,
+    (name, put): (fn(&'a E) -> &'a [u8], impl Fn(&'a E, &mut Vec<u8>)),
+    inputs: &Inputs<'_>,
+    arena: &mut Vec<u8>,
+) -> Answer {
+    let ((next, elements), start) = (select_page(loaded, name, inputs), arena.len());
+    put_item(arena, next.to_string().as_bytes());
+    elements.for_each(|element| put(element, arena));
     Answer::list_from(start, arena)
 }
 

@@ -96,6 +96,8 @@ impl Services {
             client_wakeups: self.coordinator.replica().waiting().wakeup_count(),
             lock_holders: self.coordinator.lock_holders(),
             long_commands: self.long_commands.load(Ordering::Relaxed),
+            built_bytes: self.coordinator.replica().large_store().built_bytes(),
+            uploaded_bytes: self.coordinator.replica().large_store().uploaded_bytes(),
             streamed_replies: self.coordinator.replica().large_store().open_snapshots(),
             cached_scripts: self.scripts.size().0,
             functions: self.libraries.info(),
@@ -196,6 +198,18 @@ impl PlanContext<'_> {
         if let Some(subscribed) = self.services.subscribe_to_feeds(topic).filter(|_| !self.is_isolated) {
             self.batch.wait_for(subscribed);
         }
+    }
+
+    /// Whether `value` is the handle of an upload.
+    #[inline]
+    pub(crate) fn is_upload(&self, value: &[u8]) -> bool {
+        self.services.coordinator.replica().large_store().is_upload(value)
+    }
+
+    /// Rejects an edit that would make a string too long, before anything is built or written.
+    pub(crate) fn check_string(&self, key: &[u8], bytes: usize) -> Result<()> {
+        let checked = self.services.coordinator.replica().large_store().check_string_size(key.len(), bytes);
+        checked.map_err(|failure| CommandError::from(&failure))
     }
 
     /// Rejects a key and value that exceed the size limit, before anything is built or written.

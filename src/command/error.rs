@@ -210,6 +210,7 @@ impl From<&Failure> for CommandError {
             Failure::Changed => format!("CHANGED {failure}"),
             Failure::Record(_)
             | Failure::PairTooLarge { .. }
+            | Failure::StringTooLarge { .. }
             | Failure::SnapshotInProgress
             | Failure::Retry(_)
             | Failure::ReadTooLarge

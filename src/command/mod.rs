@@ -47,6 +47,7 @@ mod strings;
 mod syntax;
 mod table;
 mod token;
+mod uploads;
 
 pub(crate) use acl::{AclFileError, DenialContext, DenialSource, UserSettings, Users};
 pub(crate) use admin::{Admin, RefusedReason, Setting, SettingRefused, Tunables};
@@ -81,3 +82,4 @@ pub(crate) use streamed::remote::FIRST_PAGE_TIMEOUT;
 pub(crate) use streams::probe::{GROUP_PROBE, resolve_internal};
 pub(crate) use table::{Command, CommandFlags, FinishFn, KeyRange, PlanFn};
 pub(crate) use token::TokenSigner;
+pub(crate) use uploads::may_upload_next;

@@ -44,6 +44,17 @@ mod tests {
     }
 
     #[test]
+    fn explicit_pair_limit_applies_to_strings_unless_they_have_their_own() {
+        let (pair, string) = (("max-pair-bytes", "2MB"), ("max-string-bytes", "9MB"));
+        let small_memtable = ("memtable-bytes", "4MB");
+        for (flags, limit) in [(&[small_memtable][..], 512), (&[pair], 2), (&[pair, string], 9), (&[string, pair], 9)] {
+            let mut settings = Settings::new();
+            flags.iter().for_each(|(name, text)| settings.set(name, text, Origin::Flag((*name).to_owned())).unwrap());
+            assert_eq!(settings.bytes("max-string-bytes"), limit << 20, "{flags:?}");
+        }
+    }
+
+    #[test]
     fn default_shrinks_with_the_memory_settings() {
         assert_eq!([limit(&[]), limit(&[("memtable-bytes", "1GB")])], ["16448KB"; 2]);
         assert_eq!(limit(&[("memtable-bytes", "16MB")]), "4160KB");

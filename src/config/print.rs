@@ -8,6 +8,8 @@ use crate::config::value::{Kind, Value};
 
 /// The width of a comment, in columns.
 const WIDTH: usize = 100;
+/// The settings whose defaults follow other settings, which an explicit value would not.
+const DERIVED: [&str; 2] = ["max-pair-bytes", "max-string-bytes"];
 
 /// Returns a valid configuration file with every setting, its default and its description.
 #[must_use]
@@ -28,8 +30,7 @@ pub fn print() -> String {
         for line in wrap(&meaning(spec), WIDTH) {
             let _ = writeln!(text, "# {line}");
         }
-        // An explicit value would not shrink with the memory settings.
-        let comment = if spec.name == "max-pair-bytes" { "# " } else { "" };
+        let comment = if DERIVED.contains(&spec.name) { "# " } else { "" };
         let _ = writeln!(text, "{comment}{} = {}", spec.name, default_as_toml(spec));
     }
     text
@@ -99,7 +100,7 @@ mod tests {
         for spec in SPECS {
             assert_eq!(settings.value(spec.name), defaults.value(spec.name));
             let is_set = settings.place(spec.name) != defaults.place(spec.name);
-            assert_eq!(is_set, spec.name != "max-pair-bytes", "{} is printed", spec.name);
+            assert_eq!(is_set, !super::DERIVED.contains(&spec.name), "{} is printed", spec.name);
         }
     }
 }

@@ -50,6 +50,9 @@ impl Settings {
         if self.has_default_pair_limit() && VALUE_BUFFERS.iter().any(|(buffer, _)| *buffer == name) {
             self.values[index_of("max-pair-bytes")].0 = Value::Bytes(self.default_pair_bytes());
         }
+        if !self.has_default_pair_limit() && *self.place("max-string-bytes") == Origin::Default {
+            self.values[index_of("max-string-bytes")].0 = Value::Bytes(self.bytes("max-pair-bytes"));
+        }
         Ok(())
     }
 

@@ -511,8 +511,15 @@ pub static SPECS: &[Spec] = &[
         "max-pair-bytes",
         Kind::Bytes(KB, 512 * MB),
         "16448KB",
-        "Maximum size of a key plus its value. In a collection, it limits the key plus one element. The default allows \
-         16 MB and a key of 64 KB. It shrinks with memtable-bytes and query-buffer-max, to no less than 1MB.",
+        "Maximum size of a key plus one value or element, unless max-string-bytes allows more. The default allows 16 MB \
+         and a key of 64 KB. It shrinks with memtable-bytes and query-buffer-max, to no less than 1MB.",
+    ),
+    Spec::new(
+        "max-string-bytes",
+        Kind::Bytes(KB, 512 * MB),
+        "512MB",
+        "Maximum size of a string, or of the value of a hash field. Those above max-pair-bytes go to disk in chunks, and \
+         need no memory of their size. If you set only max-pair-bytes, that limits them too.",
     ),
     Spec::new(
         "collection-inline-max",

@@ -268,7 +268,8 @@ pub(super) fn open_replica(
     };
     let max_pair_bytes = settings.bytes("max-pair-bytes") as usize;
     let inline_bytes = settings.bytes("collection-inline-max") as usize;
-    let replica = Replica::open(parts, ReplicaOptions { actor, layout, max_pair_bytes });
+    let replica = Replica::open(parts, ReplicaOptions { actor, layout, max_pair_bytes })
+        .with_string_limit(settings.bytes("max-string-bytes") as usize);
     Ok(replica.with_inline_limit(inline_bytes).with_edit_log_limit(settings.bytes("memtable-bytes") as usize))
 }
 

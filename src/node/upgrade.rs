@@ -32,6 +32,9 @@ fn allow_formats(replica: &Replica, level: ProtocolLevel) {
     if level >= ProtocolLevel::CHUNKED_STRINGS {
         replica.large_store().allow_chunked_strings();
     }
+    if level >= ProtocolLevel::LONG_VALUES {
+        replica.large_store().allow_long_values();
+    }
 }
 
 /// Owns this node's protocol level.

@@ -21,6 +21,9 @@ pub enum TooLarge {
         /// [`RequestLimits::request_bytes`](crate::RequestLimits::request_bytes) when it arrived.
         limit: usize,
     },
+    /// The caller has refused a [`LongArgument`](crate::LongArgument), and knows the reason.
+    #[error("ERR a long argument was refused")]
+    Refused,
 }
 
 /// Input after which the stream cannot be parsed further. The caller replies with this error and closes the connection.

@@ -35,5 +35,5 @@ pub use error::{ProtocolError, TooLarge};
 pub use long_double::LongDouble;
 pub use number::{format_double, format_i64, parse_i64};
 pub use reply::{Protocol, Reply};
-pub use scanner::{AuthState, RequestLimits, Scanned, Scanner};
+pub use scanner::{AuthState, LongArgument, RequestLimits, Scanned, Scanner};
 pub use split::split_replies;

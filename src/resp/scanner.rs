@@ -66,8 +66,19 @@ pub enum Scanned {
     Request(Range<usize>),
     /// A request exceeded the limits and was skipped. The error is its reply, and scanning can continue.
     TooLarge(TooLarge),
-    /// More input is needed.
+    /// More input is needed, or a decision about a [`LongArgument`].
     Incomplete,
+}
+
+/// An argument that would take its request beyond [`RequestLimits::argument_bytes`], and at which the scanner has stopped.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LongArgument {
+    /// The line with its length, in the buffer. Its bytes follow.
+    pub line: Range<usize>,
+    /// Its length.
+    pub bytes: usize,
+    /// The spans of the arguments before it.
+    pub earlier: Range<usize>,
 }
 
 /// The scanner's state within the current request.
@@ -79,6 +90,8 @@ enum ScanState {
     Length,
     /// Before the `bytes` bytes of an argument and their CRLF.
     Body { bytes: usize },
+    /// Before the `$` of a [`LongArgument`].
+    Stopped { line_bytes: usize, bytes: usize },
     /// Inside a skipped argument, `left` bytes before its CRLF.
     Skip { left: usize },
     /// After an error, which is final.
@@ -103,6 +116,9 @@ pub struct Scanner {
     first_span: usize,
     /// Why the current request is being skipped.
     refused: Option<TooLarge>,
+    stops_at_long_arguments: bool,
+    /// Whether the caller has replaced an argument of the current request.
+    has_replaced: bool,
 }
 
 impl Scanner {
@@ -119,12 +135,58 @@ impl Scanner {
             arguments_left: 0,
             first_span: 0,
             refused: None,
+            stops_at_long_arguments: false,
+            has_replaced: false,
         }
     }
 
     /// Replaces the limits, from the next argument on.
     pub fn set_limits(&mut self, limits: RequestLimits) {
         self.limits = limits;
+    }
+
+    /// Makes an authenticated scanner stop at each [`LongArgument`], until one of the methods below is called.
+    pub fn stop_at_long_arguments(&mut self) {
+        self.stops_at_long_arguments = true;
+    }
+
+    /// The argument at which the scanner has stopped. `spans` are those of [`Scanner::next`].
+    #[inline]
+    #[must_use]
+    pub fn long_argument(&self, spans: &[Span]) -> Option<LongArgument> {
+        let ScanState::Stopped { line_bytes, bytes } = self.state else { return None };
+        Some(LongArgument {
+            line: self.position..self.position + line_bytes,
+            bytes,
+            earlier: self.first_span..spans.len(),
+        })
+    }
+
+    /// Goes on with the long argument as with any other, which may exceed the limits.
+    pub fn keep_long_argument(&mut self, buffer: &[u8], spans: &mut Vec<Span>) {
+        let ScanState::Stopped { line_bytes, bytes } = self.state else { return };
+        self.position += line_bytes;
+        self.refuse_if_too_large(buffer, bytes, spans);
+        self.state = if self.refused.is_some() { ScanState::Skip { left: bytes } } else { ScanState::Body { bytes } };
+    }
+
+    /// Goes on after the caller has replaced the long argument and its line with a short one.
+    pub fn rescan_long_argument(&mut self) {
+        (self.state, self.searched, self.has_replaced) = (ScanState::Length, 0, true);
+    }
+
+    /// Skips the request, and reports it as [`TooLarge::Refused`]. The line of the long argument is followed by its last `left` bytes.
+    pub fn refuse_long_argument(&mut self, left: usize, spans: &mut Vec<Span>) {
+        let ScanState::Stopped { line_bytes, .. } = self.state else { return };
+        self.position += line_bytes;
+        (self.state, self.refused) = (ScanState::Skip { left }, Some(TooLarge::Refused));
+        spans.truncate(self.first_span);
+    }
+
+    /// Whether an argument of the incomplete request has been replaced.
+    #[must_use]
+    pub fn has_replaced_argument(&self) -> bool {
+        self.has_replaced
     }
 
     /// Sets whether the connection has authenticated, from the next argument on.
@@ -210,6 +272,7 @@ impl Scanner {
                 ScanState::Request => self.begin(buffer, spans)?,
                 ScanState::Length => self.arguments(buffer, spans)?,
                 ScanState::Body { bytes } => self.body(buffer, bytes, spans)?,
+                ScanState::Stopped { .. } => Progress::Incomplete,
                 ScanState::Skip { left } => self.skip(buffer, left)?,
                 ScanState::Failed(error) => return Err(error),
             };
@@ -249,11 +312,17 @@ impl Scanner {
     fn arguments(&mut self, buffer: &[u8], spans: &mut Vec<Span>) -> Result<Progress, ProtocolError> {
         self.short_arguments(buffer, spans);
         while self.arguments_left > 0 {
+            let line_start = self.position;
             let Some(length) = self.number(buffer, &LENGTH)? else {
                 self.consume_if_refused();
                 return Ok(Progress::Incomplete);
             };
             let bytes = self.check_length(length)?;
+            if self.is_long(bytes) {
+                self.state = ScanState::Stopped { line_bytes: self.position - line_start, bytes };
+                self.position = line_start;
+                return Ok(Progress::Incomplete);
+            }
             self.refuse_if_too_large(buffer, bytes, spans);
             if self.refused.is_some() {
                 self.state = ScanState::Skip { left: bytes };
@@ -266,7 +335,7 @@ impl Scanner {
         Ok(Progress::Complete)
     }
 
-    /// Fast path for nearly all arguments: consumes those that are complete, well formed, under 1,000 bytes and within
+    /// Fast path for nearly all arguments: consumes those that are complete, well formed, under 1,000 bytes and well within
     /// the limits. It stops silently at any other, and keeps its position in registers.
     #[inline]
     fn short_arguments(&mut self, buffer: &[u8], spans: &mut Vec<Span>) {
@@ -274,7 +343,7 @@ impl Scanner {
             return;
         }
         let (mut position, mut left) = (self.position, self.arguments_left);
-        let argument_limit = self.limits.argument_bytes;
+        let argument_limit = self.limits.argument_bytes / 2;
         let request_limit = self.start.saturating_add(self.limits.request_bytes);
         while left > 0 {
             let Some((bytes, line_bytes)) = short_number(buffer, position, b'$') else { break };
@@ -300,6 +369,15 @@ impl Scanner {
             return Err(ProtocolError::UnauthenticatedLength);
         }
         Ok(length as usize)
+    }
+
+    #[inline]
+    fn is_long(&self, bytes: usize) -> bool {
+        bytes > self.limits.argument_bytes / 2
+            && self.position - self.start + bytes > self.limits.argument_bytes
+            && self.stops_at_long_arguments
+            && self.auth == AuthState::Authenticated
+            && self.refused.is_none()
     }
 
     /// Starts skipping the request if an argument of `bytes` bytes at `position` exceeds a limit.
@@ -373,7 +451,7 @@ impl Scanner {
     /// Completes the request that ends at `position`.
     #[inline]
     fn finish(&mut self, spans: &[Span]) -> Scanned {
-        self.state = ScanState::Request;
+        (self.state, self.has_replaced) = (ScanState::Request, false);
         self.start = self.position;
         let range = self.first_span..spans.len();
         self.first_span = range.end;

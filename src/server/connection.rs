@@ -1,6 +1,7 @@
 //! The loop of one client connection: receive, execute, send.
 //!
-//! `input.rs` reads, `upload.rs` waits for slow requests, and `output.rs` sends. The scanner rejects a single request that is too long.
+//! `input.rs` reads, `slow_request.rs` waits for the rest of a request, `upload.rs` takes long values, and `output.rs` sends. The
+//! scanner rejects a single request that is too long.
 //!
 //! Rarely awaited futures are boxed: the smaller a connection's task is, the more tasks fit in the CPU cache.
 //!
@@ -40,6 +41,7 @@ use crate::server::scripts::ScriptRuntime;
 use crate::server::spill::SpillFile;
 use crate::server::time_slice::TimeSlice;
 use crate::server::unauthenticated::{self, PendingLogin};
+use crate::server::upload::Uploads;
 use crate::session::{ClientEvent, Session};
 
 /// Larger replies are sent immediately: they cost more than a context switch, and use memory while they wait.
@@ -71,6 +73,13 @@ pub(crate) struct ConnectionLimits {
 impl ConnectionLimits {
     fn request_limits(self) -> RequestLimits {
         RequestLimits { argument_bytes: self.pair_bytes, request_bytes: self.query_bytes }
+    }
+
+    fn scanner(self, session: &Session) -> Scanner {
+        let mut scanner = Scanner::new(self.request_limits());
+        scanner.set_auth(session.trust);
+        scanner.stop_at_long_arguments();
+        scanner
     }
 }
 
@@ -144,10 +153,11 @@ pub(super) struct Connection {
     // Arrival time of the current batch, moved forward by the time the client took to read earlier replies.
     pub(super) arrived: Duration,
     // How long it has waited for the client to send the rest of the current request.
-    pub(super) upload_wait: Duration,
+    pub(super) request_wait: Duration,
     pub(super) time_slice: TimeSlice,
     pub(super) stream: Box<dyn Stream>,
     pub(super) backlog: Option<Box<Backlog>>,
+    pub(super) uploads: Option<Box<Uploads>>,
     pub(super) share: BufferShare,
     // Present while a large write runs, unless it has had to wait for its client.
     pub(super) write_turn: Option<WriteTurn>,
@@ -160,8 +170,7 @@ pub(super) struct Connection {
 impl Connection {
     /// Creates a connection for a stream that was just attached to this reactor.
     pub(super) fn new(reactor: Rc<Reactor>, stream: Box<dyn Stream>, session: Session) -> Self {
-        let mut scanner = Scanner::new(reactor.limits.request_limits());
-        scanner.set_auth(session.trust);
+        let scanner = reactor.limits.scanner(&session);
         let share = BufferShare::new(&reactor.buffers);
         let mut connection = Connection {
             reactor,
@@ -171,10 +180,11 @@ impl Connection {
             busy_script: None,
             waited: Duration::ZERO,
             arrived: Duration::ZERO,
-            upload_wait: Duration::ZERO,
+            request_wait: Duration::ZERO,
             time_slice: TimeSlice::default(),
             stream,
             backlog: None,
+            uploads: None,
             share,
             write_turn: None,
             pending_login: None,
@@ -186,8 +196,7 @@ impl Connection {
 
     /// Makes the scanner of an authenticated connection expect a request at the start of the input.
     pub(super) fn reset_scanner(&mut self) {
-        self.scanner = Scanner::new(self.reactor.limits.request_limits());
-        self.scanner.set_auth(self.session.trust);
+        self.scanner = self.reactor.limits.scanner(&self.session);
     }
 
     /// Switches between the limits of authenticated and unauthenticated connections if the login state has changed.
@@ -267,7 +276,7 @@ impl Connection {
             self.session.client.end_execution();
             self.session.release_unused_memory();
             if let Some(executed) = executed {
-                self.upload_wait = Duration::ZERO;
+                self.request_wait = Duration::ZERO;
                 if work.output.len() > FREE_BYTES {
                     self.update_share(&work);
                 }
@@ -293,8 +302,13 @@ impl Connection {
             if executed.is_some() && self.session.queue.is_none() {
                 self.share.release_priority();
             }
-            if executed.is_none() || self.session.closing || self.session.client.is_closing() || work.input.is_empty() {
+            if self.session.closing || self.session.client.is_closing() {
                 return Ok(work);
+            }
+            if executed.is_none() || work.input.is_empty() {
+                self.release_uploads();
+                let Some(argument) = self.scanner.long_argument(&work.spans) else { return Ok(work) };
+                Box::pin(self.take_long_argument(&mut work, argument)).await?;
             }
         }
     }
@@ -329,7 +343,7 @@ impl Connection {
     }
 
     /// Waits until the full buffer budget admits this connection.
-    async fn wait_for_budget(&mut self, work: &mut BufferSet) -> Result<(), ConnectionClosed> {
+    pub(super) async fn wait_for_budget(&mut self, work: &mut BufferSet) -> Result<(), ConnectionClosed> {
         let (mut begun, mut turns) = (self.reactor.clock.monotonic(), self.share.priority_turns());
         loop {
             self.update_share(work);

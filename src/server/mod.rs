@@ -37,6 +37,7 @@ mod permissions;
 mod pipeline;
 mod ready;
 mod scripts;
+mod slow_request;
 mod spill;
 mod status_page;
 mod time_slice;

@@ -1,144 +1,120 @@
-//! Waits for the rest of a large request.
+//! Receives a value that exceeds `max-pair-bytes` as an [upload](Upload), and puts its handle into the request.
 //!
-//! Slow clients could fill the buffer budget with partial requests, and would then finish one at a time while all others wait. So once
-//! the budget is half used, such a request moves to the backlog, and returns to memory when it is complete.
-//!
-//! Invariant: the backlog has the request from its first byte and the scanner is reset, so the wait can end at any time.
+//! Invariant: all earlier requests have been executed or queued, so the connection has the database and user of this one.
+//! Invariant: an upload is kept until its command has been answered.
 
 use std::future::poll_fn;
-use std::mem::take;
-use std::task::Poll;
-use std::time::Duration;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
-use annulus_resp::{RequestLimits, Scanned, Scanner};
+use annulus_base::types::Args;
+use annulus_kv::replica::{Failure, UPLOAD_PAGE_BYTES, Upload};
+use annulus_resp::LongArgument;
 use tokio::time::timeout;
 
-use crate::server::backlog::Backlog;
+use crate::command::{CommandError, OwnedArgs, may_upload_next, resolve};
 use crate::server::buffer_pool::BufferSet;
 use crate::server::connection::{Connection, ConnectionClosed, STALL_CHECK_INTERVAL};
-use crate::server::spill::BLOCK_BYTES;
 
-/// A shorter part takes little more memory than a backlog does. An inline request is never this long.
-const MIN_SPILLED_BYTES: usize = 2 * BLOCK_BYTES;
-
-/// Finds the end of a request without keeping its bytes.
-struct RequestEnd {
-    /// Its limits make it skip every argument.
-    scanner: Scanner,
-    unscanned: Vec<u8>,
-}
-
-impl RequestEnd {
-    fn new() -> RequestEnd {
-        RequestEnd {
-            scanner: Scanner::new(RequestLimits { argument_bytes: 0, request_bytes: 0 }),
-            unscanned: Vec::new(),
-        }
-    }
-
-    /// Takes the next bytes, and returns whether the request has ended or is invalid.
-    fn is_within(&mut self, bytes: &[u8]) -> bool {
-        let mut spans = Vec::new();
-        bytes.chunks(BLOCK_BYTES).any(|block| {
-            self.unscanned.extend_from_slice(block);
-            let scanned = self.scanner.next(&mut self.unscanned, &mut spans);
-            self.unscanned = self.unscanned.split_off(self.scanner.rebase(&mut spans));
-            !matches!(scanned, Ok(Scanned::Incomplete))
-        })
-    }
+/// The uploads of a connection.
+#[derive(Default)]
+pub(super) struct Uploads {
+    /// Those of its current request and its `MULTI` block.
+    open: Vec<Arc<Upload>>,
+    /// The reply to the request that is being skipped.
+    pub(super) refusal: Option<CommandError>,
 }
 
 impl Connection {
-    /// Returns the buffers with more input. Evicts the connection if it stalls while the buffer budget is full.
-    pub(super) async fn receive_rest(
-        &mut self,
-        slot: &mut Option<Box<BufferSet>>,
-    ) -> Result<Box<BufferSet>, ConnectionClosed> {
-        let mut last_input = self.reactor.clock.monotonic();
-        loop {
-            if let Some(work) = slot.as_mut().filter(|work| self.should_spill(work)) {
-                self.spill_request(work).await?;
-                last_input = self.reactor.clock.monotonic();
-            }
-            let begun = self.reactor.clock.monotonic();
-            let received = timeout(STALL_CHECK_INTERVAL, poll_fn(|context| self.poll_request(slot, context))).await;
-            self.upload_wait += self.reactor.clock.monotonic().saturating_sub(begun);
-            if let Ok(work) = received {
-                return work;
-            }
-            // With a backlog, the input comes from the disk.
-            if self.backlog.is_none() && self.is_due_for_eviction(last_input) {
-                let work = slot.get_or_insert_with(|| self.reactor.pool.take());
-                return Err(self.evict(work).await);
-            }
+    /// Drops the uploads that no request refers to any more. All complete requests must have been executed or queued.
+    #[inline]
+    pub(super) fn release_uploads(&mut self) {
+        if let Some(uploads) = &mut self.uploads
+            && self.session.queue.is_none()
+            && !self.scanner.has_replaced_argument()
+        {
+            uploads.open = Vec::new();
         }
     }
 
-    fn is_due_for_eviction(&self, last_input: Duration) -> bool {
-        self.share.is_full() && self.has_stalled(last_input)
+    /// Decides about the argument at which the scanner has stopped, and receives it if it is an upload.
+    pub(super) async fn take_long_argument(
+        &mut self,
+        work: &mut BufferSet,
+        argument: LongArgument,
+    ) -> Result<(), ConnectionClosed> {
+        let coordinator = Arc::clone(&self.reactor.services.coordinator);
+        let (begun, bytes) = (Args::new(&work.input, &work.spans[argument.earlier.clone()]), argument.bytes);
+        let limit = coordinator.replica().large_store().max_string_bytes();
+        let Some(limit) = limit.filter(|_| may_upload_next(begun)) else {
+            self.scanner.keep_long_argument(&work.input, &mut work.spans);
+            return Ok(());
+        };
+        let is_too_large = || (bytes > limit).then(|| CommandError::from(&Failure::StringTooLarge { bytes, limit }));
+        if let Some(error) = self.refusal_of(begun).or_else(is_too_large) {
+            self.refuse_upload(work, error, bytes);
+            return Ok(());
+        }
+        let (upload, handle) = coordinator.begin_upload((self.session.database, begun.get(1)), bytes);
+        // The input from `start` on has not been written yet.
+        let (line, mut start) = (argument.line, 0);
+        for offset in (0..bytes).step_by(UPLOAD_PAGE_BYTES) {
+            let len = UPLOAD_PAGE_BYTES.min(bytes - offset);
+            if work.input.len() < line.end + start + len {
+                work.input.drain(line.end..line.end + std::mem::take(&mut start));
+                self.receive_until(work, line.end + len).await?;
+            }
+            if let Err(failure) =
+                coordinator.write_upload(&upload, offset, &work.input[line.end + start..][..len]).await
+            {
+                work.input.drain(line.end..line.end + start);
+                self.refuse_upload(work, CommandError::from(&failure), bytes - offset);
+                return Ok(());
+            }
+            start += len;
+            self.share.release_priority();
+        }
+        work.input
+            .splice(line.start..line.end + start, [format!("${}\r\n", handle.len()).into_bytes(), handle].concat());
+        self.scanner.rescan_long_argument();
+        self.uploads.get_or_insert_default().open.push(upload);
+        self.time_slice.end();
+        Ok(())
     }
 
-    /// The queue of an open `MULTI` block would stay in memory, and such connections delay only each other.
-    fn should_spill(&self, work: &BufferSet) -> bool {
-        let (memory, bytes) = (&self.reactor.buffers.memory, work.input.len().saturating_sub(self.scanner.consumed()));
-        self.upload_wait >= STALL_CHECK_INTERVAL
-            && bytes >= MIN_SPILLED_BYTES
-            && memory.buffer_bytes() >= memory.limit() / 2
-            && self.backlog.is_none()
-            && self.session.queue.is_none()
-            && work.scanned.is_empty()
-            && self.reactor.spill.has_spare_room(bytes + self.scanner.bytes_needed(work.input.len()))
+    /// The error that a request which begins so is certain to get. A client that may not write must not fill the disk.
+    fn refusal_of(&self, begun: Args<'_>) -> Option<CommandError> {
+        let padded = |count| begun.iter().take(2).chain(std::iter::repeat(&b""[..])).take(count).collect::<OwnedArgs>();
+        let args = (3..=6).map(padded).find(|args| resolve(args.args()).is_ok())?;
+        self.restriction(args.args(), resolve(args.args()).ok()?)
     }
 
-    /// Moves the partial request to a backlog, and fills that until the request is complete or the spill file has no room.
-    async fn spill_request(&mut self, work: &mut BufferSet) -> Result<(), ConnectionClosed> {
-        let (mut request, mut end) = (take(&mut work.input), RequestEnd::new());
-        request.drain(..self.scanner.consumed());
-        let mut is_over = end.is_within(&request);
-        work.spans.clear();
-        self.reset_scanner();
-        take(&mut self.upload_wait);
-        self.backlog = Some(Backlog::new(&self.reactor.services.coordinator, &self.reactor.spill, request));
+    /// Skips the request, whose long argument has `left` more bytes.
+    fn refuse_upload(&mut self, work: &mut BufferSet, error: CommandError, left: usize) {
+        self.uploads.get_or_insert_default().refusal = Some(error);
+        self.scanner.refuse_long_argument(left, &mut work.spans);
+    }
+
+    /// Receives input until there are `bytes` of it.
+    async fn receive_until(&mut self, work: &mut BufferSet, bytes: usize) -> Result<(), ConnectionClosed> {
         let mut last_input = self.reactor.clock.monotonic();
-        while !is_over {
-            let filled = poll_fn(|context| {
-                let Some(backlog) = &mut self.backlog else { return Poll::Ready(None) };
-                let filled = backlog.poll_fill(&mut *self.stream, context).map(Result::ok);
-                if backlog.used_bytes() <= BLOCK_BYTES {
-                    self.share.release_priority();
-                }
-                self.update_share(work);
-                filled
-            });
-            match timeout(STALL_CHECK_INTERVAL, filled).await {
-                Ok(None | Some(0)) => break,
-                Ok(Some(count)) => {
-                    self.session.client.count_received(count);
-                    last_input = self.reactor.clock.monotonic();
-                    is_over = self.backlog.as_ref().is_none_or(|backlog| end.is_within(backlog.newest(count)))
-                        || !self.reactor.spill.has_spare_room(BLOCK_BYTES);
-                }
+        while work.input.len() < bytes {
+            self.update_share(work);
+            if self.share.is_full() {
+                self.wait_for_budget(work).await?;
+            }
+            if self.at_eof || self.session.client.is_closing() {
+                return Err(ConnectionClosed);
+            }
+            work.input.reserve_exact(bytes - work.input.len());
+            match timeout(STALL_CHECK_INTERVAL, poll_fn(|context| self.poll_receive(&mut work.input, context))).await {
+                Ok(true) => last_input = self.reactor.clock.monotonic(),
+                Ok(false) => return Err(ConnectionClosed),
                 Err(_) if self.is_due_for_eviction(last_input) => return Err(self.evict(work).await),
                 Err(_) => {}
             }
         }
+        self.session.client.active_ms.store(self.reactor.clock.wall_ms(), Ordering::Relaxed);
         Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::RequestEnd;
-
-    #[test]
-    fn end_is_found_however_the_request_is_split() {
-        let value = "*1\r\n".repeat(30_000);
-        let request = format!("*4\r\n$4\r\nHSET\r\n$0\r\n\r\n${}\r\n{value}\r\n$1\r\nv\r\n", value.len());
-        for size in [1, 2, 7, 4096, 100_000, request.len()] {
-            let mut end = RequestEnd::new();
-            let last = request.as_bytes().chunks(size).position(|part| end.is_within(part) || end.unscanned.len() > 16);
-            assert_eq!(last, Some((request.len() - 1) / size), "parts of {size}");
-        }
-        assert!(RequestEnd::new().is_within(b"*2\r\n$1\r\na\r\n+"[..].repeat(2).as_slice()), "a protocol error");
     }
 }

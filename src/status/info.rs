@@ -202,6 +202,8 @@ fn stats(report: &StatusReport<'_>, lines: &mut Lines) {
         ("commit_waits", waits.count),
         ("commit_wait_usec", waits.nanoseconds / 1000),
         ("long_commands", report.long_commands),
+        ("built_bytes", report.built_bytes),
+        ("uploaded_bytes", report.uploaded_bytes),
         ("streamed_replies", report.streamed_replies as u64),
         ("pipeline_runs", commands.runs(StatsPeriod::SinceReset)),
         ("pipeline_splits", commands.splits(StatsPeriod::SinceReset)),

@@ -131,6 +131,8 @@ fn connections(board: &mut MetricsSnapshot, status: &NodeStatus) {
 
 fn long_commands(board: &mut MetricsSnapshot, report: &StatusReport<'_>) {
     board.count(&metrics::LONG_COMMANDS, &[], report.long_commands);
+    board.count(&metrics::BUILT_BYTES, &[], report.built_bytes);
+    board.count(&metrics::UPLOADED_BYTES, &[], report.uploaded_bytes);
     board.gauge(&metrics::STREAMED_REPLIES, &[], report.streamed_replies as f64);
 }
 

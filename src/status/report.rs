@@ -28,6 +28,10 @@ pub(crate) struct StatusReport<'a> {
     pub lock_holders: usize,
     /// The commands that it has run on a thread of their own.
     pub long_commands: u64,
+    /// Bytes that they have written to new chunk sets.
+    pub built_bytes: u64,
+    /// Bytes of the values that clients have sent as uploads.
+    pub uploaded_bytes: u64,
     /// The replies that are being streamed from its snapshots.
     pub streamed_replies: usize,
     /// The number of scripts in its cache.

@@ -87,11 +87,9 @@ topics! {
         MEMORY_WAITS = counter("annulus_memory_waits_total", &[], "Requests for large values or many keys that waited for memory.");
         MEMORY_REFUSALS = counter("annulus_memory_refusals_total", &[], "Requests refused for lack of memory.");
         RECEIVED_BYTES = counter("annulus_received_bytes_total", &[], "Bytes received from clients.");
-        LONG_COMMANDS = counter(
-            "annulus_long_commands_total",
-            &[],
-            "Commands on large collections that this node ran on a thread of their own."
-        );
+        LONG_COMMANDS = counter("annulus_long_commands_total", &[], "Commands on large values that ran here on a thread of their own.");
+        BUILT_BYTES = counter("annulus_built_bytes_total", &[], "Bytes of the large results that those commands have written.");
+        UPLOADED_BYTES = counter("annulus_uploaded_bytes_total", &[], "Bytes of values above max-pair-bytes received from clients.");
         STREAMED_REPLIES = gauge(
             "annulus_streamed_replies",
             &[],

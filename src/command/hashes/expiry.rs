@@ -160,7 +160,8 @@ pub(super) fn plan_field_update(
     (change, numbers): (Change, [i64; 3]),
     (reach, fields): (Reach, Args<'_>),
 ) -> Result<()> {
-    let params = Params { kind: Some(ValueKind::Hash), numbers, operand: planning.pack(fields), reach };
+    let params =
+        Params { kind: Some(ValueKind::Hash), numbers, operand: planning.pack(fields), reach, has_uploads: false };
     planning.push_op(args, 1, Action::Change(change, params));
     Ok(())
 }
@@ -283,7 +284,7 @@ fn plan_pexpiretime(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()
 
 fn plan_read_ttl(planning: &mut PlanContext<'_>, args: Args<'_>, numbers: [i64; 3]) -> Result<()> {
     let operand = planning.pack(parse_fields(args, 2, NOT_POSITIVE)?);
-    let params = Params { kind: Some(ValueKind::Hash), numbers, operand, reach: Reach::Names };
+    let params = Params { kind: Some(ValueKind::Hash), numbers, operand, reach: Reach::Names, has_uploads: false };
     planning.push_op(args, 1, Action::Examine(read_ttl, params));
     Ok(())
 }

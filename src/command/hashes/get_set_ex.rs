@@ -12,7 +12,7 @@ use crate::command::collections::try_update;
 use crate::command::context::PlanContext;
 use crate::command::error::{CommandError, Result};
 use crate::command::hashes::expiry::{NOT_POSITIVE, parse_deadline, parse_fields, plan_field_update, update_fields};
-use crate::command::hashes::{DELETE, WRITE, finish_answer, get_many, pairs};
+use crate::command::hashes::{DELETE, WRITE, finish_answer, get_many, pairs, plan_store};
 use crate::command::map::{effect_after_removal, open, plan_read};
 use crate::command::table::{Command, CommandGroup, KeyRange};
 
@@ -51,12 +51,14 @@ fn plan_get_delete(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()>
 }
 
 fn get_and_delete(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Draft<'_>) -> Effect {
-    try_update(draft, |draft| update_fields(current, inputs, draft, |field, arena| put_value(&field.take(), arena)))
+    try_update(draft, |draft| {
+        update_fields(current, inputs, draft, |field, arena| put_value(field.take(), inputs, arena))
+    })
 }
 
-fn put_value(field: &Option<Element<'_>>, arena: &mut Vec<u8>) {
+fn put_value(field: Option<Element<'_>>, inputs: &Inputs<'_>, arena: &mut Vec<u8>) {
     match field {
-        Some(field) => put_item(arena, field.value),
+        Some(field) => put_item(arena, &inputs.value_of(&field)),
         None => put_null(arena),
     }
 }
@@ -104,7 +106,7 @@ fn get_and_expire(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut
     let is_past = deadline != NEVER && deadline as u64 <= inputs.now_ms;
     try_update(draft, |draft| {
         update_fields(current, inputs, draft, |field, arena| {
-            put_value(field, arena);
+            put_value(*field, inputs, arena);
             *field = field.filter(|_| !is_past).map(|field| Element { expiry, ..field });
         })
     })
@@ -148,7 +150,7 @@ fn plan_set(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     }
     // 0 means no expiry, so use 1, which is equally far in the past.
     let deadline = deadline.map_or(0, |deadline| deadline.max(1));
-    plan_field_update(planning, args, (set, [deadline, condition, i64::from(keeps_ttl)]), (Reach::Pairs, fields))
+    plan_store(planning, args, (set, [deadline, condition, i64::from(keeps_ttl)]), fields)
 }
 
 /// Sets the fields if the condition is met, and answers whether it was.

@@ -7,11 +7,12 @@
 pub(super) mod expiry;
 pub(super) mod get_set_ex;
 pub(super) mod numbers;
+pub(super) mod pages;
 pub(super) mod scan;
 
 use annulus_base::codec::{put_item, put_null};
 use annulus_base::types::{Args, ValueKind};
-use annulus_kv::replica::{Answer, Current, Draft, Effect, Inputs, Operand, Reach};
+use annulus_kv::replica::{Action, Answer, Change, Current, Draft, Effect, Inputs, Operand, Params, Reach};
 use annulus_model::collection::{Element, ElementSet, HashCodec};
 
 use crate::command::collections::{try_read, try_update};
@@ -109,8 +110,24 @@ fn plan_pairs(planning: &mut PlanContext<'_>, args: Args<'_>, name: &str) -> Res
     if args.count() % 2 == 1 {
         return Err(CommandError::wrong_arity(None, name));
     }
-    let operand = planning.pack(args.from(2));
-    plan_update(planning, args, (set, ValueKind::Hash), (Reach::Pairs, operand))
+    plan_store(planning, args, (set, [0; 3]), args.from(2))
+}
+
+/// Plans an update that may store the values of `pairs`.
+fn plan_store(
+    planning: &mut PlanContext<'_>,
+    args: Args<'_>,
+    (change, numbers): (Change, [i64; 3]),
+    pairs: Args<'_>,
+) -> Result<()> {
+    let has_uploads = pairs.iter().skip(1).step_by(2).any(|value| planning.is_upload(value));
+    let (kind, operand) = (Some(ValueKind::Hash), planning.pack(pairs));
+    planning.push_op(
+        args,
+        1,
+        Action::Change(change, Params { kind, numbers, operand, reach: Reach::Pairs, has_uploads }),
+    );
+    Ok(())
 }
 
 /// Sets fields, and answers how many are new.
@@ -130,8 +147,7 @@ fn finish_hmset(finishing: &mut FinishContext<'_>) -> FinishResult {
 }
 
 fn plan_insert(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
-    let operand = planning.pack(args.from(2));
-    plan_update(planning, args, (insert, ValueKind::Hash), (Reach::Pairs, operand))
+    plan_store(planning, args, (insert, [0; 3]), args.from(2))
 }
 
 /// Sets a field if it does not exist, and answers whether it was set.
@@ -160,7 +176,7 @@ fn plan_get(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
 fn get(current: Option<Current<'_>>, inputs: &Inputs<'_>, arena: &mut Vec<u8>) -> Answer {
     try_read(|| {
         let field = open::<HashCodec>(current)?.get(inputs.operand)?;
-        Ok(field.map_or(Answer::Nil, |field| Answer::bytes(field.value, arena)))
+        Ok(field.map_or(Answer::Nil, |field| Answer::bytes(&inputs.value_of(&field), arena)))
     })
 }
 
@@ -175,7 +191,7 @@ fn plan_length(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
 fn length(current: Option<Current<'_>>, inputs: &Inputs<'_>, _: &mut Vec<u8>) -> Answer {
     try_read(|| {
         let field = open::<HashCodec>(current)?.get(inputs.operand)?;
-        Ok(Answer::Integer(field.map_or(0, |field| field.value.len()) as i64))
+        Ok(Answer::Integer(field.map_or(0, |field| field.value_len()) as i64))
     })
 }
 
@@ -196,7 +212,7 @@ fn get_many(current: Option<Current<'_>>, inputs: &Inputs<'_>, arena: &mut Vec<u
         let start = arena.len();
         for name in inputs.items().flatten() {
             match wanted.index_of(name).and_then(|place| found.get(place).copied().flatten()) {
-                Some(field) => put_item(arena, field.value),
+                Some(field) => put_item(arena, &inputs.value_of(&field)),
                 None => put_null(arena),
             }
             if arena.len() - start > MAX_REPLY_BYTES {
@@ -220,15 +236,15 @@ fn plan_values(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     plan_read(planning, args, (all_values, ValueKind::Hash), (Reach::All, Operand::default()))
 }
 
-fn all_pairs(current: Option<Current<'_>>, _: &Inputs<'_>, arena: &mut Vec<u8>) -> Answer {
+fn all_pairs(current: Option<Current<'_>>, inputs: &Inputs<'_>, arena: &mut Vec<u8>) -> Answer {
     map_elements::<HashCodec>(current, arena, |field, arena| {
         put_item(arena, field.name);
-        put_item(arena, field.value);
+        put_item(arena, &inputs.value_of(&field));
     })
 }
 
-fn all_values(current: Option<Current<'_>>, _: &Inputs<'_>, arena: &mut Vec<u8>) -> Answer {
-    map_elements::<HashCodec>(current, arena, |field, arena| put_item(arena, field.value))
+fn all_values(current: Option<Current<'_>>, inputs: &Inputs<'_>, arena: &mut Vec<u8>) -> Answer {
+    map_elements::<HashCodec>(current, arena, |field, arena| put_item(arena, &inputs.value_of(&field)))
 }
 
 fn finish_all(finishing: &mut FinishContext<'_>) -> FinishResult {

@@ -33,8 +33,13 @@ pub(in crate::command) static COMMANDS: &[Command] = &[
 
 fn plan_add(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     let numbers = [integer(args.get(3))?, 0, 0];
-    let params =
-        Params { kind: Some(ValueKind::Hash), numbers, operand: Operand::Input(args.span(2)), reach: Reach::Name };
+    let params = Params {
+        kind: Some(ValueKind::Hash),
+        numbers,
+        operand: Operand::Input(args.span(2)),
+        reach: Reach::Name,
+        has_uploads: false,
+    };
     planning.push_op(args, 1, Action::Change(add, params));
     Ok(())
 }

@@ -50,16 +50,17 @@ fn scan_names(current: Option<Current<'_>>, inputs: &Inputs<'_>, arena: &mut Vec
     try_read(|| Ok(scan_page(&load_elements::<HashCodec>(current)?, (|field| field.name, put_name), inputs, arena)))
 }
 
-fn put_pair(field: &Element<'_>, arena: &mut Vec<u8>) {
+fn put_pair(field: &Element<'_>, inputs: &Inputs<'_>, arena: &mut Vec<u8>) {
     put_item(arena, field.name);
-    put_item(arena, field.value);
+    put_item(arena, &inputs.value_of(field));
 }
 
 fn scan(current: Option<Current<'_>>, inputs: &Inputs<'_>, arena: &mut Vec<u8>) -> Answer {
     if current.is_none() {
         return Answer::Nil;
     }
-    try_read(|| Ok(scan_page(&load_elements::<HashCodec>(current)?, (|field| field.name, put_pair), inputs, arena)))
+    let put = |field: &Element<'_>, arena: &mut Vec<u8>| put_pair(field, inputs, arena);
+    try_read(|| Ok(scan_page(&load_elements::<HashCodec>(current)?, (|field| field.name, put), inputs, arena)))
 }
 
 fn plan_sample(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
@@ -83,7 +84,8 @@ fn plan_sample(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
 }
 
 fn sample_pairs(current: Option<Current<'_>>, inputs: &Inputs<'_>, arena: &mut Vec<u8>) -> Answer {
-    try_read(|| Ok(sampled(&load_elements::<HashCodec>(current)?, sample_inputs(inputs), put_pair, arena)))
+    let put = |field: &Element<'_>, arena: &mut Vec<u8>| put_pair(field, inputs, arena);
+    try_read(|| Ok(sampled(&load_elements::<HashCodec>(current)?, sample_inputs(inputs), put, arena)))
 }
 
 /// In RESP3, each field and its value form a nested array.

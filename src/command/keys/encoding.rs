@@ -124,6 +124,7 @@ impl ValueStats {
                 for element in hash.elements() {
                     let element = element?;
                     [element.name, element.value].into_iter().for_each(|bytes| stats.observe(bytes));
+                    stats.longest = stats.longest.max(element.value_len() as u64);
                 }
             }
             ValueKind::SortedSet => {
@@ -214,7 +215,7 @@ mod tests {
         push(List::default(), ListEnd::Left, std::iter::once(&b"1"[..]), &mut list);
         Set::put_all(&mut numbers, &[Element::named(b"1"), Element::named(b"-2")]);
         Set::put_all(&mut words, &[Element::named(b"1"), Element::named(b"x")]);
-        Hash::put_all(&mut hash, &[Element { name: b"1", value: &[b'v'; 64], expiry: None }]);
+        Hash::put_all(&mut hash, &[Element { name: b"1", value: &[b'v'; 64], expiry: None, external: None }]);
         check(ValueKind::List, &list, &limits, "quicklist");
         check(ValueKind::Set, &numbers, &limits, "intset");
         check(ValueKind::Set, &words, &limits, "hashtable");

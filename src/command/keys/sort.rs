@@ -258,7 +258,7 @@ fn look_up(finishing: &mut FinishContext<'_>, target_key: Option<(Vec<u8>, Optio
     let numbers = [wanted, 0, 0];
     let (key, operand) = (finishing.batch.store(&key), finishing.batch.store(&field.unwrap_or_default()));
     let reach = if wanted == FIELD { Reach::Name } else { Reach::ByteScan };
-    let action = Action::Examine(read_referenced, Params { kind: None, numbers, operand, reach });
+    let action = Action::Examine(read_referenced, Params { kind: None, numbers, operand, reach, has_uploads: false });
     finishing.batch.push(finishing.session.database, key, action);
 }
 
@@ -272,7 +272,7 @@ fn read_referenced(current: Option<Current<'_>>, inputs: &Inputs<'_>, arena: &mu
         Some(Current { kind: ValueKind::String, .. }) if wanted == STRING => keep(&inputs.string(current).all()),
         Some(Current { kind: ValueKind::Hash, value, .. }) if wanted == FIELD => {
             let found = Hash::decode_or_empty(Some(value)).and_then(|hash| hash.get(inputs.operand));
-            found.ok().flatten().map_or(Answer::Nil, |element| keep(element.value))
+            found.ok().flatten().map_or(Answer::Nil, |element| keep(&inputs.value_of(&element)))
         }
         _ => Answer::Nil,
     }

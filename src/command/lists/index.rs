@@ -74,7 +74,7 @@ fn plan_set(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     let operand = planning.pack(args.from(2));
     // An invalid index is reported only if the list exists.
     let (position, reach) = parse_i64(args.get(2)).map_or((0, Reach::Nothing), |position| (position, Reach::Index));
-    let params = Params { kind: Some(ValueKind::List), numbers: [position, 0, 0], operand, reach };
+    let params = Params { kind: Some(ValueKind::List), numbers: [position, 0, 0], operand, reach, has_uploads: false };
     planning.push_op(args, 1, Action::Change(set, params));
     Ok(())
 }

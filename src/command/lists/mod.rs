@@ -81,7 +81,7 @@ fn write_parts(parts: &[List<'_>], draft: &mut Draft<'_>) -> Effect {
 
 /// Returns an update of a list with the given parameters.
 fn update_action(change: Change, numbers: [i64; 3], operand: Operand, reach: Reach) -> Action {
-    Action::Change(change, Params { kind: Some(ValueKind::List), numbers, operand, reach })
+    Action::Change(change, Params { kind: Some(ValueKind::List), numbers, operand, reach, has_uploads: false })
 }
 
 /// Returns an update that loads only the end that the first number names.
@@ -95,7 +95,7 @@ fn push_action(numbers: [i64; 3], elements: Operand) -> Action {
 }
 
 fn partial_read_action(examine: Examine, numbers: [i64; 3], operand: Operand, reach: Reach) -> Action {
-    Action::Examine(examine, Params { kind: Some(ValueKind::List), numbers, operand, reach })
+    Action::Examine(examine, Params { kind: Some(ValueKind::List), numbers, operand, reach, has_uploads: false })
 }
 
 /// Returns how many elements of a large list lie before and after the loaded ones.

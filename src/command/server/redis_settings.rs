@@ -137,7 +137,7 @@ const REFUSED: &[(&str, &str)] = &[
     ("rename-command", "restrict commands with ACL SETUSER"),
     ("tls-replication", "the setting tls-cluster encrypts all connections between nodes"),
     ("tls-ciphers tls-ciphersuites", "the cipher suites are fixed; the setting tls-protocols selects TLS versions"),
-    ("proto-max-bulk-len", "the setting max-pair-bytes limits the size of a value"),
+    ("proto-max-bulk-len", "the settings max-string-bytes and max-pair-bytes limit the size of a value"),
     ("client-query-buffer-limit", "the setting query-buffer-max limits the requests of a connection"),
     ("maxmemory-clients", "the setting connection-buffers-max limits the memory of all connections"),
 ];

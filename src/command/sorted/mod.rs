@@ -33,7 +33,7 @@ const FAST_WRITE: CommandFlags = WRITE.with(CommandFlags::FAST);
 
 /// Returns the operation parameters of a sorted set command.
 pub(super) fn params(numbers: [i64; 3], (reach, operand): (Reach, Operand)) -> Params {
-    Params { kind: Some(ValueKind::SortedSet), numbers, operand, reach }
+    Params { kind: Some(ValueKind::SortedSet), numbers, operand, reach, has_uploads: false }
 }
 
 /// Opens the current value as a sorted set; a missing key is an empty one.

@@ -245,7 +245,7 @@ impl RangePages {
 
 impl Pages for RangePages {
     fn step(&mut self, step: Step<'_, '_, '_>) -> std::result::Result<bool, MissingChunk> {
-        let Step { snapshot, chunks, elements, mut reply } = step;
+        let Step { snapshot, chunks, elements, mut reply, .. } = step;
         let RangeQuery { bounds, is_reverse, with_scores, offset, count } = self.query;
         let set = LargeSortedSet::read(&snapshot.header, NO_INLINE_LIMIT)?;
         let is_nested = with_scores && reply.protocol() == Protocol::Resp3;

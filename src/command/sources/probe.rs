@@ -334,7 +334,13 @@ impl InputReader<'_, '_> {
 
     fn push_read(&mut self, input: usize, (reach, count): (Reach, usize), operand: Operand) {
         let numbers = [0, count as i64, self.sources.keys.kind_bits()];
-        self.push(input, Action::Examine(read::<MAX_ARENA_BYTES>, Params { kind: None, numbers, operand, reach }));
+        self.push(
+            input,
+            Action::Examine(
+                read::<MAX_ARENA_BYTES>,
+                Params { kind: None, numbers, operand, reach, has_uploads: false },
+            ),
+        );
     }
 
     fn push(&mut self, input: usize, action: Action) {

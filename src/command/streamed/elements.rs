@@ -9,6 +9,7 @@ use annulus_model::collection::{Element, ElementCodec, HashCodec, LargeMap, SetC
 use annulus_resp::Reply;
 
 use crate::command::keys::dump::pieces::NO_INLINE_LIMIT;
+use crate::command::streamed::values::LongValues;
 use crate::command::streamed::{Pages, Step};
 
 /// What is written of a set or hash.
@@ -29,12 +30,12 @@ impl MapForm {
         }
     }
 
-    fn write(self, element: Element<'_>, reply: &mut Reply<'_>) {
+    fn write(self, element: Element<'_>, reply: &mut Reply<'_>, values: &mut LongValues) {
         if self != MapForm::Values {
             reply.bulk(element.name);
         }
         if matches!(self, MapForm::Values | MapForm::Pairs) {
-            reply.bulk(element.value);
+            values.write_field(element, reply);
         }
     }
 }
@@ -56,7 +57,7 @@ impl MapPages {
     }
 
     fn step_as<F: ElementCodec>(&mut self, step: Step<'_, '_, '_>) -> Result<bool, MissingChunk> {
-        let Step { snapshot, chunks, elements, mut reply } = step;
+        let Step { snapshot, chunks, elements, mut reply, values } = step;
         let (map, now_ms) = (LargeMap::<F>::read(&snapshot.header, NO_INLINE_LIMIT)?, snapshot.now.own_ms());
         // The stored count includes expired fields.
         if self.counted.is_some() && first_expiry(&snapshot.header).is_none_or(|first| first > now_ms) {
@@ -74,7 +75,7 @@ impl MapPages {
                 if element.expiry.is_none_or(|expiry| expiry > now_ms) {
                     live += 1;
                     if self.counted.is_none() {
-                        self.form.write(element, &mut reply);
+                        self.form.write(element, &mut reply, values);
                     }
                 }
             })?;
@@ -108,7 +109,10 @@ pub(super) struct ListPages {
 }
 
 impl Pages for ListPages {
-    fn step(&mut self, Step { snapshot, chunks, elements, mut reply }: Step<'_, '_, '_>) -> Result<bool, MissingChunk> {
+    fn step(
+        &mut self,
+        Step { snapshot, chunks, elements, mut reply, .. }: Step<'_, '_, '_>,
+    ) -> Result<bool, MissingChunk> {
         let (list, [start, stop, _]) = (LargeList::read(&snapshot.header, NO_INLINE_LIMIT)?, snapshot.numbers);
         let Some(left) = &mut self.left else {
             let indexes = self.left.insert(List::index_range_of(list.count(), start, stop));

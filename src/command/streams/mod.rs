@@ -84,7 +84,7 @@ fn operand_words<'a>(inputs: &Inputs<'a>) -> Vec<&'a [u8]> {
 
 /// Returns the parameters of a stream operation. The first number is the client's protocol version.
 fn params(numbers: [i64; 3], operand: Operand) -> Params {
-    Params { kind: Some(ValueKind::Stream), numbers, operand, reach: Reach::StreamSeek }
+    Params { kind: Some(ValueKind::Stream), numbers, operand, reach: Reach::StreamSeek, has_uploads: false }
 }
 
 /// Returns parameters whose operand contains `args` from index `first` on.

@@ -55,7 +55,10 @@ impl EntryPages {
 }
 
 impl Pages for EntryPages {
-    fn step(&mut self, Step { snapshot, chunks, elements, mut reply }: Step<'_, '_, '_>) -> Result<bool, MissingChunk> {
+    fn step(
+        &mut self,
+        Step { snapshot, chunks, elements, mut reply, .. }: Step<'_, '_, '_>,
+    ) -> Result<bool, MissingChunk> {
         let stream = LargeStream::read(&snapshot.header, NO_INLINE_LIMIT)?;
         let (edge, older) = stream.edge()?;
         *self = stream.with_rows(chunks, |rows| {

@@ -218,7 +218,7 @@ fn plan(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     let operand = planning.batch.store(&encode(&operations));
     let params = Params { operand, reach: Reach::Bytes, ..Params::default() };
     let action = if grows_to.is_some() { Action::Change(apply_all, params) } else { Action::Examine(read_all, params) };
-    planning.check_pair(args.get(1), grows_to.unwrap_or(0))?;
+    planning.check_string(args.get(1), grows_to.unwrap_or(0))?;
     planning.push_op(args, 1, action);
     Ok(())
 }

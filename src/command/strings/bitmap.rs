@@ -18,8 +18,8 @@ use crate::command::table::{Command, CommandFlags, CommandGroup, KeyRange};
 
 /// The number of bits in the longest value that Redis accepts.
 pub(in crate::command) const BITS_MAX: i64 = 8 * (512 << 20);
-/// A scan reads this many 64-bit words at a time.
-const PAGE_WORDS: usize = 8192;
+/// A scan reads this many bits at a time.
+const PAGE_BITS: usize = 64 * 8192;
 
 /// This family's entries in the command table.
 pub(in crate::command) static COMMANDS: &[Command] = &[
@@ -58,7 +58,7 @@ fn plan_setbit(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     let offset = bit_offset(args.get(2))?;
     let bit = parse_i64(args.get(3)).filter(|bit| matches!(bit, 0 | 1));
     let bit = bit.ok_or(CommandError::text("ERR bit is not an integer or out of range"))?;
-    planning.check_pair(args.get(1), (offset / 8) as usize + 1)?;
+    planning.check_string(args.get(1), (offset / 8) as usize + 1)?;
     let params = Params { numbers: [offset, bit, 0], reach: Reach::Bytes, ..Params::default() };
     planning.push_op(args, 1, Action::Change(set_bit, params));
     Ok(())
@@ -178,41 +178,78 @@ fn finish_bitcount(finishing: &mut FinishContext<'_>) -> FinishResult {
 }
 
 fn count_bits(current: Option<Current<'_>>, inputs: &Inputs<'_>, _: &mut Vec<u8>) -> Answer {
-    let [start, end, unit_bits] = inputs.numbers;
     let value = inputs.string(current);
-    let unit = Unit::from_bits(unit_bits);
-    let bits = unit.bits_of(resolve_range(unit.len_of(value.len), start, end).unwrap_or_default());
-    let mut count = 0;
-    for_each_word(value, bits, |word, mask| {
-        count += i64::from((word & mask).count_ones());
-        None::<()>
-    });
-    Answer::Integer(count)
+    BitScan::count(value.len, inputs.numbers).run(value)
 }
 
-/// Passes `bits` of `value` to `visit` as big-endian words, each with a mask of the bits in range, until it returns a
-/// result.
-fn for_each_word<T>(
-    value: StringView<'_>,
-    bits: Range<usize>,
-    mut visit: impl FnMut(u64, u64) -> Option<T>,
-) -> Option<(usize, T)> {
-    let (first, last) = (bits.start / 64, bits.end.div_ceil(64));
-    for page in (first..last).step_by(PAGE_WORDS) {
-        let words = value.slice(page * 8..last.min(page + PAGE_WORDS) * 8);
-        for (index, bytes) in (page..).zip(words.chunks(8)) {
-            let mut padded = [0; 8];
-            padded[..bytes.len()].copy_from_slice(bytes);
-            let start = index * 64;
-            let before = bits.start.saturating_sub(start).min(64) as u32;
-            let after = (start + 64).saturating_sub(bits.end).min(64) as u32;
+/// The progress of BITCOUNT or BITPOS through a string.
+pub(in crate::command) struct BitScan {
+    /// The bits that remain to be read.
+    left: Range<usize>,
+    /// The bit that BITPOS looks for.
+    wanted: Option<bool>,
+    /// The result if no bits remain.
+    result: i64,
+}
+
+impl BitScan {
+    /// Begins BITCOUNT on a string of `len` bytes.
+    pub(in crate::command) fn count(len: usize, [start, end, unit_bits]: [i64; 3]) -> BitScan {
+        let unit = Unit::from_bits(unit_bits);
+        let left = unit.bits_of(resolve_range(unit.len_of(len), start, end).unwrap_or_default());
+        BitScan { left, wanted: None, result: 0 }
+    }
+
+    /// Begins BITPOS on a string of `len` bytes.
+    pub(in crate::command) fn search(len: usize, numbers: [i64; 3]) -> BitScan {
+        let BitSearch { bit, range, unit, end_given } = BitSearch::from_numbers(numbers);
+        let left = unit.bits_of(clamp_range(unit.len_of(len), range.0, range.1).unwrap_or_default());
+        // A value counts as padded with zeros, unless the range has an explicit end.
+        let result = if bit == 0 && end_given == 0 && !left.is_empty() { left.end as i64 } else { -1 };
+        BitScan { left, wanted: Some(bit == 1), result }
+    }
+
+    /// The bytes with about the next `count` bits.
+    pub(in crate::command) fn next_bytes(&self, count: usize) -> Range<usize> {
+        self.left.start / 8..self.left.end.min(self.left.start + count).div_ceil(8)
+    }
+
+    /// Takes the [next bytes](BitScan::next_bytes), which begin at `offset`.
+    pub(in crate::command) fn add(&mut self, offset: usize, bytes: &[u8]) {
+        let (words, rest) = bytes.as_chunks();
+        let mut last = [0; 8];
+        last[..rest.len()].copy_from_slice(rest);
+        let end = self.left.end.min(8 * (offset + bytes.len()));
+        for (start, word) in (8 * offset..).step_by(64).zip(words.iter().chain([&last])) {
+            let before = self.left.start.saturating_sub(start).min(64) as u32;
+            let after = (start + 64).saturating_sub(end).min(64) as u32;
             let mask = u64::MAX.checked_shr(before).unwrap_or(0) & u64::MAX.checked_shl(after).unwrap_or(0);
-            if let Some(found) = visit(u64::from_be_bytes(padded), mask) {
-                return Some((start, found));
+            let word = u64::from_be_bytes(*word);
+            let found = mask & if self.wanted == Some(false) { !word } else { word };
+            if self.wanted.is_none() {
+                self.result += i64::from(found.count_ones());
+            } else if found != 0 {
+                (self.result, self.left) = (start as i64 + i64::from(found.leading_zeros()), 0..0);
+                return;
             }
         }
+        self.left.start = end;
     }
-    None
+
+    /// The reply, once it is known.
+    pub(in crate::command) fn result(&self) -> Option<i64> {
+        self.left.is_empty().then_some(self.result)
+    }
+
+    fn run(mut self, value: StringView<'_>) -> Answer {
+        while self.result().is_none() {
+            let range = self.next_bytes(PAGE_BITS);
+            self.add(range.start, &value.slice(range.clone()));
+            // After a missing chunk the scan goes on, so that all are fetched together.
+            self.left.start = self.left.start.max(8 * range.end);
+        }
+        Answer::Integer(self.result)
+    }
 }
 
 /// The arguments of BITPOS.
@@ -279,25 +316,11 @@ fn finish_bitpos(finishing: &mut FinishContext<'_>) -> FinishResult {
 }
 
 fn find_bit(current: Option<Current<'_>>, inputs: &Inputs<'_>, _: &mut Vec<u8>) -> Answer {
-    let BitSearch { bit, range, unit, end_given } = BitSearch::from_numbers(inputs.numbers);
     if current.is_none() {
-        return Answer::Integer(BitSearch::missing_key_result(bit));
+        return Answer::Integer(BitSearch::missing_key_result(BitSearch::from_numbers(inputs.numbers).bit));
     }
     let value = inputs.string(current);
-    let positions = clamp_range(unit.len_of(value.len), range.0, range.1);
-    let Some(bits) = positions.map(|positions| unit.bits_of(positions)) else { return Answer::Integer(-1) };
-    let end = bits.end;
-    let invert = if bit == 1 { 0 } else { u64::MAX };
-    let found = for_each_word(value, bits, |word, mask| {
-        let met = (word ^ invert) & mask;
-        (met != 0).then(|| met.leading_zeros())
-    });
-    Answer::Integer(match found {
-        Some((start, offset)) => start as i64 + i64::from(offset),
-        // A value counts as padded with zeros, unless the range has an explicit end.
-        None if bit == 0 && end_given == 0 => end as i64,
-        None => -1,
-    })
+    BitScan::search(value.len, inputs.numbers).run(value)
 }
 
 #[cfg(test)]

@@ -49,8 +49,13 @@ fn plan_delex(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
         _ => return Err(CommandError::wrong_arity(None, "delex")),
     };
     // DELEX has an error of its own for other types.
-    let params =
-        Params { kind: None, numbers: [wanted, 0, 0], operand: Operand::Input(args.span(3)), reach: Reach::ByteScan };
+    let params = Params {
+        kind: None,
+        numbers: [wanted, 0, 0],
+        operand: Operand::Input(args.span(3)),
+        reach: Reach::ByteScan,
+        has_uploads: false,
+    };
     planning.push_op(args, 1, Action::Change(delete_if, params));
     Ok(())
 }
@@ -62,7 +67,8 @@ fn delete_if(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Draf
         draft.answer = Answer::error("ERR Key should be of string type if conditions are specified");
         return Effect::Keep;
     }
-    if (*inputs.string(Some(current)).all() == *inputs.operand) != (inputs.numbers[0] == EQUAL) {
+    let value = inputs.string(Some(current));
+    if (value.len == inputs.operand.len() && *value.all() == *inputs.operand) != (inputs.numbers[0] == EQUAL) {
         return Effect::Keep;
     }
     draft.answer = Answer::Ok;

@@ -15,6 +15,7 @@ pub(super) mod increx;
 pub(super) mod lcs;
 pub(super) mod multi;
 pub(super) mod numbers;
+pub(super) mod pages;
 pub(super) mod ranges;
 
 use annulus_base::codec::put_item;
@@ -248,8 +249,24 @@ fn plan_set(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     if args.count() > 3 {
         return plan_set_with_options(planning, args);
     }
-    planning.push_op(args, 1, Action::Write { value: Operand::Input(args.span(2)), expiry: None });
+    plan_write(planning, args, 2, None);
     Ok(())
+}
+
+/// Plans an unconditional write of the argument at `index`.
+#[inline]
+fn plan_write(planning: &mut PlanContext<'_>, args: Args<'_>, index: usize, expiry: Option<u64>) {
+    let value = Operand::Input(args.span(index));
+    if planning.is_upload(args.get(index)) {
+        return plan_update(planning, args, index, set_params(SetOptions::default(), expiry, value));
+    }
+    planning.push_op(args, 1, Action::Write { value, expiry });
+}
+
+/// Plans [`set`] for the value at `index`.
+fn plan_update(planning: &mut PlanContext<'_>, args: Args<'_>, index: usize, params: Params) {
+    let has_uploads = planning.is_upload(args.get(index));
+    planning.push_op(args, 1, Action::Change(set, Params { has_uploads, ..params }));
 }
 
 fn plan_set_with_options(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
@@ -264,12 +281,11 @@ fn plan_set_with_options(planning: &mut PlanContext<'_>, args: Args<'_>) -> Resu
         }
     };
     let plain = options.condition == Condition::Always && options.reply == SetReply::Done;
-    let action = if plain && options.ttl != TtlChange::Keep {
-        Action::Write { value, expiry }
+    if plain && options.ttl != TtlChange::Keep {
+        plan_write(planning, args, 2, expiry);
     } else {
-        Action::Change(set, set_params(options, expiry, value))
-    };
-    planning.push_op(args, 1, action);
+        plan_update(planning, args, 2, set_params(options, expiry, value));
+    }
     Ok(())
 }
 
@@ -282,7 +298,7 @@ fn finish_set(finishing: &mut FinishContext<'_>) -> FinishResult {
 
 fn plan_setnx(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     let options = SetOptions { condition: Condition::Absent, ..SetOptions::default() };
-    planning.push_op(args, 1, Action::Change(set, set_params(options, None, Operand::Input(args.span(2)))));
+    plan_update(planning, args, 2, set_params(options, None, Operand::Input(args.span(2))));
     Ok(())
 }
 
@@ -303,13 +319,13 @@ fn plan_set_for(planning: &mut PlanContext<'_>, args: Args<'_>, command: (Expiry
     let (form, name) = command;
     let now_ms = form.begin(planning.batch);
     let expiry = form.parse_deadline(args.get(2), now_ms, name)?;
-    planning.push_op(args, 1, Action::Write { value: Operand::Input(args.span(3)), expiry: Some(expiry) });
+    plan_write(planning, args, 3, Some(expiry));
     Ok(())
 }
 
 fn plan_getset(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     let options = SetOptions { reply: SetReply::Old, ..SetOptions::default() };
-    planning.push_op(args, 1, Action::Change(set, set_params(options, None, Operand::Input(args.span(2)))));
+    plan_update(planning, args, 2, set_params(options, None, Operand::Input(args.span(2))));
     Ok(())
 }
 
@@ -340,6 +356,7 @@ fn set_params(options: SetOptions, expiry: Option<u64>, value: Operand) -> Param
         numbers: [expiry.map_or(0, |expiry| expiry as i64), condition, keep | old],
         operand: value,
         reach: if reads_value { Reach::All } else { Reach::Nothing },
+        has_uploads: false,
     }
 }
 

@@ -14,7 +14,7 @@ use crate::command::context::{FinishContext, FinishResult, PlanContext};
 use crate::command::error::{CommandError, Result};
 use crate::command::table::{Command, CommandFlags, CommandGroup, KeyRange};
 
-/// Redis's size limit for a value. The configured limit here is usually far lower.
+/// Redis's size limit for a value. The configured limit may be lower.
 const VALUE_BYTES_MAX: u64 = 512 << 20;
 const TOO_LONG: &str = "ERR string exceeds maximum allowed size (proto-max-bulk-len)";
 
@@ -117,7 +117,7 @@ fn plan_setrange(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
         // Report the error from a read, so that WRONGTYPE takes precedence.
         Action::Examine(|_, _, _| Answer::error(TOO_LONG), Params { reach: Reach::Nothing, ..Params::default() })
     } else {
-        planning.check_pair(args.get(1), offset as usize + bytes.len())?;
+        planning.check_string(args.get(1), offset as usize + bytes.len())?;
         Action::Change(
             splice,
             Params {

@@ -42,6 +42,7 @@ mod snapshot_limit;
 mod stall;
 mod stats;
 mod txn_view;
+mod uploads;
 mod wakeups;
 mod watches;
 

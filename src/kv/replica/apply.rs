@@ -301,6 +301,7 @@ impl Replica {
             Action::RemoveCovered { token, .. } => {
                 read_token(operand_bytes(token, input, arena)).and_then(|token| op.remove_covered(&token))
             }
+            Action::Change(_, Params { has_uploads: true, .. }) => Err(Failure::Retry(Retry::Large)),
             Action::Change(change, params) => {
                 let operand = &*detached_operand(params.operand, input, arena);
                 op.run_update(UpdateCall { change, params, operand, value: scratch, arena }, key_bytes)

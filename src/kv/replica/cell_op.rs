@@ -301,6 +301,7 @@ impl<'a, C: Cells> CellOp<'a, C> {
             }
             let effect = change(current, &inputs, &mut next);
             (has_side_effect, wakes) = (next.has_side_effect, next.wakes);
+            let has_gap = next.has_gap;
             let (kind, answer, expiry) = (next.kind, next.answer, next.expiry.map(|expiry| slew.to_node_ms(expiry)));
             let is_rebuilt = start.as_ref().is_some_and(BaseValue::is_rebuilt);
             let is_trimmed = is_rebuilt && params.reach == Reach::ExpiredFields;
@@ -312,7 +313,8 @@ impl<'a, C: Cells> CellOp<'a, C> {
             });
             copied_bytes = value.len();
             let is_edit = params.reach == Reach::Bytes && effect == Effect::Write;
-            if is_edit && ctx.replica.large_store.should_split_string(patched_len.unwrap_or(value.len())) {
+            let lengths = || (current.map_or(0, |it| it.value.len()), patched_len.unwrap_or(value.len()));
+            if is_edit && (has_gap || ctx.replica.large_store.should_split_string(lengths())) {
                 arena.truncate(arena_len);
                 return Err(Failure::Retry(Retry::Large));
             }

@@ -2,7 +2,8 @@
 //! or flushing databases. See [`ExclusiveLock`] for how the changes commit atomically.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use annulus_base::types::{Database, Lsn, Slot};
 use annulus_model::causality::Time;
@@ -25,16 +26,18 @@ pub(crate) struct ExclusiveTxn {
     /// The databases to flush at commit, with their flush times.
     flushed: Mutex<BTreeMap<Database, Time>>,
     /// The chunk sets that it has written ahead of its commit.
-    spared: Mutex<Vec<SparedSet>>,
+    spared: Mutex<Vec<Arc<SparedSet>>>,
+    drops_all_chunks: AtomicBool,
 }
 
 impl ExclusiveTxn {
-    pub(super) fn has_flushed(&self) -> bool {
-        !self.flushed.lock().is_empty()
+    /// Whether its commit drops everything that is stored by then.
+    pub(super) fn drops_all_chunks(&self) -> bool {
+        self.drops_all_chunks.load(Ordering::Relaxed)
     }
 
     /// Keeps a new chunk set until the commit.
-    pub(super) fn keep(&self, set: SparedSet) {
+    pub(super) fn keep(&self, set: Arc<SparedSet>) {
         self.spared.lock().push(set);
     }
 
@@ -70,7 +73,12 @@ impl Replica {
 
     fn begin_exclusive(&self, lock: ExclusiveLock) -> ExclusiveTxn {
         self.expiry.locked_at_ms.store(self.clock.now().own_ms(), Ordering::Release);
-        ExclusiveTxn { lock, flushed: Mutex::default(), spared: Mutex::default() }
+        ExclusiveTxn {
+            lock,
+            flushed: Mutex::default(),
+            spared: Mutex::default(),
+            drops_all_chunks: AtomicBool::new(false),
+        }
     }
 
     /// Whether `cell` has expired since the exclusive lock was taken. Its holder still sees the key, and may extend the TTL.
@@ -139,7 +147,9 @@ impl Replica {
             let previous = txn.flushed.lock().get(database).copied().unwrap_or_else(|| self.flush_time(*database));
             self.advance_watches(*database, (previous, time), Some(txn));
         }
-        txn.lock.empty(databases, self.database_ranges(databases, !txn.spared.lock().is_empty()));
+        let (ranges, has_chunks) = self.database_ranges(databases);
+        txn.drops_all_chunks.fetch_or(has_chunks, Ordering::Relaxed);
+        txn.lock.empty(databases, ranges);
         txn.flushed.lock().extend(databases.iter().map(|database| (*database, time)));
     }
 

@@ -67,6 +67,14 @@ pub enum Failure {
         /// The limit, in bytes.
         limit: usize,
     },
+    /// A string or the value of a hash field exceeds its size limit.
+    #[error("value of {bytes} bytes exceeds max-string-bytes ({limit})")]
+    StringTooLarge {
+        /// Its size, in bytes.
+        bytes: usize,
+        /// The limit, in bytes.
+        limit: usize,
+    },
     /// The key's value has a different type than the operation expects.
     #[error("Operation against a key holding the wrong kind of value")]
     WrongKind,
@@ -190,6 +198,7 @@ impl Failure {
             Failure::Siblings { .. }
             | Failure::Record(_)
             | Failure::PairTooLarge { .. }
+            | Failure::StringTooLarge { .. }
             | Failure::Retry(_)
             | Failure::ReadTooLarge
             | Failure::TooManyKeys { .. }

@@ -153,20 +153,20 @@ impl Replica {
         flushes.next().map(|(database, flush)| UnfinishedFlush { database: *database, time: flush.time })
     }
 
-    /// Returns ranges that cover `databases`: one range over all slots if no other database has keys, otherwise one per
-    /// non-empty slot and database. With `has_new_chunks`, the store has chunks of keys that are not committed yet.
-    pub(super) fn database_ranges(&self, databases: &[Database], has_new_chunks: bool) -> Vec<ScanRange> {
+    /// Returns ranges that cover `databases`, and whether they cover all chunks too. That is one range over all slots, unless another
+    /// database has keys, or a build or an upload has chunks. Otherwise there is one per non-empty slot and database.
+    pub(super) fn database_ranges(&self, databases: &[Database]) -> (Vec<ScanRange>, bool) {
         let others = (0..DATABASES).map(Database).filter(|database| !databases.contains(database));
-        if !has_new_chunks && others.map(|other| self.count(other)).sum::<u64>() == 0 {
+        if !self.gc.floors.chunk_gc.spares_any() && others.map(|other| self.count(other)).sum::<u64>() == 0 {
             let bound = |slot: u16| slot.to_be_bytes().to_vec();
-            return vec![ScanRange { from: bound(0), to: bound(SLOTS) }];
+            return (vec![ScanRange { from: bound(0), to: bound(SLOTS) }], true);
         }
         let in_partition = |partition| {
             let mut stored = self.engine.databases_of(partition);
             stored.retain(|database| databases.contains(database));
             self.nonempty_ranges_in(partition, &stored)
         };
-        (0..self.options.layout.partitions()).map(PartitionId).flat_map(in_partition).collect()
+        ((0..self.options.layout.partitions()).map(PartitionId).flat_map(in_partition).collect(), false)
     }
 
     /// Returns the non-empty key ranges of `databases` in a partition.

@@ -102,6 +102,8 @@ pub use large::snapshot::CollectionSnapshot;
 pub use large::sorted_reader::SortedSetReader;
 pub(crate) use large::staged::{StagedEnd, StagedId};
 pub use large::strings::StringReader;
+pub(crate) use large::uploads::upload_lost;
+pub use large::uploads::{UPLOAD_PAGE_BYTES, Upload};
 pub(crate) use leader::{BaseRule, LeaderContext, Leadership, MajorityRead, Repropose, has_unconfirmed_expiry};
 pub(crate) use locked::LockResult;
 pub use locked::{KeySet, LockedKeys, MAX_TXN_BYTES, WatchState, WatchedKey};
@@ -245,7 +247,7 @@ impl Replica {
             expiry: ExpiryTracker::new(options.layout),
             eviction: Eviction::default(),
             gc: Gc::new(parts.ledger.clone(), parts.floors, partitions),
-            large_store: LargeStore::new(parts.hlc, options.max_pair_bytes),
+            large_store: LargeStore::new(parts.hlc, options.max_pair_bytes, &facts.secret),
             is_standalone: AtomicBool::new(true),
             quarantine: parking_lot::Mutex::new(quarantine::QuarantineState::new(&facts)),
             keeps_range_hashes: AtomicBool::new(false),
@@ -285,6 +287,13 @@ impl Replica {
     #[must_use]
     pub fn with_inline_limit(mut self, inline_bytes: usize) -> Replica {
         self.large_store.chunk_limits = ChunkLimits::new(inline_bytes, self.options.max_pair_bytes);
+        self
+    }
+
+    /// Lets strings and the values of hash fields have up to `bytes`, even if that exceeds the limit for pairs.
+    #[must_use]
+    pub fn with_string_limit(mut self, bytes: usize) -> Replica {
+        self.large_store.max_string_bytes = if bytes > self.options.max_pair_bytes { bytes } else { 0 };
         self
     }
 

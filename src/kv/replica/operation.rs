@@ -14,7 +14,7 @@ use annulus_base::types::{Database, Span, ValueKind};
 use annulus_model::causality::{ClockSlew, Time};
 use annulus_model::collection::list::ListEnd;
 use annulus_model::collection::stream::StreamRows;
-use annulus_model::collection::string;
+use annulus_model::collection::{Element, string};
 
 use crate::planted::Bug;
 use crate::replica::Recipe;
@@ -141,6 +141,8 @@ pub struct Params {
     pub operand: Operand,
     /// The part of a large collection that the function needs.
     pub reach: Reach,
+    /// Whether a value that the update stores is the handle of an [`Upload`](crate::replica::Upload).
+    pub has_uploads: bool,
 }
 
 // Every operation of a pipeline has room for them, even a GET.
@@ -263,7 +265,13 @@ impl Reach {
 
 impl Default for Params {
     fn default() -> Self {
-        Params { kind: Some(ValueKind::String), numbers: [0; 3], operand: Operand::default(), reach: Reach::All }
+        Params {
+            kind: Some(ValueKind::String),
+            numbers: [0; 3],
+            operand: Operand::default(),
+            reach: Reach::All,
+            has_uploads: false,
+        }
     }
 }
 
@@ -307,7 +315,7 @@ pub struct Inputs<'a> {
     pub rows: Option<&'a dyn StreamRows>,
     /// Access to the chunks of a large sorted set.
     pub sorted_set: Option<&'a dyn SortedSetReader>,
-    /// Access to the chunks of a string.
+    /// Access to the chunks of a string, or to the external values of a hash.
     pub string_chunks: Option<&'a dyn StringReader>,
 }
 
@@ -369,6 +377,16 @@ impl<'a> Inputs<'a> {
         StringView { len: before + whole.len(), whole, chunks: self.string_chunks }
     }
 
+    /// Returns the value of a hash's field. If it is external and cannot be read now, the operation's result is discarded.
+    #[inline]
+    #[must_use]
+    pub fn value_of<'e>(&self, field: &Element<'e>) -> Cow<'e, [u8]> {
+        match field.external {
+            None => Cow::Borrowed(field.value),
+            Some(value) => Cow::Owned(self.string_chunks.map(|chunks| chunks.external(value)).unwrap_or_default()),
+        }
+    }
+
     /// Returns the byte strings in the operand.
     #[inline]
     #[must_use]
@@ -397,7 +415,12 @@ pub struct Draft<'a> {
     pub wakes: Wakes,
     /// Receives the edits of [`Draft::overwrite`] instead of `value`, if the string is changed in place.
     pub(super) patches: Option<&'a mut Vec<Patch>>,
+    /// Whether `value` lacks an edit that would have padded it with many zeros.
+    pub(super) has_gap: bool,
 }
+
+/// An edit that would pad a whole string with more zeros runs again on chunks.
+const MAX_PADDING_BYTES: usize = 1 << 20;
 
 /// New bytes for a part of a string.
 #[derive(Debug)]
@@ -423,6 +446,7 @@ impl<'a> Draft<'a> {
             has_side_effect: false,
             wakes: Wakes::All,
             patches: None,
+            has_gap: false,
         }
     }
 
@@ -431,6 +455,10 @@ impl<'a> Draft<'a> {
     pub fn overwrite(&mut self, old: StringView<'_>, offset: usize, bytes: &[u8]) {
         if let Some(patches) = &mut self.patches {
             return patches.push(Patch { offset, bytes: bytes.to_vec() });
+        }
+        if offset > old.len + MAX_PADDING_BYTES {
+            self.has_gap = true;
+            return;
         }
         if self.value.is_empty() {
             self.value.reserve(old.len.max(offset + bytes.len()));

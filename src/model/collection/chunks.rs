@@ -46,6 +46,14 @@ pub trait ChunkAccess {
         self.get_owned(number)?.ok_or(MissingChunk::Unreadable)
     }
 
+    /// Asks whether `bytes` of a string or an external value may be read into memory.
+    ///
+    /// # Errors
+    /// Fails if that is too much.
+    fn check_room(&mut self, _bytes: usize) -> Result<(), MissingChunk> {
+        Ok(())
+    }
+
     /// Announces further chunks that will be needed, so that they are read from disk together.
     fn request(&mut self, numbers: impl Iterator<Item = i64>);
 

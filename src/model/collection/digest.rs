@@ -11,7 +11,7 @@ use crate::collection::map::large::BucketWalk;
 use crate::collection::sorted::{LargeSortedSet, SortedSet};
 use crate::collection::stream::LargeStream;
 use crate::collection::string::ChunkedString;
-use crate::collection::{Element, HashCodec, LargeMap, SetCodec, Unreadable};
+use crate::collection::{Element, ExternalValue, HashCodec, LargeMap, SetCodec, Unreadable};
 
 /// What one step reads of a tree or a string. A string's digest depends on it.
 const STEP_BYTES: usize = 64_000;
@@ -36,6 +36,8 @@ pub struct ElementDigest {
     index: usize,
     /// The next chunk of a list.
     chunk: i64,
+    /// The external values of the last bucket that remain to be read, each with the hash of its field.
+    external: Vec<(u64, ExternalValue)>,
     sum: u64,
     /// The sum over the buckets of a sorted set, which must equal that over its tree.
     bucket_sum: u64,
@@ -57,8 +59,8 @@ impl ElementDigest {
             ValueKind::ChunkedString => Collection::String(ChunkedString::read(header)?),
             ValueKind::String => return Err(Unreadable),
         };
-        let buckets = BucketWalk::default();
-        Ok(ElementDigest { collection, expired_until_ms, buckets, index: 0, chunk: 0, sum: 0, bucket_sum: 0 })
+        let (buckets, external) = Default::default();
+        Ok(ElementDigest { collection, expired_until_ms, buckets, external, index: 0, chunk: 0, sum: 0, bucket_sum: 0 })
     }
 
     /// Reads one more chunk, or a few. Returns the digest after the last one.
@@ -66,10 +68,20 @@ impl ElementDigest {
     /// # Errors
     /// Fails if a chunk is unavailable, or the chunks do not match the header. The digest must then be discarded.
     pub fn step(&mut self, chunks: &mut impl ChunkAccess) -> Result<Option<u64>, MissingChunk> {
-        let ElementDigest { collection, expired_until_ms, buckets, index, chunk, sum, bucket_sum } = self;
+        let ElementDigest { collection, expired_until_ms, buckets, index, chunk, external, sum, bucket_sum } = self;
+        if let Some(&(seed, value)) = external.last() {
+            add(sum, seed.wrapping_add(*index as u64), &value.slice(*index..*index + STEP_BYTES, chunks)?);
+            *index += STEP_BYTES;
+            if *index >= value.bytes() {
+                (_, *index) = (external.pop(), 0);
+            }
+            return Ok((buckets.is_done && external.is_empty()).then_some(*sum));
+        }
         let add_field = |field: Element<'_>| {
             if field.expiry.is_none_or(|expiry| expiry > *expired_until_ms) {
-                add(sum, xxh3_64_with_seed(field.name, field.expiry.unwrap_or(0)), field.value);
+                let seed = xxh3_64_with_seed(field.name, field.expiry.unwrap_or(0));
+                add(sum, seed, field.value);
+                external.extend(field.external.map(|value| (seed, value)));
             }
         };
         let is_done = match collection {
@@ -112,7 +124,7 @@ impl ElementDigest {
                 *index >= string.bytes()
             }
         };
-        Ok(is_done.then_some(*sum))
+        Ok((is_done && external.is_empty()).then_some(*sum))
     }
 }
 

@@ -11,6 +11,7 @@
 //! 5   list removal: for each element, a varint count of those kept since the previous one; all prefixed
 //! 6   list insertion: varint index | the element, prefixed
 //! 7   string: varint offset | the new bytes, prefixed
+//! 8   string: varint of the length up to which it is padded without chunks
 //! ```
 
 use annulus_base::codec::{Reader, put_bytes, put_varint};
@@ -29,6 +30,7 @@ const TAG_STREAM: u8 = 4;
 const TAG_REMOVE: u8 = 5;
 const TAG_INSERT: u8 = 6;
 const TAG_OVERWRITE: u8 = 7;
+const TAG_EXTEND: u8 = 8;
 
 /// One change to a collection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,6 +63,8 @@ pub enum CollectionEdit<'a> {
     Stream(&'a [u8]),
     /// Writes bytes at an offset of a chunked string.
     Overwrite(usize, &'a [u8]),
+    /// Pads a chunked string with zeros up to this length, and leaves a gap in its chunks.
+    Extend(usize),
 }
 
 impl<'a> CollectionEdit<'a> {
@@ -100,6 +104,10 @@ impl<'a> CollectionEdit<'a> {
                 put_varint(out, offset as u64);
                 put_bytes(out, bytes);
             }
+            CollectionEdit::Extend(len) => {
+                out.push(TAG_EXTEND);
+                put_varint(out, len as u64);
+            }
             CollectionEdit::Stream(changes) => {
                 out.push(TAG_STREAM);
                 put_bytes(out, changes);
@@ -128,6 +136,7 @@ impl<'a> CollectionEdit<'a> {
             TAG_INSERT => CollectionEdit::Insert(size(reader.varint()?)?, reader.prefixed()?),
             TAG_NAMED => CollectionEdit::Named { removed: reader.prefixed()?, added: reader.prefixed()? },
             TAG_OVERWRITE => CollectionEdit::Overwrite(size(reader.varint()?)?, reader.prefixed()?),
+            TAG_EXTEND => CollectionEdit::Extend(size(reader.varint()?)?),
             TAG_STREAM => CollectionEdit::Stream(reader.prefixed()?),
             _ => return Err(Unreadable),
         })

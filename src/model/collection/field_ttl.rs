@@ -96,8 +96,12 @@ mod tests {
     use crate::collection::{Element, ElementSet, Hash};
 
     fn hash(fields: &[(&'static str, Option<u64>)]) -> Vec<u8> {
-        let fields =
-            fields.iter().map(|(name, expiry)| Element { name: name.as_bytes(), value: b"v", expiry: *expiry });
+        let fields = fields.iter().map(|(name, expiry)| Element {
+            name: name.as_bytes(),
+            value: b"v",
+            expiry: *expiry,
+            external: None,
+        });
         let mut bytes = Vec::new();
         Hash::put_all(&mut bytes, &fields.collect::<Vec<_>>());
         bytes

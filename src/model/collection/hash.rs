@@ -7,10 +7,19 @@
 //!
 //! For a field with a TTL, the first number is odd and the name is followed by the expiry as a varint. `field_ttl.rs`
 //! describes the header that such a hash has after its count.
+//!
+//! For an [external value](ExternalValue), the length is increased by 2^30, and its number as a varint takes the place of the value.
+
+use std::num::NonZeroU32;
 
 use annulus_base::codec::{Reader, put_bytes, put_varint};
 
-use crate::collection::{Element, ElementCodec, MapView, Unreadable};
+use crate::collection::external::MAX_EXTERNAL_VALUES;
+use crate::collection::string::MAX_STRING_BYTES;
+use crate::collection::{Element, ElementCodec, ExternalValue, MapView, Unreadable};
+
+/// Greater than any length of a value.
+const EXTERNAL: u64 = 1 << 30;
 
 /// A hash, read in place.
 pub type Hash<'a> = MapView<'a, HashCodec>;
@@ -27,18 +36,36 @@ impl ElementCodec for HashCodec {
         let number = reader.varint()?;
         let name = reader.bytes(usize::try_from(number / 2).map_err(|_| Unreadable)?)?;
         let expiry = if number % 2 == 1 { Some(reader.varint()?) } else { None };
-        Ok(Element { name, value: reader.prefixed()?, expiry })
+        let len = reader.varint()?;
+        if len >= EXTERNAL {
+            return Ok(Element { name, value: &[], expiry, external: Some(read_external(len, reader)?) });
+        }
+        Ok(Element { name, value: reader.bytes(len as usize)?, expiry, external: None })
     }
 
     #[inline]
-    fn put(out: &mut Vec<u8>, Element { name, value, expiry }: Element<'_>) {
+    fn put(out: &mut Vec<u8>, Element { name, value, expiry, external }: Element<'_>) {
         put_varint(out, 2 * name.len() as u64 + u64::from(expiry.is_some()));
         out.extend_from_slice(name);
         if let Some(expiry) = expiry {
             put_varint(out, expiry);
         }
-        put_bytes(out, value);
+        match external {
+            None => put_bytes(out, value),
+            Some(ExternalValue { number, len }) => {
+                put_varint(out, EXTERNAL + u64::from(len.get()));
+                put_varint(out, u64::from(number));
+            }
+        }
     }
+}
+
+#[cold]
+fn read_external(len: u64, reader: &mut Reader<'_>) -> Result<ExternalValue, Unreadable> {
+    let len =
+        u32::try_from(len - EXTERNAL).ok().filter(|len| *len as usize <= MAX_STRING_BYTES).and_then(NonZeroU32::new);
+    let number = u32::try_from(reader.varint()?).ok().filter(|number| *number < MAX_EXTERNAL_VALUES);
+    Ok(ExternalValue { number: number.ok_or(Unreadable)?, len: len.ok_or(Unreadable)? })
 }
 
 #[cfg(test)]
@@ -50,9 +77,9 @@ mod tests {
     fn hash_encoding_is_stable() {
         let long = [b'v'; 130];
         let fields = [
-            Element { name: b"name", value: b"Ada", expiry: None },
-            Element { name: b"", value: b"", expiry: None },
-            Element { name: &[b'f'; 70], value: &long, expiry: None },
+            Element { name: b"name", value: b"Ada", expiry: None, external: None },
+            Element { name: b"", value: b"", expiry: None, external: None },
+            Element { name: &[b'f'; 70], value: &long, expiry: None, external: None },
         ];
         let mut bytes = Vec::new();
         Hash::put_all(&mut bytes, &fields);

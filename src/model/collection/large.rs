@@ -42,6 +42,12 @@ pub fn has_chunks(kind: ValueKind, value: &[u8]) -> bool {
     }
 }
 
+/// Returns whether `value` is the header of a hash with [external values](crate::collection::ExternalValue).
+#[must_use]
+pub fn has_external_values(kind: ValueKind, value: &[u8]) -> bool {
+    kind == ValueKind::Hash && LargeMap::<HashCodec>::read(value, 0).is_ok_and(|hash| hash.has_external_values())
+}
+
 /// Returns the id of the collection's chunk set.
 ///
 /// # Errors
@@ -102,11 +108,10 @@ pub fn is_smaller(kind: ValueKind, new: &[u8], old: &[u8]) -> bool {
 fn chunk_sizes(kind: ValueKind, value: &[u8]) -> (usize, u64) {
     let chunks = match kind {
         ValueKind::List => ListHead::read(value).map(|head| head.chunk_sizes()),
-        ValueKind::ChunkedString => ChunkedString::read(value).map(|string| (string.bytes(), string.chunk_count())),
+        ValueKind::ChunkedString => ChunkedString::read(value).map(|string| string.stored()),
+        ValueKind::Hash => LargeMap::<HashCodec>::read(value, 0).map(|hash| hash.size()),
         ValueKind::Stream => large_stream_size(value).map(|(_, bytes)| (bytes, (bytes / LEAF_BYTES) as u64)),
-        ValueKind::String | ValueKind::Set | ValueKind::Hash | ValueKind::SortedSet => {
-            map_header(value).map(|map| map.size())
-        }
+        ValueKind::String | ValueKind::Set | ValueKind::SortedSet => map_header(value).map(|map| map.size()),
     };
     chunks.unwrap_or_default()
 }

@@ -125,7 +125,7 @@ impl SortedSetWriter {
     /// Adds the members of the next [`HashRange`].
     pub fn add(&mut self, members: &[Scored<'_>], chunks: &mut impl ChunkAccess) {
         for (hash, (score, name)) in by_hash(members) {
-            self.0.add(hash, Element { name, value: &score.to_le_bytes(), expiry: None }, chunks);
+            self.0.add(hash, Element { name, value: &score.to_le_bytes(), expiry: None, external: None }, chunks);
         }
     }
 

@@ -18,6 +18,7 @@ pub mod chunks;
 mod digest;
 pub mod edits;
 mod element_set;
+mod external;
 mod field_ttl;
 mod hash;
 mod large;
@@ -33,10 +34,12 @@ pub mod string;
 
 pub use digest::ElementDigest;
 pub use element_set::ElementSet;
+pub use external::{EXTERNAL_CHUNK_BYTES, ExternalValue};
 pub use field_ttl::{first_expiry, has_field_ttls, key_expiry, update_ttl_header, without_expired};
 pub use hash::{Hash, HashCodec};
 pub use large::{
-    chunk_set_id, element_bytes, has_chunks, is_smaller, large_bytes, large_count, longest_element, set_chunk_set_id,
+    chunk_set_id, element_bytes, has_chunks, has_external_values, is_smaller, large_bytes, large_count,
+    longest_element, set_chunk_set_id,
 };
 pub use map::large::LargeMap;
 pub use map::large::bucket_bytes;

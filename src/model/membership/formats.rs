@@ -92,6 +92,8 @@ impl ProtocolLevel {
     pub const KEY_PAUSES: ProtocolLevel = ProtocolLevel(3);
     /// The lock holders of a key store a large result before its transaction commits.
     pub const STAGED_VERSIONS: ProtocolLevel = ProtocolLevel(3);
+    /// A chunked string may have gaps and 512 MB, a hash may have external values, and a command may refer to an upload.
+    pub const LONG_VALUES: ProtocolLevel = ProtocolLevel(3);
 
     /// The level as gossip and the ledger store it.
     #[must_use]

@@ -304,7 +304,10 @@ impl Connection {
             Ok(Scanned::Request(spans)) => Some(Ok(spans)),
             // No valid login is this large.
             Ok(Scanned::TooLarge(_)) if !self.session.is_authenticated() => Some(Err(NO_AUTH)),
-            Ok(Scanned::TooLarge(error)) => Some(Err(CommandError::built(ErrorKind::Limit, error.to_string()))),
+            Ok(Scanned::TooLarge(error)) => {
+                let refusal = self.uploads.as_mut().and_then(|uploads| uploads.refusal.take());
+                Some(Err(refusal.unwrap_or_else(|| CommandError::built(ErrorKind::Limit, error.to_string()))))
+            }
             Ok(Scanned::Incomplete) => None,
             Err(error) => {
                 self.session.closing = true;
@@ -361,7 +364,7 @@ impl Connection {
 
     /// Returns the error if the connection's state, its user or a running script does not allow this command.
     #[cold]
-    fn restriction(&self, args: Args<'_>, resolved: ResolvedCommand) -> Option<CommandError> {
+    pub(super) fn restriction(&self, args: Args<'_>, resolved: ResolvedCommand) -> Option<CommandError> {
         if !self.session.is_authenticated() && !resolved.command.flags.has(CommandFlags::NO_AUTH) {
             self.reactor.services.stats.count_rejected(resolved.index);
             return Some(NO_AUTH);

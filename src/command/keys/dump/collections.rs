@@ -80,7 +80,11 @@ pub(super) fn put_field(field: Element<'_>, (first, slew): (Option<u64>, ClockSl
         put_length(field.expiry.map_or(0, |expiry| slew.to_wall_ms(expiry).saturating_sub(first) + 1), out);
     }
     put_string(field.name, out);
-    put_string(field.value, out);
+    match field.external {
+        // The caller adds its bytes.
+        Some(value) => put_length(value.bytes() as u64, out),
+        None => put_string(field.value, out),
+    }
 }
 
 pub(super) fn put_members(set: &SortedSet<'_>, out: &mut Vec<u8>) -> Result<(), Unreadable> {
@@ -312,6 +316,7 @@ fn build_value(
                 name,
                 value,
                 expiry: Some(expiry).filter(|expiry| *expiry > 0).map(|expiry| slew.to_node_ms(expiry)),
+                external: None,
             };
             decoded.pairs().zip(expiries).map(element).collect()
         }

@@ -11,7 +11,9 @@ use annulus_model::collection::chunks::MissingChunk;
 use annulus_model::collection::list::large::LargeList;
 use annulus_model::collection::sorted::{LargeSortedSet, SortedSet};
 use annulus_model::collection::string::ChunkedString;
-use annulus_model::collection::{Element, ElementCodec, HashCodec, LargeMap, SetCodec, Unreadable, first_expiry};
+use annulus_model::collection::{
+    EXTERNAL_CHUNK_BYTES, Element, ElementCodec, HashCodec, LargeMap, SetCodec, Unreadable, first_expiry,
+};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -21,6 +23,7 @@ use crate::command::keys::dump::stream_pieces;
 
 /// A piece ends at this size.
 pub(super) const PIECE_BYTES: usize = 256 << 10;
+const EXTERNAL_PIECE_BYTES: usize = PIECE_BYTES.next_multiple_of(EXTERNAL_CHUNK_BYTES);
 /// The time from which field expiries are counted. The earliest expiry would do, but all fields would change with it.
 const EXPIRY_BASE: u64 = 1;
 /// Only writers need the limit for inline collections.
@@ -56,7 +59,9 @@ pub(crate) fn encode_piece(
         ValueKind::Set => {
             let set = LargeMap::<SetCodec>::read(header, NO_INLINE_LIMIT)?;
             let start = |out: &mut Vec<u8>| put_header(kind, set.len(), None, out);
-            fill(position, start, |at, out| visit_bucket(&set, at, chunks, |member| put_string(member.name, out)))
+            fill(position, start, |at, out| {
+                put_bucket(&set, at, chunks, out, |member, out| put_string(member.name, out))
+            })
         }
         ValueKind::Hash => {
             let hash = LargeMap::<HashCodec>::read(header, NO_INLINE_LIMIT)?;
@@ -64,7 +69,7 @@ pub(crate) fn encode_piece(
             let base = first_expiry(header).map(|_| EXPIRY_BASE);
             let start = |out: &mut Vec<u8>| put_header(kind, hash.len(), base, out);
             fill(position, start, |at, out| {
-                visit_bucket(&hash, at, chunks, |field| put_field(field, (base, slew), out))
+                put_bucket(&hash, at, chunks, out, |field, out| put_field(field, (base, slew), out))
             })
         }
         ValueKind::SortedSet => {
@@ -88,24 +93,40 @@ struct BucketPosition {
     from: u32,
     /// The number of elements before it.
     count: usize,
+    /// Within the bucket: the number of elements that are complete, and the bytes of the next one's external value.
+    skipped: usize,
+    offset: usize,
 }
 
-/// Visits one bucket and returns the position of the next. A lost bucket looks like an empty one, so this fails if the
-/// buckets do not add up to the count that the encoding began with.
-fn visit_bucket<F: ElementCodec>(
+/// Appends a bucket with `put`, up to and including a part of an external value, and returns the next position. A lost bucket
+/// looks like an empty one, so this fails if the buckets do not add up to the count that the encoding began with.
+fn put_bucket<F: ElementCodec>(
     map: &LargeMap<F>,
-    BucketPosition { from, mut count }: BucketPosition,
+    BucketPosition { from, count, skipped, offset }: BucketPosition,
     chunks: &mut ViewChunks<'_>,
-    mut visit: impl FnMut(Element<'_>),
+    out: &mut Vec<u8>,
+    put: impl Fn(Element<'_>, &mut Vec<u8>),
 ) -> Result<Option<BucketPosition>, MissingChunk> {
+    let (mut index, mut external) = (0, None);
     let next = map.visit_bucket(from, chunks, |element| {
-        count += 1;
-        visit(element);
+        if index >= skipped && external.is_none() {
+            external = element.external.map(|value| (index, value));
+            if offset == 0 {
+                put(element, out);
+            }
+        }
+        index += 1;
     })?;
-    if next.is_none() && count != map.len() {
+    if let Some((index, value)) = external {
+        let end = offset.saturating_add(EXTERNAL_PIECE_BYTES);
+        out.extend(value.slice(offset..end, chunks)?);
+        let (skipped, offset) = if end < value.bytes() { (index, end) } else { (index + 1, 0) };
+        return Ok(Some(BucketPosition { from, count, skipped, offset }));
+    }
+    if next.is_none() && count + index != map.len() {
         return Err(MissingChunk::Unreadable);
     }
-    Ok(next.map(|from| BucketPosition { from, count }))
+    Ok(next.map(|from| BucketPosition { from, count: count + index, ..BucketPosition::default() }))
 }
 
 /// Builds a piece from steps, each of which appends some bytes and returns the position of the next. `start` writes

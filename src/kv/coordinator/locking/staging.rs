@@ -3,7 +3,7 @@
 //! Invariant: a batch commits a built version only after each of its lock holders has staged it durably. Other replicas get
 //! the pages too if they keep up, and catch up later otherwise.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
 
@@ -87,10 +87,10 @@ impl Coordinator {
         &self,
         cluster: &Cluster,
         open: &OpenBatch,
-        missing: BTreeSet<ChunkSetKey>,
+        missing: BTreeMap<ChunkSetKey, Option<NodeNumber>>,
     ) -> Result<bool, Failure> {
-        for source in missing {
-            let Some((node, mut request)) = open.overlay.lock().await.source_request(source.clone()) else {
+        for (source, uploader) in missing {
+            let Some((node, mut request)) = open.overlay.lock().await.source_request(source.clone(), uploader) else {
                 return Ok(false);
             };
             let copy = Arc::new(self.replica.new_chunk_set(&request.cell, Time::ZERO));
@@ -109,7 +109,12 @@ impl Coordinator {
         Ok(true)
     }
 
-    async fn write_copied(&self, (cell, copy): (&[u8], &Arc<SparedSet>), chunks: Chunks) -> Result<(), Failure> {
+    /// Adds a page to a new chunk set, at the pace of the store.
+    pub(in crate::coordinator) async fn write_copied(
+        &self,
+        (cell, copy): (&[u8], &Arc<SparedSet>),
+        chunks: Chunks,
+    ) -> Result<(), Failure> {
         let mut stall_timer = StallTimer::default();
         loop {
             let (replica, cell, copy, page) =

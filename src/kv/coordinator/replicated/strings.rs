@@ -2,13 +2,15 @@
 
 use annulus_base::types::{Args, Span, ValueKind};
 use annulus_model::causality::{RecordDraft, RecordView};
+use annulus_model::collection::string::MAX_SPLIT_BYTES;
 
 use crate::coordinator::replicated::{CurrentOp, SegmentRun};
 use crate::coordinator::{ForwardRetry, ForwardTarget, OutboundCommand};
-use crate::replica::{Action, Failure, Outcome};
+use crate::replica::{Action, Failure, Outcome, chunked_string_len};
 use crate::wire::RespVersion;
 
-const GET: &[u8] = b"GET";
+/// Unlike that of GET, its reply is streamed only if the string is too long for this path anyway.
+const GETRANGE: &[u8] = b"GETRANGE";
 
 impl SegmentRun<'_> {
     /// Whether the operation needs a chunked string of `record` that only other nodes can read.
@@ -19,7 +21,7 @@ impl SegmentRun<'_> {
             && !self.coordinator.coordinates_key((turn.operation.database, key))
     }
 
-    /// Sends a GET to a replica, at the operation's level, and runs the operation on its value. Returns
+    /// Reads the string from a replica, at the operation's level, and runs the operation on its value. Returns
     /// [`Failure::Moved`] if there is none, so that the replicas are read again.
     pub(super) async fn read_remote_string(
         &mut self,
@@ -27,8 +29,14 @@ impl SegmentRun<'_> {
         record: &RecordView<'_>,
     ) -> Result<Outcome, Failure> {
         let CurrentOp { index, operation, local } = turn;
-        let words = [GET, self.batch.operand(operation.key, self.input)].concat();
-        let spans = [Span::new(0, GET.len()), Span::new(GET.len(), words.len() - GET.len())];
+        if chunked_string_len(record) > MAX_SPLIT_BYTES {
+            return Err(Failure::ReadTooLarge);
+        }
+        let (mut words, key) = (Vec::new(), self.batch.operand(operation.key, self.input));
+        let spans = [GETRANGE, key, b"0", b"-1"].map(|word| {
+            words.extend_from_slice(word);
+            Span::new(words.len() - word.len(), word.len())
+        });
         let levels = self.batch.levels(index);
         let commands =
             [OutboundCommand::new(Args::new(&words, &spans), operation.database, levels, RespVersion::Resp2)];
@@ -40,7 +48,9 @@ impl SegmentRun<'_> {
             None | Some(Err(Failure::NotFirst)) => return Err(Failure::Moved),
             Some(reply) => reply?,
         };
-        let (version, value) = record.greatest().zip(bulk_string(&reply.bytes)).ok_or(Failure::Moved)?;
+        // A chunked string is not empty, but a missing key is.
+        let value = bulk_string(&reply.bytes).filter(|value| !value.is_empty());
+        let (version, value) = record.greatest().zip(value).ok_or(Failure::Moved)?;
         let mut plan = RecordDraft::from_record(record);
         plan.replace_with_string(version.dot, value);
         let whole = plan.to_record();

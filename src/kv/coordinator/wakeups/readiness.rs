@@ -20,7 +20,10 @@ impl Wakeups<'_> {
             let (key, operand) = (batch.store(key), batch.store(interest.awaited.group().unwrap_or_default()));
             let numbers = [after.ms.cast_signed(), after.seq.cast_signed(), *trying as i64];
             let examine = |examine: Examine| {
-                Action::Examine(examine, Params { kind: None, numbers, operand, reach: Reach::StreamSeek })
+                Action::Examine(
+                    examine,
+                    Params { kind: None, numbers, operand, reach: Reach::StreamSeek, has_uploads: false },
+                )
             };
             let action = match interest.awaited {
                 Awaited::List | Awaited::SortedSet => Action::Stat,

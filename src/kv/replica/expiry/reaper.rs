@@ -132,7 +132,7 @@ impl Reaper {
         }
         let begin = |flush: UnfinishedFlush| FlushSweep {
             flush,
-            ranges: replica.database_ranges(&[flush.database], false),
+            ranges: replica.database_ranges(&[flush.database]).0,
             found: Vec::new(),
         };
         let Some(mut sweep) = self.flush.take().or_else(|| replica.unfinished_flush().map(begin)) else {

@@ -98,6 +98,10 @@ impl ChunkGc {
         SparedSet { all: Arc::clone(&self.spared), id }
     }
 
+    pub(in crate::replica) fn spares_any(&self) -> bool {
+        !self.spared.lock().partitions.is_empty()
+    }
+
     /// Gives up the spared sets of the partitions that are losing data. No write may be in progress.
     pub(in crate::replica) fn abandon(&self, loses_data: impl Fn(PartitionId) -> bool) {
         let mut spared = self.spared.lock();

@@ -7,10 +7,10 @@ use annulus_model::collection::Unreadable;
 use annulus_model::collection::chunks::{ChunkAccess, MissingChunk};
 use annulus_storage::{Fetched, Read};
 
-use crate::replica::Failure;
 use crate::replica::key::{chunk_key, renumber};
 use crate::replica::large::number_ranges::NumberRanges;
 use crate::replica::large::{CHUNK_TOMBSTONE, ChunkReads, LargeError};
+use crate::replica::{Failure, Retry};
 
 /// Maximum number of chunks fetched together.
 const MAX_FETCH_CHUNKS: usize = 1 << 18;
@@ -36,6 +36,8 @@ pub(super) struct ChunkStore<'a> {
     pub(super) removed: Option<Box<NumberRanges>>,
     /// Bytes that may still be read.
     read_budget: usize,
+    /// Bytes of a string or of external values that may still be read before the operation is long.
+    pub(super) short_bytes: usize,
     failure: Option<Failure>,
 }
 
@@ -69,6 +71,7 @@ impl<'a> ChunkStore<'a> {
             changed,
             removed: None,
             read_budget,
+            short_bytes: usize::MAX,
             failure: None,
         }
     }
@@ -160,6 +163,11 @@ impl ChunkAccess for ChunkStore<'_> {
             Some(index) => Ok(self.cache.swap_remove(index).1),
             None => self.fetch(number),
         }
+    }
+
+    fn check_room(&mut self, bytes: usize) -> Result<(), MissingChunk> {
+        self.short_bytes = self.short_bytes.checked_sub(bytes).ok_or_else(|| self.fail(Failure::Retry(Retry::Long)))?;
+        if bytes > self.read_budget { Err(self.fail(Failure::ReadTooLarge)) } else { Ok(()) }
     }
 
     fn request(&mut self, numbers: impl Iterator<Item = i64>) {

@@ -52,7 +52,7 @@ impl Action {
     #[must_use]
     pub fn can_coalesce(&self) -> bool {
         match self {
-            Action::Change(_, params) => params.reach.writes_part(),
+            Action::Change(_, params) => params.reach.writes_part() && !params.has_uploads,
             // A hash read must check the field expiries in the key's cell.
             Action::Examine(_, params) => {
                 matches!(params.kind, Some(ValueKind::Set | ValueKind::SortedSet))

@@ -101,6 +101,8 @@ pub(in crate::replica) enum ElementChange {
     Edits(Vec<u8>),
     /// All elements were replaced by this inline value.
     Replaced(Vec<u8>),
+    /// The collection was made from this inline value and these edits.
+    Split(Vec<u8>, Vec<u8>),
 }
 
 /// Maximum size of the edits under one lock. Beyond it, the other replicas have to copy the whole collection.
@@ -141,6 +143,10 @@ impl DeltaChain {
         let edits = match change {
             ElementChange::Replaced(value) => {
                 *self = DeltaChain { full_value: Some(value), last: is, ..DeltaChain::default() };
+                return;
+            }
+            ElementChange::Split(value, edits) => {
+                *self = DeltaChain { full_value: Some(value), edits, last: is, base_dot: None };
                 return;
             }
             _ if was == is => return,

@@ -3,7 +3,9 @@
 use annulus_base::types::{Lsn, ValueKind};
 use annulus_model::causality::{Dot, RecordView, Version};
 use annulus_model::collection::sorted::SortedSet;
-use annulus_model::collection::{HashCodec, MapView, SetCodec, chunk_set_id, element_bytes, large_bytes, large_count};
+use annulus_model::collection::{
+    HashCodec, MapView, SetCodec, chunk_set_id, element_bytes, has_external_values, large_bytes, large_count,
+};
 use annulus_storage::{Access, Begin, Fetched, Read};
 
 use crate::replica::cell_op::view;
@@ -30,6 +32,9 @@ impl LargeStore {
         (fetched, missing): ChunkSupply<'_>,
         room: usize,
     ) -> Result<Vec<u8>, LargeError> {
+        if has_external_values(*kind, payload) {
+            return Err(Failure::ReadTooLarge.into());
+        }
         let mut large = LargeValue::read((*kind, payload), self.inline_limit(*kind))?;
         let mut store = ChunkStore::new((access, fetched, missing), (key, chunk_set_id(*kind, payload)?), room);
         let query = ElementQuery { reach: Reach::All, inputs: Inputs::default(), own_ms: 0 };

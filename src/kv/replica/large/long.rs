@@ -7,7 +7,8 @@
 
 use annulus_base::types::{Lsn, ValueKind};
 use annulus_model::causality::Version;
-use annulus_model::collection::{element_bytes, large_count};
+use annulus_model::collection::string::MAX_SPLIT_BYTES;
+use annulus_model::collection::{element_bytes, has_external_values, large_count};
 
 use crate::replica::apply::{Applied, Workspace, detached_operand};
 use crate::replica::key::chunk_set_prefix;
@@ -15,7 +16,7 @@ use crate::replica::large::snapshot::CollectionSnapshot;
 use crate::replica::large::{CellAccess, InitialState, LargeError, UpdateResult};
 use crate::replica::operation::{Action, Inputs, Operation, Params, Reach};
 use crate::replica::read::OwnedValue;
-use crate::replica::{Failure, Replica, Retry};
+use crate::replica::{Failure, LargeStore, Replica, Retry};
 use crate::thresholds::Threshold;
 
 /// The bytes of a collection that an operation may always read. They take a few milliseconds if the elements are small.
@@ -93,14 +94,14 @@ impl WorkLimit {
         room: usize,
     ) -> Result<usize, Failure> {
         let reserved_limit = self.reserved_limit.take();
-        // A chunked string is limited like a whole one: by its maximum size, and by the transaction's total.
+        // See `LargeStore::short_read_bytes` for the limit of one operation on a chunked string.
         if let Some(OwnedValue { kind: kind @ ValueKind::ChunkedString, value, .. }) = current
             && !matches!(action, Action::Store { .. })
         {
             if action.params().reach.scans_string() {
                 self.add_to_total(action, element_bytes(*kind, value));
             }
-            return Ok(usize::MAX);
+            return Ok(room);
         }
         if !self.applies_to(action) {
             return Ok(room);
@@ -128,8 +129,37 @@ impl WorkLimit {
 
     /// Whether `action` has failed with `error` because it is long.
     pub(super) fn is_cause_of(&self, action: &Action, error: &LargeError) -> bool {
-        matches!(error, LargeError::Failed(Failure::ReadTooLarge | Failure::Retry(Retry::Long)))
-            && self.applies_to(action)
+        match error {
+            LargeError::Failed(Failure::Retry(Retry::Long)) => self.is_enabled,
+            LargeError::Failed(Failure::ReadTooLarge) => self.applies_to(action),
+            _ => false,
+        }
+    }
+}
+
+impl LargeStore {
+    /// Whether the value with this header may be too large to be stored again from memory.
+    pub(super) fn needs_build(&self, kind: ValueKind, header: &[u8]) -> bool {
+        let limit = MAX_SPLIT_BYTES.min(self.max_pair_bytes / 2);
+        let is_long_string = kind == ValueKind::ChunkedString && large_count(kind, header) > Some(limit);
+        is_long_string && self.max_string_bytes().is_some() || has_external_values(kind, header)
+    }
+
+    /// Returns the bytes of a chunked string, or of external values, that `action` may read without being long.
+    ///
+    /// Except for GET, a string of up to [`MAX_SPLIT_BYTES`] is limited like a whole one, because a node that does not store it cannot stream it for MGET.
+    #[inline]
+    pub(super) fn short_read_bytes(&self, limit: &WorkLimit, action: &Action, state: &InitialState) -> usize {
+        let Some(OwnedValue { kind, value, .. }) = state.current.as_ref().filter(|_| limit.is_enabled) else {
+            return usize::MAX;
+        };
+        match action {
+            Action::Versions => usize::MAX,
+            Action::ReadAny if self.needs_build(*kind, value) => 0,
+            Action::Read => Threshold::ShortReadBytes.get(),
+            _ if *kind == ValueKind::ChunkedString && large_count(*kind, value) <= Some(MAX_SPLIT_BYTES) => usize::MAX,
+            _ => Threshold::ShortReadBytes.get(),
+        }
     }
 }
 

@@ -1,5 +1,7 @@
 //! Access to cells from the thread of a long command or a script, on a standalone node.
 
+use std::sync::Arc;
+
 use annulus_base::types::Lsn;
 use annulus_storage as storage;
 use annulus_storage::{EditStaged, ExclusiveLock, Fetched, Read, Update};
@@ -9,8 +11,9 @@ use crate::replica::gc::chunks::SparedSet;
 use crate::replica::large::build::{BuildScope, ChunkSource, chunk_range};
 use crate::replica::large::chunk_store::ChunkWrites;
 use crate::replica::large::rewrite::Rewrite;
+use crate::replica::large::uploads::UploadId;
 use crate::replica::large::{CellAccess, ChunkReads, LargeError};
-use crate::replica::{ExclusiveTxn, Failure, Replica};
+use crate::replica::{ExclusiveTxn, Failure, Replica, Upload, upload_lost};
 
 /// The cells under an exclusive lock, whose holder may wait for the disk.
 pub(in crate::replica) struct LongCells<'a> {
@@ -69,16 +72,16 @@ impl CellAccess for LongCells<'_> {
         match self.replica.rewrite((key, Some(self.cells.lock)), (chunks.kind, header), &changes) {
             Rewrite::InPlace => return,
             Rewrite::Unneeded => {}
-            Rewrite::Done(set) => self.txn.keep(set),
+            Rewrite::Done(set) => self.txn.keep(Arc::new(set)),
         }
         chunks.changed.clear();
     }
 }
 
 impl BuildScope for LongCells<'_> {
-    /// The commit of a flush may drop all that is stored by then.
+    /// After such a flush, no key has chunks and no upload exists, so nothing needs a build.
     fn allows_builds(&self) -> bool {
-        !self.txn.has_flushed()
+        !self.txn.drops_all_chunks()
     }
 
     fn check_space(&self, _: &[u8]) -> Result<(), Failure> {
@@ -100,11 +103,15 @@ impl BuildScope for LongCells<'_> {
         Some(source)
     }
 
+    fn remote_upload(&mut self, _: &[u8], _: UploadId) -> Result<Option<Arc<Upload>>, Failure> {
+        Err(upload_lost())
+    }
+
     fn exclusive_lock(&self) -> Option<&ExclusiveLock> {
         Some(self.cells.lock)
     }
 
-    fn keep(&mut self, _: &[u8], set: SparedSet) {
+    fn keep(&mut self, _: &[u8], set: Arc<SparedSet>) {
         self.txn.keep(set);
     }
 }

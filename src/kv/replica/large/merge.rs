@@ -322,7 +322,7 @@ fn apply_edits(
                 stream.apply(&StreamChanges::read(changes)?, chunks)?;
                 continue;
             }
-            CollectionEdit::Overwrite(..) => return Err(MissingChunk::Unreadable),
+            CollectionEdit::Overwrite(..) | CollectionEdit::Extend(_) => return Err(MissingChunk::Unreadable),
             CollectionEdit::Named { .. } => {
                 edit.names(kind)?.into_iter().for_each(|name| put_item(&mut names, name));
                 (Reach::Names, [0; 3])

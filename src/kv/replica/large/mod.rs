@@ -41,11 +41,12 @@ mod sorted;
 pub(super) mod sorted_reader;
 pub(super) mod staged;
 pub(super) mod strings;
+pub(super) mod uploads;
 mod value;
 mod write;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use annulus_base::types::{Database, Lsn, Span, ValueKind};
 use annulus_model::causality::{Dot, Hlc, Time};
@@ -54,11 +55,12 @@ use annulus_model::collection::list::large::ListWindow;
 use annulus_model::collection::{chunk_set_id, has_chunks, longest_element};
 use annulus_storage::{Access, Begin, Read};
 
+use crate::ledger::Secret;
 use crate::replica::apply::{Applied, Workspace, check_pair_size, detached_operand, operand_bytes};
 use crate::replica::cell_op::{CellOp, view};
 use crate::replica::key::CHUNK_DATABASE_OFFSET;
 use crate::replica::large::audit::AuditSessions;
-use crate::replica::large::build::RangeDelete;
+use crate::replica::large::build::LargeUpdate;
 use crate::replica::large::catch_up_requests::CatchUpRequests;
 use crate::replica::large::chunk_store::{ChunkStore, ChunkWrites};
 use crate::replica::large::copy_source::CopySources;
@@ -71,6 +73,7 @@ use crate::replica::large::long_merge::PreparedMerges;
 use crate::replica::large::missing::MissingChunks;
 use crate::replica::large::snapshot::OpenSnapshots;
 use crate::replica::large::staged::StagedVersions;
+use crate::replica::large::uploads::Uploads;
 use crate::replica::large::value::{ElementQuery, LargeValue, with_inputs};
 use crate::replica::operation::{
     Action, Answer, Change, Current, Draft, Effect, Examine, Existed, Found, Inputs, Operation, Outcome, Params, Reach,
@@ -145,10 +148,15 @@ pub struct LargeStore {
     hlc: Arc<Hlc>,
     // The limit on what clients write. Records from other replicas are stored whatever their size.
     max_pair_bytes: usize,
+    // The greater limit for a string or a field's value, or 0 if there is none.
+    pub(super) max_string_bytes: usize,
     // Size limits above which collections are split into chunks.
     pub(super) chunk_limits: ChunkLimits,
     is_replicated: AtomicBool,
     has_chunked_strings: AtomicBool,
+    has_long_values: AtomicBool,
+    pub(crate) uploads: Uploads,
+    built_bytes: AtomicU64,
     // Chunks that waiting operations need from disk.
     pub(super) missing: MissingChunks,
     pub(super) list_scans: ListScans,
@@ -164,13 +172,17 @@ pub struct LargeStore {
 }
 
 impl LargeStore {
-    pub(super) fn new(hlc: Arc<Hlc>, max_pair_bytes: usize) -> LargeStore {
+    pub(super) fn new(hlc: Arc<Hlc>, max_pair_bytes: usize, secret: &Secret) -> LargeStore {
         LargeStore {
             hlc,
             max_pair_bytes,
             chunk_limits: ChunkLimits::new(INLINE_BYTES, max_pair_bytes),
             is_replicated: AtomicBool::new(false),
             has_chunked_strings: AtomicBool::new(false),
+            has_long_values: AtomicBool::new(false),
+            max_string_bytes: 0,
+            built_bytes: AtomicU64::new(0),
+            uploads: Uploads::new(secret),
             missing: MissingChunks::default(),
             list_scans: ListScans::default(),
             merges: PreparedMerges::default(),
@@ -216,6 +228,12 @@ impl LargeStore {
     #[must_use]
     pub fn edit_log_usage(&self) -> (usize, usize) {
         self.edit_log.usage()
+    }
+
+    /// The bytes of chunks that long commands have written to new chunk sets on this node.
+    #[must_use]
+    pub fn built_bytes(&self) -> u64 {
+        self.built_bytes.load(Ordering::Relaxed)
     }
 
     /// Runs an examination on the part that it needs.
@@ -436,7 +454,7 @@ impl Replica {
     ) -> Result<Applied, LargeError> {
         let Workspace { input, arena, scratch, fetched, now, replication, leader } = work;
         let expiry_time = self.clock.expiry_time(now);
-        let mut state = self.load_initial_state((&mut *access, key), operation, expiry_time)?;
+        let state = self.load_initial_state((&mut *access, key), operation, expiry_time)?;
         let InitialState { chunk_set, newest, greatest, position, .. } = state;
         scratch.base_dot = greatest;
         scratch.set_large_key(if state.large.is_some() { key } else { &[] });
@@ -446,11 +464,16 @@ impl Replica {
         let operand = &*detached_operand(params.operand, input, arena);
         let request = ElementQuery { reach: params.reach, inputs: Inputs::at(now, params.numbers, operand), own_ms };
         let mut built = None;
-        if let (true, Action::Change(change, _)) = (scratch.work_limit.may_build, operation.action) {
-            let delete = RangeDelete { key, state: &state, update: (change, params), query: &request, now };
-            built = self.delete_range(access, delete, (fetched, &mut *missing), arena)?;
+        match (operation.action, scratch.work_limit.may_build) {
+            (Action::Change(change, _), true) => {
+                let update = LargeUpdate { key, state: &state, update: (change, params), query: &request, now };
+                built = self.build_update(access, update, (fetched, &mut *missing), arena)?;
+            }
+            _ if params.has_uploads => return Err(Failure::Retry(Retry::Long).into()),
+            _ => {}
         }
         let mut store = ChunkStore::new((&mut *access, fetched, &mut *missing), (key, chunk_set), room);
+        store.short_bytes = self.large_store.short_read_bytes(&scratch.work_limit, &operation.action, &state);
         let outcome = match operation.action {
             Action::Examine(examine, _) => {
                 let existed = if state.current.is_some() { Existed::Yes } else { Existed::No };
@@ -460,10 +483,7 @@ impl Replica {
                 }
                 Outcome::Examined(answer, existed)
             }
-            Action::Read | Action::ReadAny => {
-                let window = open_window((state.current.as_ref(), state.large.as_mut()), &request, &mut store)?;
-                found_whole(state.current, &window.value, arena)
-            }
+            Action::Read | Action::ReadAny => read_whole(state, &request, &mut store, arena)?,
             Action::Store { kind, value, expiry } => {
                 let value = operand_bytes(value, input, arena);
                 let (mut value, mut chunks) = match self.large_store.should_split(kind, value.len()) {
@@ -573,13 +593,22 @@ fn open_window(
     }
 }
 
-/// Returns the outcome of reading `current`, whose elements are `value`.
-fn found_whole(current: Option<OwnedValue>, value: &[u8], arena: &mut Vec<u8>) -> Outcome {
-    let start = arena.len();
-    arena.extend_from_slice(value);
-    current.map_or(Outcome::Absent, |OwnedValue { kind, expiry, written, .. }| {
-        Outcome::Found(Found { kind: kind.visible(), value: Span::new(start, value.len()), expiry, written })
-    })
+/// Copies the whole value to the arena.
+fn read_whole(
+    InitialState { current, mut large, .. }: InitialState,
+    query: &ElementQuery<'_>,
+    store: &mut ChunkStore<'_>,
+    arena: &mut Vec<u8>,
+) -> Result<Outcome, LargeError> {
+    let mut value = open_window((current.as_ref(), large.as_mut()), query, store)?.value;
+    if let Some(LargeValue::Hash(hash)) = large {
+        value = hash.with_values(value, store).map_err(|miss| store.error_for(miss))?;
+    }
+    let span = Span::new(arena.len(), value.len());
+    arena.extend_from_slice(&value);
+    Ok(current.map_or(Outcome::Absent, |OwnedValue { kind, expiry, written, .. }| {
+        Outcome::Found(Found { kind: kind.visible(), value: span, expiry, written })
+    }))
 }
 
 fn current_value<'a>(current: Option<&OwnedValue>, window: &'a ListWindow) -> Option<Current<'a>> {

@@ -1,6 +1,6 @@
 //! Chunked strings: when a string is split, and how commands read and edit its chunks.
 //!
-//! Only an edit of a part ([`Reach::Bytes`]) splits a string. Any other write stores it whole again.
+//! An edit of a part ([`Reach::Bytes`]) splits a string, and an upload arrives in chunks. Any other write stores it whole again.
 //!
 //! Invariant: commands never see [`ValueKind::ChunkedString`].
 
@@ -11,11 +11,11 @@ use std::sync::atomic::Ordering;
 
 use annulus_base::types::{Span, ValueKind};
 use annulus_model::causality::{RecordDraft, Time, reap};
-use annulus_model::collection::chunk_set_id;
 use annulus_model::collection::chunks::{ChunkAccess, MissingChunk};
 use annulus_model::collection::edits::CollectionEdit;
 use annulus_model::collection::list::large::ListWindow;
-use annulus_model::collection::string::{ChunkedString, MAX_CHUNKED_BYTES, overwrite};
+use annulus_model::collection::string::{CHUNK_BYTES, ChunkedString, MAX_SPLIT_BYTES, overwrite};
+use annulus_model::collection::{ExternalValue, chunk_set_id};
 use annulus_storage::Read;
 
 use crate::replica::apply::{Applied, Workspace, check_pair_size};
@@ -27,39 +27,57 @@ use crate::replica::large::merge::decode_edits;
 use crate::replica::large::value::{ElementQuery, LargeValue, with_inputs};
 use crate::replica::large::{CellAccess, InitialState, LargeError, UpdateResult, current_value, open_window};
 use crate::replica::operation::{Change, Draft, Effect, Inputs, Outcome, Patch, Reach};
-use crate::replica::{LargeStore, MAX_TXN_BYTES, Moment, Replica, Wakes};
+use crate::replica::{Failure, LargeStore, MAX_TXN_BYTES, Moment, Replica, Wakes};
 
 /// The inline limit of strings is larger than that of collections by this factor, because they are often read whole.
 const STRING_FACTOR: usize = 16;
 
-/// Reads parts of a chunked string.
+/// Shorter padding is stored, which is cheaper than a directory.
+const MIN_GAP_BYTES: usize = 4 * CHUNK_BYTES;
+
+/// Reads from chunks for an operation's function. If one is unavailable it returns no bytes, and the result is discarded.
 pub trait StringReader: fmt::Debug {
-    /// Returns the bytes in `range`. If a chunk is unavailable it returns none, and the operation's result is discarded.
+    /// Returns the bytes in `range` of a chunked string.
     fn slice(&self, range: Range<usize>) -> Vec<u8>;
+    /// Returns an external value of a hash.
+    fn external(&self, value: ExternalValue) -> Vec<u8>;
 }
 
 struct ChunkReader<'a, C> {
-    string: &'a ChunkedString,
+    string: Option<&'a ChunkedString>,
     chunks: RefCell<&'a mut C>,
     miss: Cell<Option<MissingChunk>>,
 }
 
 impl<C> fmt::Debug for ChunkReader<'_, C> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Debug::fmt(self.string, f)
+        fmt::Debug::fmt(&self.string, f)
+    }
+}
+
+impl<C> ChunkReader<'_, C> {
+    /// Reads go on after a missing chunk, so that all are fetched together.
+    fn read(&self, read: impl FnOnce(&mut C) -> Result<Vec<u8>, MissingChunk>) -> Vec<u8> {
+        if self.miss.get() == Some(MissingChunk::Unreadable) {
+            return Vec::new();
+        }
+        read(&mut self.chunks.borrow_mut()).inspect_err(|miss| self.miss.set(Some(*miss))).unwrap_or_default()
     }
 }
 
 impl<C: ChunkAccess> StringReader for ChunkReader<'_, C> {
     fn slice(&self, range: Range<usize>) -> Vec<u8> {
-        let slice = self.string.slice(range, &mut **self.chunks.borrow_mut());
-        slice.inspect_err(|miss| self.miss.set(Some(*miss))).unwrap_or_default()
+        self.read(|chunks| self.string.ok_or(MissingChunk::Unreadable)?.slice(range, chunks))
+    }
+
+    fn external(&self, value: ExternalValue) -> Vec<u8> {
+        self.read(|chunks| value.slice(0..value.bytes(), chunks))
     }
 }
 
-/// Calls `run` with a reader of `string`, and fails if any read has failed.
+/// Calls `run` with a reader of `string`, or else of external values, and fails if any read has failed.
 pub(super) fn with_reader<T>(
-    string: &ChunkedString,
+    string: Option<&ChunkedString>,
     chunks: &mut impl ChunkAccess,
     run: impl FnOnce(&dyn StringReader) -> T,
 ) -> Result<T, MissingChunk> {
@@ -86,8 +104,17 @@ pub(super) fn apply_edits(
 ) -> Result<(), MissingChunk> {
     let mut result = Ok(());
     for edit in decode_edits(edits) {
-        let CollectionEdit::Overwrite(offset, bytes) = edit? else { return Err(MissingChunk::Unreadable) };
-        result = result.and_then(|()| string.overwrite(offset, bytes, chunks));
+        let (offset, bytes) = match edit? {
+            CollectionEdit::Overwrite(offset, bytes) => {
+                result = result.and_then(|()| string.overwrite(offset, bytes, chunks));
+                (offset, bytes)
+            }
+            CollectionEdit::Extend(len) => {
+                result = result.and_then(|()| string.extend(len, chunks));
+                (len, &[][..])
+            }
+            _ => return Err(MissingChunk::Unreadable),
+        };
         if result == Err(MissingChunk::Missing) {
             string.request_for_overwrite(offset, bytes, chunks);
         }
@@ -107,10 +134,60 @@ impl LargeStore {
         self.has_chunked_strings.store(true, Ordering::Relaxed);
     }
 
-    /// Whether an edit that leaves a string of this length splits it.
+    /// Allows long and sparse strings, external values and uploads. Call it once all members can read them.
+    pub fn allow_long_values(&self) {
+        self.has_long_values.store(true, Ordering::Relaxed);
+    }
+
+    /// The limit for a string or a field's value, if that may exceed the limit for pairs.
+    #[must_use]
+    pub fn max_string_bytes(&self) -> Option<usize> {
+        Some(self.max_string_bytes).filter(|limit| *limit > 0 && self.has_long_values.load(Ordering::Relaxed))
+    }
+
+    /// Checks the length that an edit gives to the string of a key with a name of `key_bytes`.
+    ///
+    /// # Errors
+    /// Fails if it exceeds the limit.
+    pub fn check_string_size(&self, key_bytes: usize, bytes: usize) -> Result<(), Failure> {
+        match self.max_string_bytes() {
+            Some(limit) if bytes > limit => Err(Failure::StringTooLarge { bytes, limit }),
+            Some(_) => check_pair_size(self.max_pair_bytes, key_bytes),
+            None => check_pair_size(self.max_pair_bytes, key_bytes + bytes),
+        }
+    }
+
+    fn fits_chunks(&self, bytes: usize) -> bool {
+        bytes <= MAX_SPLIT_BYTES || self.has_long_values.load(Ordering::Relaxed)
+    }
+
+    /// Whether an edit that changes the length of a whole string from `old` to `new` splits it.
     #[inline]
-    pub(in crate::replica) fn should_split_string(&self, bytes: usize) -> bool {
-        bytes > STRING_FACTOR * self.chunk_limits.other && bytes <= MAX_CHUNKED_BYTES && self.has_chunked_strings()
+    pub(in crate::replica) fn should_split_string(&self, (old, new): (usize, usize)) -> bool {
+        let inline_limit = match self.max_string_bytes() {
+            Some(_) => (STRING_FACTOR * self.chunk_limits.other).min(self.max_pair_bytes / 2),
+            None => STRING_FACTOR * self.chunk_limits.other,
+        };
+        new > inline_limit && old <= MAX_SPLIT_BYTES && self.fits_chunks(new) && self.has_chunked_strings()
+    }
+
+    /// Applies `patches` to `string`, and returns them as edits.
+    fn patch_chunks(
+        &self,
+        string: &mut ChunkedString,
+        patches: &[Patch],
+        store: &mut ChunkStore<'_>,
+    ) -> Result<Vec<u8>, MissingChunk> {
+        let mut edits = Vec::new();
+        for Patch { offset, bytes } in patches {
+            if *offset >= string.bytes() + MIN_GAP_BYTES && self.has_long_values.load(Ordering::Relaxed) {
+                string.extend(*offset, store)?;
+                CollectionEdit::Extend(*offset).encode(&mut edits);
+            }
+            string.overwrite(*offset, bytes, store)?;
+            CollectionEdit::Overwrite(*offset, bytes).encode(&mut edits);
+        }
+        Ok(edits)
     }
 
     /// Runs an update that writes only through [`Draft::overwrite`].
@@ -150,27 +227,27 @@ impl LargeStore {
         }
         let ends = patches.iter().map(|patch| patch.offset + patch.bytes.len());
         let len = ends.fold(window.before + window.value.len(), usize::max);
-        check_pair_size(self.max_pair_bytes, decode_key(store.key).map_or(0, |cell| cell.key.len()) + len)?;
-        let mut whole = match large {
-            Some(LargeValue::String(mut string)) if len <= MAX_CHUNKED_BYTES => {
-                let mut edits = Vec::new();
-                for Patch { offset, bytes } in &patches {
-                    string.overwrite(*offset, bytes, store).map_err(|miss| store.error_for(miss))?;
-                    CollectionEdit::Overwrite(*offset, bytes).encode(&mut edits);
-                }
-                string.encode(&mut result.value);
-                let chunks = store.finish(result.kind);
-                return Ok(UpdateResult { chunks, delta: ElementChange::Edits(edits), ..result });
-            }
-            Some(LargeValue::String(string)) => string.slice(0..len, store).map_err(|miss| store.error_for(miss))?,
-            _ => window.value,
-        };
-        patches.iter().for_each(|patch| overwrite(&mut whole, patch.offset, &patch.bytes));
-        if !self.should_split_string(len) {
-            return Ok(UpdateResult { kind: ValueKind::String, value: whole, ..result });
+        let key_bytes = decode_key(store.key).map_or(0, |cell| cell.key.len());
+        self.check_string_size(key_bytes, len)?;
+        let mut whole = window.value;
+        if large.is_none() && self.should_split_string((whole.len(), len)) {
+            // Other replicas would take an empty base for a whole string.
+            whole.resize(whole.len().max(1), 0);
+            large = Some(self.start_large(store, (result.kind, &whole), (now, newest))?);
         }
-        let (value, chunks) = self.split_unchecked(store, (result.kind, &whole), (now, newest))?;
-        Ok(UpdateResult { value, chunks, delta: ElementChange::Replaced(whole), ..result })
+        if let Some(LargeValue::String(mut string)) = large {
+            if self.fits_chunks(len) {
+                let edits = self.patch_chunks(&mut string, &patches, store).map_err(|miss| store.error_for(miss))?;
+                string.encode(&mut result.value);
+                let delta =
+                    if whole.is_empty() { ElementChange::Edits(edits) } else { ElementChange::Split(whole, edits) };
+                return Ok(UpdateResult { chunks: store.finish(result.kind), delta, ..result });
+            }
+            whole = string.slice(0..len, store).map_err(|miss| store.error_for(miss))?;
+        }
+        check_pair_size(self.max_pair_bytes, key_bytes + len)?;
+        patches.iter().for_each(|patch| overwrite(&mut whole, patch.offset, &patch.bytes));
+        Ok(UpdateResult { kind: ValueKind::String, value: whole, ..result })
     }
 }
 
@@ -194,7 +271,7 @@ impl Replica {
         let mut strings = Vec::new();
         let at_ms = self.clock.expiry_time(now).own_ms();
         let mut plan = reap(&record, at_ms).unwrap_or_else(|| RecordDraft::from_record(&record));
-        let mut room = MAX_TXN_BYTES + MAX_CHUNKED_BYTES;
+        let mut room = MAX_TXN_BYTES + MAX_SPLIT_BYTES;
         for version in plan.versions().iter().filter(|version| version.kind == ValueKind::ChunkedString) {
             let chunk_set = chunk_set_id(version.kind, version.payload)?;
             let mut store = ChunkStore::new((&mut *access, fetched, &mut *missing), (key, chunk_set), room);

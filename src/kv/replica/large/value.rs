@@ -191,7 +191,7 @@ const HEAD_BYTES: usize = 64;
 /// An empty inline collection.
 pub(super) const EMPTY_VALUE: &[u8] = &[0];
 
-/// Runs an operation's function, giving it access to the rows of a large stream if it needs them.
+/// Runs an operation's function, with access to the chunks that it reads by itself.
 pub(super) fn with_inputs<T>(
     large: Option<&LargeValue>,
     query: &ElementQuery<'_>,
@@ -206,7 +206,10 @@ pub(super) fn with_inputs<T>(
             sorted_reader::with_reader(set, chunks, |set| run(&Inputs { sorted_set: Some(set), ..query.inputs }))
         }
         Some(LargeValue::String(string)) => {
-            strings::with_reader(string, chunks, |string| run(&Inputs { string_chunks: Some(string), ..query.inputs }))
+            strings::with_reader(Some(string), chunks, |it| run(&Inputs { string_chunks: Some(it), ..query.inputs }))
+        }
+        Some(LargeValue::Hash(hash)) if hash.has_external_values() => {
+            strings::with_reader(None, chunks, |it| run(&Inputs { string_chunks: Some(it), ..query.inputs }))
         }
         _ => Ok(run(&query.inputs)),
     }

@@ -13,21 +13,22 @@ use crate::replica::large::LargeError;
 use crate::replica::large::blocking::BlockingCells;
 use crate::replica::large::build::{BuildScope, ChunkSource, SourcePage, chunk_range};
 use crate::replica::large::delta::is_large;
+use crate::replica::large::uploads::UploadId;
 use crate::replica::overlay::cells::{OverlayCells, large_versions_hash};
 use crate::replica::overlay::{LockedKey, Overlay};
-use crate::replica::{Failure, Replica};
+use crate::replica::{Failure, Replica, Upload, upload_lost};
 use crate::thresholds::Threshold;
 
 /// An engine key and one of its chunk sets.
 pub(crate) type ChunkSetKey = (Vec<u8>, u64);
 
-/// Asks a replica for a page of a locked collection.
+/// Asks a replica for a page of a locked collection, or a node for a page of an upload.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct SourceRequest {
     pub cell: Vec<u8>,
     pub chunk_set: u64,
-    /// The [`large_versions_hash`] of its record.
-    pub header: u64,
+    /// The [`large_versions_hash`] of its record, or `None` if `chunk_set` is the number of an upload.
+    pub header: Option<u64>,
     /// The least chunk number.
     pub from: i64,
 }
@@ -97,9 +98,16 @@ impl Overlay {
 
     /// Returns the replica that has a missing source, and the request for its first page. Returns `None` if the local replica has
     /// lost the version that the batch has locked.
-    pub(crate) fn source_request(&self, (cell, chunk_set): ChunkSetKey) -> Option<(NodeNumber, SourceRequest)> {
-        let key = self.key(&cell)?;
-        Some((key.source?, SourceRequest { header: key.header_with(chunk_set)?, cell, chunk_set, from: i64::MIN }))
+    pub(crate) fn source_request(
+        &self,
+        (cell, chunk_set): ChunkSetKey,
+        uploader: Option<NodeNumber>,
+    ) -> Option<(NodeNumber, SourceRequest)> {
+        let (node, header) = match uploader {
+            Some(node) => (node, None),
+            None => self.key(&cell).and_then(|key| Some((key.source?, Some(key.header_with(chunk_set)?))))?,
+        };
+        Some((node, SourceRequest { header, cell, chunk_set, from: i64::MIN }))
     }
 
     /// Records that `copy` has the chunks of a source.
@@ -130,7 +138,7 @@ impl BuildScope for OverlayCells<'_> {
             let source = (cell.to_vec(), chunk_set);
             match overlay.copied_sources.get(&source) {
                 Some(copy) => stored = copy.id(),
-                None => _ = overlay.attempt.missing_sources.insert(source),
+                None => _ = overlay.attempt.missing_sources.insert(source, None),
             }
         }
         // The result would be discarded.
@@ -149,13 +157,25 @@ impl BuildScope for OverlayCells<'_> {
         };
         if !is_unchanged {
             overlay.copied_sources.remove(&source);
-            overlay.attempt.missing_sources.insert(source);
+            overlay.attempt.missing_sources.insert(source, None);
         }
         Ok(is_unchanged)
     }
 
-    fn keep(&mut self, cell: &[u8], set: SparedSet) {
-        self.overlay.attempt.built.entry(cell.to_vec()).or_default().push(Arc::new(set));
+    fn remote_upload(&mut self, cell: &[u8], id: UploadId) -> Result<Option<Arc<Upload>>, Failure> {
+        if id.node == self.replica.ledger().facts().node_number {
+            return Err(upload_lost());
+        }
+        let source = (cell.to_vec(), id.number);
+        let copy = self.overlay.copied_sources.get(&source).filter(|copy| copy.is_intact()).cloned();
+        if copy.is_none() {
+            self.overlay.attempt.missing_sources.insert(source, Some(id.node));
+        }
+        Ok(copy.map(|set| Arc::new(Upload { cell: cell.to_vec(), set })))
+    }
+
+    fn keep(&mut self, cell: &[u8], set: Arc<SparedSet>) {
+        self.overlay.attempt.built.entry(cell.to_vec()).or_default().push(set);
     }
 }
 
@@ -172,9 +192,15 @@ impl Replica {
     /// Fails if the collection is damaged, and on storage errors.
     pub(crate) fn read_source(&self, request: &SourceRequest) -> Result<Option<SourcePage>, Failure> {
         let SourceRequest { cell, chunk_set, header, from } = request;
+        let read = |cell: &[u8], chunk_set| {
+            ChunkSource::new(cell, chunk_set).page(&self.engine, *from..=i64::MAX, Threshold::CatchUpPageBytes.get())
+        };
+        let Some(header) = header else {
+            let Some(upload) = self.large_store.uploads.get(*chunk_set) else { return Ok(None) };
+            return Ok(Some(read(&upload.cell, upload.set.id())?).filter(|_| upload.set.is_intact()));
+        };
         self.damaged_collections().check(cell, *chunk_set)?;
-        let source = ChunkSource::new(cell, *chunk_set);
-        let page = source.page(&self.engine, *from..=i64::MAX, Threshold::CatchUpPageBytes.get())?;
+        let page = read(cell, *chunk_set)?;
         // Every change to the chunks changes the header, so it suffices to check it afterwards.
         Ok(self.has_header(cell, *header)?.then_some(page))
     }

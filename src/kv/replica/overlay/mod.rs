@@ -117,8 +117,8 @@ pub(crate) struct Attempt {
     pub missing_chunks: BTreeSet<Vec<u8>>,
     /// The engine keys whose omitted strings have to be fetched.
     pub missing_values: BTreeSet<Vec<u8>>,
-    /// The sources of builds that have to be copied.
-    pub missing_sources: BTreeSet<ChunkSetKey>,
+    /// The sources of builds that have to be copied. An upload has its number in place of a chunk set, and names its node.
+    pub missing_sources: BTreeMap<ChunkSetKey, Option<NodeNumber>>,
     /// The chunk sets that it has built, by engine key.
     built: BTreeMap<Vec<u8>, Vec<Arc<SparedSet>>>,
     /// The keys of a database that have to be listed or counted.

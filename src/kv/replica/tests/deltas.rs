@@ -119,7 +119,7 @@ fn queued_deltas_merge_into_one_record() {
 fn inline_hash_is_not_swept() {
     let (one, _) = pair();
     let mut value = Vec::new();
-    Hash::put_all(&mut value, &[Element { name: b"field", value: b"value", expiry: None }]);
+    Hash::put_all(&mut value, &[Element { name: b"field", value: b"value", expiry: None, external: None }]);
     let store = Action::Store { kind: ValueKind::Hash, value: Operand::default(), expiry: None };
     one.apply(0, "hash", store, &value);
     one.replica.sweep_fields(&Replica::cell(Database(0), b"hash"), u64::MAX).expect("a sound store");

@@ -17,7 +17,8 @@ fn open(current: Option<Current<'_>>) -> Hash<'_> {
 fn pairs<'a>(inputs: &Inputs<'a>) -> ElementSet<'a> {
     let mut items = inputs.items();
     let expiry = Some(inputs.numbers[0] as u64).filter(|expiry| *expiry > 0);
-    let pair = || Some(Element { name: items.next()?.unwrap_or_default(), value: items.next_bytes(), expiry });
+    let pair =
+        || Some(Element { name: items.next()?.unwrap_or_default(), value: items.next_bytes(), expiry, external: None });
     std::iter::from_fn(pair).collect()
 }
 

@@ -34,7 +34,7 @@ fn expired_fields_are_reaped_from_an_idle_hash() {
     node.advance(10_000);
     let now_ms = node.now_ms();
     let fields = [("soon", Some(now_ms + 1000)), ("later", Some(now_ms + 60_000)), ("for ever", None)];
-    let fields = fields.map(|(name, expiry)| Element { name: name.as_bytes(), value: b"v", expiry });
+    let fields = fields.map(|(name, expiry)| Element { name: name.as_bytes(), value: b"v", expiry, external: None });
     let mut value = Vec::new();
     Hash::put_all(&mut value, &fields);
     let store = Action::Store { kind: ValueKind::Hash, value: Operand::default(), expiry: None };

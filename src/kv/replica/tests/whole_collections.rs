@@ -24,7 +24,7 @@ fn for_repair(node: &TestReplica, key: &str) -> Record {
 fn store_hash(node: &TestReplica, key: &str, fields: usize) {
     let names: Vec<String> = (0..fields).map(|number| format!("{number:100}")).collect();
     let elements: Vec<_> =
-        names.iter().map(|name| Element { name: name.as_bytes(), value: b"v", expiry: None }).collect();
+        names.iter().map(|name| Element { name: name.as_bytes(), value: b"v", expiry: None, external: None }).collect();
     let mut value = Vec::new();
     Hash::put_all(&mut value, &elements);
     node.apply(0, key, Action::Store { kind: ValueKind::Hash, value: Operand::default(), expiry: None }, &value);

@@ -24,17 +24,19 @@ use smallvec::SmallVec;
 
 use crate::collection::element_set::LINEAR_SEARCH_MAX;
 use crate::collection::field_ttl::TTL_HEADER_BYTES;
-use crate::collection::{ElementSet, Unreadable};
+use crate::collection::{ElementSet, ExternalValue, Unreadable};
 
 /// An element: its name and, in a hash, its value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Element<'a> {
     /// The member or field name.
     pub name: &'a [u8],
-    /// The field's value in a hash.
+    /// The field's value in a hash. Empty if that is external.
     pub value: &'a [u8],
     /// The field's expiry, in node time.
     pub expiry: Option<u64>,
+    /// Where the value lies, if it is too long for a bucket.
+    pub external: Option<ExternalValue>,
 }
 
 impl<'a> Element<'a> {
@@ -42,7 +44,14 @@ impl<'a> Element<'a> {
     #[inline]
     #[must_use]
     pub fn named(name: &'a [u8]) -> Self {
-        Element { name, value: &[], expiry: None }
+        Element { name, value: &[], expiry: None, external: None }
+    }
+
+    /// The length of the value, wherever it lies.
+    #[inline]
+    #[must_use]
+    pub fn value_len(&self) -> usize {
+        self.external.map_or(self.value.len(), ExternalValue::bytes)
     }
 }
 
@@ -323,7 +332,7 @@ mod tests {
     }
 
     fn element<'a>(name: &'a [u8], value: &'a [u8]) -> Element<'a> {
-        Element { name, value, expiry: None }
+        Element { name, value, expiry: None, external: None }
     }
 
     fn hash(pairs: &Pairs) -> Vec<u8> {

@@ -276,7 +276,8 @@ impl LargeSortedSet {
             self.members.apply_diff(&gone, &new, chunks)
         } else {
             let new = part(true).next().map(|(score, name)| (name, score.to_le_bytes()));
-            let new = new.as_ref().map(|(name, value)| collection::Element { name, value, expiry: None });
+            let new =
+                new.as_ref().map(|(name, value)| collection::Element { name, value, expiry: None, external: None });
             self.members.apply_one(part(false).next().map(|(_, name)| collection::Element::named(name)), new, chunks)
         }
     }

@@ -9,14 +9,15 @@ mod members;
 mod range_delete;
 mod sort;
 mod source;
+mod uploaded;
 mod writer;
 
-pub(super) use range_delete::RangeDelete;
 pub(in crate::replica) use source::chunk_range;
 pub(crate) use source::{ChunkSource, SourcePage};
 pub(super) use writer::{CHUNK_COST, OnBacklog, SetWriter};
 
 use std::ops::Range;
+use std::sync::Arc;
 
 use annulus_base::codec::Items;
 use annulus_base::types::{Database, Lsn, Span, ValueKind};
@@ -28,14 +29,16 @@ use annulus_storage::ExclusiveLock;
 use crate::replica::apply::{Applied, Workspace, detached_operand, operand_bytes};
 use crate::replica::cell_op::view;
 use crate::replica::gc::chunks::SparedSet;
-use crate::replica::large::LargeError;
 use crate::replica::large::build::members::{Members, Selection};
 use crate::replica::large::build::source::SourceReads;
 use crate::replica::large::chunk_store::ChunkStore;
+use crate::replica::large::replicate::ChunkSupply;
 use crate::replica::large::sorted::selected_ranks;
+use crate::replica::large::uploads::UploadId;
 use crate::replica::large::value::{EMPTY_VALUE, ElementQuery};
+use crate::replica::large::{CellAccess, InitialState, LargeError, UpdateResult};
 use crate::replica::read::{OwnedValue, owned_value};
-use crate::replica::{Failure, Found, Inputs, Operation, Outcome, Params, Reach, Replica};
+use crate::replica::{Change, Failure, Found, Inputs, Moment, Operation, Outcome, Params, Reach, Replica, Upload};
 use crate::thresholds::Threshold;
 
 /// Reading or changing a member by its name takes about this much memory besides twice the member, for its bucket.
@@ -77,12 +80,24 @@ pub(in crate::replica) trait BuildScope {
     fn confirm_source(&mut self, _cell: &[u8], _chunk_set: u64) -> Result<bool, Failure> {
         Ok(true)
     }
+    /// Returns an upload that another node has received for `cell`, or `None` if the attempt has to run again for it.
+    fn remote_upload(&mut self, cell: &[u8], id: UploadId) -> Result<Option<Arc<Upload>>, Failure>;
     /// The exclusive lock, if it has that.
     fn exclusive_lock(&self) -> Option<&ExclusiveLock> {
         None
     }
     /// Keeps a new chunk set of `cell` until the end of the attempt.
-    fn keep(&mut self, cell: &[u8], set: SparedSet);
+    fn keep(&mut self, cell: &[u8], set: Arc<SparedSet>);
+}
+
+/// An update of a key, which may turn out to need a build.
+#[derive(Clone, Copy)]
+pub(super) struct LargeUpdate<'a> {
+    pub(super) key: &'a [u8],
+    pub(super) state: &'a InitialState,
+    pub(super) update: (Change, Params),
+    pub(super) query: &'a ElementQuery<'a>,
+    pub(super) now: Moment,
 }
 
 /// A value that a build reads.
@@ -145,6 +160,20 @@ fn concat_slices(
 }
 
 impl Replica {
+    /// Runs `update` if it has to build its result, or is better off with that. Otherwise returns `None`.
+    pub(super) fn build_update<S: CellAccess>(
+        &self,
+        access: &mut S,
+        update: LargeUpdate<'_>,
+        supply: ChunkSupply<'_>,
+        arena: &mut Vec<u8>,
+    ) -> Result<Option<UpdateResult>, LargeError> {
+        match update.update.1.has_uploads {
+            true => self.store_uploads(access, update, supply, arena),
+            false => self.delete_range(access, update, supply, arena),
+        }
+    }
+
     /// Runs an [`Action::Build`](crate::replica::Action::Build).
     pub(in crate::replica) fn apply_build(
         &self,
@@ -186,11 +215,10 @@ impl Replica {
         mut inputs: Vec<Input>,
     ) -> Result<Option<OwnedValue>, LargeError> {
         let total_bytes = inputs.iter().map(|input| input.size().1).sum();
-        let Some(first) =
-            inputs.first().filter(|_| scope.allows_builds() && total_bytes > Threshold::ShortValueBytes.get())
-        else {
-            return Ok(None);
+        let is_large = |first: &&Input| {
+            total_bytes > Threshold::ShortValueBytes.get() || self.large_store.needs_build(first.kind, &first.value)
         };
+        let Some(first) = inputs.first().filter(is_large).filter(|_| scope.allows_builds()) else { return Ok(None) };
         let (mut kind, mut expiry) = (first.kind, None);
         let value = match recipe {
             Recipe::Copy => {
@@ -278,7 +306,7 @@ impl Replica {
             }
         }
         let (result, set) = result?;
-        scope.keep(key, set);
+        scope.keep(key, Arc::new(set));
         Ok(result)
     }
 }

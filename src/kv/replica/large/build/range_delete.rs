@@ -10,28 +10,18 @@ use annulus_model::collection::{Unreadable, has_chunks, set_chunk_set_id};
 
 use crate::replica::large::build::members::{Members, Selection};
 use crate::replica::large::build::source::SourceReads;
-use crate::replica::large::build::{Input, SetWriter, concat_slices, ends_of, is_worth_building, share};
+use crate::replica::large::build::{Input, LargeUpdate, SetWriter, concat_slices, ends_of, is_worth_building, share};
 use crate::replica::large::chunk_store::{ChunkStore, ChunkWrites};
 use crate::replica::large::delta::ElementChange;
 use crate::replica::large::replicate::ChunkSupply;
 use crate::replica::large::sorted::selected_ranks;
-use crate::replica::large::value::{EMPTY_VALUE, ElementQuery, LargeValue, with_inputs};
-use crate::replica::large::{CellAccess, InitialState, LargeError, UpdateResult, current_value, open_window};
-use crate::replica::{Answer, Change, Draft, Effect, Inputs, MAX_TXN_BYTES, Moment, Params, Reach, Replica, Wakes};
+use crate::replica::large::value::{EMPTY_VALUE, LargeValue, with_inputs};
+use crate::replica::large::{CellAccess, LargeError, UpdateResult, current_value, open_window};
+use crate::replica::{Answer, Draft, Effect, Inputs, MAX_TXN_BYTES, Reach, Replica, Wakes};
 use crate::thresholds::Threshold;
 
 /// The least size of a chunk of a list or stream, unless it has a single element.
 const CHUNK_BYTES: usize = 512;
-
-/// An update of a large collection, which may turn out to remove a long range.
-#[derive(Clone, Copy)]
-pub(in crate::replica::large) struct RangeDelete<'a> {
-    pub(in crate::replica::large) key: &'a [u8],
-    pub(in crate::replica::large) state: &'a InitialState,
-    pub(in crate::replica::large) update: (Change, Params),
-    pub(in crate::replica::large) query: &'a ElementQuery<'a>,
-    pub(in crate::replica::large) now: Moment,
-}
 
 /// How to remove the range.
 enum Plan {
@@ -45,14 +35,14 @@ enum Plan {
 
 impl Replica {
     /// Runs the update if it removes so much that a build is better. Otherwise returns `None`.
-    pub(in crate::replica::large) fn delete_range<S: CellAccess>(
+    pub(super) fn delete_range<S: CellAccess>(
         &self,
         access: &mut S,
-        delete: RangeDelete<'_>,
+        delete: LargeUpdate<'_>,
         (fetched, missing): ChunkSupply<'_>,
         arena: &mut Vec<u8>,
     ) -> Result<Option<UpdateResult>, LargeError> {
-        let RangeDelete { key, state, query, .. } = delete;
+        let LargeUpdate { key, state, query, .. } = delete;
         let may_remove = matches!(query.reach, Reach::Trim | Reach::Range { .. } | Reach::StreamSeek);
         let Some(current) = state.current.as_ref().filter(|current| may_remove && current.is_large()) else {
             return Ok(None);
@@ -83,7 +73,7 @@ impl Replica {
 
     fn plan_delete(
         &self,
-        delete: RangeDelete<'_>,
+        delete: LargeUpdate<'_>,
         input: &Input,
         store: &mut ChunkStore<'_>,
     ) -> Result<Option<Plan>, LargeError> {
@@ -116,7 +106,7 @@ impl Replica {
 
     fn plan_sorted_delete(
         &self,
-        RangeDelete { state, now, .. }: RangeDelete<'_>,
+        LargeUpdate { state, now, .. }: LargeUpdate<'_>,
         input: &Input,
         (set, ranks): (&LargeSortedSet, Range<usize>),
         store: &mut ChunkStore<'_>,
@@ -142,7 +132,7 @@ impl Replica {
     /// Runs the update without deleting chunks, and copies the others.
     fn copy_remaining(
         &self,
-        RangeDelete { key, state, update, query, now }: RangeDelete<'_>,
+        LargeUpdate { key, state, update, query, now }: LargeUpdate<'_>,
         input: &Input,
         writer: &mut SetWriter<'_>,
         arena: &mut Vec<u8>,
@@ -157,18 +147,12 @@ impl Replica {
         if matches!(result.delta, ElementChange::Replaced(_)) {
             return Ok(result);
         }
-        let changed = std::mem::take(&mut result.chunks).changed;
+        let changed = std::mem::take(&mut result.chunks);
         result.delta = ElementChange::Nothing;
         if !has_chunks(input.kind, &result.value) {
             return Ok(result);
         }
-        for numbers in store.removed.take().unwrap_or_default().gaps() {
-            source.for_each(&self.engine, numbers, &mut |number, chunk| {
-                if changed.contains_key(&number) { Ok(()) } else { writer.add(number, chunk) }
-            })?;
-        }
-        let mut written = changed.into_iter().filter_map(|(number, (_, chunk))| Some((number, chunk?)));
-        written.try_for_each(|(number, chunk)| writer.add(number, chunk))?;
+        writer.add_edited(source, store.removed.take(), changed)?;
         set_chunk_set_id(input.kind, &mut result.value, writer.layout(input.kind).0)?;
         Ok(result)
     }

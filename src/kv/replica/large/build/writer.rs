@@ -3,6 +3,7 @@
 //! No record refers to the set until it is complete, so readers do not see it, and a crash leaves it as garbage. The pages
 //! precede its header in the WAL.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use annulus_base::types::{Lsn, ValueKind};
@@ -14,7 +15,9 @@ use annulus_storage::{Durability, ExclusiveLock};
 use crate::replica::gc::chunks::SparedSet;
 use crate::replica::key::chunk_key;
 use crate::replica::large::blocking::BlockingCells;
-use crate::replica::large::chunk_store::ChunkStore;
+use crate::replica::large::build::ChunkSource;
+use crate::replica::large::chunk_store::{ChunkStore, ChunkWrites};
+use crate::replica::large::number_ranges::NumberRanges;
 use crate::replica::large::write::{ChunkCell, chunk_cells};
 use crate::replica::large::{CHUNK_TOMBSTONE, LargeError};
 use crate::replica::{Failure, Replica};
@@ -116,6 +119,22 @@ impl<'a> SetWriter<'a> {
         self.add_cell((chunk_key(self.key, self.set.id(), number), 1, Some(chunk)))
     }
 
+    /// Adds the chunks of `source` without those `removed`, and with the `changes` of an update.
+    pub(super) fn add_edited(
+        &mut self,
+        source: &ChunkSource,
+        removed: Option<Box<NumberRanges>>,
+        ChunkWrites { changed, .. }: ChunkWrites,
+    ) -> Result<(), Failure> {
+        for numbers in removed.unwrap_or_default().gaps() {
+            source.for_each(&self.replica.engine, numbers, &mut |number, chunk| {
+                if changed.contains_key(&number) { Ok(()) } else { self.add(number, chunk) }
+            })?;
+        }
+        let mut written = changed.into_iter().filter_map(|(number, (_, chunk))| Some((number, chunk?)));
+        written.try_for_each(|(number, chunk)| self.add(number, chunk))
+    }
+
     /// Runs `edit` on the chunks, and adds its changes.
     pub(super) fn edit<T>(
         &mut self,
@@ -162,6 +181,8 @@ impl<'a> SetWriter<'a> {
             engine.sync_to(position)?;
         }
         let cost = std::mem::take(&mut self.cost);
+        let bytes = page.iter().filter_map(|(.., chunk)| chunk.as_ref()).map(Vec::len).sum::<usize>();
+        self.replica.large_store.built_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         if self.on_backlog == OnBacklog::Wait
             && let Some(goal) = engine.pace(cost)
         {

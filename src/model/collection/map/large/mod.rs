@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! 1 | chunk set id u64 | varints: element count | bucket bytes | bucket count | earliest expiry | earliest since
+//! if a hash has external values, two more: their bytes | the next number
 //! a chunk: an inline set or hash, numbered by its bucket's lowest hash; an absent or deleted chunk is empty
 //! ```
 //!
@@ -12,6 +13,7 @@
 //!
 //! Invariant: no field expires before the lesser of the two stored times, where 0 means never.
 
+mod external;
 mod writer;
 
 pub(crate) use writer::MapWriter;
@@ -25,6 +27,7 @@ use smallvec::SmallVec;
 use crate::collection::chunks::{CHUNK_TAG, ChunkAccess, MissingChunk};
 use crate::collection::map::buckets::Buckets;
 use crate::collection::map::builder::MapBuilder;
+use crate::collection::map::large::external::Externals;
 use crate::collection::scan::{MAX_PARTIAL_PAGE, SINGLE_PAGE_MAX, hash};
 use crate::collection::{Element, ElementCodec, ElementSet, MapView, Sampler, Unreadable};
 
@@ -55,6 +58,7 @@ pub struct LargeMap<F> {
     buckets: Buckets,
     /// The earliest expiry of the fields present when the last sweep began, and of the fields written since.
     earliest_expiry: [u64; 2],
+    externals: Externals,
     form: PhantomData<F>,
 }
 
@@ -93,12 +97,21 @@ impl<F: ElementCodec> LargeMap<F> {
     ) -> Result<Self, MissingChunk> {
         let named = MapView::<F>::decode_or_empty(Some(value))?;
         let (count, buckets, due) = (0, Buckets::new(1), [NEVER; 2]);
-        let mut map =
-            LargeMap { inline_max, chunk_set, count, bytes: 0, buckets, earliest_expiry: due, form: PhantomData };
+        let mut map = LargeMap {
+            inline_max,
+            chunk_set,
+            count,
+            bytes: 0,
+            buckets,
+            earliest_expiry: due,
+            externals: Externals::default(),
+            form: PhantomData,
+        };
         map.buckets = Buckets::new(map.buckets_for(named.len(), value.len()));
         let mut elements = Vec::with_capacity(named.len());
         for element in named.elements() {
-            let element = element?;
+            // The chunks of an external value would stay behind.
+            let element = element.ok().filter(|element| element.external.is_none()).ok_or(Unreadable)?;
             elements.push((map.buckets.bucket_of(hash(element.name)), element));
         }
         elements.sort_by_key(|(number, _)| *number);
@@ -115,7 +128,10 @@ impl<F: ElementCodec> LargeMap<F> {
     /// Fails if it has another format.
     pub fn read(value: &[u8], inline_max: usize) -> Result<Self, Unreadable> {
         let mut reader = Reader::new(value);
-        let map = LargeMap::decode(&mut reader, inline_max)?;
+        let mut map = LargeMap::decode(&mut reader, inline_max)?;
+        if F::MAY_EXPIRE && !reader.is_empty() {
+            map.externals = Externals::decode(&mut reader)?;
+        }
         if reader.is_empty() { Ok(map) } else { Err(Unreadable) }
     }
 
@@ -129,7 +145,16 @@ impl<F: ElementCodec> LargeMap<F> {
         let size = |number: u64| usize::try_from(number).map_err(|_| Unreadable);
         let (count, bytes, buckets) = (size(number()?)?, size(number()?)?, Buckets::new(number()?));
         let due = [number()?, number()?].map(|due| if due == 0 { NEVER } else { due });
-        Ok(LargeMap { inline_max, chunk_set, count, bytes, buckets, earliest_expiry: due, form: PhantomData })
+        Ok(LargeMap {
+            inline_max,
+            chunk_set,
+            count,
+            bytes,
+            buckets,
+            earliest_expiry: due,
+            externals: Externals::default(),
+            form: PhantomData,
+        })
     }
 
     /// Appends the value for the key's cell.
@@ -138,6 +163,7 @@ impl<F: ElementCodec> LargeMap<F> {
         put_u64(out, self.chunk_set);
         [self.count as u64, self.bytes as u64, self.buckets.count()].into_iter().for_each(|size| put_varint(out, size));
         self.earliest_expiry.into_iter().for_each(|due| put_varint(out, if due == NEVER { 0 } else { due }));
+        self.externals.encode(out);
     }
 
     /// Number of elements.
@@ -150,10 +176,10 @@ impl<F: ElementCodec> LargeMap<F> {
         self.inline_max
     }
 
-    /// Returns the total size of the buckets, and their number.
+    /// Returns the total size of the buckets and the external values, and the number of buckets.
     #[must_use]
     pub fn size(&self) -> (usize, u64) {
-        (self.bytes, self.buckets.count())
+        (self.bytes.saturating_add(self.externals.bytes), self.buckets.count())
     }
 
     /// Returns a lower bound on the field expiries.
@@ -263,7 +289,7 @@ impl<F: ElementCodec> LargeMap<F> {
     /// # Errors
     /// Fails if a bucket is unavailable.
     pub fn recount(&mut self, chunks: &mut impl ChunkAccess) -> Result<(), MissingChunk> {
-        (self.count, self.bytes) = (0, 0);
+        (self.count, self.bytes, self.externals.bytes) = (0, 0, 0);
         for number in self.buckets.iter_from(0) {
             let Some(cell) = chunks.get_owned(number)? else { continue };
             let mut elements = decode_bucket::<F>(Some(&cell))?.elements().collect::<Result<Vec<_>, _>>()?;
@@ -274,6 +300,7 @@ impl<F: ElementCodec> LargeMap<F> {
             self.earliest_expiry[1] = self.earliest_expiry[1].min(first.unwrap_or(NEVER));
             // An older bucket may be from before a split.
             elements.retain(|element| self.bucket_of(element.name) == number);
+            self.externals.recount(&elements);
             if elements.len() < count {
                 self.replace_bucket((number, Some(&cell)), elements.into_iter(), chunks);
             }
@@ -473,6 +500,12 @@ impl<F: ElementCodec> LargeMap<F> {
         let Some((number, ..)) = edits.first().copied() else { return Ok(()) };
         let cell = chunks.get_owned(number)?;
         let bucket = decode_bucket::<F>(cell.as_deref())?;
+        for (_, name, new) in edits {
+            let new = new.and_then(|element| element.external);
+            if self.has_external_values() || new.is_some() {
+                self.externals.replace(bucket.get(name)?.and_then(|old| old.external), new, chunks)?;
+            }
+        }
         let (old, old_bytes) = (bucket.len(), cell.as_ref().map_or(0, Vec::len));
         let new = || edits.iter().filter_map(|(.., next)| *next);
         let longer = new().map(|element| element.name.len() + element.value.len() + ENCODING_OVERHEAD);
@@ -590,7 +623,7 @@ impl<F: ElementCodec> LargeMap<F> {
     /// # Errors
     /// Fails if a bucket is unavailable.
     pub fn try_inline(&mut self, now_ms: u64, chunks: &mut impl ChunkAccess) -> Result<Option<Vec<u8>>, MissingChunk> {
-        if self.bytes > self.inline_max / 2 {
+        if self.bytes > self.inline_max / 2 || self.has_external_values() {
             return Ok(None);
         }
         let whole = self.to_inline(now_ms, chunks)?;
@@ -623,7 +656,9 @@ impl<F: ElementCodec> LargeMap<F> {
                 .inspect_err(|_| chunks.request(self.buckets.iter_from(hash).take(BUCKETS_PER_SWEEP)))?;
             let mut elements = decode_bucket::<F>(cell.as_deref())?.elements().collect::<Result<Vec<_>, _>>()?;
             let count = elements.len();
-            elements.retain(|element| element.expiry.is_none_or(|expiry| expiry > until_ms));
+            for expired in elements.extract_if(.., |element| element.expiry.is_some_and(|expiry| expiry <= until_ms)) {
+                self.externals.replace(expired.external, None, chunks)?;
+            }
             let first = elements.iter().filter_map(|element| element.expiry).min();
             self.earliest_expiry[1] = self.earliest_expiry[1].min(first.unwrap_or(NEVER));
             if elements.len() < count {

@@ -14,7 +14,7 @@ use crate::collection::{Element, ElementSet, Hash, HashCodec, Sampler, ScanPage,
 type Model = BTreeMap<Vec<u8>, (Vec<u8>, Option<u64>)>;
 
 fn element<'a>((name, (value, expiry)): (&'a Vec<u8>, &'a (Vec<u8>, Option<u64>))) -> Element<'a> {
-    Element { name, value, expiry: *expiry }
+    Element { name, value, expiry: *expiry, external: None }
 }
 
 fn encoded(model: &Model) -> Vec<u8> {

@@ -5,6 +5,7 @@ use std::marker::PhantomData;
 use crate::collection::chunks::{CHUNK_TAG, ChunkAccess};
 use crate::collection::map::buckets::Buckets;
 use crate::collection::map::builder::MapBuilder;
+use crate::collection::map::large::external::Externals;
 use crate::collection::map::large::{LargeMap, NEVER};
 use crate::collection::{Element, ElementCodec};
 
@@ -23,8 +24,16 @@ impl<F: ElementCodec> MapWriter<F> {
     /// Begins a map for `count` elements of `bytes` in total.
     pub(crate) fn new((chunk_set, inline_max): (u64, usize), count: usize, bytes: usize) -> Self {
         let (buckets, earliest_expiry) = (Buckets::new(1), [NEVER; 2]);
-        let mut map =
-            LargeMap { inline_max, chunk_set, count: 0, bytes: 0, buckets, earliest_expiry, form: PhantomData };
+        let mut map = LargeMap {
+            inline_max,
+            chunk_set,
+            count: 0,
+            bytes: 0,
+            buckets,
+            earliest_expiry,
+            externals: Externals::default(),
+            form: PhantomData,
+        };
         map.buckets = Buckets::new(map.buckets_for(count, bytes + bytes / SPARE_DIVISOR));
         MapWriter { map, number: 0, bucket: MapBuilder::new(0) }
     }

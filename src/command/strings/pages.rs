@@ -1,0 +1,48 @@
+//! The pages of GET, GETRANGE, BITCOUNT and BITPOS for a long string.
+
+use std::ops::Range;
+
+use annulus_kv::replica::CollectionSnapshot;
+use annulus_model::collection::chunks::MissingChunk;
+use annulus_model::collection::string::ChunkedString;
+
+use crate::command::streamed::{Pages, Step};
+use crate::command::strings::bitmap::BitScan;
+use crate::command::strings::ranges::resolve_range;
+
+/// The bits that one step of a scan reads.
+const STEP_BITS: usize = 8 * (512 << 10);
+
+/// Begins the reply of the command `name`.
+pub(in crate::command) fn string_pages(name: &str, snapshot: &CollectionSnapshot) -> Option<Box<dyn Pages>> {
+    let (string, numbers) = (ChunkedString::read(&snapshot.header).ok()?, snapshot.numbers);
+    let len = string.bytes();
+    Some(match name {
+        "get" | "getex" => Box::new(Substring(string, 0..len)),
+        "getrange" | "substr" => Box::new(Substring(string, resolve_range(len, numbers[0], numbers[1])?)),
+        "bitcount" => Box::new(BitPages(string, BitScan::count(len, numbers))),
+        "bitpos" => Box::new(BitPages(string, BitScan::search(len, numbers))),
+        _ => return None,
+    })
+}
+
+struct Substring(ChunkedString, Range<usize>);
+
+impl Pages for Substring {
+    fn step(&mut self, Step { mut reply, values, .. }: Step<'_, '_, '_>) -> Result<bool, MissingChunk> {
+        values.write_string(self.0, self.1.clone(), &mut reply);
+        Ok(false)
+    }
+}
+
+struct BitPages(ChunkedString, BitScan);
+
+impl Pages for BitPages {
+    fn step(&mut self, Step { chunks, mut reply, .. }: Step<'_, '_, '_>) -> Result<bool, MissingChunk> {
+        let BitPages(string, scan) = self;
+        let range = scan.next_bytes(STEP_BITS);
+        scan.add(range.start, &string.slice(range, chunks)?);
+        scan.result().into_iter().for_each(|result| reply.integer(result));
+        Ok(scan.result().is_none())
+    }
+}

@@ -1,0 +1,32 @@
+//! Writes the [uploads](Upload) of this node's clients.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use annulus_base::types::Database;
+use annulus_model::collection::string::chunks_of;
+
+use crate::coordinator::Coordinator;
+use crate::coordinator::locking::Blob;
+use crate::replica::{Failure, Upload, upload_lost};
+
+impl Coordinator {
+    /// Begins an upload of `bytes` for a key. Returns it with its handle, which may be used once all pages are written.
+    #[must_use]
+    pub fn begin_upload(&self, key: (Database, &[u8]), bytes: usize) -> (Arc<Upload>, Vec<u8>) {
+        self.replica.begin_upload(self.replica.ledger().facts().node_number, key, bytes)
+    }
+
+    /// Writes the page of `upload` that starts at `offset`.
+    ///
+    /// # Errors
+    /// Fails if the disk is full, if the partition's data was dropped meanwhile, and on storage errors.
+    pub async fn write_upload(&self, upload: &Upload, offset: usize, page: &[u8]) -> Result<(), Failure> {
+        let chunks = chunks_of(offset, page).map(|(number, chunk)| (number, Blob(chunk.into()))).collect();
+        self.replica.large_store().uploads.received_bytes.fetch_add(page.len() as u64, Ordering::Relaxed);
+        match self.write_copied((&upload.cell, &upload.set), Arc::new(chunks)).await {
+            Err(Failure::Moved) => Err(upload_lost()),
+            written => written.map_err(|failure| self.attribute_stall(failure)),
+        }
+    }
+}
