@@ -260,6 +260,7 @@ proptest! {
                     prop_assert!(request.iter().any(|argument| argument.len() == bytes));
                 }
                 Event::TooLarge(TooLarge::Request { limit }) => prop_assert!(bytes > limit),
+                Event::TooLarge(TooLarge::Refused) => prop_assert!(false, "this scanner stops at no argument"),
                 Event::Error(error) => prop_assert!(false, "{}", error),
             }
         }

@@ -13,16 +13,20 @@ const OK: &str = "+OK\r\n";
 /// Unoptimised nodes on a busy machine need more than the default.
 const FLAGS: &[&str] = &["--request-timeout", "5s"];
 
-/// Returns a value in which a misplaced part would be noticed.
 fn value(seed: u8) -> Vec<u8> {
+    value_of(seed, BYTES)
+}
+
+/// Returns a value in which a misplaced part would be noticed.
+pub(crate) fn value_of(seed: u8, bytes: usize) -> Vec<u8> {
     let period: Vec<u8> = (0..65_521_u32).map(|index| (index.wrapping_mul(2_654_435_761) >> 24) as u8 ^ seed).collect();
-    let mut value = period.repeat(BYTES / period.len() + 1);
-    value.truncate(BYTES);
+    let mut value = period.repeat(bytes / period.len() + 1);
+    value.truncate(bytes);
     value
 }
 
 #[track_caller]
-fn expect(client: &mut Connection, words: &[&[u8]], expected: &str) {
+pub(crate) fn expect(client: &mut Connection, words: &[&[u8]], expected: &str) {
     let reply = client.call(words);
     assert_eq!(String::from_utf8_lossy(&reply[..reply.len().min(200)]), expected);
 }
@@ -33,7 +37,7 @@ fn is_bulk(reply: &[u8], value: &[u8]) -> bool {
 }
 
 #[track_caller]
-fn expect_value(client: &mut Connection, words: &[&[u8]], value: &[u8]) {
+pub(crate) fn expect_value(client: &mut Connection, words: &[&[u8]], value: &[u8]) {
     let reply = client.call(words);
     assert!(is_bulk(&reply, value), "{}", reply[..reply.len().min(200)].escape_ascii());
 }
@@ -71,10 +75,7 @@ fn commands_accept_16_mb_through_any_node() {
     expect_value(&mut clients[2], &[b"GETSET", b"pages:index", &one[1..]], &two);
     clients[0].check(&[
         ("APPEND pages:index x", ":16777216\r\n"),
-        (
-            "SETRANGE pages:index 16842752 x",
-            "-ERR key and value of 16842764 bytes exceed max-pair-bytes (16842752)\r\n",
-        ),
+        ("SETRANGE pages:index 16842752 x", ":16842753\r\n"),
         ("DEL pages:index", ":1\r\n"),
     ]);
     // On a busy machine a transaction with such values can exceed its timeout. All of these may be repeated.

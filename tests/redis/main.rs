@@ -84,6 +84,7 @@ mod tls;
 mod tool_modes;
 mod transaction_limits;
 mod upgrade;
+mod uploads;
 mod users;
 mod versions;
 mod wait;

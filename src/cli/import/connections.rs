@@ -146,26 +146,26 @@ impl Connections {
         requests: &[u8],
         count: usize,
     ) -> io::Result<Vec<OwnedFrame>> {
-        let sent = async {
-            self.grow(1).await?;
-            self.open[0].pipeline(database, requests, count).await
-        };
-        let replies = sent.await;
-        self.fail_over(replies, count)
+        self.pipeline_slow(database, (requests, count), Duration::ZERO).await
     }
 
-    /// Sends a request that may take `extra` time, and returns its reply.
-    pub(super) async fn call_slow(&mut self, database: u64, request: &[u8], extra: Duration) -> io::Result<OwnedFrame> {
+    /// Like [`Connections::pipeline`], for requests that may take `extra` time.
+    pub(super) async fn pipeline_slow(
+        &mut self,
+        database: u64,
+        (requests, count): (&[u8], usize),
+        extra: Duration,
+    ) -> io::Result<Vec<OwnedFrame>> {
         let sent = async {
             self.grow(1).await?;
             let connection = &mut self.open[0];
             connection.reply_timeout = TIMEOUT + extra;
-            let replies = connection.pipeline(database, request, 1).await;
+            let replies = connection.pipeline(database, requests, count).await;
             connection.reply_timeout = TIMEOUT;
             replies
         };
         let replies = sent.await;
-        self.fail_over(replies, 1)?.pop().ok_or_else(unexpected_reply)
+        self.fail_over(replies, count)
     }
 
     /// Sends requests that may run in any order, and returns their replies in the order given.

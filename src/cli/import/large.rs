@@ -31,10 +31,8 @@ const HEADER_BYTES: usize = 32 << 10;
 const PART_BYTES: u64 = 256 << 10;
 /// Elements in one command.
 const COMMAND_ELEMENTS: usize = 1000;
-/// The maximum size of one element or listpack, unless `max-pair-bytes` allows more.
+/// The maximum size of one element or listpack, unless the limits of the node allow more.
 const PIECE_BYTES: usize = 32 << 20;
-/// The size of the type byte plus the longest string header.
-const STRING_HEADER_BYTES: usize = 20;
 
 /// The location of a large value in the file.
 pub(super) struct LargeValue {
@@ -50,11 +48,35 @@ pub(super) struct LargeValue {
 #[derive(Clone, Copy)]
 pub(super) struct NodeLimits {
     pub(super) pair_bytes: usize,
+    /// The maximum size of a string, or of a value in a hash, if that is more than `pair_bytes`.
+    pub(super) string_bytes: Option<usize>,
     /// The maximum size of a collection, in a cluster with a member of an older release.
     pub(super) collection_bytes: Option<usize>,
 }
 
 impl NodeLimits {
+    /// Returns the maximum size of a string, and the setting that it comes from.
+    fn of_strings(self) -> (usize, &'static str) {
+        self.string_bytes.map_or((self.pair_bytes, "max-pair-bytes"), |bytes| (bytes, "max-string-bytes"))
+    }
+
+    fn check_elements(self, key: &[u8], part: &PartRequests) -> Result<(), SendError> {
+        let (longest, limit) = match self.string_bytes {
+            Some(limit) if part.longest_value > limit => {
+                let bytes = part.longest_value;
+                return Err(SendError::Refused(format!("a value of {bytes} bytes exceeds max-string-bytes ({limit})")));
+            }
+            Some(_) => (key.len() + part.longest_name, self.pair_bytes),
+            None => (key.len() + part.longest, self.pair_bytes),
+        };
+        if longest > limit {
+            return Err(SendError::Refused(format!(
+                "key and element of {longest} bytes exceed max-pair-bytes ({limit})"
+            )));
+        }
+        Ok(())
+    }
+
     fn check_size(self, stored_bytes: usize) -> Result<(), SendError> {
         match self.collection_bytes {
             Some(limit) if stored_bytes > limit => {
@@ -110,13 +132,11 @@ impl LargeValue {
         self.code == 0
     }
 
-    /// Returns the RESTORE payload of a string.
-    pub(super) fn payload(&self, limits: NodeLimits) -> Result<Vec<u8>, SendError> {
-        let mut bytes = self.start.at(self.start.offset());
-        bytes.start_capture(&[self.code], limits.pair_bytes + STRING_HEADER_BYTES);
-        bytes.skip_string()?;
-        let refused = || SendError::Refused(format!("the string exceeds max-pair-bytes ({})", limits.pair_bytes));
-        bytes.captured().map(|body| with_footer(body, self.version)).ok_or_else(refused)
+    /// Reads a string.
+    pub(super) fn string(&self, limits: NodeLimits) -> Result<Vec<u8>, SendError> {
+        let (limit, setting) = limits.of_strings();
+        let string = self.start.at(self.start.offset()).read_string(limit as u64)?;
+        string.ok_or_else(|| SendError::Refused(format!("the string exceeds {setting} ({limit})")))
     }
 
     /// Returns the payload of a collection, or `None` if it is too large for one RESTORE or has to be rewritten.
@@ -137,7 +157,7 @@ impl LargeValue {
         bytes.skip(prefix_bytes(self.code))?;
         let head = bytes.captured().unwrap_or_default();
         let left = if has_items(self.code) { bytes.read_length()? } else { 1 };
-        let limit = PIECE_BYTES.max(2 * limits.pair_bytes);
+        let limit = PIECE_BYTES.max(limits.pair_bytes + limits.of_strings().0);
         Ok(PartReader { value: self, key, bytes, head, left, limit })
     }
 
@@ -147,13 +167,8 @@ impl LargeValue {
         let mut groups = if is_stream(self.code) { Some(self.parts(key, limits)?.groups()?) } else { None };
         let (mut counter, mut elements, mut expiring, mut total) = ("XLEN", 0, 0, HEADER_BYTES);
         while let Some(part) = parts.next()? {
-            let (longest, limit) = (key.len() + part.longest, limits.pair_bytes);
             total += part.bytes;
-            if longest > limit {
-                return Err(SendError::Refused(format!(
-                    "key and element of {longest} bytes exceed max-pair-bytes ({limit})"
-                )));
-            }
+            limits.check_elements(key, &part)?;
             limits.check_size(total)?;
             (counter, elements, expiring) = (part.counter, elements + part.elements, expiring + part.expiring);
             if let Some(groups) = &mut groups {
@@ -238,6 +253,9 @@ pub(super) struct PartRequests {
     bytes: usize,
     /// Bytes of the longest element.
     longest: usize,
+    /// The same without the values of a hash.
+    longest_name: usize,
+    longest_value: usize,
 }
 
 impl PartRequests {
@@ -261,8 +279,8 @@ impl PartRequests {
             }
             ValueKind::Hash => {
                 for element in Hash::decode_or_empty(Some(value))?.elements() {
-                    let Element { name, value, expiry } = element?;
-                    commands.add(name.len() + value.len());
+                    let Element { name, value, expiry, .. } = element?;
+                    commands.add(name.len(), value.len());
                     commands.expiring += i64::from(expiry.is_some());
                     match expiry.map(|at| if defers_fields { defer(at as i64) } else { at as i64 }) {
                         Some(at) => commands.requests.push(expiring_field_request(key, (name, value), at)),
@@ -301,7 +319,7 @@ impl PartRequests {
             for word in entry.fields_and_values() {
                 words.push(word);
             }
-            self.add(entry.fields_and_values().map(|word| varint_len(word.len() as u64) + word.len()).sum());
+            self.add(entry.fields_and_values().map(|word| varint_len(word.len() as u64) + word.len()).sum(), 0);
             self.requests.push(encode_request(&words));
         }
         let bytes = stream::stored_bytes(&Stream { entries, ..Stream::default() })?;
@@ -309,13 +327,15 @@ impl PartRequests {
     }
 
     fn count<'a>(&mut self, element: &'a [u8]) -> &'a [u8] {
-        self.add(element.len());
+        self.add(element.len(), 0);
         element
     }
 
-    fn add(&mut self, element_bytes: usize) {
+    fn add(&mut self, name_bytes: usize, value_bytes: usize) {
         self.elements += 1;
-        self.longest = self.longest.max(element_bytes);
+        self.longest = self.longest.max(name_bytes + value_bytes);
+        self.longest_name = self.longest_name.max(name_bytes);
+        self.longest_value = self.longest_value.max(value_bytes);
     }
 }
 

@@ -47,8 +47,8 @@ const STRING_TYPE: u8 = 0;
 const PLAIN_SET: &[u8] = b"*3\r\n$3\r\nSET\r\n";
 /// The start of the temporary keys for large collections.
 pub(in crate::cli) const STAGING_PREFIX: &str = "annulus:restoring:";
-/// The tool waits for a RENAME as if it moved this many bytes of the backup in a second.
-const SLOWEST_RENAME_RATE: u64 = 256 << 10;
+/// The tool waits for a command that copies a value as if it moved this many bytes in a second.
+const SLOWEST_COPY_RATE: u64 = 256 << 10;
 /// Its arguments are `keep` or `replace`, then each sibling's value and expiry. Like `SET NX`, it returns nil for a kept key.
 const SIBLINGS_SCRIPT: &[u8] = b"
 if ARGV[1] == 'keep' and redis.call('EXISTS', KEYS[1]) == 1 then return false end
@@ -121,6 +121,8 @@ pub(in crate::cli) struct KeySender {
     limits: Option<NodeLimits>,
     batch: Vec<QueuedKey>,
     batch_bytes: usize,
+    /// How much of the current collection has been sent. A node copies that to add a value above `max-pair-bytes`.
+    sent_bytes: u64,
     mode: WriteMode,
     uses_mset: bool,
     /// The database and printable name of each key that existed under [`WriteMode::Keep`], until the caller takes them.
@@ -140,6 +142,7 @@ impl KeySender {
             limits: None,
             batch: Vec::new(),
             batch_bytes: 0,
+            sent_bytes: 0,
             mode: WriteMode::InPlace,
             uses_mset: false,
             kept: Vec::new(),
@@ -172,30 +175,39 @@ impl KeySender {
         let label = self.label(&pair.key, pair.size);
         // Zero would mean no expiry.
         let expiry = pair.expiry.map(|expiry| expiry.max(1).to_string());
-        let payload = match pair.value {
-            RdbValue::Payload(payload) => Ok(payload),
+        let (key, expiry) = (&pair.key[..], expiry.as_deref());
+        self.sent_bytes = 0;
+        let sent = match pair.value {
+            RdbValue::Payload(payload) => {
+                let string = Some(&payload[..]).filter(|it| it.starts_with(&[STRING_TYPE])).and_then(verify_footer);
+                let set = string.and_then(|(value, _)| encoded_set_request(key, expiry, value, self.mode));
+                let is_set = set.is_some();
+                let request = set.unwrap_or_else(|| restore_request(key, expiry, &payload, self.mode));
+                return self.queue(QueuedKey { label, request, is_set }).await;
+            }
             RdbValue::Refused(why) => Err(SendError::Refused(why)),
-            RdbValue::Large(large) if large.is_string() => large.payload(self.limits().await?),
-            RdbValue::Large(large) => {
-                match self.send_large(&large, pair.size, &pair.key, expiry.as_deref(), reporter).await {
-                    Ok(()) => return Ok(()),
-                    Err(stop) => Err(stop),
-                }
-            }
+            RdbValue::Large(large) if large.is_string() => self.send_string(&large, key, expiry).await,
+            RdbValue::Large(large) => self.send_large(&large, pair.size, key, expiry, reporter).await,
         };
-        let payload = match payload {
-            Ok(payload) => payload,
+        match sent {
+            Ok(()) => {}
             Err(SendError::Failed(error)) => return Err(error),
-            Err(SendError::Refused(why)) => {
-                self.refused.add(&label, &why);
-                return Ok(());
-            }
-        };
-        let string = Some(&payload[..]).filter(|payload| payload.starts_with(&[STRING_TYPE])).and_then(verify_footer);
-        let set = string.and_then(|(value, _)| set_request(&pair.key, expiry.as_deref(), value, self.mode));
-        let is_set = set.is_some();
-        let request = set.unwrap_or_else(|| restore_request(&pair.key, expiry.as_deref(), &payload, self.mode));
-        self.queue(QueuedKey { label, request, is_set }).await
+            Err(SendError::Refused(why)) => self.refused.add(&label, &why),
+        }
+        Ok(())
+    }
+
+    /// Sends a large string by itself, because an MSET cannot carry it.
+    async fn send_string(&mut self, large: &LargeValue, key: &[u8], expiry: Option<&str>) -> Result<(), SendError> {
+        self.flush().await.map_err(SendError::Failed)?;
+        let limits = self.limits().await.map_err(SendError::Failed)?;
+        let request = set_request(key, expiry, &large.string(limits)?, self.mode);
+        match self.send_with_retry(&request).await.map_err(SendError::Failed)? {
+            OwnedFrame::Error(why) => return Err(SendError::Refused(why)),
+            OwnedFrame::Null => self.record_kept(key),
+            _ => {}
+        }
+        Ok(())
     }
 
     /// Queues a key whose value is a type byte and the encoding of the RDB `version`. A string needs no checksum.
@@ -207,7 +219,7 @@ impl KeySender {
         version: u16,
     ) -> io::Result<()> {
         let expiry_text = expiry.map(|expiry| expiry.max(1).to_string());
-        match set_request(key, expiry_text.as_deref(), value, self.mode) {
+        match encoded_set_request(key, expiry_text.as_deref(), value, self.mode) {
             Some(request) => {
                 self.queue(QueuedKey { label: self.label(key, value.len() as u64), request, is_set: true }).await
             }
@@ -263,6 +275,9 @@ impl KeySender {
             return Ok(limits);
         }
         let pair_bytes = into_size(self.call_with_retry(&[b"CONFIG", b"GET", b"max-pair-bytes"]).await?)?;
+        // Older releases have no such setting.
+        let string_bytes = into_size(self.call_with_retry(&[b"CONFIG", b"GET", b"max-string-bytes"]).await?).ok();
+        let string_bytes = string_bytes.filter(|bytes| *bytes > pair_bytes);
         let info = into_bytes(self.call_with_retry(&[b"INFO", b"cluster"]).await?)?;
         let info = String::from_utf8_lossy(&info);
         let is_cluster = info_field(&info, "cluster_nodes") != Some("1");
@@ -270,7 +285,7 @@ impl KeySender {
         let stated = info_field(&info, "collection_max_bytes");
         let limit = stated.map_or(Ok(UNSTATED_COLLECTION_LIMIT), str::parse).map_err(|_| unexpected_reply())?;
         let collection_bytes = Some(limit).filter(|limit| is_cluster && *limit > 0);
-        Ok(*self.limits.insert(NodeLimits { pair_bytes, collection_bytes }))
+        Ok(*self.limits.insert(NodeLimits { pair_bytes, string_bytes, collection_bytes }))
     }
 
     /// Sends a large collection: in one RESTORE if that can carry it, else in parts.
@@ -347,9 +362,10 @@ impl KeySender {
     ) -> Result<(), SendError> {
         let command = if mode == WriteMode::Keep { "RENAMENX" } else { "RENAME" };
         let request = encode_request(&[command.as_bytes(), staging, key]);
-        let (extra, mut first_failure) = (Duration::from_secs(size / SLOWEST_RENAME_RATE), None);
+        let (extra, mut first_failure) = (Duration::from_secs(size / SLOWEST_COPY_RATE), None);
         loop {
-            let reply = self.connections.call_slow(self.database, &request, extra).await.map_err(SendError::Failed)?;
+            let replies = self.connections.pipeline_slow(self.database, (&request, 1), extra).await;
+            let reply = replies.and_then(|mut it| it.pop().ok_or_else(unexpected_reply)).map_err(SendError::Failed)?;
             if reply == OwnedFrame::Integer(0) {
                 self.record_kept(key);
             }
@@ -472,6 +488,7 @@ impl KeySender {
             } else if count == *window {
                 *window = BATCH_KEYS.min(2 * count);
             }
+            self.sent_bytes += batch.len() as u64;
             let applied = replies.iter().take_while(|reply| error(reply).is_none()).count();
             requests = requests.get(applied..).unwrap_or_default();
             let Some(why) = replies.get(applied).and_then(error) else {
@@ -519,7 +536,10 @@ impl KeySender {
     }
 
     async fn pipeline(&mut self, requests: &[u8], count: usize) -> io::Result<Vec<OwnedFrame>> {
-        self.connections.pipeline(self.database, requests, count).await
+        let is_upload = self.limits.is_some_and(|limits| requests.len() > limits.pair_bytes);
+        let copied = if is_upload { self.sent_bytes + requests.len() as u64 } else { 0 };
+        let extra = Duration::from_secs(copied / SLOWEST_COPY_RATE);
+        self.connections.pipeline_slow(self.database, (requests, count), extra).await
     }
 
     /// Sends the last batch and returns the keys that the node refused.
@@ -610,16 +630,20 @@ fn restore_request(key: &[u8], expiry: Option<&str>, payload: &[u8], mode: Write
 }
 
 /// Returns the SET that has the effect of a RESTORE, if `encoded` is the type byte and the encoding of a string of ordinary size.
-fn set_request(key: &[u8], expiry: Option<&str>, encoded: &[u8], mode: WriteMode) -> Option<Vec<u8>> {
+fn encoded_set_request(key: &[u8], expiry: Option<&str>, encoded: &[u8], mode: WriteMode) -> Option<Vec<u8>> {
     let value = read_string(&mut Reader::new(encoded.strip_prefix(&[STRING_TYPE])?), VALUE_BYTES).ok()?;
-    let mut words: Vec<&[u8]> = vec![b"SET", key, &value];
+    Some(set_request(key, expiry, &value, mode))
+}
+
+fn set_request(key: &[u8], expiry: Option<&str>, value: &[u8], mode: WriteMode) -> Vec<u8> {
+    let mut words: Vec<&[u8]> = vec![b"SET", key, value];
     if let Some(expiry) = expiry {
         words.extend([&b"PXAT"[..], expiry.as_bytes()]);
     }
     if mode == WriteMode::Keep {
         words.push(b"NX");
     }
-    Some(encode_request(&words))
+    encode_request(&words)
 }
 
 fn begins_with(error: &str, codes: &[&str]) -> bool {

@@ -11,7 +11,7 @@ pub(crate) const NEVER: i64 = i64::MAX / 4;
 pub(crate) const PADDING: &str = "~";
 
 const REFUSALS: [&str; 5] = ["UNAVAILABLE ", "LOADING ", "BUSY ", "EXECABORT ", "MISCONF no space left"];
-const LIMITS: [&str; 2] = ["max-pair-bytes", "keys-reply-max"];
+const LIMITS: [&str; 3] = ["max-pair-bytes", "max-string-bytes", "keys-reply-max"];
 const INTERRUPTIONS: [&str; 3] = ["TIMEOUT ", "MISCONF ", "ERR the server is shutting down"];
 const READS: &str = "GET MGET STRLEN EXISTS TYPE PTTL KEYS LRANGE LLEN LINDEX HGET HGETALL HLEN SMEMBERS SISMEMBER SCARD \
                      SINTER ZRANGE ZSCORE ZCARD XRANGE XLEN XPENDING HPTTL TIME RANDOM SPIN";

@@ -132,10 +132,12 @@ pub(crate) enum Feature {
     /// A node loses its disk, and a new one takes its name.
     Replacements,
     Decommissions,
+    /// With `SizeLimits`: strings and fields above `max-pair-bytes`, and gaps in strings.
+    Uploads,
 }
 
 /// All features, by the percentage of seeds that have them.
-fn frequencies() -> [(u64, &'static [Feature]); 15] {
+fn frequencies() -> [(u64, &'static [Feature]); 16] {
     use Feature::*;
     [
         (100, &[MessageOrder, MultiKey]),
@@ -172,6 +174,7 @@ fn frequencies() -> [(u64, &'static [Feature]); 15] {
         (8, &[Eviction, VolatileEviction]),
         (15, &[HeldLevel]),
         (30, &[Times, ClosedConnections, Damage, StrandedSets]),
+        (70, &[Uploads]),
     ]
 }
 
@@ -223,6 +226,9 @@ impl Mix {
         if !features.contains(&Feature::HeldLevel) {
             features.remove(&Feature::Finalize);
         }
+        if !features.contains(&Feature::SizeLimits) {
+            features.remove(&Feature::Uploads);
+        }
         Mix { seed, nodes, features, repeats: 1 }
     }
 
@@ -262,6 +268,9 @@ impl Mix {
             settings.extend([("max-pair-bytes", "1KB"), ("keys-reply-max", rng.pick(&["1", "2", "3"]))]);
         } else {
             settings.push(("max-pair-bytes", "256KB"));
+        }
+        if self.has(Feature::Uploads) {
+            settings.push(("max-string-bytes", "32KB"));
         }
         if self.has(Feature::Chunks) {
             settings.push(("collection-inline-max", rng.pick(&["64", "128"])));

@@ -31,7 +31,7 @@ mod thresholds;
 mod values;
 mod workload;
 
-use crate::oracle::mix::Mix;
+use crate::oracle::mix::{Feature, Mix};
 use crate::oracle::run::Run;
 use crate::scenarios::random_registers::env_number;
 
@@ -47,5 +47,14 @@ fn histories_are_those_of_a_single_redis() {
         let mix = Mix::draw(seed);
         println!("{mix:?}");
         Run::start(mix).complete();
+    }
+}
+
+#[test]
+fn histories_with_uploads_are_those_of_a_single_redis() {
+    use Feature::*;
+    let common = [SizeLimits, Uploads, Hashes, Chunks, Ttls, FieldTtls, Multi, Pipelines, Scripts, SmallThresholds];
+    for (seed, nodes, fault) in [(1, 1, PowerLoss), (2, 3, Kills), (3, 5, Cuts)] {
+        Run::start(Mix::focus(seed, nodes, &[&common[..], &[fault]].concat())).complete();
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! In a template, `K` is a key and `J` the other key of its type. `V` is a new number, `E` a new element, `M` one of a few
 //! members, `T` a TTL, `W` a time to block, `B` a value above the size limit, and `P` a pattern for all keys of the round.
-//! `I` is a new stream id, `A` a recent one, and `C` a consumer.
+//! `I` is a new stream id, `A` a recent one, `C` a consumer, and `U` a new value that is an upload.
 
 use crate::oracle::history::{Command, Form, PADDING, Request};
 use crate::oracle::mix::{Feature, Mix};
@@ -31,6 +31,7 @@ static FAMILIES: [Family; 7] = [
             (Feature::Ttls, "SET K V PX T,SET K V PX T,SET K V PX T NX,SET K V KEEPTTL"),
             (Feature::SizeLimits, "SETRANGE K 1100 x"),
             (Feature::Chunks, "SETRANGE K 3999 xy"),
+            (Feature::Uploads, "SET K U,SET K U,SET K U NX,SET K U GET,SETRANGE K 13000 x,SETRANGE K 40000 x"),
         ],
     },
     Family {
@@ -47,6 +48,7 @@ static FAMILIES: [Family; 7] = [
         templates: "HSET K M V,HSET K M V M V M V,HSETNX K M V,HINCRBY K M 1,HDEL K M,HGET K M,HLEN K",
         optional: &[
             (Feature::SizeLimits, "HSET K M V B V"),
+            (Feature::Uploads, "HSET K M U,HSET K M U M V M U,HSETNX K M U"),
             (
                 Feature::FieldTtls,
                 "HPEXPIRE K T FIELDS 1 M,HPEXPIRE K T FIELDS 1 M,HPEXPIRE K T FIELDS 1 M,\
@@ -169,7 +171,7 @@ impl Workload {
     fn fill(&mut self, template: &str, keys: &[String; 2]) -> Command {
         let mut command = Command::parse(template);
         for word in &mut command.words {
-            self.values += u64::from(word == "V" || word == "E");
+            self.values += u64::from(word == "V" || word == "E" || word == "U");
             self.stream_ids += u64::from(word == "I");
             *word = match word.as_str() {
                 "K" => keys[0].clone(),
@@ -180,6 +182,7 @@ impl Workload {
                 "T" => self.rng.pick(&[2, 10, 30, 100, 1000, 100_000]).to_string(),
                 "W" => self.rng.pick(&["0.01", "0.05", "0.2"]).to_owned(),
                 "B" => format!("big{}", PADDING.repeat(1100)),
+                "U" => format!("u{0}{1}{0}", self.values, PADDING.repeat(self.rng.pick(&[1100, 4000, 9000]))),
                 "I" => format!("{}-0", self.stream_ids),
                 "A" => format!("{}-0", self.stream_ids.saturating_sub(self.rng.below(6)).max(1)),
                 "C" => format!("c{}", self.rng.below(2)),
