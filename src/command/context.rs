@@ -12,6 +12,7 @@ use annulus_model::membership::ProtocolLevel;
 use annulus_resp::{AuthState, Reply};
 use annulus_script::ScriptCache;
 
+use crate::command::OwnedArgs;
 use crate::command::acl::Users;
 use crate::command::admin::Admin;
 use crate::command::cluster::diagnostics::SummaryCache;
@@ -135,8 +136,18 @@ impl Services {
     /// Sends a command to the `MONITOR` clients.
     #[cold]
     pub(crate) fn feed_monitors(&self, args: Args<'_>, database: Database, (source, now_ms): (CommandSource, u64)) {
-        let line = monitor_line(args, database, (source, now_ms));
+        let masked = self.mask_uploads(args);
+        let line = monitor_line(masked.as_ref().map_or(args, OwnedArgs::args), database, (source, now_ms));
         self.monitors.broadcast(&line, (&self.admin.tunables().message_limit, now_ms));
+    }
+
+    /// Returns `args` with the length of each upload in place of its handle, which is a secret. Returns `None` if they have none.
+    pub(crate) fn mask_uploads(&self, args: Args<'_>) -> Option<OwnedArgs> {
+        let store = self.coordinator.replica().large_store();
+        args.iter().find(|arg| store.is_upload(arg))?;
+        let mask =
+            |arg: &[u8]| store.upload_len(arg).map_or_else(|| arg.to_vec(), |len| format!("({len} bytes)").into());
+        Some(Vec::from_iter(args.iter().map(mask)).iter().map(Vec::as_slice).collect())
     }
 
     /// Returns the limit on pending push messages, with the current time.

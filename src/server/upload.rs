@@ -45,8 +45,8 @@ impl Connection {
     ) -> Result<(), ConnectionClosed> {
         let coordinator = Arc::clone(&self.reactor.services.coordinator);
         let (begun, bytes) = (Args::new(&work.input, &work.spans[argument.earlier.clone()]), argument.bytes);
-        let limit = coordinator.replica().large_store().max_string_bytes();
-        let Some(limit) = limit.filter(|_| may_upload_next(begun)) else {
+        let limit = || coordinator.replica().large_store().max_string_bytes_for(begun.get(1).len());
+        let Some(limit) = may_upload_next(begun).then(limit).flatten() else {
             self.scanner.keep_long_argument(&work.input, &mut work.spans);
             return Ok(());
         };

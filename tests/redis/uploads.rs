@@ -160,6 +160,16 @@ fn default_limits_allow_20_mb_and_the_last_bit() {
 }
 
 #[test]
+fn every_node_streams_a_long_string() {
+    let nodes = start_cluster_of(5, &["--request-timeout", "5s"]);
+    wait_until("the cluster's start", || all_are_connected(&nodes));
+    wait_until("level 3", || nodes[0].connect().line("SETRANGE text 69999999 x").starts_with(':'));
+    let mut value = vec![0; 69_999_999];
+    value.push(b'x');
+    nodes.iter().for_each(|node| expect_value(&mut node.connect(), &[b"GET", b"text"], &value));
+}
+
+#[test]
 fn refused_values_are_not_stored() {
     let server = Server::with(&[LIMITS, &["--requirepass", "secret"]].concat());
     let (client, value) = (&mut server.connect(), value_of(1, BYTES));
@@ -171,9 +181,21 @@ fn refused_values_are_not_stored() {
     expect(client, &[b"RPUSH", b"text", &value], refused);
     expect(client, &[b"MSET", b"text", &value], refused);
     expect(client, &[b"HSET", b"text", &value, b"v"], refused);
+    expect(client, &[b"SET", &[b'k'; 5000], &value], refused);
     client.check(&[("AUTH reader any", OK)]);
     assert!(client.call(&[b"SET", b"text", &value]).starts_with(b"-NOPERM "));
     assert_eq!((info(client, "uploaded_bytes"), client.number("DBSIZE")), (0, 0));
+}
+
+#[test]
+fn monitor_and_slow_log_show_the_length_of_an_upload() {
+    let server = Server::with(LIMITS);
+    let (client, monitor) = (&mut server.connect(), &mut server.connect());
+    client.check(&[("CONFIG SET slowlog-log-slower-than 0", OK)]);
+    monitor.check(&[("MONITOR", OK)]);
+    expect(client, &[b"SET", b"text", &value_of(1, BYTES)], OK);
+    assert!(monitor.reply().ends_with(b"\"text\" \"(1300001 bytes)\"\r\n"));
+    assert!(client.line("SLOWLOG GET").contains("(1300001 bytes)"));
 }
 
 #[test]

@@ -21,7 +21,7 @@ use crate::cli::import::error::RdbError;
 use crate::cli::import::rdb::{has_field_ttls, has_items, is_stream, prefix_bytes, skip_element};
 use crate::cli::import::reader::RdbReader;
 use crate::cli::import::stream_groups::{StreamGroups, id_text};
-use crate::command::payload::{PayloadError, decode_part, put_length, with_footer};
+use crate::command::payload::{PayloadError, decode_part, kind_of, put_length, with_footer};
 
 /// The maximum size in the file, including the type, of a collection that is sent in one RESTORE.
 const RESTORE_BYTES: usize = 16 << 20;
@@ -130,6 +130,10 @@ impl LargeValue {
 
     pub(super) fn is_string(&self) -> bool {
         self.code == 0
+    }
+
+    pub(super) fn is_hash(&self) -> bool {
+        kind_of(&[self.code]) == ValueKind::Hash
     }
 
     /// Reads a string.

@@ -307,6 +307,8 @@ impl KeySender {
                     return Ok(());
                 }
                 Some(why) if TOO_LARGE_AT_ONCE.iter().any(|text| why.contains(text)) => {}
+                // HSET takes longer values than RESTORE.
+                Some(why) if why.contains("max-pair-bytes") && large.is_hash() => {}
                 Some(why) => return Err(SendError::Refused(why.to_owned())),
             }
         }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use annulus_base::types::Args;
 use annulus_kv::coordinator::LookupCounts;
 
-use crate::command::{CommandFlags, LatencyEvent, LatencyMonitor, ResolvedCommand, SlowBatch, SlowLog};
+use crate::command::{CommandFlags, LatencyEvent, LatencyMonitor, OwnedArgs, ResolvedCommand, SlowBatch, SlowLog};
 use crate::server::buffer_pool::{BufferSet, RequestEntry, RequestStep};
 use crate::server::connection::Connection;
 use crate::server::pipeline::is_monitored;
@@ -94,6 +94,10 @@ impl Connection {
             {
                 commands.push(Args::new(&work.input, &work.spans[spans.clone()]));
             }
+        }
+        let masked = Vec::from_iter(commands.iter().map(|args| services.mask_uploads(*args)));
+        for (args, masked) in commands.iter_mut().zip(&masked) {
+            *args = masked.as_ref().map_or(*args, OwnedArgs::args);
         }
         services.slow_log.record(services.admin.tunables(), &commands, &slow);
     }

@@ -138,7 +138,7 @@ pub(crate) fn put_length(length: u64, out: &mut Vec<u8>) {
 }
 
 /// Returns the data type that a payload declares, or string if it declares no collection.
-pub(super) fn kind_of(payload: &[u8]) -> ValueKind {
+pub(crate) fn kind_of(payload: &[u8]) -> ValueKind {
     read_type(&mut Reader::new(payload)).ok().and_then(collections::kind_of).unwrap_or_default()
 }
 

@@ -7,6 +7,7 @@ use annulus_model::collection::string::MAX_SPLIT_BYTES;
 use crate::coordinator::replicated::{CurrentOp, SegmentRun};
 use crate::coordinator::{ForwardRetry, ForwardTarget, OutboundCommand};
 use crate::replica::{Action, Failure, Outcome, chunked_string_len};
+use crate::thresholds::Threshold;
 use crate::wire::RespVersion;
 
 /// Unlike that of GET, its reply is streamed only if the string is too long for this path anyway.
@@ -29,7 +30,12 @@ impl SegmentRun<'_> {
         record: &RecordView<'_>,
     ) -> Result<Outcome, Failure> {
         let CurrentOp { index, operation, local } = turn;
-        if chunked_string_len(record) > MAX_SPLIT_BYTES {
+        let len = chunked_string_len(record);
+        // A GET is forwarded instead, so that a replica streams the reply.
+        if matches!(operation.action, Action::Read) && self.batch.is_routed && len > Threshold::ShortReadBytes.get() {
+            return Err(Failure::NotFirst);
+        }
+        if len > MAX_SPLIT_BYTES {
             return Err(Failure::ReadTooLarge);
         }
         let (mut words, key) = (Vec::new(), self.batch.operand(operation.key, self.input));

@@ -3,6 +3,7 @@
 use annulus_base::types::{Lsn, ValueKind};
 use annulus_model::causality::{Dot, RecordView, Version};
 use annulus_model::collection::sorted::SortedSet;
+use annulus_model::collection::string::MAX_SPLIT_BYTES;
 use annulus_model::collection::{
     HashCodec, MapView, SetCodec, chunk_set_id, element_bytes, has_external_values, large_bytes, large_count,
 };
@@ -111,7 +112,11 @@ impl Replica {
         let (start, mut has_elements) = (out.len(), false);
         let result = self.read_record(cell, fetched, &mut |record| {
             let large = || record.versions().filter(is_large);
-            let fits = |version: Version<'_>| element_bytes(version.kind, version.payload) <= MAX_TXN_BYTES;
+            let fits = |Version { kind, payload, .. }: Version<'_>| match kind {
+                // Its gaps would be sent too.
+                ValueKind::ChunkedString => large_count(kind, payload) <= Some(MAX_SPLIT_BYTES),
+                _ => element_bytes(kind, payload) <= MAX_TXN_BYTES,
+            };
             has_elements = large().next().is_some() && large().all(fits);
             if !has_elements {
                 put_replicated(record, None, out);

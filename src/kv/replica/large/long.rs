@@ -99,7 +99,7 @@ impl WorkLimit {
             && !matches!(action, Action::Store { .. })
         {
             if action.params().reach.scans_string() {
-                self.add_to_total(action, element_bytes(*kind, value));
+                self.add_to_total(action, large_count(*kind, value).unwrap_or(0));
             }
             return Ok(room);
         }
@@ -130,7 +130,7 @@ impl WorkLimit {
     /// Whether `action` has failed with `error` because it is long.
     pub(super) fn is_cause_of(&self, action: &Action, error: &LargeError) -> bool {
         match error {
-            LargeError::Failed(Failure::Retry(Retry::Long)) => self.is_enabled,
+            LargeError::Failed(Failure::Retry(Retry::Long)) => self.is_enabled || action.params().has_uploads,
             LargeError::Failed(Failure::ReadTooLarge) => self.applies_to(action),
             _ => false,
         }
@@ -147,7 +147,7 @@ impl LargeStore {
 
     /// Returns the bytes of a chunked string, or of external values, that `action` may read without being long.
     ///
-    /// Except for GET, a string of up to [`MAX_SPLIT_BYTES`] is limited like a whole one, because a node that does not store it cannot stream it for MGET.
+    /// Except for GET from protocol level 3 on, a string of up to [`MAX_SPLIT_BYTES`] is limited like a whole one, because a node that does not store it cannot stream it for MGET.
     #[inline]
     pub(super) fn short_read_bytes(&self, limit: &WorkLimit, action: &Action, state: &InitialState) -> usize {
         let Some(OwnedValue { kind, value, .. }) = state.current.as_ref().filter(|_| limit.is_enabled) else {
@@ -156,7 +156,7 @@ impl LargeStore {
         match action {
             Action::Versions => usize::MAX,
             Action::ReadAny if self.needs_build(*kind, value) => 0,
-            Action::Read => Threshold::ShortReadBytes.get(),
+            Action::Read if self.max_string_bytes().is_some() => Threshold::ShortReadBytes.get(),
             _ if *kind == ValueKind::ChunkedString && large_count(*kind, value) <= Some(MAX_SPLIT_BYTES) => usize::MAX,
             _ => Threshold::ShortReadBytes.get(),
         }
@@ -175,6 +175,10 @@ impl Action {
         let Action::Examine(_, Params { reach, numbers: [first, second, third], .. }) = *self else { return 0 };
         let count = large_count(version.kind, version.payload).filter(|_| version.kind != ValueKind::ChunkedString);
         let Some(count) = count.filter(|count| *count > 0) else { return 0 };
+        if has_external_values(version.kind, version.payload) {
+            // An average says nothing here, and a read of more than this is streamed.
+            return element_bytes(version.kind, version.payload).min(Threshold::ShortReadBytes.get());
+        }
         let average = element_bytes(version.kind, version.payload) / count;
         let elements = |number: i64| usize::try_from(number).unwrap_or(ASSUMED_ELEMENTS);
         let wanted = match reach {

@@ -63,7 +63,7 @@ fn new_delta<'a>(version: &Version<'a>, mine: &RecordView<'_>) -> Option<Delta<'
 /// Whether applying `delta` to the local record `mine` takes long even if all chunks are in memory.
 fn is_long_delta(delta: &Delta<'_>, mine: &RecordView<'_>) -> bool {
     match delta.base {
-        DeltaBase::Full(value) => value.len() > Threshold::ShortValueBytes.get(),
+        DeltaBase::Full(value) => value.len() + delta.edits.len() > Threshold::ShortValueBytes.get(),
         DeltaBase::Version(dot) => {
             let count =
                 mine.versions().find(|own| own.dot == dot).and_then(|base| large_count(base.kind, base.payload));

@@ -7,7 +7,7 @@ use annulus_model::causality::{Derivation, Dot, Record, RecordDraft, RecordView,
 use annulus_model::collection::chunks::{ChunkAccess, MissingChunk};
 use annulus_model::collection::edits::{CollectionEdit, removed_indexes};
 use annulus_model::collection::stream::StreamChanges;
-use annulus_model::collection::{chunk_set_id, update_ttl_header};
+use annulus_model::collection::{Hash, chunk_set_id, update_ttl_header};
 use annulus_storage::{Access, Begin, Fetched, Read, Transaction};
 
 use crate::replica::cell_op::{raw_view, view};
@@ -184,19 +184,20 @@ impl LargeStore {
         let (mut value, inline_limit) = match delta.base {
             DeltaBase::Full(value) => (value.to_vec(), self.inline_limit(kind) / 2),
             DeltaBase::Version(dot) => match mine.versions().find(|own| own.dot == dot && own.kind == kind) {
-                None => {
-                    let Some(prepared) = self.targets.prepared(key, version.dot, mine) else { return Ok(None) };
-                    self.put_chunks(access, prepared.cells.clone());
-                    return Ok(Some(prepared.header.clone()));
-                }
                 Some(own) if is_large(&own) => {
                     let (change, supply) = ((own.payload, delta.edits), ((fetched, missing), room));
-                    let (header, cells) = self.edit_chunks((&mut *access, key), version, change, supply)?;
+                    let (header, cells) = match self.edit_chunks((&mut *access, key), version, change, supply) {
+                        Err(LargeError::Failed(_)) if refers_to_external(kind, delta.edits) => {
+                            return Ok(self.put_copied((access, key), version, mine));
+                        }
+                        edited => edited?,
+                    };
                     self.put_chunks(access, cells);
                     self.edit_log.record(key, EditStep { dot: version.dot, base: dot, edits: delta.edits.into() });
                     return Ok(Some(header));
                 }
-                Some(own) => (own.payload.to_vec(), self.inline_limit(kind)),
+                Some(own) if !refers_to_external(kind, delta.edits) => (own.payload.to_vec(), self.inline_limit(kind)),
+                _ => return Ok(self.put_copied((access, key), version, mine)),
             },
         };
         // Each edit of an inline value rewrites all of it, so the later ones are applied to its chunks.
@@ -218,6 +219,18 @@ impl LargeStore {
         Ok(Some(header))
     }
 
+    /// Writes the remaining chunks of `version` and returns its header, if a catch-up has prepared it.
+    fn put_copied<S: CellAccess>(
+        &self,
+        (access, key): (&mut S, &[u8]),
+        version: &Version<'_>,
+        mine: &RecordView<'_>,
+    ) -> Option<Vec<u8>> {
+        let prepared = self.targets.prepared(key, version.dot, mine)?;
+        self.put_chunks(access, prepared.cells.clone());
+        Some(prepared.header.clone())
+    }
+
     /// Applies `edits` to the collection with the header `base`, reading up to `room` bytes. Returns the payload of the
     /// resulting `version` and the chunks to write.
     pub(super) fn edit_chunks<S: CellAccess>(
@@ -230,6 +243,15 @@ impl LargeStore {
         let store = ChunkStore::new((access, fetched, missing), (key, chunk_set_id(version.kind, base)?), room);
         finish_edits(self.open_large(version.kind, base)?, (version, edits), store)
     }
+}
+
+/// Whether `edits` keep a field with an external value. A replica that has removed the field as expired lacks their base.
+fn refers_to_external(kind: ValueKind, edits: &[u8]) -> bool {
+    let has_external = |fields| {
+        Hash::decode_or_empty(Some(fields)).is_ok_and(|hash| hash.elements().flatten().any(|it| it.external.is_some()))
+    };
+    let added = |edit| if let Ok(CollectionEdit::Named { added, .. }) = edit { Some(added) } else { None };
+    kind == ValueKind::Hash && decode_edits(edits).map_while(added).any(has_external)
 }
 
 /// Applies `edits` to an open collection. Returns the payload of the resulting version and the chunks to write.

@@ -34,6 +34,8 @@ const STRING_FACTOR: usize = 16;
 
 /// Shorter padding is stored, which is cheaper than a directory.
 const MIN_GAP_BYTES: usize = 4 * CHUNK_BYTES;
+/// The longest key whose value may exceed the limit for pairs. Each chunk repeats its key.
+const MAX_LONG_VALUE_KEY_BYTES: usize = 4 << 10;
 
 /// Reads from chunks for an operation's function. If one is unavailable it returns no bytes, and the result is discarded.
 pub trait StringReader: fmt::Debug {
@@ -145,12 +147,18 @@ impl LargeStore {
         Some(self.max_string_bytes).filter(|limit| *limit > 0 && self.has_long_values.load(Ordering::Relaxed))
     }
 
+    /// Like [`LargeStore::max_string_bytes`], for a key with a name of `key_bytes`.
+    #[must_use]
+    pub fn max_string_bytes_for(&self, key_bytes: usize) -> Option<usize> {
+        self.max_string_bytes().filter(|_| key_bytes <= MAX_LONG_VALUE_KEY_BYTES)
+    }
+
     /// Checks the length that an edit gives to the string of a key with a name of `key_bytes`.
     ///
     /// # Errors
     /// Fails if it exceeds the limit.
     pub fn check_string_size(&self, key_bytes: usize, bytes: usize) -> Result<(), Failure> {
-        match self.max_string_bytes() {
+        match self.max_string_bytes_for(key_bytes) {
             Some(limit) if bytes > limit => Err(Failure::StringTooLarge { bytes, limit }),
             Some(_) => check_pair_size(self.max_pair_bytes, key_bytes),
             None => check_pair_size(self.max_pair_bytes, key_bytes + bytes),

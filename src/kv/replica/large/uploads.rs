@@ -89,6 +89,12 @@ impl LargeStore {
         self.uploads.parse(value).is_some()
     }
 
+    /// The length of the upload, if `value` is a handle.
+    #[must_use]
+    pub fn upload_len(&self, value: &[u8]) -> Option<usize> {
+        self.uploads.parse(value).map(|id| id.bytes)
+    }
+
     /// The bytes of uploads that this node has received from its clients.
     #[must_use]
     pub fn uploaded_bytes(&self) -> u64 {
