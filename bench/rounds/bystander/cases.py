@@ -408,6 +408,23 @@ def large_trim(job: Job) -> None:
     expect(client.call("LLEN", "log"), len(kept))
 
 
+def long_value(job: Job) -> bytes:
+    """100 MB, and at a larger scale no more than Redis allows."""
+    return value("long", min(job.size(100 * MB), 512 << 20))
+
+
+def large_string(job: Job) -> None:
+    """SET and GET of 100 MB."""
+    body = long_value(job)
+    expect(job.timed(job.connect(), [["SET", "model", body], ["GET", "model"]]) == [b"OK", body], True)
+
+
+def large_field(job: Job) -> None:
+    """HSET and HGET of a field of 100 MB."""
+    body = long_value(job)
+    expect(job.timed(job.connect(), [["HSET", "models", "new", body], ["HGET", "models", "new"]]) == [1, body], True)
+
+
 def hset_bursts(job: Job) -> None:
     """With a node down, 56 clients each send three HSETs of 1 MB through a node that does not lead the key."""
     cluster, body, keys = job.cluster, value("body", MB), {}
@@ -481,6 +498,8 @@ CASES = [
     Case(large_union, store_events),
     Case(large_range_delete, store_events),
     Case(large_trim, store_log),
+    Case(large_string),
+    Case(large_field),
     Case(hset_bursts, has_node_down=True),
     Case(slow_links, has_node_down=True),
 ]
