@@ -224,7 +224,7 @@ fn a_new_ledger_keeps_the_number_of_partitions() {
     let (data, mut client) = (server.data(), server.connect());
     // Many times the memtable, so that key counts have been flushed.
     for number in 0..300 {
-        client.check(&[(&format!("SETRANGE key{number} 99999 x"), ":100000\r\n")]);
+        client.check(&[(&format!("SETRANGE key{number} 0 {}", "x".repeat(100_000)), ":100000\r\n")]);
     }
     drop(client);
     stop(&mut server);

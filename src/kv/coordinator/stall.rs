@@ -47,7 +47,7 @@ impl StallTimer {
     /// Sleeps before the next retry, or fails once the time is used up.
     pub(super) async fn wait(&mut self) -> Result<(), Failure> {
         if self.waited >= BUSY_LIMIT {
-            return Err(Failure::Busy { waited_ms: self.waited.as_millis() as u64 });
+            return Err(Failure::Busy { waited_ms: BUSY_LIMIT.as_millis() as u64 });
         }
         sleep(BUSY_PAUSE).await;
         self.waited += BUSY_PAUSE;

@@ -102,6 +102,11 @@ fn script_does_not_run_again_for_each_remote_chunk() {
     let mut before = 0;
     for key in 0..6 {
         cluster.ask(0, &format!("SETRANGE k{key} 400000 @"));
+        // Chunks in a gap would not have to be fetched.
+        cluster.ask(
+            0,
+            &format!("EVAL \"redis.call('setrange', KEYS[1], 0, string.rep(string.char(0), 400000))\" 1 k{key}"),
+        );
         assert_eq!(cluster.ask(0, &format!("EVAL \"{script}\" 2 k{key} other{key}")), ":1\r\n");
         assert_eq!(cluster.ask(0, &format!("BITCOUNT k{key}")), ":101\r\n");
         let info: String = (0..5).map(|node| cluster.ask(node, "INFO everything")).collect();

@@ -137,7 +137,8 @@ fn backup_omits_keys_that_were_purged_reaped_or_flushed() {
     cluster.world.advance(20 * SECOND);
     // Only a compaction drops the tombstones.
     for number in 0..24 {
-        run(&mut cluster, &format!("SELECT 2\nSETRANGE {{t}}{number} 999999 x"));
+        let fill = "redis.call('setrange', KEYS[1], 0, string.rep('x', 1000000))";
+        run(&mut cluster, &format!("SELECT 2\nEVAL \"{fill}\" 1 {{t}}{number}"));
     }
     run(&mut cluster, "SELECT 2\nFLUSHDB\nSELECT 1\nFLUSHDB\nSET b 4");
     let third = back_up(&mut cluster, &second);

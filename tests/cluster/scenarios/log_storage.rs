@@ -135,8 +135,8 @@ fn check_dead_lock_holder(is_global: bool) {
     assert_eq!(cluster.ask(executor, &small), ":1\r\n");
     cluster.inject(Fault::Hold(executor, third));
     cluster.world.machine(node_name(executor)).cpu().set_script_time(300 * MS);
-    let source =
-        "for i = 1, 400000 do end for _, key in ipairs(KEYS) do redis.call('setrange', key, ARGV[1] - 1, 'x') end";
+    let source = "for i = 1, 400000 do end \
+                  for _, key in ipairs(KEYS) do redis.call('setrange', key, 0, string.rep('x', ARGV[1])) end";
     let large = cluster.send(executor, &format!("EVAL \"{source} return 1\" 2 {x} {y} {VALUE_BYTES}"));
     cluster.world.advance(150 * MS);
     cluster.inject(Fault::Die(holder, CrashKind::Kill));

@@ -148,7 +148,8 @@ fn replicas_read_large_collections_without_locks_and_count_them_once() {
     assert_eq!(cluster.ask(0, &format!("HSET {{h}}{fields}")), ":500\r\n");
     // These push the hash out of the memtable.
     for filler in 0..6 {
-        cluster.ask(0, &format!("SETRANGE {{h}}{filler} 900000 x"));
+        cluster
+            .ask(0, &format!("EVAL \"redis.call('setrange', KEYS[1], 0, string.rep('x', 900001))\" 1 {{h}}{filler}"));
     }
     cluster.world.advance(SECOND);
     for node in 0..5 {

@@ -85,7 +85,8 @@ fn collected_tombstone_aborts_exec() {
     cluster.world.advance(20 * SECOND);
     // Only a compaction drops the tombstone.
     for number in 0..24 {
-        assert_eq!(cluster.ask(0, &format!("SETRANGE {{t}}{number} 999999 x")), ":1000000\r\n");
+        let fill = "return redis.call('setrange', KEYS[1], 0, string.rep('x', 1000000))";
+        assert_eq!(cluster.ask(0, &format!("EVAL \"{fill}\" 1 {{t}}{number}")), ":1000000\r\n");
     }
     expect_only_written_key_aborts(&mut cluster, 0);
     for node in 0..3 {

@@ -458,20 +458,18 @@ impl Replica {
         let InitialState { chunk_set, newest, greatest, position, .. } = state;
         scratch.base_dot = greatest;
         scratch.set_large_key(if state.large.is_some() { key } else { &[] });
-        let (params, own_ms) = (operation.action.params(), expiry_time.own_ms());
-        let room = MAX_TXN_BYTES + self.options.max_pair_bytes;
-        let room = scratch.work_limit.read_budget(&operation.action, state.current.as_ref(), room)?;
+        let (params, own_ms, pair) = (operation.action.params(), expiry_time.own_ms(), self.options.max_pair_bytes);
+        let room = scratch.work_limit.read_budget(&operation.action, state.current.as_ref(), MAX_TXN_BYTES + pair)?;
         let operand = &*detached_operand(params.operand, input, arena);
         let request = ElementQuery { reach: params.reach, inputs: Inputs::at(now, params.numbers, operand), own_ms };
-        let mut built = None;
-        match (operation.action, scratch.work_limit.may_build) {
+        let built = match (operation.action, scratch.work_limit.may_build) {
             (Action::Change(change, _), true) => {
                 let update = LargeUpdate { key, state: &state, update: (change, params), query: &request, now };
-                built = self.build_update(access, update, (fetched, &mut *missing), arena)?;
+                self.build_update(access, update, (fetched, &mut *missing), arena)?
             }
             _ if params.has_uploads => return Err(Failure::Retry(Retry::Long).into()),
-            _ => {}
-        }
+            _ => None,
+        };
         let mut store = ChunkStore::new((&mut *access, fetched, &mut *missing), (key, chunk_set), room);
         store.short_bytes = self.large_store.short_read_bytes(&scratch.work_limit, &operation.action, &state);
         let outcome = match operation.action {
