@@ -115,7 +115,7 @@ impl Value {
         Ok(match self {
             Value::String(text) => on_string(text, words)?,
             Value::List(list) => on_list(list, words),
-            Value::Hash(hash) => on_hash(hash, words),
+            Value::Hash(hash) => on_hash(hash, words)?,
             Value::Set(set) => on_set(set, words),
             Value::SortedSet(scores) => on_sorted_set(scores, words),
             Value::Stream(stream) => stream.apply(words)?,
@@ -162,14 +162,15 @@ fn on_list(list: &mut VecDeque<String>, words: &[&str]) -> Expected {
     integer(list.len())
 }
 
-fn on_hash(hash: &mut BTreeMap<String, String>, words: &[&str]) -> Expected {
-    match *words {
+fn on_hash(hash: &mut BTreeMap<String, String>, words: &[&str]) -> CommandResult {
+    Ok(match *words {
         ["HSETNX", field, _] if hash.contains_key(field) => integer(0),
         ["HSET" | "HSETNX", ref pairs @ ..] => {
             integer(pairs.chunks(2).filter(|pair| hash.insert(pair[0].into(), pair[1].into()).is_none()).count())
         }
         ["HINCRBY", field, "1"] => {
-            let new = hash.get(field).map_or(0, |old| old.parse::<i64>().unwrap()) + 1;
+            let old = hash.get(field).map_or(Ok(0), |old| old.parse::<i64>());
+            let new = old.map_err(|_| "ERR hash value is not an integer")? + 1;
             hash.insert(field.to_owned(), new.to_string());
             integer(new)
         }
@@ -180,7 +181,7 @@ fn on_hash(hash: &mut BTreeMap<String, String>, words: &[&str]) -> Expected {
             Expected::Unordered(hash.iter().map(|(field, value)| vec![raw_bulk(field), raw_bulk(value)]).collect())
         }
         _ => panic!("the model has no {words:?}"),
-    }
+    })
 }
 
 fn on_set(set: &mut BTreeSet<String>, words: &[&str]) -> Expected {
