@@ -1,6 +1,8 @@
 //! Tests of the bitmap commands. The expected replies are those of Redis 7.0.15.
 
-use crate::server::Server;
+use crate::bootstrap::{all_are_connected, start_cluster_of, wait_until};
+use crate::large_values::{expect, expect_value, value_of};
+use crate::server::{Connection, Server};
 
 #[test]
 fn bits_are_set_and_read() {
@@ -140,4 +142,44 @@ fn bitfield_reads_and_writes_integers_of_any_width() {
         ("BITFIELD none OVERFLOW FAIL SET u2 0 5", "*1\r\n$-1\r\n"),
         ("STRLEN none", ":1\r\n"),
     ]);
+}
+
+const SMALL_PAIRS: &[&str] = &["--max-pair-bytes", "256KB", "--max-string-bytes", "4MB", "--request-timeout", "5s"];
+
+fn check_long_operations(client: &mut Connection) {
+    let (long, short, mut sparse) = (value_of(1, 700_001), value_of(2, 5000), vec![0; 1_024_000]);
+    expect(client, &[b"SET", b"long", &long], "+OK\r\n");
+    expect(client, &[b"SET", b"short", &short], "+OK\r\n");
+    client.number("DEL sparse list");
+    client.check(&[("SETBIT sparse 8191999 1", ":0\r\n"), ("SETBIT sparse 4000000 1", ":0\r\n")]);
+    (sparse[1_023_999], sparse[500_000]) = (1, 0x80);
+    let byte = |value: &[u8], index: usize| value.get(index).copied().unwrap_or(0);
+    let mut check = |line: &str, expected: Vec<u8>| {
+        assert_eq!(client.number(line), expected.len() as i64, "{line}");
+        expect_value(client, &[b"GET", b"result"], &expected);
+    };
+    let all = || 0..sparse.len();
+    check("BITOP AND result long sparse", all().map(|at| byte(&long, at) & sparse[at]).collect());
+    check("BITOP AND result none sparse", vec![0; sparse.len()]);
+    check("BITOP OR result short none sparse", all().map(|at| byte(&short, at) | sparse[at]).collect());
+    check("BITOP XOR result result long", all().map(|at| byte(&short, at) ^ sparse[at] ^ byte(&long, at)).collect());
+    check("BITOP NOT result long", long.iter().map(|byte| !byte).collect());
+    client.check(&[
+        ("BITOP OR result sparse", ":1024000\r\n"),
+        ("SETBIT result 2000000 1", ":0\r\n"),
+        ("RPUSH list a", ":1\r\n"),
+        ("BITOP OR result long list", "-WRONGTYPE Operation against a key holding the wrong kind of value\r\n"),
+        ("BITCOUNT result", ":3\r\n"),
+    ]);
+}
+
+#[test]
+fn bitop_combines_long_strings() {
+    check_long_operations(&mut Server::with(SMALL_PAIRS).connect());
+    let nodes = start_cluster_of(5, SMALL_PAIRS);
+    wait_until("the cluster's start", || all_are_connected(&nodes));
+    for node in &nodes {
+        wait_until("level 3", || node.connect().line("SETRANGE {a} 2000000 x").starts_with(':'));
+    }
+    nodes.iter().for_each(|node| check_long_operations(&mut node.connect()));
 }

@@ -318,7 +318,7 @@ fn reply_above_64_mb_shows_one_version() {
     nodes[0].connect().check(&[
         ("MULTI", "+OK\r\n"),
         ("HVALS huge", "+QUEUED\r\n"),
-        ("EXEC", "*1\r\n-ERR the command needs more than 64 MB of a collection; request fewer elements at a time\r\n"),
+        ("EXEC", "*1\r\n-ERR the command needs more than 64 MB of a collection or string; request less at a time\r\n"),
         ("FLUSHALL", "+OK\r\n"),
     ]);
     reader.read(70, &mut words);

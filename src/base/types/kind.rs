@@ -32,6 +32,13 @@ impl ValueKind {
         ValueKind::ALL.get(usize::from(number)).copied()
     }
 
+    /// Like [`ValueKind::of`], including the kind that occurs only in records.
+    #[inline]
+    #[must_use]
+    pub fn of_record(number: u8) -> Option<ValueKind> {
+        if number == ValueKind::ChunkedString as u8 { Some(ValueKind::ChunkedString) } else { ValueKind::of(number) }
+    }
+
     /// Returns the kind that commands see.
     #[inline]
     #[must_use]

@@ -9,7 +9,7 @@ use annulus_storage as storage;
 use crate::ledger;
 use crate::wire::{ErrorClass, ErrorKind, ErrorReply};
 
-const READ_TOO_LARGE: &str = "the command needs more than 64 MB of a collection; request fewer elements at a time";
+const READ_TOO_LARGE: &str = "the command needs more than 64 MB of a collection or string; request less at a time";
 
 /// Why an operation has to run again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,7 +81,7 @@ pub enum Failure {
     /// The caller has to run the operation again. If it gives up, the client sees the text of [`Failure::ReadTooLarge`].
     #[error("{READ_TOO_LARGE}")]
     Retry(Retry),
-    /// The operation has to read more of a collection than one command may.
+    /// The operation has to read more of a collection or string than one command may.
     #[error("{READ_TOO_LARGE}")]
     ReadTooLarge,
     /// The record has changed since it was watched.

@@ -288,9 +288,7 @@ pub(super) fn read_version<'a>(
 /// Splits a payload into its kind and the remaining bytes.
 pub(super) fn read_kind(payload: &[u8]) -> Result<(ValueKind, &[u8]), FormatError> {
     let (number, payload) = payload.split_first().ok_or(FormatError::Kind { number: u8::MAX })?;
-    let kind =
-        if *number == ValueKind::ChunkedString as u8 { Some(ValueKind::ChunkedString) } else { ValueKind::of(*number) };
-    kind.map(|kind| (kind, payload)).ok_or(FormatError::Kind { number: *number })
+    ValueKind::of_record(*number).map(|kind| (kind, payload)).ok_or(FormatError::Kind { number: *number })
 }
 
 /// Returns the encoded size of one version of a record that is not SINGLE. `entry` is its actor's context entry, at

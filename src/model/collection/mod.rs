@@ -14,6 +14,7 @@
 //!
 //! These are pure values: the module has no keys, versions, locks or replies.
 
+mod bits;
 pub mod chunks;
 mod digest;
 pub mod edits;
@@ -32,6 +33,7 @@ pub mod sorted;
 pub mod stream;
 pub mod string;
 
+pub use bits::BitOperator;
 pub use digest::ElementDigest;
 pub use element_set::ElementSet;
 pub use external::{EXTERNAL_CHUNK_BYTES, ExternalValue};

@@ -284,8 +284,7 @@ impl Coordinator {
                 self.pace_page(&chunks).await;
             }
             StagePart::End { kind, header, chunks } => {
-                let mut kinds = ValueKind::ALL.into_iter().chain([ValueKind::ChunkedString]);
-                let kind = kinds.find(|known| *known as u8 == kind).ok_or(Failure::Changed)?;
+                let kind = ValueKind::of_record(kind).ok_or(Failure::Changed)?;
                 self.replica.complete_staged(&id, (kind, StagedEnd { header: header.0.to_vec(), chunks }), own)?;
                 self.store_locks(id.log, message).await?;
                 drop(applied);

@@ -12,6 +12,8 @@ use crate::wire::RespVersion;
 
 /// Unlike that of GET, its reply is streamed only if the string is too long for this path anyway.
 const GETRANGE: &[u8] = b"GETRANGE";
+const TOO_LONG: &str =
+    "a string above 32 MB cannot be read together with other keys at this consistency level; use GET";
 
 impl SegmentRun<'_> {
     /// Whether the operation needs a chunked string of `record` that only other nodes can read.
@@ -36,7 +38,7 @@ impl SegmentRun<'_> {
             return Err(Failure::NotFirst);
         }
         if len > MAX_SPLIT_BYTES {
-            return Err(Failure::ReadTooLarge);
+            return Err(Failure::Refused(TOO_LONG.into()));
         }
         let (mut words, key) = (Vec::new(), self.batch.operand(operation.key, self.input));
         let spans = [GETRANGE, key, b"0", b"-1"].map(|word| {

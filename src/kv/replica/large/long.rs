@@ -155,7 +155,7 @@ impl LargeStore {
         };
         match action {
             Action::Versions => usize::MAX,
-            Action::ReadAny if self.needs_build(*kind, value) => 0,
+            Action::Read | Action::ReadAny if self.needs_build(*kind, value) => 0,
             Action::Read if self.max_string_bytes().is_some() => Threshold::ShortReadBytes.get(),
             _ if *kind == ValueKind::ChunkedString && large_count(*kind, value) <= Some(MAX_SPLIT_BYTES) => usize::MAX,
             _ => Threshold::ShortReadBytes.get(),

@@ -86,10 +86,11 @@ impl LargeStore {
     #[inline]
     #[must_use]
     pub fn is_upload(&self, value: &[u8]) -> bool {
-        self.uploads.parse(value).is_some()
+        self.upload_len(value).is_some()
     }
 
     /// The length of the upload, if `value` is a handle.
+    #[inline]
     #[must_use]
     pub fn upload_len(&self, value: &[u8]) -> Option<usize> {
         self.uploads.parse(value).map(|id| id.bytes)

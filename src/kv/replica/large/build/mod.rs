@@ -5,6 +5,7 @@
 //!
 //! Invariant: a build changes no key, so it can fail or be abandoned at any point. Compaction then drops its chunks.
 
+mod bits;
 mod members;
 mod range_delete;
 mod sort;
@@ -23,12 +24,15 @@ use annulus_base::codec::Items;
 use annulus_base::types::{Database, Lsn, Span, ValueKind};
 use annulus_model::collection::chunks::MissingChunk;
 use annulus_model::collection::sorted::{Aggregate, Combination, LargeSortedSet, SortedSet, encode};
-use annulus_model::collection::{Unreadable, chunk_set_id, element_bytes, has_chunks, large_count, set_chunk_set_id};
+use annulus_model::collection::{
+    BitOperator, Unreadable, chunk_set_id, element_bytes, has_chunks, large_count, set_chunk_set_id,
+};
 use annulus_storage::ExclusiveLock;
 
 use crate::replica::apply::{Applied, Workspace, detached_operand, operand_bytes};
 use crate::replica::cell_op::view;
 use crate::replica::gc::chunks::SparedSet;
+use crate::replica::large::build::bits::combine_bits;
 use crate::replica::large::build::members::{Members, Selection};
 use crate::replica::large::build::source::SourceReads;
 use crate::replica::large::chunk_store::ChunkStore;
@@ -55,6 +59,8 @@ pub enum Recipe {
     Copy,
     /// The members of a sorted set that [`Reach::Range`] selects. The first item is the range.
     Range,
+    /// A string from the bits of those of the keys.
+    Bits(BitOperator),
     /// A set, or sorted set, from those of the keys. The first item has their weights, of 8 bytes in little endian.
     Combine {
         /// The type of the result. A sorted set may also be made of sets.
@@ -116,6 +122,10 @@ impl Input {
         let absent = || (ValueKind::Set, EMPTY_VALUE.to_vec(), None);
         let (kind, value, expiry) = current.map_or_else(absent, |it| (it.kind, it.value, it.expiry));
         Input { cell, kind, value, expiry, chunks: None }
+    }
+
+    fn is_absent(&self) -> bool {
+        self.kind == ValueKind::Set && self.value == EMPTY_VALUE
     }
 
     fn chunk_set(&self) -> Option<u64> {
@@ -215,10 +225,9 @@ impl Replica {
         mut inputs: Vec<Input>,
     ) -> Result<Option<OwnedValue>, LargeError> {
         let total_bytes = inputs.iter().map(|input| input.size().1).sum();
-        let is_large = |first: &&Input| {
-            total_bytes > Threshold::ShortValueBytes.get() || self.large_store.needs_build(first.kind, &first.value)
-        };
-        let Some(first) = inputs.first().filter(is_large).filter(|_| scope.allows_builds()) else { return Ok(None) };
+        let needs_build = inputs.iter().any(|input| self.large_store.needs_build(input.kind, &input.value));
+        let is_large = needs_build || total_bytes > Threshold::ShortValueBytes.get();
+        let Some(first) = inputs.first().filter(|_| is_large && scope.allows_builds()) else { return Ok(None) };
         let (mut kind, mut expiry) = (first.kind, None);
         let value = match recipe {
             Recipe::Copy => {
@@ -227,6 +236,16 @@ impl Replica {
             }
             Recipe::Range if kind == ValueKind::SortedSet => self.build_range(scope, key, query, &mut inputs)?,
             Recipe::Range => None,
+            Recipe::Bits(operator) => {
+                let are_strings = inputs.iter().all(|it| it.is_absent() || it.kind.visible() == ValueKind::String);
+                if !needs_build || !are_strings {
+                    return Ok(None);
+                }
+                kind = ValueKind::ChunkedString;
+                self.build(scope, key, &mut inputs, |inputs, writer| {
+                    combine_bits(&self.engine, operator, inputs, writer).map(Some)
+                })?
+            }
             Recipe::Combine { kind: wanted, combination, aggregate } => {
                 let needed = match combination {
                     Combination::Union => (0, total_bytes),
