@@ -78,10 +78,10 @@ pub(crate) trait Admin: Send + Sync {
 /// Settings that are read while commands run. Only `CONFIG SET` changes the mutable ones.
 #[derive(Debug)]
 pub(crate) struct Tunables {
-    /// `cluster-mode`: whether the node presents itself to clients as a Redis Cluster. Never changes.
-    pub shows_cluster: bool,
-    /// Whether `cluster-mode` is `sharded`. Never changes.
-    pub is_sharded: bool,
+    /// `cluster-mode`: whether the node presents itself to clients as a Redis Cluster.
+    pub shows_cluster: AtomicBool,
+    /// Whether `cluster-mode` is `sharded`. It may change between a command's plan and its finish.
+    pub is_sharded: AtomicBool,
     /// `sentinel-port`. Never changes.
     pub sentinel_port: Option<u16>,
     /// `slowlog-log-slower-than`: microseconds; 0 logs every command, a negative number none.
@@ -116,6 +116,16 @@ pub(crate) struct Tunables {
 }
 
 impl Tunables {
+    /// Whether the node presents itself to clients as a Redis Cluster.
+    pub(crate) fn shows_cluster(&self) -> bool {
+        self.shows_cluster.load(Ordering::Relaxed)
+    }
+
+    /// Whether the node answers for its shard only.
+    pub(crate) fn is_sharded(&self) -> bool {
+        self.is_sharded.load(Ordering::Relaxed)
+    }
+
     /// Returns the keyspace events that are enabled.
     pub(crate) fn event_classes(&self) -> EventClasses {
         EventClasses(self.event_classes.load(Ordering::Relaxed) as u32)

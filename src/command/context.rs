@@ -107,7 +107,7 @@ impl Services {
             channels: &self.channels,
             tracking: self.tracking.stats(),
             keyspace_events: self.feeds.published(),
-            shows_cluster: self.admin.tunables().shows_cluster,
+            shows_cluster: self.admin.tunables().shows_cluster(),
             shows_sentinel: false,
             now_ms,
         }

@@ -321,7 +321,8 @@ pub static SPECS: &[Spec] = &[
          for clients that would otherwise disable databases or multi-key commands. With sharded, SCAN, KEYS, \
          DBSIZE, PUBSUB and keyspace events cover only its own share, for clients that ask every master. Every node \
          serves every key in all modes.",
-    ),
+    )
+    .live(),
     Spec::new(
         "shared-client-names",
         Kind::Text,

@@ -294,8 +294,13 @@ impl NodeAdmin {
             (&self.tunables.tracking_max_keys, new.tracking_max_keys),
         ];
         pairs.into_iter().for_each(|(old, new)| old.store(new.into_inner(), Ordering::Relaxed));
-        self.tunables.orders_by_slot.store(new.orders_by_slot.into_inner(), Ordering::Relaxed);
-        self.tunables.exactly_once_updates.store(new.exactly_once_updates.into_inner(), Ordering::Relaxed);
+        let switches = [
+            (&self.tunables.shows_cluster, new.shows_cluster),
+            (&self.tunables.is_sharded, new.is_sharded),
+            (&self.tunables.orders_by_slot, new.orders_by_slot),
+            (&self.tunables.exactly_once_updates, new.exactly_once_updates),
+        ];
+        switches.into_iter().for_each(|(old, new)| old.store(new.into_inner(), Ordering::Relaxed));
         self.replica.changes().enable_events(settings.event_classes().is_enabled());
         self.tunables.reply_limit.replace(new.reply_limit);
         self.tunables.message_limit.replace(new.message_limit);
@@ -446,8 +451,8 @@ fn tunables(settings: &Settings) -> Tunables {
     let configured = settings.kept().iter().filter_map(|(name, value)| EncodingLimits::parse(name, value)?.ok());
     configured.for_each(|limit| encoding_limits.set(limit));
     Tunables {
-        shows_cluster: settings.text("cluster-mode") != "no",
-        is_sharded: settings.text("cluster-mode") == "sharded",
+        shows_cluster: (settings.text("cluster-mode") != "no").into(),
+        is_sharded: (settings.text("cluster-mode") == "sharded").into(),
         sentinel_port: settings.sentinel_port(),
         slowlog_slower_than_us: settings.number("slowlog-log-slower-than").into(),
         slowlog_max_len: settings.count("slowlog-max-len").into(),

@@ -71,11 +71,12 @@ impl Node {
         let env = &resources.env;
         let dir = PathBuf::from(settings.text("data"));
         data_dir::check(&*env.disk, &dir, StartMode::from_settings(settings))?;
-        let users = users::open(env, settings, &dir)?;
+        let known = last_known_topology(env, &dir);
+        let users = users::open(env, settings, known.as_ref())?;
         let ports = Ports::bind(env, settings).await?;
         let addresses = ports.addresses();
         let progress = Lifecycle::new();
-        let mode = if settings.text("cluster-mode") == "no" { "standalone" } else { "cluster" };
+        let mode = loading_mode(settings, known.as_ref());
         let startup = StartupListeners {
             http: HttpServer::serve(ports.http, Arc::clone(&progress)),
             loading: LoadingServer::serve(ports.clients, &progress, &users, mode, settings.sentinel_port()),
@@ -160,6 +161,18 @@ impl Node {
         let (housekeeping, drain_timeout) = (tokio::spawn(task), settings.duration("drain-timeout"));
         Ok(Node { admin, services, server, http, progress, drain_timeout, stopping, housekeeping })
     }
+}
+
+/// A new node has no ledger yet, and a damaged one is reported when it is opened.
+fn last_known_topology(env: &Env, dir: &Path) -> Option<Topology> {
+    let stored = Ledger::peek(&*env.disk, dir).ok()?.topology?;
+    Topology::decode(&stored.bytes).ok()
+}
+
+/// Returns the `redis_mode` of a starting node. Clients may keep it, so the cluster-wide value applies already.
+fn loading_mode(settings: &Settings, known: Option<&Topology>) -> &'static str {
+    let stored = known.and_then(|topology| ClusterSettings::stored_value(topology.metadata(), "cluster-mode"));
+    if stored.as_deref().unwrap_or(settings.text("cluster-mode")) == "no" { "standalone" } else { "cluster" }
 }
 
 /// Resolves `announce-host`, if it is set. Retries, because a new machine's name may take a while to appear in DNS.

@@ -1,11 +1,10 @@
 //! Connects the users to a node: their settings, the stored metadata, and the first import of the ACL file.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_env::Env;
-use annulus_kv::ledger::Ledger;
 use annulus_model::ring::Topology;
 use tokio::time::sleep;
 
@@ -27,16 +26,14 @@ pub(super) fn user_settings(settings: &Settings) -> UserSettings {
     }
 }
 
-/// Returns the users as this node last knew them, so that they apply from the first connection on.
-pub(super) fn open(env: &Env, settings: &Settings, dir: &Path) -> Result<Arc<Users>, Error> {
+/// Returns the users of the topology that this node last knew, so that they apply from the first connection on.
+pub(super) fn open(env: &Env, settings: &Settings, known: Option<&Topology>) -> Result<Arc<Users>, Error> {
     let users = Users::new(user_settings(settings), Arc::clone(&env.disk), Arc::clone(&env.random));
     let users = users.map_err(|error| match error {
         AclFileError::Io { path, source } => config::Error::File { path, source },
         AclFileError::Line { path, line, what } => config::Error::Syntax { place: Origin::File { path, line }, what },
     })?;
-    // A new node has no ledger yet, and a damaged one is reported when it is opened.
-    let stored = Ledger::peek(&*env.disk, dir).ok().and_then(|facts| facts.topology);
-    if let Some(topology) = stored.and_then(|value| Topology::decode(&value.bytes).ok()) {
+    if let Some(topology) = known {
         users.adopt(topology.metadata());
     }
     if settings.is_on("acl-recovery") {

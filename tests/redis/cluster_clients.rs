@@ -1,4 +1,4 @@
-//! Tests of the answers that clients combine from several nodes: `cluster-mode sharded` and CLIENT LIST.
+//! Tests of `cluster-mode` in a cluster, and of the answers that clients combine from several nodes.
 
 use rustix::process::Signal;
 
@@ -81,6 +81,36 @@ fn check_shards(size: usize) {
     nodes[2].wait_until_it_ends();
     drop(nodes.remove(2));
     assert_each_key_once(&nodes, &keys);
+}
+
+#[test]
+fn cluster_mode_changes_on_all_nodes_and_outlasts_a_restart() {
+    const OK: &str = "+OK\r\n";
+    let is_standalone = |node: &Server| node.connect().line("INFO server").contains("\r\nredis_mode:standalone\r\n");
+    let mut nodes = start_cluster(&[]);
+    wait_until_all_are_linked(&nodes);
+    let mut client = nodes[0].connect();
+    let keys: Vec<String> = (10..30).map(|index| format!("key{index}")).collect();
+    keys.iter().for_each(|key| assert_eq!(client.line(&format!("SET {key} v")), OK));
+
+    client.check(&[("RING CONFIG SET cluster-mode sharded", OK), ("CONFIG SET cluster-enabled yes", OK)]);
+    assert_each_key_once(&nodes, &keys);
+    let refused = client.line("CONFIG SET cluster-enabled no");
+    assert!(refused.contains("immutable config; use RING CONFIG SET cluster-mode"), "{refused}");
+
+    client.check(&[
+        ("RING CONFIG SET cluster-mode no", OK),
+        ("CLUSTER INFO", "-ERR This instance has cluster support disabled\r\n"),
+    ]);
+    wait_until("that all nodes follow", || nodes.iter().all(is_standalone));
+    nodes.iter().for_each(|node| assert_eq!(scan(node, "COUNT 3"), keys));
+
+    nodes[1].signal(Signal::KILL);
+    nodes[1].wait_until_it_ends();
+    nodes[1].start_again(&["--cluster-mode", "yes"]);
+    assert!(is_standalone(&nodes[1]));
+    client.check(&[("RING CONFIG RESET cluster-mode", OK)]);
+    wait_until("that all nodes return to their own mode", || !nodes.iter().any(is_standalone));
 }
 
 #[test]

@@ -95,7 +95,7 @@ const fn sub(usage: &'static str, arity: i16, finish: crate::command::FinishFn, 
 
 /// Plans no operation, but fails if `cluster-mode` is off.
 fn plan_cluster(planning: &mut PlanContext<'_>, _: Args<'_>) -> Result<()> {
-    let is_shown = planning.services.admin.tunables().shows_cluster;
+    let is_shown = planning.services.admin.tunables().shows_cluster();
     if is_shown { Ok(()) } else { Err(CommandError::text("ERR This instance has cluster support disabled")) }
 }
 

@@ -24,7 +24,7 @@ impl<'a> Shard<'a> {
     /// Returns `None` if the node answers for all of `database`. Cluster clients use only database 0.
     pub(in crate::command) fn of(services: &'a Services, database: Database) -> Option<Self> {
         let admin = &*services.admin;
-        let is_sharded = admin.tunables().is_sharded && database.0 == 0 && !services.coordinator.is_standalone();
+        let is_sharded = admin.tunables().is_sharded() && database.0 == 0 && !services.coordinator.is_standalone();
         is_sharded.then(|| Shard {
             identity: admin.identity(),
             topology: services.topology.topology(),

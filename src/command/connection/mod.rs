@@ -235,7 +235,7 @@ fn reply_hello(finishing: &mut FinishContext<'_>, protocol: Option<u8>) -> Resul
         finishing.session.set_protocol(version);
         finishing.reply.set_protocol(if version == 3 { Protocol::Resp3 } else { Protocol::Resp2 });
     }
-    let mode = if finishing.services.admin.tunables().shows_cluster { "cluster" } else { "standalone" };
+    let mode = if finishing.services.admin.tunables().shows_cluster() { "cluster" } else { "standalone" };
     let mode = if finishing.session.client.is_on_sentinel_port() { "sentinel" } else { mode };
     let reply = &mut finishing.reply;
     reply.map(7);

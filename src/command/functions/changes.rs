@@ -174,7 +174,7 @@ impl Editor {
     }
 
     fn may_repeat(&self, name: &[u8]) -> bool {
-        self.admin.tunables().shows_cluster && self.libraries.was_changed_elsewhere(name)
+        self.admin.tunables().shows_cluster() && self.libraries.was_changed_elsewhere(name)
     }
 
     /// Runs and compresses the libraries that `sources` returns, on a thread of their own.

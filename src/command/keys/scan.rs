@@ -154,10 +154,9 @@ fn plan_scan(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     let ScanArguments { cursor, count, pattern, is_cluster_wide, .. } = ScanArguments::parse(args)?;
     let pattern = pattern.map(|index| Operand::Input(args.span(index)));
     let mut request = PageRequest { cursor, end_slot: SLOTS, limit: PageLimit::Examine(count), pattern };
-    if let Some(shard) = Shard::of_command(planning.services, planning.session, planning.is_isolated) {
-        let next_slot = if is_cluster_wide { 0 } else { limit_to_shard(&mut request, &shard) };
-        planning.batch.phase_state().number = usize::from(next_slot);
-    }
+    let shard = Shard::of_command(planning.services, planning.session, planning.is_isolated);
+    let next_slot = shard.filter(|_| !is_cluster_wide).map_or(0, |shard| limit_to_shard(&mut request, &shard));
+    planning.batch.phase_state().number = usize::from(next_slot);
     planning.batch.push_global(planning.session.database, GlobalRequest::Page(request));
     Ok(())
 }
@@ -185,7 +184,7 @@ fn finish_scan(finishing: &mut FinishContext<'_>) -> FinishResult {
         }
         return FinishResult::More;
     }
-    if cursor == 0 && Shard::of_command(finishing.services, finishing.session, finishing.is_isolated).is_some() {
+    if cursor == 0 {
         cursor = (finishing.batch.phase_state().number as u64) << 32;
     }
     finishing.reply.array(2);

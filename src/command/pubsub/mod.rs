@@ -187,7 +187,7 @@ fn query_all_nodes<'a>(finishing: &mut FinishContext<'_>, query: impl Iterator<I
         let query = pack_items(query);
         let own = answer_pubsub_query(services, &query, finishing.batch.now_ms()).unwrap_or_default();
         let own = pack_items([own.as_slice()].into_iter());
-        let is_local = services.admin.tunables().is_sharded && finishing.args.get(0).eq_ignore_ascii_case(b"PUBSUB");
+        let is_local = services.admin.tunables().is_sharded() && finishing.args.get(0).eq_ignore_ascii_case(b"PUBSUB");
         // Other nodes cannot be awaited while locks are held.
         if is_local || finishing.is_isolated || services.coordinator.is_standalone() {
             return Some(own);

@@ -127,7 +127,7 @@ fn parameters() -> impl Iterator<Item = (&'static str, ParameterSource)> {
 }
 
 fn cluster_enabled(admin: &dyn Admin, _: &Settings) -> String {
-    String::from(if admin.tunables().shows_cluster { "yes" } else { "no" })
+    String::from(if admin.tunables().shows_cluster() { "yes" } else { "no" })
 }
 
 fn parameter(name: &str) -> Option<ParameterSource> {
@@ -254,6 +254,12 @@ fn parse_change<'a>(
     let is_unchanged = parameter(&lower).is_some_and(|source| source.show(admin, settings) == value);
     let (setting, value) = match (RedisSetting::parse(&lower, &value), settings.get(lower.as_str())) {
         (None, Some(setting)) if setting.is_mutable => (Some(setting.name), value),
+        // `cluster-enabled` is immutable in Redis, and setting it to `yes` as a precaution must not end `sharded`.
+        (Some(RedisSetting::Alias("cluster-mode", _)), _) if is_unchanged => (None, value),
+        (Some(RedisSetting::Alias("cluster-mode", _)), _) => {
+            let reason = format!("{}; use RING CONFIG SET cluster-mode", RefusedReason::Immutable);
+            return Err(RefusedReason::Failed(reason));
+        }
         (Some(RedisSetting::Alias(name, value) | RedisSetting::Kept(name, value)), _) if settings[name].is_mutable => {
             (Some(name), Cow::Owned(value))
         }

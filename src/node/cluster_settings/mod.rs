@@ -54,6 +54,11 @@ impl ClusterSettings {
         ClusterSettings { configured: Arc::new(configured.clone()), state: Mutex::default() }
     }
 
+    /// Returns the cluster-wide value of the setting `name` in `metadata`.
+    pub(super) fn stored_value(metadata: &Metadata, name: &str) -> Option<String> {
+        store::read(metadata).remove(name).map(|value| value.text)
+    }
+
     /// Applies the stored settings now, and whenever they change.
     pub(super) fn follow(admin: &Arc<NodeAdmin>) {
         let node = Arc::downgrade(admin);
