@@ -82,4 +82,4 @@ pub(crate) use streamed::remote::FIRST_PAGE_TIMEOUT;
 pub(crate) use streams::probe::{GROUP_PROBE, resolve_internal};
 pub(crate) use table::{Command, CommandFlags, FinishFn, KeyRange, PlanFn};
 pub(crate) use token::TokenSigner;
-pub(crate) use uploads::may_upload_next;
+pub(crate) use uploads::{is_string_next, may_upload_next};

@@ -6,13 +6,22 @@ use crate::command::arguments::is_word;
 
 /// Whether the argument after `begun`, the first ones of a request, may be an upload.
 pub(crate) fn may_upload_next(begun: Args<'_>) -> bool {
-    let (is_any, index) = (|names: &[&str]| names.iter().any(|name| is_word(begun.get(0), name)), begun.count());
+    let index = begun.count();
     let is_value_of_pairs = |first: usize| index > first && (index - first) % 2 == 1;
     let first_field = || (2..index).find(|at| is_word(begun.get(*at), "FIELDS")).map(|at| at + 2);
-    is_any(&["SET", "SETNX", "GETSET"]) && index == 2
-        || is_any(&["SETEX", "PSETEX"]) && index == 3
-        || is_any(&["HSET", "HMSET", "HSETNX"]) && is_value_of_pairs(2)
-        || is_any(&["HSETEX"]) && first_field().is_some_and(is_value_of_pairs)
+    is_string_next(begun)
+        || is_any(begun, &["HSET", "HMSET", "HSETNX"]) && is_value_of_pairs(2)
+        || is_any(begun, &["HSETEX"]) && first_field().is_some_and(is_value_of_pairs)
+}
+
+/// Whether that argument is a string that may be an upload.
+pub(crate) fn is_string_next(begun: Args<'_>) -> bool {
+    is_any(begun, &["SET", "SETNX", "GETSET"]) && begun.count() == 2
+        || is_any(begun, &["SETEX", "PSETEX"]) && begun.count() == 3
+}
+
+fn is_any(begun: Args<'_>, names: &[&str]) -> bool {
+    names.iter().any(|name| is_word(begun.get(0), name))
 }
 
 #[cfg(test)]

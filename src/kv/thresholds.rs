@@ -201,6 +201,10 @@ thresholds! {
     IngestedResponseBytes: 16, 64 << 10;
     /// Fewer buffered bytes than this go through the WAL after all.
     MinIngestBytes: 16, 4 << 20;
+
+    // Uploads.
+    /// A longer string is an upload even if it fits the limit for pairs, because copying it whole would delay other clients.
+    UploadedStringBytes: 1 << 20, 4 << 20;
 }
 
 impl Threshold {

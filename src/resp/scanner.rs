@@ -70,13 +70,15 @@ pub enum Scanned {
     Incomplete,
 }
 
-/// An argument that would take its request beyond [`RequestLimits::argument_bytes`], and at which the scanner has stopped.
+/// An argument at which the scanner has [stopped](Scanner::stop_at_long_arguments).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LongArgument {
     /// The line with its length, in the buffer. Its bytes follow.
     pub line: Range<usize>,
     /// Its length.
     pub bytes: usize,
+    /// Whether it takes its request beyond [`RequestLimits::argument_bytes`].
+    pub exceeds_limit: bool,
     /// The spans of the arguments before it.
     pub earlier: Range<usize>,
 }
@@ -116,7 +118,8 @@ pub struct Scanner {
     first_span: usize,
     /// Why the current request is being skipped.
     refused: Option<TooLarge>,
-    stops_at_long_arguments: bool,
+    /// The scanner stops at longer arguments.
+    stops_above: Option<u32>,
     /// Whether the caller has replaced an argument of the current request.
     has_replaced: bool,
 }
@@ -135,7 +138,7 @@ impl Scanner {
             arguments_left: 0,
             first_span: 0,
             refused: None,
-            stops_at_long_arguments: false,
+            stops_above: None,
             has_replaced: false,
         }
     }
@@ -145,9 +148,10 @@ impl Scanner {
         self.limits = limits;
     }
 
-    /// Makes an authenticated scanner stop at each [`LongArgument`], until one of the methods below is called.
-    pub fn stop_at_long_arguments(&mut self) {
-        self.stops_at_long_arguments = true;
+    /// Makes an authenticated scanner stop at each argument that has more than `bytes` or exceeds the limit, until one of the
+    /// methods below is called.
+    pub fn stop_at_long_arguments(&mut self, bytes: u32) {
+        self.stops_above = Some(bytes);
     }
 
     /// The argument at which the scanner has stopped. `spans` are those of [`Scanner::next`].
@@ -158,6 +162,7 @@ impl Scanner {
         Some(LongArgument {
             line: self.position..self.position + line_bytes,
             bytes,
+            exceeds_limit: self.exceeds_limit(self.position + line_bytes, bytes),
             earlier: self.first_span..spans.len(),
         })
     }
@@ -373,11 +378,14 @@ impl Scanner {
 
     #[inline]
     fn is_long(&self, bytes: usize) -> bool {
-        bytes > self.limits.argument_bytes / 2
-            && self.position - self.start + bytes > self.limits.argument_bytes
-            && self.stops_at_long_arguments
+        self.stops_above.is_some_and(|above| bytes > above as usize || self.exceeds_limit(self.position, bytes))
             && self.auth == AuthState::Authenticated
             && self.refused.is_none()
+    }
+
+    #[inline]
+    fn exceeds_limit(&self, position: usize, bytes: usize) -> bool {
+        bytes > self.limits.argument_bytes / 2 && position - self.start + bytes > self.limits.argument_bytes
     }
 
     /// Starts skipping the request if an argument of `bytes` bytes at `position` exceeds a limit.

@@ -22,6 +22,7 @@ use std::time::Duration;
 use annulus_base::types::ScriptKind;
 use annulus_env::{Clock, Stream, yield_to_ready};
 use annulus_kv::coordinator::{CommitQueue, FREE_BYTES};
+use annulus_kv::thresholds::Threshold;
 use annulus_resp::{RequestLimits, Scanner};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -78,7 +79,7 @@ impl ConnectionLimits {
     fn scanner(self, session: &Session) -> Scanner {
         let mut scanner = Scanner::new(self.request_limits());
         scanner.set_auth(session.trust);
-        scanner.stop_at_long_arguments();
+        scanner.stop_at_long_arguments(Threshold::UploadedStringBytes.get() as u32);
         scanner
     }
 }

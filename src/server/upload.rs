@@ -1,4 +1,4 @@
-//! Receives a value that exceeds `max-pair-bytes` as an [upload](Upload), and puts its handle into the request.
+//! Receives a long value as an [upload](Upload), and puts its handle into the request.
 //!
 //! Invariant: all earlier requests have been executed or queued, so the connection has the database and user of this one.
 //! Invariant: an upload is kept until its command has been answered.
@@ -9,10 +9,11 @@ use std::sync::atomic::Ordering;
 
 use annulus_base::types::Args;
 use annulus_kv::replica::{Failure, UPLOAD_PAGE_BYTES, Upload};
+use annulus_model::quorum::ConsistencyLevel;
 use annulus_resp::LongArgument;
 use tokio::time::timeout;
 
-use crate::command::{CommandError, OwnedArgs, may_upload_next, resolve};
+use crate::command::{CommandError, OwnedArgs, is_string_next, may_upload_next, resolve};
 use crate::server::buffer_pool::BufferSet;
 use crate::server::connection::{Connection, ConnectionClosed, STALL_CHECK_INTERVAL};
 
@@ -46,7 +47,8 @@ impl Connection {
         let coordinator = Arc::clone(&self.reactor.services.coordinator);
         let (begun, bytes) = (Args::new(&work.input, &work.spans[argument.earlier.clone()]), argument.bytes);
         let limit = || coordinator.replica().large_store().max_string_bytes_for(begun.get(1).len());
-        let Some(limit) = may_upload_next(begun).then(limit).flatten() else {
+        let is_wanted = |limit: &usize| argument.exceeds_limit || bytes <= *limit && self.prefers_upload(begun);
+        let Some(limit) = may_upload_next(begun).then(limit).flatten().filter(is_wanted) else {
             self.scanner.keep_long_argument(&work.input, &mut work.spans);
             return Ok(());
         };
@@ -80,6 +82,13 @@ impl Connection {
         self.uploads.get_or_insert_default().open.push(upload);
         self.time_slice.end();
         Ok(())
+    }
+
+    /// Whether to upload a value that could also be kept in memory. An upload needs a majority, and that of a field copies its hash.
+    fn prefers_upload(&self, begun: Args<'_>) -> bool {
+        use ConsistencyLevel::{All, EachQuorum, Quorum};
+        let needs_majority = matches!(self.session.levels.write().0, Quorum | EachQuorum | All);
+        is_string_next(begun) && (needs_majority || self.reactor.services.coordinator.is_standalone())
     }
 
     /// The error that a request which begins so is certain to get. A client that may not write must not fill the disk.

@@ -124,7 +124,8 @@ fn nodes_with_little_memory_receive_large_values() {
     nodes[2].signal(Signal::KILL);
     nodes[2].wait_until_it_ends();
     let mut client = nodes[0].connect();
-    expect(&mut client, &[b"SET", b"string", &one], OK);
+    // Unlike SET, MSET stores the value whole.
+    expect(&mut client, &[b"MSET", b"string", &one], OK);
     expect(&mut client, &[b"HSET", b"hash", b"field", &two], ":1\r\n");
     expect(&mut client, &[b"RPUSH", b"list", &one[..3 << 20]], ":1\r\n");
     nodes[2].start_again(&small);
@@ -147,6 +148,28 @@ fn nodes_with_little_memory_receive_large_values() {
 }
 
 #[test]
+fn a_string_above_4_mb_is_uploaded_unless_its_level_is_weak() {
+    let (mut nodes, value) = (cluster(&[]), value_of(1, (4 << 20) + 1));
+    let mut client = nodes[0].connect();
+    let has_uploaded = |client: &mut Connection, bytes: usize| {
+        assert!(client.line("INFO everything").contains(&format!("uploaded_bytes:{bytes}\r\n")));
+    };
+    expect(&mut client, &[b"SET", b"a", &value[1..]], OK);
+    expect(&mut client, &[b"HSET", b"b", b"field", &value], ":1\r\n");
+    has_uploaded(&mut client, 0);
+    expect(&mut client, &[b"SET", b"a", &value], OK);
+    has_uploaded(&mut client, value.len());
+    expect_value(&mut nodes[1].connect(), &[b"GET", b"a"], &value);
+    for node in &mut nodes[1..] {
+        node.signal(Signal::KILL);
+        node.wait_until_it_ends();
+    }
+    client.check(&[("CONSISTENCY READ ONE WRITE ONE", OK)]);
+    expect(&mut client, &[b"SET", b"c", &value], OK);
+    expect_value(&mut client, &[b"GET", b"c"], &value);
+}
+
+#[test]
 fn forwarded_script_takes_more_arguments_than_a_multi() {
     let nodes = cluster(&["--query-buffer-max", "64MB", "--connection-buffers-max", "128MB"]);
     let argument = &value(1)[..12 << 20];
@@ -163,7 +186,7 @@ fn only_the_values_that_a_transaction_reads_count_towards_its_limit() {
     let mut client = nodes[0].connect();
     let keys = Vec::from_iter((0..6).map(|key| format!("{{t}}{key}")));
     let large = value(1);
-    keys.iter().for_each(|key| expect(&mut client, &[b"SET", key.as_bytes(), &large], OK));
+    keys.iter().for_each(|key| expect(&mut client, &[b"MSET", key.as_bytes(), &large], OK));
     let refused = "-ERR the keys are too large to process atomically\r\n";
     let read = "for i = 1, 6 do redis.call('getrange', KEYS[i], 0, 0) end return redis.call('incr', 'n')";
     let command =
