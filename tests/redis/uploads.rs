@@ -94,7 +94,7 @@ fn check_tools(source: &Server) {
     for arguments in [
         &["backup", "--at", &source, "--to", &backups][..],
         &["restore", "--from", &backups, "--at", &restored_at],
-        &["export", &dump, "--at", &source, "--field-ttls", "redis"],
+        &["export", &dump, "--at", &source],
         &["import", &dump, "--at", &imported_at],
     ] {
         let (code, text) = annulus(arguments);

@@ -32,6 +32,7 @@ pub(super) struct Exported {
     pub(super) valkey_libraries: Vec<String>,
     pub(super) bytes: u64,
     pub(super) highest_database: u64,
+    /// The hashes whose field TTLs were dropped or rewritten for Valkey.
     pub(super) hashes_with_ttls: u64,
 }
 
@@ -105,6 +106,15 @@ impl RdbWriter {
             Some(converter) => converter.push(bytes, &mut self.file.buffer),
             None => self.file.buffer.extend_from_slice(bytes),
         }
+        if self.field_ttls.is_none() && self.has_converted_ttl() {
+            return Err(BackupError::Refused(format!(
+                "the hash `{}` in database {} has field TTLs, which Redis and Valkey store differently; pass \
+                 --field-ttls redis (7.4 or later), --field-ttls valkey (9 or later), or --field-ttls drop to make \
+                 such fields permanent",
+                display_key(&piece.key),
+                piece.database
+            )));
+        }
         if piece.is_last {
             self.end_key()?;
         }
@@ -112,6 +122,10 @@ impl RdbWriter {
             self.file.flush()?;
         }
         Ok(())
+    }
+
+    fn has_converted_ttl(&self) -> bool {
+        self.converter.as_ref().is_some_and(HashConverter::has_live_ttl)
     }
 
     fn start_key(&mut self, piece: &Piece) -> io::Result<()> {
@@ -131,27 +145,18 @@ impl RdbWriter {
     }
 
     /// Writes the expiry, the type and the key.
-    fn start_value(&mut self, piece: &Piece, value_type: u8, now_ms: u64) -> Result<()> {
+    fn start_value(&mut self, piece: &Piece, value_type: u8, now_ms: u64) -> io::Result<()> {
         self.value_type = Some(value_type);
-        let written_type = match self.field_ttls {
-            _ if value_type != REDIS_HASH => value_type,
-            Some(choice) => {
-                self.converter = HashConverter::new(choice, now_ms);
-                if self.converter.is_some() {
-                    self.key_start = Some(self.file.savepoint()?);
-                }
-                choice.hash_type()
+        let mut written_type = value_type;
+        if value_type == REDIS_HASH {
+            // A chunked hash may keep this type after its last TTL is removed, so only its fields show whether a choice is needed.
+            let choice = self.field_ttls.unwrap_or(FieldTtls::Drop);
+            self.converter = HashConverter::new(choice, now_ms);
+            if self.converter.is_some() {
+                self.key_start = Some(self.file.savepoint()?);
             }
-            None => {
-                return Err(BackupError::Refused(format!(
-                    "the hash `{}` in database {} has field TTLs, which Redis and Valkey store differently; pass \
-                     --field-ttls redis (7.4 or later), --field-ttls valkey (9 or later), or --field-ttls drop to make \
-                     such fields permanent",
-                    display_key(&piece.key),
-                    piece.database
-                )));
-            }
-        };
+            written_type = choice.hash_type();
+        }
         let out = &mut self.file.buffer;
         if piece.expiry > 0 {
             out.push(EXPIRY_MS);
@@ -174,7 +179,7 @@ impl RdbWriter {
             None => {}
         }
         self.summary.keys += 1;
-        self.summary.hashes_with_ttls += u64::from(self.value_type == Some(REDIS_HASH));
+        self.summary.hashes_with_ttls += u64::from(self.has_converted_ttl());
         Ok(())
     }
 

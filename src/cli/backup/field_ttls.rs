@@ -59,6 +59,7 @@ pub(super) struct HashConverter {
     now_ms: u64,
     /// The fields that were written, and those that were left out.
     counts: (u64, u64),
+    has_live_ttl: bool,
     /// The first expiry and the number of fields still to come, once the header has been read.
     state: Option<(u64, u64)>,
     /// An incomplete header or field.
@@ -77,7 +78,7 @@ impl HashConverter {
     }
 
     fn with_output(output: FieldTtls, now_ms: u64) -> HashConverter {
-        HashConverter { output, now_ms, counts: (0, 0), state: None, pending: Vec::new() }
+        HashConverter { output, now_ms, counts: (0, 0), has_live_ttl: false, state: None, pending: Vec::new() }
     }
 
     /// Takes the next bytes after the type, and appends the fields that they complete to `out`.
@@ -98,6 +99,11 @@ impl HashConverter {
 
     pub(super) fn has_live_field(&self) -> bool {
         self.counts.0 > 0
+    }
+
+    /// Returns whether a field that has not expired had a TTL.
+    pub(super) fn has_live_ttl(&self) -> bool {
+        self.has_live_ttl
     }
 
     /// Returns the true number of fields, if it is less than the one that the output starts with.
@@ -129,6 +135,7 @@ impl HashConverter {
             self.counts.1 += 1;
         } else {
             self.counts.0 += 1;
+            self.has_live_ttl |= expiry.is_some();
             if self.output == FieldTtls::Redis {
                 put_length(expiry.map_or(0, |expiry| real_expiry(expiry as i64) as u64), out);
             }

@@ -458,6 +458,24 @@ fn dropping_field_ttls_does_not_revive_expired_fields() {
     assert_export(&path, b"REDIS0010\xfe\0\x04\x01b\x81\0\0\0\0\0\0\0\x01\x01g\x01w\xff");
 }
 
+#[test]
+fn only_a_live_field_ttl_needs_a_choice() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("dump.rdb");
+    // The field `f` expires at 5, and `g` never.
+    let bytes = b"\x18\x01\0\0\0\0\0\0\0\x02\x05\x01f\x01v\0\x01g\x01w".to_vec();
+    let piece =
+        Piece { position: vec![1], database: 0, key: b"h".to_vec(), expiry: 0, offset: 0, is_last: true, bytes };
+    let error = RdbWriter::create(&path, None).unwrap().push(&piece, 4).unwrap_err();
+    assert!(error.to_string().contains("--field-ttls"), "{error}");
+    for choice in [None, Some(FieldTtls::Drop)] {
+        let mut writer = RdbWriter::create(&path, choice).unwrap();
+        writer.push(&piece, 5).unwrap();
+        assert_eq!(writer.finish().unwrap().hashes_with_ttls, 0);
+        assert_export(&path, b"REDIS0010\xfe\0\x04\x01h\x81\0\0\0\0\0\0\0\x01\x01g\x01w\xff");
+    }
+}
+
 /// Checks that a file consists of `body` and its checksum.
 fn assert_export(path: &Path, body: &[u8]) {
     let file = OsDisk.open(path, OpenMode::Read).unwrap();
