@@ -11,6 +11,7 @@
 
 mod batch;
 pub(super) mod checkpoint;
+mod cluster_mode;
 pub(super) mod console;
 mod follower;
 mod link;
@@ -223,6 +224,8 @@ impl Session<'_> {
             None => self.check_empty().await?,
             Some(earlier) => self.check_resumable(earlier, &primaries)?,
         }
+        // This is repeated before the verdict, but by then the clients are waiting.
+        self.compare_cluster_mode(primaries.first().map(|primary| &primary.slots)).await;
         if self.import.scans {
             return Err(match earlier {
                 None => LiveError::NoReplication("--scan is given".to_owned()),
@@ -347,6 +350,7 @@ impl Session<'_> {
     async fn finish(&mut self, checkpoint: Option<&Checkpoint>) -> Result<ExitCode, LiveError> {
         if let Some(checkpoint) = checkpoint {
             list_refusals(checkpoint, &self.console);
+            self.compare_cluster_mode(checkpoint.positions.first().map(|position| &position.slots)).await;
         }
         match checkpoint {
             None => {

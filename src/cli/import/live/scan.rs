@@ -61,6 +61,7 @@ impl Session<'_> {
             }
         }
         self.is_loading = false;
+        self.compare_cluster_mode(primaries.first().map(|primary| &primary.slots)).await;
         self.compare_copy(source, imported.is_whole()).await
     }
 
