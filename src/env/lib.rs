@@ -226,12 +226,37 @@ pub trait Listener: Send + Sync {
     fn accept(&self) -> BoxFuture<'_, io::Result<Box<dyn Unattached>>>;
     /// The address that was bound, with the port that the machine chose if 0 was asked for.
     fn local_address(&self) -> SocketAddr;
+    /// The path of a Unix socket. Its address, and that of its connections, is `0.0.0.0:0`.
+    fn path(&self) -> Option<&Path> {
+        None
+    }
+}
+
+/// A guard that removes the file of a Unix socket when it is dropped, unless another file has taken its place. Drop it
+/// before the listener.
+pub trait SocketFile: Send + Sync {}
+
+/// A listening Unix socket.
+pub struct UnixSocket {
+    /// Its file.
+    pub file: Box<dyn SocketFile>,
+    /// Its listener.
+    pub listener: Box<dyn Listener>,
 }
 
 /// Sockets.
 pub trait Net: Send + Sync {
     /// Binds `address` (port 0 for any free port) and listens. Must be called on the runtime that will accept.
     fn listen(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>>;
+    /// Listens on a new Unix socket at `path`, in place of one that nobody listens on. No client can connect before the
+    /// file has the permissions `mode`; with `None`, the umask decides. Must be called on the runtime that will accept.
+    ///
+    /// # Errors
+    /// `AddrInUse` if a server listens there, `AlreadyExists` for another kind of file, `InvalidInput` if the path is too
+    /// long, and `Unsupported` if the network has no Unix sockets.
+    fn listen_unix(&self, _path: &Path, _mode: Option<u16>) -> io::Result<UnixSocket> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
     /// Connects to `address`.
     fn connect(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Stream>>>;
     /// Resolves `HOST:PORT` to at least one address. A network without name resolution accepts only literal addresses.

@@ -14,6 +14,7 @@ mod pool;
 mod process;
 mod random;
 mod reactors;
+mod unix_socket;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The real network: TCP sockets.
+//! The real network: TCP sockets, and what Unix sockets share with them.
 //!
 //! Invariant: an accepted connection is not registered with any reactor before `attach`. Accepting waits on the
 //! listener through `AsyncFd`, because tokio's own `accept` would register each connection with the accepting reactor.
@@ -7,7 +7,8 @@
 
 use std::io::{self, ErrorKind};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::os::fd::AsRawFd as _;
+use std::os::fd::AsRawFd;
+use std::path::Path;
 use std::time::Duration;
 
 use rustix::io::Errno;
@@ -15,10 +16,11 @@ use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 use tokio::io::unix::AsyncFd;
 
 use crate::os::platform::native;
-use crate::{BoxFuture, Listener, Net, Stream, Unattached};
+use crate::os::unix_socket;
+use crate::{BoxFuture, Listener, Net, Stream, Unattached, UnixSocket};
 
 /// The listen backlog.
-const BACKLOG: i32 = 1024;
+pub(super) const BACKLOG: i32 = 1024;
 /// Idle time before TCP keepalive probes start, like Redis's `tcp-keepalive`.
 const KEEPALIVE: Duration = Duration::from_secs(300);
 /// What waits in a socket cannot be overtaken. On a slow link, a whole buffer of a large request would delay the small ones.
@@ -34,6 +36,10 @@ impl Net for OsNet {
             let listener = listen(address).map_err(|error| net_error("listen on", address, &error))?;
             Ok(Box::new(listener) as Box<dyn Listener>)
         })
+    }
+
+    fn listen_unix(&self, path: &Path, mode: Option<u16>) -> io::Result<UnixSocket> {
+        unix_socket::listen(path, mode)
     }
 
     fn connect(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Stream>>> {
@@ -95,22 +101,31 @@ struct OsListener {
 impl Listener for OsListener {
     fn accept(&self) -> BoxFuture<'_, io::Result<Box<dyn Unattached>>> {
         Box::pin(async move {
-            let mut skipped = 0;
-            loop {
-                let mut ready = self.socket.readable().await?;
-                match ready.try_io(|socket| socket.get_ref().accept()) {
-                    Ok(Ok((stream, peer))) => return Ok(Box::new(Accepted { stream, peer }) as Box<dyn Unattached>),
-                    // Skip at most one backlog's worth, so that a persistent error cannot keep this thread spinning.
-                    Ok(Err(error)) if is_connection_error(&error) && skipped < BACKLOG => skipped += 1,
-                    Ok(Err(error)) => return Err(net_error("accept on", self.address, &error)),
-                    Err(_would_block) => {}
-                }
-            }
+            let accepted = next_connection(&self.socket, TcpListener::accept).await;
+            let (stream, peer) = accepted.map_err(|error| net_error("accept on", self.address, &error))?;
+            Ok(Box::new(Accepted { stream, peer }) as Box<dyn Unattached>)
         })
     }
 
     fn local_address(&self) -> SocketAddr {
         self.address
+    }
+}
+
+/// Waits until `accept` returns a connection of `listener`.
+pub(super) async fn next_connection<L: AsRawFd, C>(
+    listener: &AsyncFd<L>,
+    accept: fn(&L) -> io::Result<C>,
+) -> io::Result<C> {
+    let mut skipped = 0;
+    loop {
+        let mut ready = listener.readable().await?;
+        match ready.try_io(|listener| accept(listener.get_ref())) {
+            // Skip at most one backlog's worth, so that a persistent error cannot keep this thread spinning.
+            Ok(Err(error)) if is_connection_error(&error) && skipped < BACKLOG => skipped += 1,
+            Ok(accepted) => return accepted,
+            Err(_would_block) => {}
+        }
     }
 }
 
