@@ -16,7 +16,7 @@ pub enum TooLarge {
         limit: usize,
     },
     /// All arguments together are too long.
-    #[error("ERR request exceeds query-buffer-max ({limit})")]
+    #[error("{} ({limit})", TooLarge::REQUEST_PREFIX)]
     Request {
         /// [`RequestLimits::request_bytes`](crate::RequestLimits::request_bytes) when it arrived.
         limit: usize,
@@ -24,6 +24,11 @@ pub enum TooLarge {
     /// The caller has refused a [`LongArgument`](crate::LongArgument), and knows the reason.
     #[error("ERR a long argument was refused")]
     Refused,
+}
+
+impl TooLarge {
+    /// The start of the error line of [`TooLarge::Request`]. Tools of other releases recognise it, so it must not change.
+    pub const REQUEST_PREFIX: &'static str = "ERR request exceeds query-buffer-max";
 }
 
 /// Input after which the stream cannot be parsed further. The caller replies with this error and closes the connection.

@@ -300,6 +300,42 @@ fn every_refused_key_is_listed_with_its_size_and_the_limit() {
     ]);
 }
 
+#[test]
+fn hash_of_any_size_may_have_a_field_above_the_pair_limit() {
+    const PAIR_BYTES: usize = 256 << 10;
+    let server = Server::with(&["--max-pair-bytes", "256KB", "--max-string-bytes", "2MB"]);
+    let mut client = server.connect();
+    let hash = |key: &str, sizes: &[usize]| {
+        let field = |(name, bytes): (usize, &usize)| [string(name.to_string().as_bytes()), string(&vec![b'x'; *bytes])];
+        let fields: Vec<Vec<u8>> = sizes.iter().enumerate().flat_map(field).collect();
+        record(4, key, &[length(sizes.len()), fields.concat()].concat())
+    };
+    let hashes: [(&str, &[usize]); 4] = [
+        ("small", &[1, 300_000]),
+        ("large", &[200_000, 200_000, 1_300_000]),
+        ("edge", &[PAIR_BYTES - 5]),
+        ("short", &[200_000, 200_000]),
+    ];
+    let mut records = hashes.map(|(key, sizes)| hash(key, sizes)).to_vec();
+    records.push(hash("over", &[3 << 20]));
+    client.check(&[("MSET small old over old", "+OK\r\n")]);
+    let (code, text) = import_bytes(server.port(), &dump_of("REDIS0010", &records));
+    assert!(code == Some(1) && text.contains("4 keys imported\n1 key refused:\n"), "{text}");
+    assert!(text.contains("over: a value of 3145728 bytes exceeds max-string-bytes"), "{text}");
+    for (key, sizes) in hashes {
+        for (name, bytes) in sizes.iter().enumerate() {
+            assert_eq!(client.number(&format!("HSTRLEN {key} {name}")), *bytes as i64, "{key}");
+        }
+    }
+    client.check(&[("GET over", "$3\r\nold\r\n")]);
+    let calls = client.line("INFO commandstats");
+    assert!(calls.contains("cmdstat_restore:calls=1,"), "{calls}");
+
+    client.check(&[("ACL SETUSER default -config", "+OK\r\n")]);
+    let (code, text) = import_bytes(server.port(), &dump_of("REDIS0010", &records[3..4]));
+    assert_eq!((code, text.as_str()), (Some(0), "1 key imported\n"));
+}
+
 /// Imports a large list and a string through a proxy that replaces the reply to the second RPUSH with this error.
 fn import_with_error(server: &Server, error: &'static str) -> (Option<i32>, String) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");

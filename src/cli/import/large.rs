@@ -6,6 +6,7 @@
 
 use std::io;
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 
 use annulus_base::codec::varint_len;
 use annulus_base::types::ValueKind;
@@ -18,15 +19,17 @@ use annulus_resp::{Protocol, Reply};
 
 use crate::cli::import::deferred_expiry::defer;
 use crate::cli::import::error::RdbError;
-use crate::cli::import::rdb::{has_field_ttls, has_items, is_stream, prefix_bytes, skip_element};
+use crate::cli::import::rdb::{RdbValue, has_field_ttls, has_items, is_stream, prefix_bytes, skip_element};
 use crate::cli::import::reader::RdbReader;
 use crate::cli::import::stream_groups::{StreamGroups, id_text};
-use crate::command::payload::{PayloadError, decode_part, kind_of, put_length, with_footer};
+use crate::command::payload::{PayloadError, decode_part, kind_of, put_length, verify_footer, with_footer};
 
 /// The maximum size in the file, including the type, of a collection that is sent in one RESTORE.
 const RESTORE_BYTES: usize = 16 << 20;
 /// Allowance for the header of a collection, which a node counts with the elements.
 const HEADER_BYTES: usize = 32 << 10;
+/// Allowance for the lengths and the expiry that a node counts with a field against `max-pair-bytes`.
+pub(super) const FIELD_OVERHEAD_BYTES: usize = 64;
 /// A part ends after this many uncompressed bytes.
 const PART_BYTES: u64 = 256 << 10;
 /// Elements in one command.
@@ -42,6 +45,8 @@ pub(super) struct LargeValue {
     version: u16,
     /// Whether the expiries of fields are [deferred](crate::cli::import::deferred_expiry).
     defers_fields: bool,
+    /// Whether it is known to have a field that is too long for RESTORE.
+    has_long_field: bool,
 }
 
 /// The target node's size limits.
@@ -119,7 +124,31 @@ pub(super) struct SendPlan {
 
 impl LargeValue {
     pub(super) fn new(start: RdbReader, file_bytes: u64, code: u8, version: u16) -> LargeValue {
-        LargeValue { start, file_bytes, code, version, defers_fields: false }
+        LargeValue { start, file_bytes, code, version, defers_fields: false, has_long_field: false }
+    }
+
+    /// Returns `hash` for sending in parts, if it would go in one RESTORE but has a field that is too long for that.
+    /// Damage is left to be found when the value is sent.
+    pub(super) fn with_long_field(hash: &RdbValue, key: &[u8], limits: NodeLimits) -> Option<LargeValue> {
+        let hash = match hash {
+            RdbValue::Payload(payload) => {
+                let (body, version) = verify_footer(payload)?;
+                let (code, size) = (*body.first()?, body.len() as u64);
+                LargeValue::new(RdbReader::new(Arc::new(body.to_vec()), size, 1), size - 1, code, version)
+            }
+            RdbValue::Large(large) if !large.needs_parts() => {
+                LargeValue::new(large.start.at(large.start.offset()), large.file_bytes, large.code, large.version)
+            }
+            RdbValue::Large(_) | RdbValue::Refused(_) => return None,
+        };
+        let mut parts = hash.parts(key, limits).ok()?;
+        let has_long_field = std::iter::from_fn(|| parts.next().ok().flatten())
+            .any(|part| key.len() + part.longest + FIELD_OVERHEAD_BYTES > limits.pair_bytes);
+        has_long_field.then_some(LargeValue { has_long_field, ..hash })
+    }
+
+    fn needs_parts(&self) -> bool {
+        self.file_bytes >= RESTORE_BYTES as u64 || self.defers_fields || self.has_long_field
     }
 
     /// Defers the expiries of a hash's fields, and returns whether it has any.
@@ -145,7 +174,7 @@ impl LargeValue {
 
     /// Returns the payload of a collection, or `None` if it is too large for one RESTORE or has to be rewritten.
     pub(super) fn single_payload(&self) -> Result<Option<Vec<u8>>, SendError> {
-        if self.file_bytes >= RESTORE_BYTES as u64 || self.defers_fields {
+        if self.needs_parts() {
             return Ok(None);
         }
         let mut bytes = self.start.at(self.start.offset());

@@ -19,7 +19,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use annulus_base::codec::crc64_redis;
-use annulus_base::types::{SLOTS, hash_slot};
+use annulus_base::types::{SLOTS, ValueKind, hash_slot};
 use annulus_env::Disk;
 use annulus_resp::parse_i64;
 
@@ -27,7 +27,9 @@ use crate::cli::import::error::RdbError;
 use crate::cli::import::large::LargeValue;
 use crate::cli::import::reader::{RdbReader, ReadAt};
 use crate::cli::import::{VALUE_BYTES, display_key};
-use crate::command::payload::{ARRAY, KEY_METADATA, LAST_REDIS_VERSION, VALKEY_HASH, VALKEY_VERSION, with_footer};
+use crate::command::payload::{
+    ARRAY, KEY_METADATA, LAST_REDIS_VERSION, VALKEY_HASH, VALKEY_VERSION, kind_of, with_footer,
+};
 
 const FIRST_CHECKSUM_VERSION: u16 = 5;
 /// Longer keys are refused.
@@ -78,6 +80,16 @@ pub(super) enum RdbValue {
     Large(Box<LargeValue>),
     /// The value is not sent, for this reason.
     Refused(String),
+}
+
+impl RdbValue {
+    pub(super) fn is_hash(&self) -> bool {
+        match self {
+            RdbValue::Payload(payload) => kind_of(payload) == ValueKind::Hash,
+            RdbValue::Large(large) => large.is_hash(),
+            RdbValue::Refused(_) => false,
+        }
+    }
 }
 
 impl RdbPair {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use annulus_base::codec::{Reader, crc64};
 use annulus_base::types::{hash_slot, plain};
 use annulus_kv::coordinator::BackupSibling;
+use annulus_resp::TooLarge;
 use redis_protocol::resp2::types::OwnedFrame;
 use tokio::time::{Instant, sleep};
 
@@ -16,11 +17,11 @@ use crate::cli::import::connections::{
     Connections, RETRY_DELAY, error, first_cursor, into_bytes, into_size, is_transient,
 };
 use crate::cli::import::fence::Fence;
-use crate::cli::import::large::{LargeValue, NodeLimits, SendError, SendPlan, encode_request};
+use crate::cli::import::large::{FIELD_OVERHEAD_BYTES, LargeValue, NodeLimits, SendError, SendPlan, encode_request};
 use crate::cli::import::rdb::{RdbPair, RdbValue};
 use crate::cli::import::source::info_field;
 use crate::cli::import::{VALUE_BYTES, display_key};
-use crate::command::payload::{read_string, verify_footer};
+use crate::command::payload::{TOO_LARGE_AT_ONCE, read_string, verify_footer};
 
 /// The maximum size of a collection in a cluster whose `INFO` does not state one.
 const UNSTATED_COLLECTION_LIMIT: usize = 32 << 20;
@@ -31,8 +32,8 @@ const BATCH_KEYS: usize = 1000;
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The transient error codes that guarantee that the request had no effect.
 const NOT_APPLIED: [&str; 2] = ["BUSY ", "LOADING "];
-/// The error texts for a RESTORE whose value is too large once decompressed, or that is too long as a request.
-const TOO_LARGE_AT_ONCE: [&str; 2] = ["is longer than this node takes at once", "exceeds query-buffer-max"];
+/// The lowest `max-pair-bytes` that a node can have.
+const MIN_PAIR_BYTES: usize = 1 << 10;
 const NO_SUCH_KEY: &str = "ERR no such key";
 /// How often a collection is sent from its start, even after [`TIMEOUT`] has passed.
 const MIN_ATTEMPTS: usize = 3;
@@ -119,6 +120,8 @@ pub(in crate::cli) struct KeySender {
     database: u64,
     /// Fetched when the first large value is reached.
     limits: Option<NodeLimits>,
+    /// Whether the user has lacked the permission to read them.
+    are_limits_hidden: bool,
     batch: Vec<QueuedKey>,
     batch_bytes: usize,
     /// How much of the current collection has been sent. A node copies that to add a value above `max-pair-bytes`.
@@ -140,6 +143,7 @@ impl KeySender {
             connections,
             database: 0,
             limits: None,
+            are_limits_hidden: false,
             batch: Vec::new(),
             batch_bytes: 0,
             sent_bytes: 0,
@@ -171,7 +175,12 @@ impl KeySender {
     }
 
     /// Sends or queues a pair. `reporter` hears of each part of a large collection.
-    pub(in crate::cli) async fn restore(&mut self, pair: RdbPair, reporter: &mut dyn FnMut(&str)) -> io::Result<()> {
+    pub(in crate::cli) async fn restore(
+        &mut self,
+        mut pair: RdbPair,
+        reporter: &mut dyn FnMut(&str),
+    ) -> io::Result<()> {
+        self.check_field_sizes(&mut pair).await?;
         let label = self.label(&pair.key, pair.size);
         // Zero would mean no expiry.
         let expiry = pair.expiry.map(|expiry| expiry.max(1).to_string());
@@ -193,6 +202,29 @@ impl KeySender {
             Ok(()) => {}
             Err(SendError::Failed(error)) => return Err(error),
             Err(SendError::Refused(why)) => self.refused.add(&label, &why),
+        }
+        Ok(())
+    }
+
+    /// Lets a hash be sent in parts if it has a field above `max-pair-bytes`, which HSET takes but RESTORE does not.
+    async fn check_field_sizes(&mut self, pair: &mut RdbPair) -> io::Result<()> {
+        let bytes = (pair.size as usize).saturating_add(pair.key.len() + FIELD_OVERHEAD_BYTES);
+        if bytes <= MIN_PAIR_BYTES || !pair.value.is_hash() || self.are_limits_hidden {
+            return Ok(());
+        }
+        let limits = match self.limits().await {
+            // RESTORE needs no such permission, and its reply names the limit.
+            Err(error) if ErrorReply::text_of(&error).is_some_and(|why| why.starts_with("NOPERM ")) => {
+                self.are_limits_hidden = true;
+                return Ok(());
+            }
+            limits => limits?,
+        };
+        if limits.string_bytes.is_some()
+            && bytes > limits.pair_bytes
+            && let Some(hash) = LargeValue::with_long_field(&pair.value, &pair.key, limits)
+        {
+            pair.value = RdbValue::Large(Box::new(hash));
         }
         Ok(())
     }
@@ -306,9 +338,8 @@ impl KeySender {
                     self.record_kept(key);
                     return Ok(());
                 }
-                Some(why) if TOO_LARGE_AT_ONCE.iter().any(|text| why.contains(text)) => {}
-                // HSET takes longer values than RESTORE.
-                Some(why) if why.contains("max-pair-bytes") && large.is_hash() => {}
+                // It is too large once decompressed, or too long as a request.
+                Some(why) if why.contains(TOO_LARGE_AT_ONCE) || why.starts_with(TooLarge::REQUEST_PREFIX) => {}
                 Some(why) => return Err(SendError::Refused(why.to_owned())),
             }
         }

@@ -198,7 +198,7 @@ fn error_line(error: &PayloadError, limit: usize) -> CommandError {
             CommandError::built(ErrorKind::Limit, line)
         }
         PayloadError::TooLarge { bytes } => {
-            let line = format!("ERR value of {bytes} bytes is longer than this node takes at once ({limit})");
+            let line = format!("ERR value of {bytes} bytes {} ({limit})", payload::TOO_LARGE_AT_ONCE);
             CommandError::built(ErrorKind::Limit, line)
         }
     }

@@ -36,6 +36,8 @@ pub(crate) const VALKEY_HASH: u8 = 22;
 pub(crate) const ARRAY: u8 = 28;
 /// Precedes the type of a key to which modules have attached metadata, since Redis 8.6.
 pub(crate) const KEY_METADATA: u8 = 243;
+/// Part of RESTORE's error for [`PayloadError::TooLarge`]. Tools of other releases recognise it, so it must not change.
+pub(crate) const TOO_LARGE_AT_ONCE: &str = "is longer than this node takes at once";
 /// Version and checksum.
 pub(super) const FOOTER_BYTES: usize = 10;
 pub(super) const TYPE_STRING: u8 = 0;
