@@ -135,7 +135,7 @@ impl Services {
 
     /// Sends a command to the `MONITOR` clients.
     #[cold]
-    pub(crate) fn feed_monitors(&self, args: Args<'_>, database: Database, (source, now_ms): (CommandSource, u64)) {
+    pub(crate) fn feed_monitors(&self, args: Args<'_>, database: Database, (source, now_ms): (CommandSource<'_>, u64)) {
         let masked = self.mask_uploads(args);
         let line = monitor_line(masked.as_ref().map_or(args, OwnedArgs::args), database, (source, now_ms));
         self.monitors.broadcast(&line, (&self.admin.tunables().message_limit, now_ms));

@@ -11,7 +11,6 @@
 use std::cell::Cell;
 use std::future::poll_fn;
 use std::io;
-use std::net::SocketAddr;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -43,7 +42,7 @@ use crate::server::spill::SpillFile;
 use crate::server::time_slice::TimeSlice;
 use crate::server::unauthenticated::{self, PendingLogin};
 use crate::server::upload::Uploads;
-use crate::session::{ClientEvent, Session};
+use crate::session::{ClientAddress, ClientEvent, Session};
 
 /// Larger replies are sent immediately: they cost more than a context switch, and use memory while they wait.
 pub(super) const IMMEDIATE_SEND_BYTES: usize = 16 << 10;
@@ -104,7 +103,7 @@ pub(super) struct Reactor {
 
 impl Reactor {
     /// Counts that the client at `address` was evicted to free buffers, and logs it at most once per [`WARNING_INTERVAL`].
-    pub(super) fn record_eviction(&self, address: SocketAddr) {
+    pub(super) fn record_eviction(&self, address: &ClientAddress) {
         self.buffers.count_closed();
         let now = self.clock.monotonic();
         if self.last_buffers_warning.get().is_none_or(|before| now.saturating_sub(before) >= WARNING_INTERVAL) {
@@ -118,7 +117,7 @@ impl Reactor {
     }
 
     /// Logs that the client at `address` sent HTTP, at most once per [`WARNING_INTERVAL`].
-    pub(super) fn warn_of_http(&self, address: SocketAddr) {
+    pub(super) fn warn_of_http(&self, address: &ClientAddress) {
         let now = self.clock.monotonic();
         if self.last_http_warning.get().is_none_or(|before| now.saturating_sub(before) >= WARNING_INTERVAL) {
             self.last_http_warning.set(Some(now));
@@ -377,7 +376,7 @@ impl Connection {
     /// Frees the connection's buffers and sends the client an error before the connection is closed.
     pub(super) async fn evict(&mut self, work: &mut BufferSet) -> ConnectionClosed {
         self.session.closing = true;
-        self.reactor.record_eviction(self.session.client.address);
+        self.reactor.record_eviction(&self.session.client.address);
         (self.session.queue, work.input, work.output) = (None, vec![0; READ_BYTES], Vec::new());
         drop(self.session.watched.take());
         self.backlog = None;

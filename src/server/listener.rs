@@ -6,6 +6,7 @@
 //! executed.
 
 use std::cell::Cell;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -30,7 +31,7 @@ use crate::server::pause_detector::PauseDetector;
 use crate::server::pipeline::sampling::KeySampler;
 use crate::server::scripts::ScriptRuntime;
 use crate::server::spill::SpillFile;
-use crate::session::{Client, Session};
+use crate::session::{Client, ClientAddress, Session};
 
 /// Maximum number of accepted connections queued for one reactor.
 const HANDOFF_QUEUE_LEN: usize = 1024;
@@ -138,7 +139,11 @@ impl Server {
         let (services, clock) = (Arc::clone(&self.services), Arc::clone(&env.clock));
         let (senders, stopping) = (self.senders.clone(), self.stopping.clone());
         self.accepting.spawn(async move {
-            let local = listener.local_address();
+            let socket = listener.path().map(|path| ClientAddress::Unix(path.display().to_string().into()));
+            let local = match socket {
+                Some(_) => from_this_machine(services.admin.identity().client_address),
+                None => listener.local_address(),
+            };
             let (mut next, mut backoff) = (0, AcceptBackoff::new("clients"));
             let refusals = Arc::new(Semaphore::new(MAX_REFUSALS));
             loop {
@@ -156,7 +161,8 @@ impl Server {
                 };
                 // With a wildcard listener, each client must be given the address that it connected to.
                 let local = connection.local_address().unwrap_or(local);
-                match services.registry.admit(connection.peer_address(), local, clock.wall_ms()) {
+                let address = socket.clone().unwrap_or_else(|| ClientAddress::Tcp(connection.peer_address()));
+                match services.registry.admit(address, local, clock.wall_ms()) {
                     None => refuse(connection, &refusals).await,
                     Some(client) => {
                         client.descriptor.store(connection.descriptor().unwrap_or(-1), Ordering::Relaxed);
@@ -198,6 +204,15 @@ impl Server {
     /// Waits until the reactors have stopped. Blocks, so it must not be called on a runtime thread.
     pub(crate) fn join(&self) {
         self.reactors.join();
+    }
+}
+
+/// Returns the address at which this machine reaches a listener on `address`.
+fn from_this_machine(address: SocketAddr) -> SocketAddr {
+    match address {
+        _ if !address.ip().is_unspecified() => address,
+        SocketAddr::V4(_) => SocketAddr::new(Ipv4Addr::LOCALHOST.into(), address.port()),
+        SocketAddr::V6(_) => SocketAddr::new(Ipv6Addr::LOCALHOST.into(), address.port()),
     }
 }
 

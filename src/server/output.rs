@@ -190,7 +190,7 @@ impl Connection {
         if !self.has_stalled(last.at) {
             return Ok(());
         }
-        let address = self.session.client.address;
+        let address = &self.session.client.address;
         if self.share.is_full() {
             self.reactor.record_eviction(address);
         } else {

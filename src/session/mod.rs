@@ -1,5 +1,6 @@
 //! Per-connection session state, the registry of all connections, and pub/sub and MONITOR subscriptions.
 
+mod address;
 mod fence;
 mod flushes;
 mod levels;
@@ -16,6 +17,7 @@ mod transaction;
 mod txn_subscriptions;
 mod user;
 
+pub(crate) use address::ClientAddress;
 pub(crate) use fence::{FENCE_LEASE, SessionFence};
 pub(crate) use flushes::Flushes;
 pub(crate) use levels::{CommandOrdering, DEFAULT_LEVEL, LevelChoice, SessionLevels};

@@ -2,14 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use annulus_base::types::{Args, Database};
 use parking_lot::Mutex;
 
-use crate::session::{Client, ClientId, OutputLimit, Session};
+use crate::session::{Client, ClientAddress, ClientId, OutputLimit, Session};
 
 /// The set of monitoring connections.
 #[derive(Default)]
@@ -26,9 +25,9 @@ const SCRIPT_START: u8 = 0;
 
 /// Where a command came from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum CommandSource {
+pub(crate) enum CommandSource<'a> {
     /// A client at this address.
-    Client(SocketAddr),
+    Client(&'a ClientAddress),
     /// A script.
     Script,
 }
@@ -135,7 +134,7 @@ impl Monitors {
 
 /// Formats a command's MONITOR line: time, database, source and quoted arguments.
 #[must_use]
-pub(crate) fn monitor_line(args: Args<'_>, database: Database, (caller, now_ms): (CommandSource, u64)) -> Vec<u8> {
+pub(crate) fn monitor_line(args: Args<'_>, database: Database, (caller, now_ms): (CommandSource<'_>, u64)) -> Vec<u8> {
     let mut line = line_start(now_ms);
     describe(args, database, caller, &mut line);
     line.into_bytes()
@@ -146,9 +145,10 @@ fn line_start(now_ms: u64) -> String {
 }
 
 /// Appends the part of a line that follows the time.
-fn describe(args: Args<'_>, database: Database, caller: CommandSource, line: &mut String) {
+fn describe(args: Args<'_>, database: Database, caller: CommandSource<'_>, line: &mut String) {
     // Writing to a String cannot fail.
     let _ = match caller {
+        CommandSource::Client(ClientAddress::Unix(path)) => write!(line, "[{} unix:{path}]", database.0),
         CommandSource::Client(address) => write!(line, "[{} {address}]", database.0),
         CommandSource::Script => write!(line, "[{} lua]", database.0),
     };
@@ -178,13 +178,14 @@ mod tests {
     use annulus_base::types::{Args, Database, Span};
 
     use super::{CommandSource, monitor_line};
+    use crate::session::ClientAddress;
 
     #[test]
     fn monitor_line_matches_redis() {
         let spans = [Span { start: 0, len: 3 }, Span { start: 3, len: 6 }];
         let args = Args::new(b"set\"\\\r\x00~\xff", &spans);
-        let at = "127.0.0.1:6".parse().expect("an address");
-        let line = monitor_line(args, Database(2), (CommandSource::Client(at), 1_700_000_000_042));
+        let at = ClientAddress::Tcp("127.0.0.1:6".parse().expect("an address"));
+        let line = monitor_line(args, Database(2), (CommandSource::Client(&at), 1_700_000_000_042));
         assert_eq!(line, b"+1700000000.042000 [2 127.0.0.1:6] \"set\" \"\\\"\\\\\\r\\x00~\\xff\"\r\n");
         let of_script = monitor_line(args.first(1), Database(0), (CommandSource::Script, 0));
         assert_eq!(of_script, b"+0.000000 [0 lua] \"set\"\r\n");

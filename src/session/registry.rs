@@ -13,6 +13,7 @@ use std::task::Poll;
 use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
 
+use crate::session::address::ClientAddress;
 use crate::session::outbox::Outbox;
 use crate::session::pause::ClientPause;
 use crate::session::pubsub::SUBSCRIPTION_KINDS;
@@ -62,8 +63,8 @@ pub(crate) struct Client {
     /// Its ID.
     pub id: ClientId,
     /// The client's address.
-    pub address: SocketAddr,
-    /// The address it connected to.
+    pub address: ClientAddress,
+    /// The address it connected to. For a client of the Unix socket, the TCP address at which it can reach this node.
     pub local_address: SocketAddr,
     /// The file descriptor of its socket, or -1.
     pub descriptor: AtomicI32,
@@ -125,7 +126,7 @@ struct ClientNames {
 }
 
 impl Client {
-    fn new(id: ClientId, (address, local_address): (SocketAddr, SocketAddr), now_ms: u64) -> Self {
+    fn new(id: ClientId, (address, local_address): (ClientAddress, SocketAddr), now_ms: u64) -> Self {
         Client {
             id,
             address,
@@ -162,6 +163,12 @@ impl Client {
             blocked: AtomicU8::new(NOT_BLOCKED),
             task: AtomicWaker::new(),
         }
+    }
+
+    /// Returns what it connected to, as `CLIENT LIST` shows it.
+    #[must_use]
+    pub(crate) fn listener_address(&self) -> ClientAddress {
+        if self.address.is_unix() { self.address.clone() } else { ClientAddress::Tcp(self.local_address) }
     }
 
     /// Sets the user, or replaces it with its new rules.
@@ -428,7 +435,7 @@ impl KillFilter {
     fn matches(&self, client: &Client) -> bool {
         self.id.is_none_or(|id| id == client.id)
             && self.address.as_ref().is_none_or(|address| *address == client.address.to_string())
-            && self.local_address.as_ref().is_none_or(|address| *address == client.local_address.to_string())
+            && self.local_address.as_ref().is_none_or(|address| *address == client.listener_address().to_string())
             && self.subscribed.is_none_or(|listens| listens == client.is_subscribed())
             && self.user.as_ref().is_none_or(|user| *user == client.user_name())
             && self.created_by_ms.is_none_or(|latest| client.created_ms <= latest)
@@ -480,7 +487,12 @@ impl ClientRegistry {
 
     /// Adds a connection, or returns `None` at the limit. At the limit the oldest unauthenticated connection is evicted
     /// first, so that clients without the password cannot lock others out.
-    pub(crate) fn admit(&self, address: SocketAddr, local_address: SocketAddr, now_ms: u64) -> Option<Arc<Client>> {
+    pub(crate) fn admit(
+        &self,
+        address: impl Into<ClientAddress>,
+        local_address: SocketAddr,
+        now_ms: u64,
+    ) -> Option<Arc<Client>> {
         let (count, limit) = (self.count() as u64, self.limit());
         if count >= limit && (count >= limit + MAX_EXCESS_CONNECTIONS || !self.evict_unauthenticated()) {
             self.rejected.fetch_add(1, Ordering::Relaxed);
@@ -489,7 +501,7 @@ impl ClientRegistry {
         let mut clients = self.clients.lock();
         self.received.fetch_add(1, Ordering::Relaxed);
         let id = ClientId(self.next_id.fetch_add(1, Ordering::Relaxed));
-        let client = Arc::new(Client::new(id, (address, local_address), now_ms));
+        let client = Arc::new(Client::new(id, (address.into(), local_address), now_ms));
         // Under the lock of the list, so that a concurrent change of the user finds this connection.
         let user = self.initial_user.lock().clone();
         user.into_iter().for_each(|user| client.set_user(user));
@@ -529,7 +541,7 @@ impl ClientRegistry {
     #[must_use]
     pub(crate) fn peer_client(&self) -> Arc<Client> {
         let nowhere = SocketAddr::from(([0, 0, 0, 0], 0));
-        Arc::new(Client::new(ClientId(0), (nowhere, nowhere), 0))
+        Arc::new(Client::new(ClientId(0), (nowhere.into(), nowhere), 0))
     }
 
     /// Removes a connection.

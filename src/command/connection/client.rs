@@ -260,7 +260,7 @@ fn parse_type(kind: &[u8]) -> Result<Option<bool>> {
         .ok_or_else(|| CommandError::quoting("ERR Unknown client type '", kind, "'"))
 }
 
-/// Returns the `flags` of `CLIENT LIST`, in Redis's order: O P x b t R B A e T.
+/// Returns the `flags` of `CLIENT LIST`, in Redis's order: O P x b t R B A U e T.
 fn client_flags(client: &Client) -> String {
     let shown = [
         (client.is_monitor.load(Ordering::Relaxed), 'O'),
@@ -271,6 +271,7 @@ fn client_flags(client: &Client) -> String {
         (client.has_broken_redirect.load(Ordering::Relaxed), 'R'),
         (client.tracks_prefixes.load(Ordering::Relaxed), 'B'),
         (client.is_killed(), 'A'),
+        (client.address.is_unix(), 'U'),
         (client.no_evict.load(Ordering::Relaxed), 'e'),
         (client.no_touch.load(Ordering::Relaxed), 'T'),
     ];
@@ -290,7 +291,7 @@ pub(in crate::command) fn client_line(client: &Client, now_ms: u64, command: &st
     let fields: &[(&str, &dyn Display)] = &[
         ("id", &client.id.0),
         ("addr", &client.address),
-        ("laddr", &client.local_address),
+        ("laddr", &client.listener_address()),
         ("fd", &client.descriptor.load(Ordering::Relaxed)),
         ("name", &client.name()),
         ("age", &seconds(client.created_ms)),

@@ -5,7 +5,6 @@
 //! wait for durability and the delivery of replies do not.
 
 use std::collections::VecDeque;
-use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -19,7 +18,7 @@ use crate::command::context::{FinishContext, FinishResult, finish_ok, plan_nothi
 use crate::command::error::CommandError;
 use crate::command::help::reply_help;
 use crate::command::table::{Command, CommandFlags, CommandGroup};
-use crate::session::Client;
+use crate::session::{Client, ClientAddress};
 
 /// Maximum arguments logged per command and bytes per argument, as in Redis.
 const SHOWN_ARGUMENTS: usize = 32;
@@ -32,7 +31,7 @@ pub(in crate::command) struct SlowEntry {
     pub unix_ms: u64,
     pub microseconds: u64,
     pub arguments: Vec<Vec<u8>>,
-    pub address: SocketAddr,
+    pub address: ClientAddress,
     pub client_name: String,
 }
 
@@ -76,7 +75,7 @@ impl SlowLog {
                 unix_ms: now_ms,
                 microseconds: elapsed.as_micros() as u64,
                 arguments: truncate_args(*args),
-                address: client.address,
+                address: client.address.clone(),
                 client_name: client_name.clone(),
             });
         }

@@ -324,7 +324,7 @@ impl Connection {
             Ok(resolved) => Some(self.admit_known(args, resolved)),
             Err(_) if is_http(args.get(0)) => {
                 self.session.closing = true;
-                self.reactor.warn_of_http(self.session.client.address);
+                self.reactor.warn_of_http(&self.session.client.address);
                 None
             }
             Err(error) => Some(self.refuse_before_plan(args, error)),

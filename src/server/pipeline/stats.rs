@@ -105,7 +105,7 @@ impl Connection {
     /// Sends the commands of the batch to MONITOR clients.
     #[cold]
     fn feed_monitors(&self, work: &BufferSet) {
-        let caller = (CommandSource::Client(self.session.client.address), work.batch.now_ms());
+        let caller = (CommandSource::Client(&self.session.client.address), work.batch.now_ms());
         for RequestEntry { spans, step, operations } in &work.entries {
             // A script has been shown together with the commands that it called.
             let shown = step.command().filter(|resolved| !resolved.command.flags.has(CommandFlags::RUNS_SCRIPT));

@@ -210,7 +210,7 @@ impl ExecContext<'_> {
     #[cold]
     pub(super) fn feed_monitors(&mut self, commands: &[ParsedCommand<'_>]) {
         let (trace, now_ms) = (self.session.script_trace.take().unwrap_or_default(), self.batch.now_ms());
-        let (caller, mut scripts) = (CommandSource::Client(self.session.client.address), trace.scripts(now_ms));
+        let (caller, mut scripts) = (CommandSource::Client(&self.session.client.address), trace.scripts(now_ms));
         for part in commands.iter().filter(|part| is_monitored(part.resolved.command)) {
             let mut lines = monitor_line(part.args, self.session.database, (caller, now_ms));
             if part.is_script() {
