@@ -9,11 +9,16 @@ use serde_json::Value;
 use tokio::runtime::Builder;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::cli::client::{Access, NodeClient, pairs, text, unexpected_reply};
+use crate::cli::client::{Access, ErrorReply, NodeClient, pairs, text, unexpected_reply};
 use crate::node::error::Error;
 
-const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
+/// A node that does not answer `HELLO` within this time hangs.
+const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
+/// A check waits for the other members, and a reservation for the voters too.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The errors of a node that serves, but cannot complete the check now.
+const TRANSIENT_ERRORS: [&str; 5] = ["BUSY ", "TIMEOUT ", "TRYAGAIN ", "UNAVAILABLE ", "ERR max number of clients"];
 
 /// Adds the flags that [`run_cluster_check`] reads to the `status` command.
 #[must_use]
@@ -21,9 +26,12 @@ pub fn with_cluster_check_flags(status: Command) -> Command {
     let check = Arg::new("check").long("check").action(ArgAction::SetTrue);
     let can_stop = Arg::new("can-stop").long("can-stop").value_name("NAME[,..]").num_args(0..=1).value_delimiter(',');
     let wait = Arg::new("wait").long("wait").value_name("SECONDS").value_parser(clap::value_parser!(u32));
+    let reserve = Arg::new("reserve").long("reserve").value_name("SECONDS").value_parser(clap::value_parser!(u32));
+    let reserve = reserve.requires("can-stop").conflicts_with("check");
     status
         .arg(check.help("List the problems of all nodes; exit with 0 if there are none, otherwise with 1"))
         .arg(can_stop.help("Exit with 0 if all quorums hold without these nodes now [default: the queried node]"))
+        .arg(reserve.help("If --can-stop succeeds, count the nodes as stopped for this long, or until they restart"))
         .arg(wait.requires("question").help("Repeat --check or --can-stop for this long, until it succeeds"))
         .group(ArgGroup::new("question").args(["check", "can-stop"]))
 }
@@ -35,8 +43,12 @@ pub fn with_cluster_check_flags(status: Command) -> Command {
 pub fn run_cluster_check(address: &str, flags: &ArgMatches) -> Result<ExitCode, Error> {
     let access = Access::from_flags(flags)?;
     let is_stop = !flags.get_flag("check");
+    let reserve = flags.get_one::<u32>("reserve").map(u32::to_string);
     let mut words = vec!["RING", "CHECK"];
-    words.extend(is_stop.then_some("STOP"));
+    match &reserve {
+        Some(seconds) => words.extend(["RESERVE", seconds.as_str()]),
+        None => words.extend(is_stop.then_some("STOP")),
+    }
     words.extend(flags.get_many::<String>("can-stop").into_iter().flatten().map(String::as_str));
     let wait = Duration::from_secs(flags.get_one::<u32>("wait").copied().unwrap_or(0).into());
     let asking = async {
@@ -46,7 +58,7 @@ pub fn run_cluster_check(address: &str, flags: &ArgMatches) -> Result<ExitCode, 
             let is_final = match &verdict {
                 Ok(verdict) => verdict["ok"] == 1 || verdict["permanent"] == 1,
                 // A check waits for a node that starts. A stop is not held up by a node that does not serve.
-                Err(error) => is_stop && error.kind() != io::ErrorKind::TimedOut,
+                Err(error) => is_stop && !is_transient(error),
             };
             if is_final || Instant::now() >= deadline {
                 return verdict;
@@ -64,10 +76,26 @@ pub fn run_cluster_check(address: &str, flags: &ArgMatches) -> Result<ExitCode, 
 }
 
 async fn ask(address: &str, access: &Access, words: &[&str]) -> io::Result<Value> {
-    let call = async { NodeClient::connect_with(address, access).await?.call(words).await };
-    let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, format!("{address} is not responding"));
-    let verdict = pairs(timeout(REPLY_TIMEOUT, call).await.map_err(timed_out)??);
+    // Neither permissions, a script nor CLIENT PAUSE hold up HELLO.
+    let greeting = async {
+        let mut client = NodeClient::connect_with(address, access).await?;
+        client.call(&["HELLO"]).await?;
+        io::Result::Ok(client)
+    };
+    let hung = |_| io::Error::other(format!("{address} is not responding"));
+    let mut client = timeout(HELLO_TIMEOUT, greeting).await.map_err(hung)??;
+    let slow = |_| io::Error::new(io::ErrorKind::TimedOut, format!("{address} has not completed the check in time"));
+    let verdict = pairs(timeout(CHECK_TIMEOUT, client.call(words)).await.map_err(slow)??);
     if verdict["problems"].is_array() { Ok(verdict) } else { Err(unexpected_reply()) }
+}
+
+/// Whether the node may be serving quorums, and may answer the next time. A reset can overtake the reply at `max-clients`.
+fn is_transient(error: &io::Error) -> bool {
+    use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, TimedOut, UnexpectedEof};
+    match ErrorReply::text_of(error) {
+        Some(reply) => TRANSIENT_ERRORS.iter().any(|start| reply.starts_with(start)),
+        None => matches!(error.kind(), BrokenPipe | ConnectionAborted | ConnectionReset | TimedOut | UnexpectedEof),
+    }
 }
 
 fn describe(verdict: &Value, is_stop: bool) -> String {

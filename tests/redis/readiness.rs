@@ -1,5 +1,7 @@
 //! Tests of `/ready`, of the checks of `annulus status`, and of the time of the last backup.
 
+use std::time::Duration;
+
 use rustix::process::Signal;
 
 use crate::bootstrap::{start_cluster, wait_until};
@@ -23,6 +25,8 @@ fn isolated_node_is_healthy_but_not_ready() {
     let mut nodes = start_cluster(&[]);
     expect_status(&nodes[0], "--check --wait 60", 0, "all nodes are ready");
     expect_status(&nodes[0], "--can-stop --wait 60", 0, "safe to stop");
+    expect_status(&nodes[2], "--can-stop --reserve 600 --wait 60", 0, "safe to stop");
+    expect_status(&nodes[0], "--can-stop --reserve 600", 1, "has a reservation to stop");
     kill(&mut nodes[2]);
     expect_status(&nodes[0], "--check --json", 1, "\"ok\": 0");
     expect_status(&nodes[0], "--can-stop", 1, "not safe to stop now");
@@ -39,6 +43,46 @@ fn single_node_is_ready_and_never_safe_to_stop() {
     expect_status(&node, "--can-stop --wait 60", 1, "even with all other nodes up");
     expect_status(&node, "--can-stop nobody", 1, "no node is named 'nobody'");
     expect_status(&node, "--wait 1", 2, "required");
+    expect_status(&node, "--can-stop --reserve 60 --wait 60", 1, "even with all other nodes up");
+    expect_status(&node, "--can-stop --reserve 0 --wait 60", 1, "from 1 to 3600 seconds");
+    expect_status(&node, "--check --reserve 60", 2, "cannot be used with");
+    node.connect().check(&[("RING CHECK RESERVE", "-ERR syntax error\r\n")]);
+}
+
+#[test]
+fn stop_is_reserved_beside_a_runaway_script() {
+    let nodes = start_cluster(&["--busy-reply-threshold", "50"]);
+    expect_status(&nodes[0], "--check --wait 60", 0, "all nodes are ready");
+    let (mut runaway, mut other) = (nodes[0].connect(), nodes[0].connect());
+    runaway.send(&[b"EVAL", b"while true do end", b"0"]);
+    wait_until("that the node is busy", || nodes[0].connect().line("PING").starts_with("-BUSY "));
+    expect_status(&nodes[0], "--can-stop --reserve 60 --wait 20", 0, "safe to stop");
+    other.check(&[("SCRIPT KILL", "+OK\r\n")]);
+}
+
+#[test]
+fn stop_check_waits_for_a_free_connection() {
+    let node = Server::start();
+    let (mut client, at) = (node.connect(), format!("127.0.0.1:{}", node.port()));
+    client.check(&[("CONFIG SET max-clients 1", "+OK\r\n")]);
+    let check = std::thread::spawn(move || annulus(&["status", "--at", &at, "--can-stop", "--wait", "60"]));
+    while !check.is_finished() && client.line("INFO stats").contains("rejected_connections:0\r\n") {
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    client.check(&[("CONFIG SET max-clients 10", "+OK\r\n")]);
+    let (_, output) = check.join().unwrap();
+    assert!(output.contains("even with all other nodes up"), "{output}");
+}
+
+#[test]
+fn stop_check_does_not_wait_for_a_node_that_hangs() {
+    let node = Server::start();
+    let at = format!("127.0.0.1:{}", node.port());
+    node.stand_still();
+    let check = std::thread::spawn(move || annulus(&["status", "--at", &at, "--can-stop", "--wait", "600"]));
+    wait_until("that the check ends", || check.is_finished());
+    let (code, output) = check.join().unwrap();
+    assert!(code == Some(1) && output.contains("is not responding"), "{output}");
 }
 
 #[test]

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use annulus_base::types::{Database, Epoch, NodeNumber, PartitionId};
+use annulus_base::types::{Database, Epoch, Incarnation, NodeNumber, PartitionId};
 use annulus_model::causality::Time;
 use annulus_model::membership::ProtocolLevel;
 use annulus_model::quorum::{ConsistencyLevel, HedgeBudget, NodeNames, QuorumOp, QuorumRequirement, QuorumTopology};
@@ -83,6 +83,10 @@ pub trait Members: Send + Sync {
     fn level(&self) -> ProtocolLevel;
     /// Whether several members consider `node` down.
     fn is_down(&self, node: NodeNumber) -> bool;
+    /// The incarnation with which the latest known process of `node` started. `node` may be this one.
+    fn incarnation(&self, _node: NodeNumber) -> Option<Incarnation> {
+        None
+    }
     /// The moving partitions that `node` has reported as fully copied, each with the epoch in which its move began.
     fn copied_partitions(&self, _node: NodeNumber) -> BTreeSet<(Epoch, PartitionId)> {
         BTreeSet::new()

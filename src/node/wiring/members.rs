@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_base::types::{DATABASES, Database, Epoch, NodeNumber, PartitionId};
+use annulus_base::types::{DATABASES, Database, Epoch, Incarnation, NodeNumber, PartitionId};
 use annulus_kv::coordinator::{ExternalFuture, Members, PendingResponse};
 use annulus_kv::gossip::Gossip;
 use annulus_kv::peer::{CallContext, CallError, Peer, Peers, Responsiveness};
@@ -97,6 +97,13 @@ impl Members for ClusterMembers {
         let topology = self.agreement.current().topology();
         let view = self.gossip.view();
         topology.member(node).is_some_and(|member| matches!(view.liveness(member.id), Some(Liveness::Down(_))))
+    }
+
+    fn incarnation(&self, node: NodeNumber) -> Option<Incarnation> {
+        let id = self.agreement.current().topology().member(node)?.id;
+        // The handshake shows a restart before gossip does.
+        let connected = self.peers.get(&id).and_then(|peer| peer.remote()?.incarnation);
+        connected.max(self.gossip.view().node(id).and_then(|view| view.incarnation))
     }
 
     fn copied_partitions(&self, node: NodeNumber) -> BTreeSet<(Epoch, PartitionId)> {

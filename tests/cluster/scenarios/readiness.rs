@@ -53,6 +53,61 @@ fn second_node_cannot_stop_until_the_first_is_back() {
     }
 }
 
+/// All nodes ask for a reservation at once, and then again in turn. Expects that `allowed` of them get one.
+fn race_for_reservations(mut cluster: Cluster, allowed: usize) {
+    const RESERVE: &str = "RING CHECK RESERVE 600";
+    wait_for(&mut cluster, 0, "RING CHECK", PASSED);
+    let mut nodes = cluster.nodes();
+    let pending: Vec<_> = nodes.iter().map(|node| cluster.send(*node, RESERVE)).collect();
+    let replies: Vec<_> = pending.iter().map(|reply| cluster.await_reply(reply).unwrap()).collect();
+    let passed = replies.iter().filter(|reply| reply.contains(PASSED)).count();
+    assert!((1..=allowed).contains(&passed), "{replies:?}");
+    cluster.world.advance(SECOND);
+    nodes.retain(|node| cluster.ask(*node, RESERVE).contains(PASSED));
+    assert_eq!(nodes.len(), allowed, "{replies:?}");
+}
+
+#[test]
+fn concurrent_reservations_to_stop_keep_a_quorum() {
+    for seed in 5510..5513 {
+        race_for_reservations(Cluster::with_nodes(3, seed, &[]), 1);
+    }
+    race_for_reservations(Cluster::with_nodes(5, 5513, &[("replicas", "5")]), 2);
+}
+
+/// Each node is reserved through itself, and then through the node that is to stop next.
+#[test]
+fn reservation_to_stop_ends_when_its_node_is_back() {
+    let mut cluster = Cluster::with_nodes(3, 5514, &[]);
+    for turn in 0..6 {
+        let (node, next) = (turn % 3, (turn + 1) % 3);
+        let asked = if turn < 3 { node } else { next };
+        wait_for(&mut cluster, asked, &format!("RING CHECK RESERVE 3600 {}", node_name(node)), PASSED);
+        cluster.world.advance(3 * SECOND);
+        let reply = cluster.ask(next, "RING CHECK STOP");
+        assert!(reply.contains(&format!("{}: the node has a reservation", node_name(node))), "{reply}");
+        cluster.inject(Fault::Die(node, CrashKind::Kill));
+        assert!(!cluster.ask(next, "RING CHECK RESERVE 3600").contains(PASSED));
+        cluster.inject(Fault::Start(node));
+    }
+    wait_for(&mut cluster, 0, "RING CHECK", PASSED);
+}
+
+#[test]
+fn reservation_to_stop_outlasts_the_restart_of_another_node_and_expires() {
+    let mut cluster = Cluster::with_nodes(3, 5515, &[]);
+    wait_for(&mut cluster, 0, "RING CHECK RESERVE 60 two", PASSED);
+    cluster.inject(Fault::Die(0, CrashKind::Kill));
+    cluster.inject(Fault::Start(0));
+    cluster.world.advance(45 * SECOND);
+    for command in ["RING CHECK", "RING CHECK STOP", "RING CHECK RESERVE 60"] {
+        let reply = cluster.ask(0, command);
+        assert!(reply.contains("two: the node has a reservation") && !reply.contains(PERMANENT), "{command}: {reply}");
+    }
+    cluster.world.advance(20 * SECOND);
+    assert!(cluster.ask(2, "RING CHECK RESERVE 60").contains(PASSED));
+}
+
 #[test]
 fn replacement_is_unready_until_it_has_its_data() {
     let mut cluster = Cluster::with_nodes(3, 5502, &[("move-bandwidth", "20KB")]);

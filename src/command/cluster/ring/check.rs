@@ -9,6 +9,8 @@ use std::sync::atomic::Ordering;
 
 use annulus_base::types::{Args, NodeNumber, plain};
 use annulus_kv::coordinator::{Cluster, Coordinator, Rpc};
+use annulus_kv::replica::Failure;
+use annulus_kv::topology::CurrentTopology;
 use annulus_kv::wire::{PeerMessage, topic};
 use annulus_model::membership::ProtocolLevel;
 use annulus_model::quorum::{ConsistencyLevel, lost_quorums};
@@ -17,16 +19,21 @@ use annulus_resp::{Protocol, Reply};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
-use crate::command::arguments::is_word;
+use crate::command::admin::Admin;
+use crate::command::arguments::{integer, is_word};
 use crate::command::cluster::ring::links::Links;
 use crate::command::cluster::ring::number_field;
+use crate::command::cluster::ring::reservations::{Reservations, wall_ms};
 use crate::command::context::{FinishContext, FinishResult, PlanContext, Services};
 use crate::command::error::{CommandError, Result};
 
 const REPORT: Rpc<(), MemberReport> = Rpc::new(topic::CHECK);
+const MAX_RESERVE_SECONDS: i64 = 3600;
+/// How often a check runs if other reservations are made meanwhile.
+const RESERVE_ATTEMPTS: usize = 3;
 
 /// What a member says about itself.
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 struct MemberReport {
     /// Why quorums cannot rely on it.
     fault: Option<String>,
@@ -43,10 +50,31 @@ struct Verdict {
     is_permanent: bool,
 }
 
+/// The members that are to stop.
+struct Stop {
+    nodes: BTreeSet<NodeNumber>,
+    /// For how long to reserve their stop, if at all.
+    reserve_seconds: Option<u64>,
+}
+
+/// One `RING CHECK`.
+struct Check {
+    admin: Arc<dyn Admin>,
+    coordinator: Arc<Coordinator>,
+    current: Arc<CurrentTopology>,
+    own_report: MemberReport,
+    levels: [ConsistencyLevel; 3],
+    stop: Option<Stop>,
+}
+
 impl Services {
     /// Answers another member's `RING CHECK`.
     pub(crate) fn answer_check(&self) -> PeerMessage {
-        REPORT.answer(&own_report(self))
+        let mut report = own_report(self);
+        // A member of release 0.3.0 does not read the reservations itself.
+        let reservations = Reservations::read(&self.coordinator, self.topology.topology().metadata());
+        report.fault = report.fault.or_else(|| reservations.fault(self.admin.identity().node_number));
+        REPORT.answer(&report)
     }
 }
 
@@ -143,46 +171,93 @@ fn check_stop(
     Verdict { problems: lost.into_iter().chain(lost_by_some).chain(causes).collect(), is_permanent }
 }
 
-/// Returns the members that follow `STOP`, by default `me`.
-fn parse_stop(args: Args<'_>, topology: &Topology, me: NodeNumber) -> Result<Option<BTreeSet<NodeNumber>>> {
+impl Check {
+    async fn run(self) -> std::result::Result<Verdict, Failure> {
+        for _ in 0..RESERVE_ATTEMPTS {
+            // Read before the members report. Otherwise a report from before a stop could count once the node has restarted.
+            let reservations = Reservations::read(&self.coordinator, self.current.topology().metadata());
+            let verdict = self.judge(&reservations).await;
+            let stop = self.stop.as_ref().filter(|_| verdict.problems.is_empty());
+            let (Some(Stop { nodes, reserve_seconds: Some(seconds) }), Some(cluster)) =
+                (stop, self.coordinator.cluster())
+            else {
+                return Ok(verdict);
+            };
+            let update = reservations.add(cluster, nodes, wall_ms(&self.coordinator) + *seconds * 1000);
+            match self.admin.update_metadata(update).await {
+                Err(Failure::Unchanged) => {}
+                result => return result.map(|()| verdict),
+            }
+        }
+        Ok(Verdict { problems: vec!["other nodes are making reservations to stop".to_owned()], is_permanent: false })
+    }
+
+    async fn judge(&self, reservations: &Reservations) -> Verdict {
+        let mut reports = Reports::from([(self.admin.identity().node_number, self.own_report.clone())]);
+        let mut links = Links::default();
+        if let Some(cluster) = self.coordinator.cluster() {
+            add_peer_reports(cluster, &mut reports).await;
+            links = test_links(&self.coordinator, cluster, &mut reports).await;
+        }
+        for (node, report) in &mut reports {
+            report.fault = reservations.fault(*node).or(report.fault.take());
+        }
+        let topology = self.current.topology();
+        match &self.stop {
+            Some(stop) => check_stop(&topology, &reports, &links, &self.levels, &stop.nodes),
+            None => check_cluster(&topology, &reports, &links),
+        }
+    }
+}
+
+/// Parses `STOP` or `RESERVE` with its members, by default `me`.
+fn parse_stop(args: Args<'_>, topology: &Topology, me: NodeNumber) -> Result<Option<Stop>> {
     let find = |name: &[u8]| {
         let member = topology.members().iter().find(|member| member.name.as_bytes() == name);
         let unknown =
             || CommandError::line(format!("ERR no node is named '{:.64}'", plain(&String::from_utf8_lossy(name))));
         member.map(|member| member.number).ok_or_else(unknown)
     };
-    match args.count() {
-        2 => Ok(None),
-        _ if !is_word(args.get(2), "STOP") => Err(CommandError::SYNTAX),
-        3 => Ok(Some(BTreeSet::from([me]))),
-        _ => args.iter().skip(3).map(find).collect::<Result<BTreeSet<_>>>().map(Some),
+    let (reserve_seconds, first_name) = match args.count() {
+        2 => return Ok(None),
+        _ if is_word(args.get(2), "STOP") => (None, 3),
+        4.. if is_word(args.get(2), "RESERVE") => (Some(parse_seconds(args.get(3))?), 4),
+        _ => return Err(CommandError::SYNTAX),
+    };
+    let mut nodes = args.iter().skip(first_name).map(find).collect::<Result<BTreeSet<_>>>()?;
+    if nodes.is_empty() {
+        nodes.insert(me);
+    }
+    Ok(Some(Stop { nodes, reserve_seconds }))
+}
+
+fn parse_seconds(word: &[u8]) -> Result<u64> {
+    match integer(word)? {
+        seconds @ 1..=MAX_RESERVE_SECONDS => Ok(seconds.unsigned_abs()),
+        _ => Err(CommandError::line(format!("ERR a reservation lasts from 1 to {MAX_RESERVE_SECONDS} seconds"))),
     }
 }
 
-/// `RING CHECK [STOP [node ...]]`
+/// `RING CHECK [STOP [node ...] | RESERVE seconds [node ...]]`
 pub(super) fn plan_check(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     let services = planning.services;
-    let me = services.admin.identity().node_number;
-    let stopping = parse_stop(args, &services.topology.topology(), me)?;
-    // Updates and transactions need a majority at any level.
-    let levels = [ConsistencyLevel::Quorum, services.levels.read().0, services.levels.write().0];
-    let mut reports = Reports::from([(me, own_report(services))]);
-    let coordinator = Arc::clone(&services.coordinator);
-    let current = Arc::clone(&services.topology);
+    let stop = parse_stop(args, &services.topology.topology(), services.admin.identity().node_number)?;
+    let check = Check {
+        admin: Arc::clone(&services.admin),
+        coordinator: Arc::clone(&services.coordinator),
+        current: Arc::clone(&services.topology),
+        own_report: own_report(services),
+        // Updates and transactions need a majority at any level.
+        levels: [ConsistencyLevel::Quorum, services.levels.read().0, services.levels.write().0],
+        stop,
+    };
     let protocol = if planning.session.protocol == 3 { Protocol::Resp3 } else { Protocol::Resp2 };
     planning.batch.wait_for_bytes(async move {
-        let mut links = Links::default();
-        if let Some(cluster) = coordinator.cluster() {
-            add_peer_reports(cluster, &mut reports).await;
-            links = test_links(&coordinator, cluster, &mut reports).await;
-        }
-        let verdict = match stopping {
-            Some(stopping) => check_stop(&current.topology(), &reports, &links, &levels, &stopping),
-            None => check_cluster(&current.topology(), &reports, &links),
-        };
-        let mut out = Vec::new();
-        put_verdict(&verdict, &mut Reply::new(&mut out, protocol));
-        Ok(out)
+        check.run().await.map(|verdict| {
+            let mut out = Vec::new();
+            put_verdict(&verdict, &mut Reply::new(&mut out, protocol));
+            out
+        })
     });
     Ok(())
 }

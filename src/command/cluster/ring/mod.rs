@@ -9,6 +9,7 @@ mod links;
 mod moves;
 mod plan;
 mod replicas;
+mod reservations;
 mod scale;
 mod slowlog;
 
@@ -120,15 +121,16 @@ static SUBCOMMANDS: &[Command] = &[
         "Returns the load of the nodes, the desired node count and recent autoscaling decisions.",
     ),
     Command::new(
-        "check [STOP [node ...]]",
+        "check [STOP [node ...] | RESERVE seconds [node ...]]",
         -2,
-        COLD.with(CommandFlags::NO_MULTI).with(CommandFlags::NOSCRIPT),
+        COLD.with(CommandFlags::NO_MULTI).with(CommandFlags::NOSCRIPT).with(CommandFlags::ALLOW_BUSY),
         (plan_check, finish_check),
     )
     .docs(
         CommandGroup::Cluster,
         "annulus",
-        "Lists the problems of all nodes, or with STOP the quorums that would be lost without some nodes.",
+        "Lists the problems of all nodes, or with STOP the quorums that would be lost without some nodes. RESERVE is \
+         like STOP, and if it succeeds, later checks count these nodes as stopped until they restart or the time is over.",
     ),
     Command::new("hotkeys [count]", -2, ADMIN, (plan_hot_keys, finish_hot_keys)).docs(
         CommandGroup::Cluster,
