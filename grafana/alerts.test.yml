@@ -43,6 +43,7 @@ tests:
       - {series: 'annulus_writable{job="a", instance="1"}', values: '1x5 stale _x2 0 1x30'}
       - {series: 'annulus_arcs{job="a", instance="1"}', values: '1024x5 stale _x3 1024x30'}
       - {series: 'annulus_arcs_without_quorum{job="a", instance="1"}', values: '0x5 stale _x3 1024 0x30'}
+      - {series: 'annulus_node_info{job="a", instance="2", name="node-2"}', values: '1x40'}
       - {series: 'annulus_cluster_node_up{job="a", instance="2", node="node-1"}', values: '1x5 0x3 1x30'}
       - {series: 'annulus_cluster_node_up{job="a", instance="2", node="node-3"}', values: '1x10 0x3 1x25'}
       - {series: 'annulus_arcs{job="a", instance="2"}', values: '1024x40'}
@@ -75,9 +76,84 @@ tests:
       - {series: 'annulus_node_info{job="a", instance="1", name="node-1", version="2"}', values: '_x4 1x4 stale _x9 1x9'}
       - {series: 'annulus_cluster_node_up{job="a", instance="1", node="node-1"}', values: '1x9 stale _x9 1x9'}
     promql_expr_test:
-      - {expr: *now, eval_time: 14m}
-      - {expr: *now, eval_time: 16m, exp_samples: [{labels: '{alertname="AnnulusNodeDown", node="node-1"}', value: 1}]}
+      - {expr: *now, eval_time: 10m}
+      - {expr: *now, eval_time: 14m, exp_samples: [&down {labels: '{alertname="AnnulusClusterDown"}', value: 1}]}
+      - {expr: *now, eval_time: 16m, exp_samples: [*down, {labels: '{alertname="AnnulusNodeDown", node="node-1"}', value: 1}]}
       - {expr: *now, eval_time: 21m}
+
+  # Node 1 is back at minute 15, but waits for the others until minute 20. Job b stays up, and job c is another program.
+  - name: all nodes die
+    interval: 1m
+    input_series:
+      - {series: 'up{job="a", instance="1"}', values: '1x9 0x4 1x15'}
+      - {series: 'up{job="a", instance="2"}', values: '1x9 0x9 1x10'}
+      - {series: 'annulus_node_info{job="a", instance="1", name="node-1"}', values: '1x9 stale _x9 1x10'}
+      - {series: 'annulus_node_info{job="a", instance="2", name="node-2"}', values: '1x9 stale _x9 1x10'}
+      - {series: 'up{job="b", instance="3"}', values: '1x30'}
+      - {series: 'annulus_node_info{job="b", instance="3", name="node-3"}', values: '1x30'}
+      - {series: 'up{job="c", instance="4"}', values: '1x9 0x20'}
+    promql_expr_test:
+      - {expr: *now, eval_time: 11m}
+      - {expr: &critical 'count by (alertname) (ALERTS{alertstate="firing", severity="critical"})', eval_time: 19m, exp_samples: [*down]}
+      - {expr: *now, eval_time: 21m}
+    alert_rule_test:
+      - eval_time: 12m
+        alertname: AnnulusClusterDown
+        exp_alerts:
+          - exp_labels: {job: a, severity: critical}
+            exp_annotations:
+              summary: All nodes are down
+              description: No node of a has served for 2 minutes. All are down, still starting, or unreachable from Prometheus.
+              manual: docs/monitoring.md#annulusclusterdown
+
+  # Job a loses all targets for ten minutes. Job b loses one of two. The pod of job c is replaced within a minute.
+  - name: the targets vanish
+    interval: 1m
+    input_series:
+      - {series: 'up{job="a", instance="1"}', values: '1x9 stale _x9 1x10'}
+      - {series: 'annulus_node_info{job="a", instance="1", name="node-1"}', values: '1x9 stale _x9 1x10'}
+      - {series: 'up{job="b", instance="2"}', values: '1x9 stale'}
+      - {series: 'annulus_node_info{job="b", instance="2", name="node-2"}', values: '1x9 stale'}
+      - {series: 'up{job="b", instance="3"}', values: '1x30'}
+      - {series: 'annulus_node_info{job="b", instance="3", name="node-3"}', values: '1x30'}
+      - {series: 'up{job="c", instance="4"}', values: '1x9 stale'}
+      - {series: 'annulus_node_info{job="c", instance="4", name="node-4"}', values: '1x9 stale'}
+      - {series: 'up{job="c", instance="5"}', values: '_x11 1x19'}
+      - {series: 'annulus_node_info{job="c", instance="5", name="node-4"}', values: '_x11 1x19'}
+    promql_expr_test:
+      - {expr: *now, eval_time: 21m}
+      - {expr: *ever, eval_time: 25m, exp_samples: [{labels: '{alertname="AnnulusTargetsMissing"}', value: 1}]}
+    alert_rule_test:
+      - eval_time: 12m
+        alertname: AnnulusTargetsMissing
+        exp_alerts:
+          - exp_labels: {job: a, severity: critical}
+            exp_annotations:
+              summary: A cluster has no scrape targets
+              description: Prometheus has had no target in a for 2 minutes. The cluster may be down, and no other alert can fire for it.
+              manual: docs/monitoring.md#annulustargetsmissing
+
+  # The node of job a stays down, and that of job b stays missing.
+  - name: an outage of more than a day is still reported
+    interval: 4m
+    input_series:
+      - {series: 'up{job="a", instance="1"}', values: '1 0x380'}
+      - {series: 'annulus_node_info{job="a", instance="1", name="node-1"}', values: '1 stale'}
+      - {series: 'up{job="b", instance="2"}', values: '1 stale'}
+      - {series: 'annulus_node_info{job="b", instance="2", name="node-2"}', values: '1 stale'}
+    promql_expr_test:
+      - {expr: *critical, eval_time: 23h, exp_samples: [*down, {labels: '{alertname="AnnulusTargetsMissing"}', value: 1}]}
+      - {expr: *critical, eval_time: 25h, exp_samples: [*down, &none {labels: '{alertname="AnnulusNoMetrics"}', value: 1}]}
+
+  - name: the targets are wrong at first
+    interval: 1m
+    input_series:
+      - {series: 'up{job="a", instance="1"}', values: '0x39 1x5'}
+      - {series: 'annulus_node_info{job="a", instance="1", name="node-1"}', values: '_x40 1x5'}
+    promql_expr_test:
+      - {expr: *now, eval_time: 29m}
+      - {expr: *now, eval_time: 31m, exp_samples: [*none]}
+      - {expr: *now, eval_time: 41m}
 
   - name: two of three nodes die
     interval: 1m
@@ -428,6 +504,7 @@ tests:
       - {series: 'annulus_last_backup_timestamp_seconds{job="a", instance="1"}', values: '-129000x6 2000x3'}
       - {series: 'annulus_last_backup_timestamp_seconds{job="a", instance="2"}', values: '-129000x10'}
       - {series: 'annulus_last_backup_timestamp_seconds{job="a", instance="3"}', values: '0x10'}
+      - {series: 'annulus_node_info{job="a", instance="1", name="node-1"}', values: '1x10'}
     promql_expr_test:
       - {expr: *now, eval_time: 15m}
       - {expr: *now, eval_time: 40m}

@@ -23,6 +23,46 @@ groups:
             {{ $labels.node }} of {{ $labels.job }} has been down for 5 minutes. Other nodes store hints for it.
           manual: docs/monitoring.md#annulusnodedown
 
+      # A node reports annulus_node_info once it serves clients. ALERTS keeps the job known through an outage of more than a day.
+      - alert: AnnulusClusterDown
+        expr: |
+          count by (job) (up)
+          and on (job) (last_over_time(annulus_node_info[1d]) or ALERTS{alertname="AnnulusClusterDown"})
+          unless on (job) annulus_node_info
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: All nodes are down
+          description: >-
+            No node of {{ $labels.job }} has served for 2 minutes. All are down, still starting, or unreachable from Prometheus.
+          manual: docs/monitoring.md#annulusclusterdown
+
+      # Service discovery drops the targets of deleted pods, so not even `up` is left.
+      - alert: AnnulusTargetsMissing
+        expr: |
+          count by (job) (last_over_time(annulus_node_info[1d]))
+          unless on (job) (up or annulus_node_info)
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: A cluster has no scrape targets
+          description: >-
+            Prometheus has had no target in {{ $labels.job }} for 2 minutes. The cluster may be down, and no other alert can fire for it.
+          manual: docs/monitoring.md#annulustargetsmissing
+
+      # The two alerts above know only the jobs that have had a node within a day.
+      - alert: AnnulusNoMetrics
+        expr: vector(1) unless on () last_over_time(annulus_node_info[1d])
+        for: 30m
+        labels:
+          severity: critical
+        annotations:
+          summary: No cluster is monitored
+          description: Prometheus has no metrics of any Annulus node from the last day.
+          manual: docs/monitoring.md#annulusnometrics
+
       # Uses the best-connected node's view, because an isolated node has no quorum for any partition.
       - alert: AnnulusQuorumLost
         expr: min by (job) (annulus_arcs_without_quorum / annulus_arcs) > 0

@@ -1,4 +1,5 @@
-//! Logs who has flushed a database, or changed users, settings or the ring. The client's node writes the line.
+//! Logs who has flushed a database or the scripts, changed libraries, users, settings or the ring, or stopped the node. The
+//! client's node writes the line.
 //!
 //! A flush in a transaction or script may be rolled back, or run on another node. It is collected in the session, returns
 //! with the replies (`txn/written.rs`), and is logged when the transaction has ended.

@@ -30,14 +30,44 @@ const LATENCY_HISTOGRAM: Config = match Config::new(7, 36) {
 };
 /// Longer latencies are clamped to this.
 const MAX_LATENCY_NS: u64 = (1 << 36) - 1;
-/// Maximum number of distinct error codes counted. The codes come from this server, so the limit only guards against a
-/// bug.
+/// The error codes of this server. A script can reply with any other word, such as the name of a key.
+const OWN_ERROR_CODES: [&str; 25] = [
+    "BADTOKEN",
+    "BUSY",
+    "BUSYGROUP",
+    "BUSYKEY",
+    "CHANGED",
+    "ERR",
+    "EXECABORT",
+    "FENCED",
+    "INVALIDOBJ",
+    "LOADING",
+    "MISCONF",
+    "NOAUTH",
+    "NOBACKUP",
+    "NOGROUP",
+    "NOPERM",
+    "NOPROTO",
+    "NOQUORUM",
+    "NOSCRIPT",
+    "NOTBUSY",
+    "SIBLINGS",
+    "TIMEOUT",
+    "UNAVAILABLE",
+    "UNBLOCKED",
+    "WRONGPASS",
+    "WRONGTYPE",
+];
+/// Stands for the codes of scripts that are not shown.
+const OTHER_ERROR_CODE: &str = "OTHER";
+/// Once INFO shows this many error codes, no further ones of scripts are added.
 const MAX_ERROR_CODES: usize = 128;
+const MAX_ERROR_CODE_BYTES: usize = 32;
 
 /// The statistics of all commands, in the order in which they were registered.
 pub(crate) struct Stats {
     commands: Vec<CommandStats>,
-    errors: Mutex<BTreeMap<String, ErrorCount>>,
+    errors: Mutex<ErrorCounts>,
     hits: ResettableCounter,
     misses: ResettableCounter,
     runs: ResettableCounter,
@@ -158,11 +188,12 @@ struct Counters {
     failed: AtomicU64,
 }
 
-/// The count of one error code, with its value at the last reset.
-#[derive(Clone, Copy, Debug, Default)]
-struct ErrorCount {
-    total: u64,
-    at_reset: u64,
+/// Error replies by their code.
+#[derive(Default)]
+struct ErrorCounts {
+    /// Has no text from clients, because the metrics need no login.
+    since_start: BTreeMap<&'static str, u64>,
+    since_reset: BTreeMap<String, u64>,
 }
 
 /// The counters of one command.
@@ -352,13 +383,14 @@ impl Stats {
         }
         let code = reply.strip_prefix(b"-").unwrap_or(reply);
         let code = code.split(u8::is_ascii_whitespace).next().unwrap_or_default();
-        let code = String::from_utf8_lossy(code.get(..code.len().min(32)).unwrap_or_default());
+        let own_code = OWN_ERROR_CODES.into_iter().find(|own| own.as_bytes() == code).unwrap_or(OTHER_ERROR_CODE);
+        // A colon would end the name of the INFO field.
+        let code = String::from_utf8_lossy(&code[..code.len().min(MAX_ERROR_CODE_BYTES)]).replace(':', "_");
         let mut errors = self.errors.lock();
-        if let Some(count) = errors.get_mut(&*code) {
-            count.total += 1;
-        } else if errors.len() < MAX_ERROR_CODES {
-            errors.insert(code.into_owned(), ErrorCount { total: 1, at_reset: 0 });
-        }
+        *errors.since_start.entry(own_code).or_default() += 1;
+        let has_room = errors.since_reset.len() < MAX_ERROR_CODES || errors.since_reset.contains_key(&code);
+        let shown = if has_room { code } else { own_code.to_owned() };
+        *errors.since_reset.entry(shown).or_default() += 1;
     }
 
     /// Returns the full name (`config|get`), counters and latencies of every command that was called or refused in the
@@ -383,15 +415,16 @@ impl Stats {
         buckets.into_iter().collect()
     }
 
-    /// Returns the code and count of each error replied in the period.
+    /// Returns the code and count of each error replied in the period. Since the start, all codes of scripts are `OTHER`.
     #[must_use]
     pub(crate) fn errors(&self, period: StatsPeriod) -> Vec<(String, u64)> {
         let errors = self.errors.lock();
-        let counts = errors.iter().map(|(code, since)| match period {
-            StatsPeriod::SinceStart => (code.clone(), since.total),
-            StatsPeriod::SinceReset => (code.clone(), since.total - since.at_reset),
-        });
-        counts.filter(|(_, count)| *count > 0).collect()
+        match period {
+            StatsPeriod::SinceStart => {
+                errors.since_start.iter().map(|(&code, &count)| (code.to_owned(), count)).collect()
+            }
+            StatsPeriod::SinceReset => errors.since_reset.iter().map(|(code, &count)| (code.clone(), count)).collect(),
+        }
     }
 
     /// Returns the number of calls of all commands since the start.
@@ -415,7 +448,7 @@ impl Stats {
                 drop(latency.drain());
             }
         }
-        self.errors.lock().values_mut().for_each(|since| since.at_reset = since.total);
+        self.errors.lock().since_reset.clear();
     }
 }
 
@@ -490,14 +523,14 @@ mod tests {
             stats.count_batch(calls, BatchTiming { share_ns, wait: Duration::ZERO });
         };
         count(&[GET, GET, SET, GET], 2_000);
-        stats.count_error(b"-WRONG and more\r\n", Some(SET));
+        stats.count_error(b"-WRONGTYPE and more\r\n", Some(SET));
         stats.count_rejected(GET);
         let shown = |period| {
             let commands = stats.commands(period).into_iter();
             let text = commands.map(|(name, counts, _)| format!("{name}:{}:{}", counts.calls, counts.failed));
             (text.collect::<Vec<_>>().join(","), stats.errors(period))
         };
-        let all = ("get:3:0,set:1:1".to_owned(), vec![("WRONG".to_owned(), 1)]);
+        let all = ("get:3:0,set:1:1".to_owned(), vec![("WRONGTYPE".to_owned(), 1)]);
         assert_eq!((shown(StatsPeriod::SinceStart), shown(StatsPeriod::SinceReset)), (all.clone(), all));
         let latency = stats.commands(StatsPeriod::SinceReset)[0].2.expect("it was called");
         assert!((1_990..2_020).contains(&latency.p50) && latency.p50 == latency.p999, "{latency:?}");

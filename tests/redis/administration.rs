@@ -77,6 +77,32 @@ fn commands_are_counted_until_the_statistics_are_reset() {
 }
 
 #[test]
+fn script_errors_neither_displace_the_servers_codes_nor_reach_the_metrics() {
+    let server = Server::start();
+    let mut client = server.connect();
+    let fail = |client: &mut Connection, number: usize| {
+        let reply = client.line(&format!("EVAL return{{err=KEYS[1]..'\\32failed'}} 1 cart:{number}"));
+        assert!(reply.starts_with(&format!("-cart:{number} failed")), "{reply}");
+    };
+    (0..200).for_each(|number| fail(&mut client, number));
+    client.check(&[("SET a x", "+OK\r\n")]);
+    assert!(client.line("LPOP a").starts_with("-WRONGTYPE"));
+    let info = client.line("INFO stats errorstats");
+    assert_eq!(lines(&info, "errorstat_cart_").len(), 128, "{info}");
+    for line in ["errorstat_WRONGTYPE:count=1", "errorstat_OTHER:count=72", "total_error_replies:201"] {
+        assert!(info.contains(line), "{line}: {info}");
+    }
+    client.check(&[("CONFIG RESETSTAT", "+OK\r\n")]);
+    fail(&mut client, 200);
+    assert_eq!(lines(&client.line("INFO errorstats"), "errorstat_"), ["errorstat_cart_200:count=1"]);
+    let metrics = server.http("/metrics");
+    for line in ["{code=\"WRONGTYPE\"} 1\n", "{code=\"OTHER\"} 201\n"] {
+        assert!(metrics.contains(line), "{line}: {metrics}");
+    }
+    assert!(!metrics.contains("cart"), "{metrics}");
+}
+
+#[test]
 fn lookups_and_expired_keys_are_counted() {
     let server = Server::start();
     let mut client = server.connect();

@@ -1,4 +1,4 @@
-//! Tests the log lines that say who has flushed, or changed users and settings.
+//! Tests the log lines that say who has flushed, or changed libraries, users and settings.
 
 use crate::bootstrap::{all_are_connected, cluster_info, start_cluster, wait_until};
 use crate::server::Server;
@@ -62,4 +62,37 @@ fn changes_are_logged_without_secrets_or_control_characters() {
     ];
     assert_eq!(logged(&node, "default"), expected);
     assert!(!node.log().contains("hunter2"));
+}
+
+#[test]
+fn changes_of_libraries_and_a_shutdown_are_logged_without_code() {
+    let mut node = Server::start();
+    let mut client = node.connect();
+    let library = b"#!lua name=shop\nredis.register_function('f', function() return 'hunter2' end)";
+    assert_eq!(client.call(&[b"FUNCTION", b"LOAD", b"REPLACE", library]), b"$4\r\nshop\r\n");
+    let dump = client.call(&[b"FUNCTION", b"DUMP"]);
+    let start = dump.iter().position(|byte| *byte == b'\n').expect("a bulk string") + 1;
+    client.check(&[("FUNCTION DELETE shop", OK), ("FUNCTION DELETE absent", "-ERR Library not found\r\n")]);
+    assert_eq!(client.call(&[b"FUNCTION", b"RESTORE", &dump[start..dump.len() - 2]]), OK.as_bytes());
+    client.check(&[("MULTI", OK), ("FUNCTION FLUSH", "+QUEUED\r\n"), ("EXEC", "*1\r\n+OK\r\n"), ("SCRIPT FLUSH", OK)]);
+    client.send(&[b"SHUTDOWN"]);
+    node.wait_until_it_ends();
+    let expected = [
+        "FUNCTION LOAD REPLACE (library shop)",
+        "FUNCTION DELETE shop",
+        "FUNCTION RESTORE (redacted)",
+        "FUNCTION FLUSH",
+        "SCRIPT FLUSH",
+        "SHUTDOWN",
+    ];
+    assert_eq!(logged(&node, "default"), expected);
+}
+
+#[test]
+fn script_cannot_forge_a_record() {
+    let node = Server::start();
+    let forged = b"x\n INFO audit command=\"FLUSHALL\" user=\"ann\" client=127.0.0.1:1 outcome=\"done\"";
+    node.connect().call(&[b"EVAL", b"redis.log(redis.LOG_WARNING, ARGV[1])", b"0", forged]);
+    node.wait_until_it_logs(r#"script log text="x\n INFO audit command=\"FLUSHALL\" user="#);
+    assert!(logged(&node, "ann").is_empty());
 }

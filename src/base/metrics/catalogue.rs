@@ -141,7 +141,8 @@ topics! {
         ERROR_REPLIES = counter(
             "annulus_error_replies_total",
             &["code"],
-            "Error replies, by error code (the first word)."
+            "Error replies, by error code (the first word). Codes that scripts make up count as OTHER; \
+             INFO errorstats lists up to 128 of them."
         );
         LOOKUP_HITS = counter(
             "annulus_keyspace_hits_total",

@@ -1,22 +1,23 @@
-//! Describes a change of users, settings or the ring for the log.
+//! Describes a change of libraries, users, settings or the ring for the log.
 //!
-//! Invariant: no password, hash or secret setting is shown.
+//! Invariant: no password, hash, secret setting or code is shown.
 
 use annulus_base::types::Args;
+use annulus_script::LibrarySource;
 
 use crate::command::acl::rules::redact;
 use crate::command::arguments::is_word;
 use crate::command::context::Services;
 use crate::command::server::config::setting_name;
 use crate::command::server::redis_settings::RedisSetting;
-use crate::command::table::Command;
+use crate::command::table::{Command, CommandFlags};
 
 /// A longer command is cut off.
 const MAX_BYTES: usize = 4096;
 const REDACTED: &[u8] = b"(redacted)";
 
 impl Services {
-    /// Returns an audited subcommand without its secrets, or `None` if this form of it only reads.
+    /// Returns an audited command without its secrets, or `None` if this form of it only reads.
     pub(crate) fn describe_change(&self, command: &Command, args: Args<'_>, has_succeeded: bool) -> Option<Vec<u8>> {
         let mut words: Vec<Vec<u8>> = args.iter().take(MAX_BYTES).map(<[u8]>::to_vec).collect();
         words.iter_mut().take(2).for_each(|word| word.make_ascii_uppercase());
@@ -28,6 +29,11 @@ impl Services {
             "config" if is_word(args.get(2), "SET") => self.redact_settings(&mut words[3..]),
             "config" if !is_word(args.get(2), "RESET") => return None,
             "replicas" if args.count() == 2 => return None,
+            "load" if command.flags.has(CommandFlags::CHANGES_LIBRARIES) => {
+                let name = LibrarySource::new(&words.pop()?).map(|source| source.name).unwrap_or_default();
+                words.push(format!("(library {name})").into_bytes());
+            }
+            "restore" => words[2] = REDACTED.to_vec(),
             _ => {}
         }
         let mut line = words.join(&b' ');

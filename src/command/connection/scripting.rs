@@ -67,6 +67,7 @@ static SUBCOMMANDS: &[Command] = &[
     sub("exists sha1 ...", -3, (plan_exists, finish_exists), "Checks whether scripts are in the cache.")
         .role(CommandRole::ScriptExists),
     sub("flush [ASYNC | SYNC]", -2, (plan_nothing, finish_flush), "Removes all scripts from the cache.")
+        .also(CommandFlags::AUDITED)
         .role(CommandRole::ScriptFlush),
     sub("help", 2, (plan_nothing, finish_help), "Lists the subcommands."),
     sub(

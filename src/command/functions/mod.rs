@@ -28,7 +28,8 @@ pub(crate) use payload::put_library;
 pub(crate) use store::Library;
 
 const READS: CommandFlags = CommandFlags::UNBATCHED.with(CommandFlags::NOSCRIPT);
-const REMOVES: CommandFlags = READS.with(CommandFlags::WRITE).with(CommandFlags::CHANGES_LIBRARIES);
+const REMOVES: CommandFlags =
+    READS.with(CommandFlags::WRITE).with(CommandFlags::CHANGES_LIBRARIES).with(CommandFlags::AUDITED);
 const ADDS: CommandFlags = REMOVES.with(CommandFlags::DENYOOM);
 const HELP: CommandFlags = CommandFlags::UNBATCHED.with(CommandFlags::LOADING).with(CommandFlags::STALE);
 

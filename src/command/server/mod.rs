@@ -44,7 +44,7 @@ pub(super) static COMMANDS: &[Command] =
         Command::new(
             "shutdown [NOSAVE | SAVE] [NOW] [FORCE] [ABORT]",
             -1,
-            COLD.with(CommandFlags::ADMIN).with(CommandFlags::NO_MULTI),
+            COLD.with(CommandFlags::ADMIN).with(CommandFlags::NO_MULTI).with(CommandFlags::AUDITED),
             (plan_shutdown, finish_shutdown),
         )
         .docs(CommandGroup::Server, "1.0.0", "Shuts down the node after commands in progress have finished."),

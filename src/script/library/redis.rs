@@ -144,11 +144,12 @@ fn log(lua: &Lua, mut args: LuaArgs, guard: &ScriptGuard) -> Result<(), NativeEr
             guard.check_memory(text.len())?;
         }
     }
-    let text = String::from_utf8_lossy(&text);
+    // A string field is quoted, so it cannot pass for other fields.
+    let text = String::from_utf8_lossy(&text).into_owned();
     match level as i64 {
-        0 => tracing::debug!(%text, "script log"),
-        1 | 2 => tracing::info!(%text, "script log"),
-        3 => tracing::warn!(%text, "script log"),
+        0 => tracing::debug!(text, "script log"),
+        1 | 2 => tracing::info!(text, "script log"),
+        3 => tracing::warn!(text, "script log"),
         _ => return Err(redis_error(lua, "Invalid debug level.")),
     }
     Ok(())
