@@ -1,10 +1,13 @@
-//! Tests of the tools under settings that change what a node tells its clients.
+//! Tests of the tools under settings that change what a node tells its clients, and on a node that fails.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::thread;
 use std::time::Duration;
 
+use rustix::process::Signal;
+
+use crate::backup_tools::delaying_proxy;
 use crate::bootstrap::{all_are_connected, start_cluster_of, wait_until};
 use crate::command_line::annulus;
 use crate::restore_live::{back_up, path, run};
@@ -30,17 +33,18 @@ fn fill(node: &Server, string_bytes: usize) {
 
 #[track_caller]
 fn check_and_flush(node: &Server, string_bytes: usize) {
+    check(node, string_bytes);
+    node.connect().check(&[("FLUSHALL", "+OK\r\n")]);
+}
+
+#[track_caller]
+fn check(node: &Server, string_bytes: usize) {
     let mut client = node.connect();
     client.check(&[("CONSISTENCY READ QUORUM", "+OK\r\n")]);
     let hashes: Vec<String> = (0..SMALL_KEYS).map(|key| format!("hash{key}")).collect();
     assert_eq!(client.number(&format!("EXISTS {}", hashes.join(" "))), SMALL_KEYS as i64);
     assert_eq!(client.number("STRLEN string"), string_bytes as i64);
-    client.check(&[
-        ("LLEN list", ":25\r\n"),
-        ("SELECT 5", "+OK\r\n"),
-        ("EXISTS other", ":1\r\n"),
-        ("FLUSHALL", "+OK\r\n"),
-    ]);
+    client.check(&[("LLEN list", ":25\r\n"), ("SELECT 5", "+OK\r\n"), ("EXISTS other", ":1\r\n")]);
 }
 
 /// Takes data through every tool, on a cluster of `size` nodes with `flags`.
@@ -92,6 +96,42 @@ fn tools_work_with_small_buffers() {
 #[test]
 fn tools_work_with_weak_default_levels() {
     use_every_tool(5, "--read-consistency ONE --write-consistency ONE", 1_500_000);
+}
+
+/// Runs a tool through one of three nodes, and kills that node when the tool first sends `text`. Returns all nodes.
+fn run_while_node_dies(prepare: impl FnOnce(&Server), line: &str, text: &'static str) -> Vec<Server> {
+    let nodes = start_cluster_of(3, &["--request-timeout", "5s"]);
+    wait_until("that all are connected", || all_are_connected(&nodes));
+    tool(&nodes[0], "status --check --wait 60");
+    prepare(&nodes[0]);
+    let (proxy, delayed) = delaying_proxy(&nodes[0], text);
+    let command = format!("{line} --at {proxy}");
+    let running = thread::spawn(move || annulus(&command.split(' ').collect::<Vec<_>>()));
+    let request = delayed.recv_timeout(Duration::from_secs(60)).expect("the tool sends it");
+    nodes[0].signal(Signal::KILL);
+    drop((delayed, request));
+    let (code, output) = running.join().expect("the tool ends");
+    assert_eq!(code, Some(0), "{line}: {output}");
+    nodes
+}
+
+#[test]
+fn backup_and_restore_outlive_their_node() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let backups = path(&directory);
+    drop(run_while_node_dies(|node| fill(node, 1_500_000), &format!("backup --to {backups}"), "SIBLINGS"));
+    let nodes = run_while_node_dies(|_| {}, &format!("restore --from {backups}"), "RESTORE");
+    assert_eq!(nodes[1].connect().number("EXISTS annulus:unfinished-restore"), 0);
+    check(&nodes[1], 1_500_000);
+}
+
+#[test]
+fn export_and_import_outlive_their_node() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let dump = format!("{}/dump.rdb", path(&directory));
+    drop(run_while_node_dies(|node| fill(node, 1_500_000), &format!("export {dump}"), "16383"));
+    let nodes = run_while_node_dies(|_| {}, &format!("import {dump}"), "RESTORE");
+    check(&nodes[1], 1_500_000);
 }
 
 /// Starts a proxy for `node` that holds back the first reply with `text` until the node has closed that connection.

@@ -65,7 +65,8 @@ pub(super) async fn restore(
     access: &Access,
     options: &RestoreOptions,
 ) -> Result<Restored> {
-    let mut target = connect(place, access, options).await?;
+    let mut target = KeySender::connect(place, access).await.map_err(|error| unusable(place, &error))?;
+    target.set_mode(options.mode);
     let unfinished = RestoreMarker::read(&mut target).await.map_err(|error| unusable(place, &error))?;
     let wanted = wanted.or(unfinished.as_ref().and_then(|marker| marker.backup.split(' ').next()));
     let id = Manifest::choose(location, wanted).await?;
@@ -84,8 +85,9 @@ pub(super) async fn restore(
     let mut restored = Restored::default();
     if options.has(Part::Keys) && !options.is_dry_run {
         verify(location, &manifest).await?;
-        restored = Box::pin(restore_under_claim(location, place, access, metadata)).await?;
-        // The connection may have been idle for hours.
+        // Each step can take hours, so the connections are renewed after it.
+        target.set_fence(None);
+        restored = Box::pin(restore_under_claim(location, &mut target, metadata)).await?;
         target.set_fence(None);
     } else {
         restored.skipped_changes = metadata.settings(&mut target).await?;
@@ -109,28 +111,25 @@ pub(super) async fn restore(
 /// Claims the cluster, and writes everything but the users.
 async fn restore_under_claim(
     location: &Location,
-    place: &str,
-    access: &Access,
+    target: &mut KeySender,
     metadata: MetadataRestore<'_>,
 ) -> Result<Restored> {
     let MetadataRestore { manifest, options } = metadata;
-    // Verifying can take hours, so the connection and the check are renewed.
-    let mut target = connect(place, access, options).await?;
-    let earlier = check_target(&mut target, manifest, options).await?;
+    // The first check may be hours old.
+    let earlier = check_target(target, manifest, options).await?;
     if earlier.is_some() {
         print(&format!("resuming the restore of backup {}", manifest.id));
     }
-    let marker = RestoreMarker::claim(&mut target, &options.describe(&manifest.id), earlier).await?;
+    let marker = RestoreMarker::claim(target, &options.describe(&manifest.id), earlier).await?;
     let shared = Arc::new(Restore {
         location: location.clone(),
-        place: place.to_owned(),
-        access: access.clone(),
+        target: Mutex::new(target.duplicate()),
         options: options.clone(),
         marker: Mutex::new(marker.clone()),
         large_values: Semaphore::new(LARGE_VALUE_MEGABYTES),
         progress: Progress::new("restoring", manifest.keys()),
     });
-    let written = shared.write_all(metadata, &mut target).await;
+    let written = shared.write_all(metadata, target).await;
     shared.progress.clear();
     let error = match written {
         Ok(restored) => return Ok(restored),
@@ -139,13 +138,7 @@ async fn restore_under_claim(
             BackupError::Failed(format!("{error}\nThe restore is incomplete. Run the command again to resume it."))
         }
     };
-    Err(marker.explain(&mut target, error).await)
-}
-
-async fn connect(place: &str, access: &Access, options: &RestoreOptions) -> Result<KeySender> {
-    let mut sender = KeySender::connect(place, access).await.map_err(|error| unusable(place, &error))?;
-    sender.set_mode(options.mode);
-    Ok(sender)
+    Err(marker.explain(target, error).await)
 }
 
 fn unusable(place: &str, error: &std::io::Error) -> BackupError {
@@ -216,8 +209,8 @@ async fn check_empty(target: &mut KeySender, own_key: Option<&[u8]>) -> Result<(
 /// What the jobs of a restore share.
 struct Restore {
     location: Location,
-    place: String,
-    access: Access,
+    /// The fenced sender of which each job takes a duplicate.
+    target: Mutex<KeySender>,
     options: RestoreOptions,
     marker: Mutex<RestoreMarker>,
     large_values: Semaphore,
@@ -303,8 +296,7 @@ impl Restore {
     async fn send_range(&self, index: usize, range: SlotRange) -> Result<RangeState> {
         let mut merge = LayerMerge::open(&self.location, &range.layers, 0).await?;
         let chunks = Arc::new(Mutex::new(ChunkReader::new(&self.location, range.packs)?));
-        let mut sender = connect(&self.place, &self.access, &self.options).await?;
-        sender.set_fence(Some(self.marker.lock().fence()));
+        let mut sender = self.target.lock().duplicate();
         let resumed_at = self.marker.lock().positions[index].clone();
         let mut state = RangeState { outcome: self.marker.lock().outcomes[index].clone(), ..RangeState::default() };
         let (mut keys, mut bytes, mut last_checkpoint) = (0, 0, Instant::now());

@@ -15,11 +15,11 @@ use crate::cli::Access;
 use crate::cli::client::{ErrorReply, NodeClient, pairs, unexpected_reply};
 use crate::cli::import::fence::{FENCED, Fence};
 use crate::cli::import::large::encode_request;
-use crate::cli::import::source::parse_slots;
+use crate::cli::import::source::{info_field, parse_slots};
 use crate::config::parse_size;
 
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(200);
-/// How long a node may take for a batch, and how long [`Connections::query`] retries.
+/// How long a node may take for a batch, and how long [`Connections::query`] retries after the first failure.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// A connection that has been idle for this long is tested before it is used. A server's `timeout` is at least a second.
@@ -27,6 +27,8 @@ const IDLE_TEST_AFTER: Duration = Duration::from_millis(500);
 const MAX_CONNECTIONS: usize = 8;
 /// One more connection is used for every so many requests.
 const REQUESTS_PER_CONNECTION: usize = 16;
+/// The start of the error that stands in for the replies on a broken connection.
+pub(super) const NO_REPLY: &str = "TIMEOUT no reply from ";
 /// The beginnings of errors after which the same request can succeed later.
 const TRANSIENT_ERRORS: [&str; 6] =
     ["BUSY ", "LOADING ", "TIMEOUT ", "TRYAGAIN ", "UNAVAILABLE ", "ERR the server is shutting down"];
@@ -35,8 +37,9 @@ const TRANSIENT_ERRORS: [&str; 6] =
 pub(super) struct Connections {
     /// The node in use, then those that may replace it.
     addresses: Vec<String>,
+    /// The cluster of the first node that has named one.
+    cluster_id: Option<String>,
     access: Access,
-    fails_over: bool,
     uses_quorums: bool,
     /// Whether only the requests on one key have to stay in order.
     orders_by_key: bool,
@@ -57,58 +60,45 @@ struct Connection {
 }
 
 impl Connections {
-    pub(super) async fn open(address: &str, access: &Access) -> io::Result<Connections> {
-        let open = vec![Connection::open(address, access).await?];
-        Ok(Connections {
+    fn new(address: &str, access: &Access) -> Connections {
+        Connections {
             addresses: vec![address.to_owned()],
+            cluster_id: None,
             access: access.clone(),
-            fails_over: false,
             uses_quorums: false,
             orders_by_key: false,
             is_target: false,
             holds_transactions: false,
             fence: None,
-            open,
-        })
+            open: Vec::new(),
+        }
     }
 
-    pub(super) async fn open_target(address: &str, access: &Access) -> io::Result<Connections> {
-        let mut connections = Connections::open(address, access).await?;
-        connections.is_target = true;
-        connections.open[0].raise_weak_levels().await?;
-        connections.open[0].set_ordering(b"SLOT").await?;
-        Ok(connections)
+    async fn connected(mut self) -> io::Result<Connections> {
+        self.grow(1).await?;
+        Ok(self)
+    }
+
+    pub(super) async fn open(address: &str, access: &Access) -> io::Result<Connections> {
+        Connections::new(address, access).connected().await
     }
 
     /// Opens connections that outlive their node. When one breaks, its requests are answered with `TIMEOUT`, and the
-    /// next requests go to another member. They read and write at `QUORUM`, whatever the cluster's defaults are.
-    pub(super) async fn open_with_failover(address: &str, access: &Access) -> io::Result<Connections> {
-        let mut first = Connection::open(address, access).await?;
-        first.use_quorums().await?;
-        first.set_ordering(b"SLOT").await?;
-        let mut addresses = vec![address.to_owned()];
-        for member in first.members(address).await? {
-            if !addresses.contains(&member) {
-                addresses.push(member);
-            }
-        }
-        Ok(Connections {
-            addresses,
-            access: access.clone(),
-            fails_over: true,
-            uses_quorums: true,
-            orders_by_key: false,
-            is_target: true,
-            holds_transactions: false,
-            fence: None,
-            open: vec![first],
-        })
+    /// next requests go to another member.
+    pub(super) async fn open_target(address: &str, access: &Access) -> io::Result<Connections> {
+        Connections { is_target: true, ..Connections::new(address, access) }.connected().await
+    }
+
+    /// Like [`Connections::open_target`], but they read and write at `QUORUM`, whatever the cluster's defaults are.
+    pub(super) async fn open_target_at_quorum(address: &str, access: &Access) -> io::Result<Connections> {
+        Connections { is_target: true, uses_quorums: true, ..Connections::new(address, access) }.connected().await
     }
 
     /// Returns independent connections to the same nodes, which are opened when needed.
     pub(super) fn duplicate(&self) -> Connections {
         Connections {
             addresses: self.addresses.clone(),
+            cluster_id: self.cluster_id.clone(),
             access: self.access.clone(),
             fence: self.fence.clone(),
             open: Vec::new(),
@@ -185,14 +175,16 @@ impl Connections {
     /// Sends independent, idempotent requests, and repeats those that fail with a transient error. Other error
     /// replies are returned.
     pub(super) async fn query(&mut self, database: u64, requests: &[Vec<u8>]) -> io::Result<Vec<OwnedFrame>> {
-        let (begun, mut replies) = (Instant::now(), vec![OwnedFrame::Null; requests.len()]);
+        let (mut first_failure, mut replies) = (None, vec![OwnedFrame::Null; requests.len()]);
         let mut waiting: Vec<usize> = (0..requests.len()).collect();
         while !waiting.is_empty() {
             let bytes = waiting.iter().map(|index| requests[*index].as_slice()).collect::<Vec<_>>().concat();
             let received = self.pipeline(database, &bytes, waiting.len()).await?;
             for (index, reply) in std::mem::take(&mut waiting).into_iter().zip(received) {
                 match error(&reply).filter(|why| is_transient(why)) {
-                    Some(why) if begun.elapsed() >= TIMEOUT => return Err(reply_error(why)),
+                    Some(why) if first_failure.get_or_insert_with(Instant::now).elapsed() >= TIMEOUT => {
+                        return Err(reply_error(why));
+                    }
                     Some(_) => waiting.push(index),
                     None => replies[index] = reply,
                 }
@@ -239,6 +231,9 @@ impl Connections {
         }
         while self.open.len() < count {
             let mut connection = Connection::open(&self.addresses[0], &self.access).await?;
+            if self.is_target {
+                self.check_cluster(&mut connection).await?;
+            }
             if self.uses_quorums {
                 connection.use_quorums().await?;
             } else if self.is_target {
@@ -258,14 +253,34 @@ impl Connections {
         Ok(())
     }
 
+    /// Learns the members from the first node, and makes sure that later ones belong to the same cluster: behind a
+    /// forwarded port, a member's address may lead elsewhere.
+    async fn check_cluster(&mut self, connection: &mut Connection) -> io::Result<()> {
+        let found = connection.cluster_id().await?;
+        if found == self.cluster_id {
+            return Ok(());
+        }
+        if self.cluster_id.is_some() {
+            return Err(io::Error::other("it is not ready, or belongs to another cluster"));
+        }
+        let members = connection.members(&self.addresses[0]).await?;
+        for member in members {
+            if !self.addresses.contains(&member) {
+                self.addresses.push(member);
+            }
+        }
+        self.cluster_id = found;
+        Ok(())
+    }
+
     fn fail_over(&mut self, replies: io::Result<Vec<OwnedFrame>>, count: usize) -> io::Result<Vec<OwnedFrame>> {
         let is_refusal = |error: &io::Error| {
             error.kind() == io::ErrorKind::InvalidInput
                 || ErrorReply::text_of(error).is_some_and(|why| !is_transient(why))
         };
         match replies {
-            Err(error) if self.fails_over && !is_refusal(&error) => {
-                let reply = OwnedFrame::Error(format!("TIMEOUT no reply from {}: {error}", self.addresses[0]));
+            Err(error) if self.is_target && !is_refusal(&error) => {
+                let reply = OwnedFrame::Error(format!("{NO_REPLY}{}: {error}", self.addresses[0]));
                 self.open.clear();
                 self.addresses.rotate_left(1);
                 Ok(vec![reply; count])
@@ -291,6 +306,16 @@ impl Connection {
             Err(error) if error.kind() == io::ErrorKind::TimedOut => Err(error),
             reply => Ok(reply.is_ok()),
         }
+    }
+
+    /// Returns the id of the node's cluster, unless the node is not ready or the user may not ask.
+    async fn cluster_id(&mut self) -> io::Result<Option<String>> {
+        let reply = self.send_one(&[b"INFO", b"cluster"]).await?;
+        if error(&reply).is_some_and(|why| is_transient(why) || why.starts_with("NOPERM ")) {
+            return Ok(None);
+        }
+        let info = into_bytes(reply)?;
+        Ok(info_field(&String::from_utf8_lossy(&info), "cluster_id").map(str::to_owned))
     }
 
     /// Returns the client addresses of the members, as far as the user may ask for them.
@@ -335,6 +360,9 @@ impl Connection {
         if self.database != database {
             let select = encode_request(&[b"SELECT", database.to_string().as_bytes()]);
             if let Some(OwnedFrame::Error(why)) = self.send(&select, 1).await?.pop() {
+                if is_transient(&why) {
+                    return Err(reply_error(&why));
+                }
                 return Err(io::Error::new(
                     io::ErrorKind::InvalidInput,
                     format!("cannot select database {database}: {}", ErrorReply::parse(&why)),

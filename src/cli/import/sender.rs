@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 use crate::cli::Access;
 use crate::cli::client::{ErrorReply, unexpected_reply};
 use crate::cli::import::connections::{
-    Connections, RETRY_DELAY, error, first_cursor, into_bytes, into_size, is_transient,
+    Connections, NO_REPLY, RETRY_DELAY, error, first_cursor, into_bytes, into_size, is_transient, reply_error,
 };
 use crate::cli::import::fence::Fence;
 use crate::cli::import::large::{FIELD_OVERHEAD_BYTES, LargeValue, NodeLimits, SendError, SendPlan, encode_request};
@@ -28,7 +28,7 @@ const UNSTATED_COLLECTION_LIMIT: usize = 32 << 20;
 /// A batch is sent when it reaches this many bytes or requests.
 const BATCH_BYTES: usize = 256 << 10;
 const BATCH_KEYS: usize = 1000;
-/// How long transient errors are retried.
+/// How long transient errors are retried after the first, which takes as long to appear if a node hangs.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The transient error codes that guarantee that the request had no effect.
 const NOT_APPLIED: [&str; 2] = ["BUSY ", "LOADING "];
@@ -154,6 +154,11 @@ impl KeySender {
         }
     }
 
+    /// Returns another sender with the same mode and fence, which starts with the node that this one uses.
+    pub(in crate::cli) fn duplicate(&self) -> KeySender {
+        KeySender { mode: self.mode, uses_mset: self.uses_mset, ..KeySender::new(self.connections.duplicate()) }
+    }
+
     /// Sends the following keys and commands on new connections, which have this fence.
     pub(in crate::cli) fn set_fence(&mut self, fence: Option<Fence>) {
         self.connections.set_fence(fence);
@@ -199,11 +204,10 @@ impl KeySender {
             RdbValue::Large(large) => self.send_large(&large, pair.size, key, expiry, reporter).await,
         };
         match sent {
-            Ok(()) => {}
-            Err(SendError::Failed(error)) => return Err(error),
+            Ok(()) => Ok(()),
+            Err(SendError::Failed(error)) => Err(error),
             Err(SendError::Refused(why)) => self.refused.add(&label, &why),
         }
-        Ok(())
     }
 
     /// Lets a hash be sent in parts if it has a field above `max-pair-bytes`, which HSET takes but RESTORE does not.
@@ -558,11 +562,11 @@ impl KeySender {
 
     /// Repeats an idempotent request while its error is transient, and returns the last reply.
     async fn send_with_retry(&mut self, request: &[u8]) -> io::Result<OwnedFrame> {
-        let begun = Instant::now();
+        let mut first_failure = None;
         loop {
             let reply = self.pipeline(request, 1).await?.pop().ok_or_else(unexpected_reply)?;
             match error(&reply) {
-                Some(why) if begun.elapsed() < TIMEOUT && is_transient(why) => sleep(RETRY_DELAY).await,
+                Some(why) if should_retry(why, &mut first_failure) => sleep(RETRY_DELAY).await,
                 _ => return Ok(reply),
             }
         }
@@ -585,7 +589,7 @@ impl KeySender {
     pub(in crate::cli) async fn flush(&mut self) -> io::Result<()> {
         let uses_mset = self.uses_mset;
         let group = |key: &QueuedKey| (key.label.database, key.is_set, uses_mset && key.request.starts_with(PLAIN_SET));
-        let (begun, mut batch) = (Instant::now(), std::mem::take(&mut self.batch));
+        let (mut first_failure, mut batch) = (None, std::mem::take(&mut self.batch));
         self.batch_bytes = 0;
         batch.sort_by_key(group);
         while !batch.is_empty() {
@@ -604,10 +608,10 @@ impl KeySender {
                     continue;
                 }
                 let OwnedFrame::Error(why) = reply else { continue };
-                if begun.elapsed() < TIMEOUT && is_transient(&why) {
+                if should_retry(&why, &mut first_failure) {
                     batch.push(key);
                 } else {
-                    self.refused.add(&key.label, &why);
+                    self.refused.add(&key.label, &why)?;
                 }
             }
             if !batch.is_empty() {
@@ -634,10 +638,15 @@ impl KeySender {
 }
 
 impl RefusedKeys {
-    fn add(&mut self, KeyLabel { key, database, size }: &KeyLabel, why: &str) {
+    /// Lists a key. Fails instead if no node has replied, because all later keys would fare the same.
+    fn add(&mut self, KeyLabel { key, database, size }: &KeyLabel, why: &str) -> io::Result<()> {
+        if why.starts_with(NO_REPLY) {
+            return Err(reply_error(why));
+        }
         self.count += 1;
         let line = format!("{}: {} [database {database}, {size} bytes]", display_key(key), plain(why));
         self.lines.push(Refusal { id: key_id(*database, key), line });
+        Ok(())
     }
 }
 
@@ -677,6 +686,10 @@ fn set_request(key: &[u8], expiry: Option<&str>, value: &[u8], mode: WriteMode) 
         words.push(b"NX");
     }
     encode_request(&words)
+}
+
+fn should_retry(error: &str, first_failure: &mut Option<Instant>) -> bool {
+    is_transient(error) && first_failure.get_or_insert_with(Instant::now).elapsed() < TIMEOUT
 }
 
 fn begins_with(error: &str, codes: &[&str]) -> bool {

@@ -100,7 +100,7 @@ impl LiveImport {
     }
 
     async fn run_job(&self, console: &Console) -> Result<ExitCode, LiveError> {
-        let connected = Connections::open_with_failover(&self.place, &self.access).await;
+        let connected = Connections::open_target_at_quorum(&self.place, &self.access).await;
         let node = connected.map_err(|error| LiveError::Failed(format!("cannot use {}: {error}", self.place)))?;
         let source = match &self.job {
             Job::Verify(source) => return verify(source, node, console).await,
