@@ -180,6 +180,18 @@ impl Settings {
         Some(self.count("sentinel-port") as u16).filter(|port| *port > 0)
     }
 
+    /// Returns the path of the Unix socket for clients.
+    pub(crate) fn unix_socket(&self) -> Option<&str> {
+        Some(self.text("unixsocket")).filter(|path| !path.is_empty())
+    }
+
+    /// Returns the permissions of that socket, or `None` if the umask decides.
+    pub(crate) fn unix_socket_mode(&self) -> Result<Option<u16>, Error> {
+        let mode = u16::from_str_radix(&self.count("unixsocketperm").to_string(), 8);
+        let mode = mode.map_err(|_| self.conflict("unixsocketperm", "it must be an octal number, such as 770"))?;
+        Ok(Some(mode).filter(|mode| *mode > 0))
+    }
+
     /// Returns the HTTP addresses, which are empty if HTTP is off. By default they are the `listen` addresses with
     /// `offset` added to their ports.
     ///

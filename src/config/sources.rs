@@ -132,6 +132,11 @@ impl Settings {
         {
             return Err(self.conflict("sentinel-port", "it must differ from the ports of listen and tls-port"));
         }
+        // The path appears in the lines of INFO, MONITOR and CLIENT LIST.
+        if self.text("unixsocket").contains(char::is_control) {
+            return Err(self.conflict("unixsocket", "the path must not contain control characters"));
+        }
+        self.unix_socket_mode()?;
         self.check_tls()?;
         self.check_scaling()?;
         self.check_sizes()

@@ -67,6 +67,19 @@ pub static SPECS: &[Spec] = &[
          if IPv6 is available. Port 0 picks a free port.",
     ),
     Spec::new(
+        "unixsocket",
+        Kind::Text,
+        "",
+        "Path of a Unix socket on which the node also serves clients, without TLS. It must be outside the data \
+         directory. Empty: none.",
+    ),
+    Spec::new(
+        "unixsocketperm",
+        Kind::Number(0, 777),
+        "0",
+        "Permissions of unixsocket in octal, such as 770. Clients need write permission. 0: the umask decides.",
+    ),
+    Spec::new(
         "peer-listen",
         Kind::DerivedAddress,
         "",

@@ -187,6 +187,16 @@ pub(super) fn check_isolation(disk: &dyn Disk, settings: &Settings, dir: &Path) 
     Ok(())
 }
 
+/// Refuses a Unix socket in the data directory `dir`, where [`check`] would reject it and [`archive`] would move it.
+pub(super) fn check_socket(disk: &dyn Disk, settings: &Settings, dir: &Path) -> Result<(), Error> {
+    if settings.unix_socket().is_some_and(|path| is_inside(disk, Path::new(path), dir)) {
+        let what = "the socket cannot be inside the data directory: choose a path outside it".to_owned();
+        let place = settings.place("unixsocket").clone();
+        return Err(config::Error::Unfit { place, name: "unixsocket", what }.into());
+    }
+    Ok(())
+}
+
 /// Returns whether a path is the data directory `dir` or lies inside it.
 pub(crate) fn is_inside(disk: &dyn Disk, location: &Path, dir: &Path) -> bool {
     let location = canonicalize(disk, location);

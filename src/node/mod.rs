@@ -42,6 +42,7 @@ pub(crate) mod wiring;
 
 use std::sync::Arc;
 
+use annulus_env::SocketFile;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
@@ -66,6 +67,8 @@ pub use start::Resources as Surroundings;
 
 /// A node that serves clients.
 pub struct Node {
+    /// Not owned by its listener, whose task may still run when the process exits.
+    socket_file: Option<Box<dyn SocketFile>>,
     admin: Arc<NodeAdmin>,
     services: Arc<Services>,
     server: Server,
@@ -140,6 +143,7 @@ impl Node {
     /// Fails if the store cannot write its data to disk.
     pub async fn stop(self) -> Result<(), Error> {
         let Node {
+            socket_file,
             admin,
             services,
             mut server,
@@ -150,6 +154,7 @@ impl Node {
             housekeeping: housekeeping_task,
         } = self;
         progress.stop();
+        drop(socket_file);
         stopping.cancel();
         server.drain().await;
         let server = Arc::new(server);

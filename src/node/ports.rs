@@ -7,8 +7,9 @@
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::Path;
 
-use annulus_env::{Env, Listener, Net};
+use annulus_env::{Env, Listener, Net, SocketFile, UnixSocket};
 
 use crate::config::{Listen, Settings};
 use crate::node::error::Error;
@@ -18,7 +19,8 @@ use crate::node::security::Security;
 
 /// The bound listeners.
 pub(super) struct Ports {
-    /// The client listeners; at least one.
+    pub(super) socket_file: Option<Box<dyn SocketFile>>,
+    /// The client listeners. The first has the first address of `listen`.
     pub(super) clients: Vec<Box<dyn Listener>>,
     pub(super) http: Vec<Box<dyn Listener>>,
     pub(super) peers: PeerListener,
@@ -38,6 +40,13 @@ impl Ports {
             clients = clients.into_iter().map(|listener| tls.wrap(listener, false)).collect();
             clients.extend(separate.into_iter().map(|listener| tls.wrap(listener, true)));
         }
+        let mut socket_file = None;
+        if let Some(path) = settings.unix_socket() {
+            let bound = net.listen_unix(Path::new(path), settings.unix_socket_mode()?);
+            let UnixSocket { file, listener } = bound.map_err(refused("unixsocket"))?;
+            socket_file = Some(file);
+            clients.push(listener);
+        }
         let mut http = listen(net, &settings.http_listens(2_000)?).await.map_err(refused("http-listen"))?;
         if let Some(tls) = &security.http {
             http = http.into_iter().map(|listener| tls.wrap(listener, false)).collect();
@@ -45,7 +54,7 @@ impl Ports {
         let peers = settings.derived("peer-listen", 10_000)?;
         let peers = peers.ok_or_else(|| refused("peer-listen")(ErrorKind::AddrNotAvailable.into()))?;
         let peers = PeerListener::new(net.listen(peers).await.map_err(refused("peer-listen"))?, security);
-        Ok(Ports { clients, http, peers })
+        Ok(Ports { socket_file, clients, http, peers })
     }
 
     /// Returns the addresses to advertise unless others are announced.

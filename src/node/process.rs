@@ -156,6 +156,7 @@ fn restart_reason(ending: &Ending) -> (&'static str, &'static str) {
 fn print_banner(identity: &NodeIdentity, settings: &Settings, last_run: &str) {
     let NodeIdentity { version, name, node_id, client_address, peer_address, http_address, data, .. } = identity;
     let (clients, http) = (settings.value("listen"), http_address.map(|address| address.to_string()));
+    let clients = settings.unix_socket().map_or_else(|| clients.to_string(), |path| format!("{clients},{path}"));
     let http = http.unwrap_or_else(|| "off".to_owned());
     tracing::info!(
         version, name, id = %node_id, %clients, peers = %peer_address, http, data, last_life = last_run,

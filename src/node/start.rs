@@ -70,6 +70,7 @@ impl Node {
         let settings = &config.settings;
         let env = &resources.env;
         let dir = PathBuf::from(settings.text("data"));
+        data_dir::check_socket(&*env.disk, settings, &dir)?;
         data_dir::check(&*env.disk, &dir, StartMode::from_settings(settings))?;
         let known = last_known_topology(env, &dir);
         let users = users::open(env, settings, known.as_ref())?;
@@ -83,11 +84,13 @@ impl Node {
             users,
             progress: Arc::clone(&progress),
         };
-        tokio::select! {
+        let mut node = tokio::select! {
             biased;
-            () = progress.stop_requested() => Err(Error::Asked),
-            node = Node::assemble(resources, config, (addresses, ports.peers), startup) => node,
-        }
+            () = progress.stop_requested() => return Err(Error::Asked),
+            node = Node::assemble(resources, config, (addresses, ports.peers), startup) => node?,
+        };
+        node.socket_file = ports.socket_file;
+        Ok(node)
     }
 
     /// Establishes membership, opens the store, and starts serving.
@@ -159,7 +162,7 @@ impl Node {
         let joiner = joiner(&config.settings, &addresses, admin.identity.node_id);
         let task = housekeeping::run(Arc::clone(&services), Arc::clone(&admin), joiner, stopping.clone());
         let (housekeeping, drain_timeout) = (tokio::spawn(task), settings.duration("drain-timeout"));
-        Ok(Node { admin, services, server, http, progress, drain_timeout, stopping, housekeeping })
+        Ok(Node { socket_file: None, admin, services, server, http, progress, drain_timeout, stopping, housekeeping })
     }
 }
 
@@ -235,6 +238,7 @@ fn identity(
         weight: candidate.weight,
         version: env!("CARGO_PKG_VERSION"),
         client_address: addresses.clients,
+        unix_socket: config.settings.unix_socket().map(str::to_owned),
         is_announced: addresses.announced_ip.is_some(),
         peer_address: addresses.peers,
         http_address: addresses.http,

@@ -28,6 +28,8 @@ pub struct NodeIdentity {
     pub version: &'static str,
     /// Where clients connect. The address may be unspecified (`0.0.0.0`, all interfaces).
     pub client_address: SocketAddr,
+    /// The path of its Unix socket for clients, if it has one.
+    pub unix_socket: Option<String>,
     /// Whether clients reach it at a different, announced address, which the topology stores.
     pub is_announced: bool,
     /// Where other nodes connect.

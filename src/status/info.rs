@@ -96,6 +96,10 @@ fn server(report: &StatusReport<'_>, lines: &mut Lines) {
     lines.line("uptime_in_days", uptime / 86_400);
     lines.line("config_file", identity.config_file.as_deref().unwrap_or_default());
     lines.line("data", &identity.data);
+    if let Some(path) = &identity.unix_socket {
+        // Redis numbers its listeners by their kind.
+        lines.line("listener1", format_args!("name=unix,bind={path}"));
+    }
 }
 
 fn clients(report: &StatusReport<'_>, lines: &mut Lines) {

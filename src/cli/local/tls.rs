@@ -1,4 +1,4 @@
-//! The TLS and Sentinel ports of each node in a local cluster, and the TLS flags with which users connect.
+//! The TLS port, Sentinel port and Unix socket of each node in a local cluster, and the TLS flags with which users connect.
 
 use std::path::Path;
 
@@ -10,6 +10,7 @@ use crate::config::{Origin, Settings};
 
 const PORT_FLAG: &str = "--tls-port";
 const SENTINEL_PORT_FLAG: &str = "--sentinel-port";
+const SOCKET_FLAG: &str = "--unixsocket";
 
 impl LocalCluster {
     /// Adapts this cluster and `access` to the `settings` that the nodes will have. What `access` leaves open follows from them.
@@ -23,6 +24,9 @@ impl LocalCluster {
         }
         if !matches!(settings.place("sentinel-port"), Origin::Flag(_)) {
             self.flags.extend(settings.sentinel_port().map(|port| format!("{SENTINEL_PORT_FLAG}={port}")));
+        }
+        if !matches!(settings.place("unixsocket"), Origin::Flag(_)) {
+            self.flags.extend(settings.unix_socket().map(|path| format!("{SOCKET_FLAG}={path}")));
         }
         let (Some(port), Some(options)) = (settings.tls_port(), settings.tls_options()) else {
             // Variables meant for other clusters must not keep it from reaching its own plain nodes.
@@ -45,15 +49,20 @@ impl LocalCluster {
 }
 
 /// Returns `flags` for the node `number`. Like `--port`, each port is that of the first node, and the others follow it.
+/// The others also append their number to the path of the socket.
 pub(super) fn node_flags(flags: &[String], number: u16) -> Vec<String> {
     // The node reports a value that is not a port.
     let shifted = |text: &str| match text.parse::<u16>() {
         Ok(first) if first > 0 => (u32::from(first) + u32::from(number) - 1).to_string(),
         _ => text.to_owned(),
     };
+    let numbered =
+        |path: &str| if number == 1 || path.is_empty() { path.to_owned() } else { format!("{path}.{number}") };
     let words = flags.iter().enumerate().map(|(index, word)| match word.split_once('=') {
         Some((flag @ (PORT_FLAG | SENTINEL_PORT_FLAG), port)) => format!("{flag}={}", shifted(port)),
         _ if index > 0 && matches!(flags[index - 1].as_str(), PORT_FLAG | SENTINEL_PORT_FLAG) => shifted(word),
+        Some((SOCKET_FLAG, path)) => format!("{SOCKET_FLAG}={}", numbered(path)),
+        _ if index > 0 && flags[index - 1] == SOCKET_FLAG => numbered(word),
         _ => word.clone(),
     });
     words.collect()
@@ -88,5 +97,9 @@ mod tests {
         assert_eq!(third("--sentinel-port 26379"), "--sentinel-port 26381");
         assert_eq!(third("--sentinel-port=26379"), "--sentinel-port=26381");
         assert_eq!(third("--tls-port 0"), "--tls-port 0");
+        assert_eq!(third("--unixsocket a.sock --unixsocketperm 770"), "--unixsocket a.sock.3 --unixsocketperm 770");
+        assert_eq!(third("--unixsocket=a.sock"), "--unixsocket=a.sock.3");
+        assert_eq!(third("--unixsocket="), "--unixsocket=");
+        assert_eq!(node_flags(&["--unixsocket=a.sock".to_owned()], 1), ["--unixsocket=a.sock"]);
     }
 }

@@ -132,7 +132,7 @@ const REFUSED: &[(&str, &str)] = &[
         "there are no primaries, and every node accepts writes; nodes form a cluster with the setting join",
     ),
     ("cluster-node-timeout", "the setting request-timeout says how long a command waits for other nodes"),
-    ("bind port unixsocket", "the setting listen has the addresses for clients"),
+    ("bind port", "the setting listen has the addresses for clients"),
     ("protected-mode", "a node that other machines can reach needs a password or the setting allow-open"),
     ("rename-command", "restrict commands with ACL SETUSER"),
     ("tls-replication", "the setting tls-cluster encrypts all connections between nodes"),
