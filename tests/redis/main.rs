@@ -83,6 +83,7 @@ mod substrings;
 mod tls;
 mod tool_modes;
 mod transaction_limits;
+mod unix_socket;
 mod upgrade;
 mod uploads;
 mod users;
