@@ -4,12 +4,13 @@ import json
 import pathlib
 import re
 import shutil
+import tempfile
 
 import kubernetes_validate
 import yaml
 
 from harness.networks import Network
-from harness.releases import conda_server
+from harness.releases import OLDER_RELEASES, conda_server
 from harness.report import Report, expect
 from harness.servers import ROOT
 from packaged.containers import Container, running_engine
@@ -58,14 +59,14 @@ def prepare() -> pathlib.Path:
     return conda_server("kubernetes-helm", "4.2.0").with_name("helm")
 
 
-def helm(*words: str, values: dict, code: int = 0) -> str:
+def helm(*words: str, values: dict, code: int = 0, chart: pathlib.Path = CHART) -> str:
     """Runs Helm on the chart, without any cluster's configuration."""
-    return run(prepare(), *words, CHART, "--namespace", NAMESPACE, "--values=-", stdin=json.dumps(values), code=code, env={})
+    return run(prepare(), *words, chart, "--namespace", NAMESPACE, "--values=-", stdin=json.dumps(values), code=code, env={})
 
 
-def render(values: dict, release: str = NAME) -> list[dict]:
+def render(values: dict, release: str = NAME, chart: pathlib.Path = CHART) -> list[dict]:
     """The objects of a release."""
-    return [one for one in yaml.safe_load_all(helm("template", release, values=values)) if one]
+    return [one for one in yaml.safe_load_all(helm("template", release, values=values, chart=chart)) if one]
 
 
 def only(objects: list[dict], kind: str) -> dict:
@@ -107,6 +108,17 @@ def settings_arrive_and_only_they_restart_pods() -> None:
     usual, scaled, changed = (only(render(values), "StatefulSet")["spec"]["template"] for values in ({}, {"replicaCount": 5}, {"settings": {"timeout": 9}}))
     expect((usual == scaled, usual == changed), (True, False), "whether the templates are equal")
     expect(["POD_ZONE" in str(spec) for spec in (usual, container)], [False, True], "whether the zone comes from the label")
+
+
+def reused_values_of_the_first_chart_keep_the_defaults() -> None:
+    """`helm upgrade --reuse-values` puts the values of the installed chart in the place of values.yaml."""
+    values = {"auth": {"existingSecret": "secrets"}, "backup": {"enabled": True, "existingClaim": "backups"}, "scaler": {"enabled": True}}
+    with tempfile.TemporaryDirectory() as directory:
+        chart = pathlib.Path(shutil.copytree(CHART, f"{directory}/annulus"))
+        (chart / "values.yaml").write_text(run("git", "-C", ROOT, "show", f"{OLDER_RELEASES[-1]}:deploy/helm/annulus/values.yaml"))
+        expect(render(values, chart=chart), render(values), "the objects")
+    pod = only(render({"stopWaitSeconds": 0}), "StatefulSet")["spec"]["template"]["spec"]
+    expect((pod["containers"][0]["lifecycle"]["preStop"]["exec"]["command"][-1], pod["terminationGracePeriodSeconds"]), ("0", 30), "no wait")
 
 
 def budget_and_affinity_select_only_nodes() -> None:
@@ -220,10 +232,14 @@ class Release:
             plain = str(refusal)
         expect(plain == "hello", False, "whether a client without TLS is served")
 
-    def stop_hook_holds_a_pod_while_another_is_down(self) -> None:
-        """Also while DNS is down, but not after an uninstall. Runs the hook without its initial sleep."""
+    def stop_hook(self) -> list[str]:
+        """The hook's command without its initial sleep. The last word is the longest wait."""
         (container,) = only(self.objects, "StatefulSet")["spec"]["template"]["spec"]["containers"]
-        *hook, seconds = (word.replace("sleep 5", "") for word in container["lifecycle"]["preStop"]["exec"]["command"])
+        return [word.replace("sleep 5", "") for word in container["lifecycle"]["preStop"]["exec"]["command"]]
+
+    def stop_hook_holds_a_pod_while_another_is_down(self) -> None:
+        """Also while DNS is down, but not after an uninstall."""
+        *hook, seconds = self.stop_hook()
         self.delete(0)
         api = ("kubernetes.default", "127.0.0.1")
         for names in ([api, (f"{NAME}-nodes", self.pod(2).network.address)], []):
@@ -233,7 +249,16 @@ class Release:
         self.pod(2).execute(*hook, seconds)
         self.start(0)
         self.await_greeting(0)
+
+    def stop_hook_holds_a_pod_while_another_is_about_to_stop(self) -> None:
+        """From the end of the other pod's hook until that pod is back."""
+        *hook, _ = self.stop_hook()
         self.namespace.until(lambda: self.pod(2).execute(*hook, "1"))
+        contains(self.pod(1).execute("sh", "-c", '! "$@"', "sh", *hook, "2"), f"{NAME}-2: the node has a reservation to stop")
+        self.delete(2)
+        self.start(2)
+        self.await_greeting(2)
+        self.namespace.until(lambda: self.pod(1).execute(*hook, "1"))
 
     def backup_job_writes_a_backup_that_verifies(self) -> None:
         """Through the service, with TLS."""
@@ -260,14 +285,14 @@ def check(directory: pathlib.Path, report: Report) -> None:
     """The rendered objects, and then the life of one release."""
     for step in (
         lints_and_fits_the_schemas, examples_of_the_manual_render, wrong_values_are_refused_by_name, settings_arrive_and_only_they_restart_pods,
-        budget_and_affinity_select_only_nodes, tools_log_in_as_their_own_users,
+        reused_values_of_the_first_chart_keep_the_defaults, budget_and_affinity_select_only_nodes, tools_log_in_as_their_own_users,
     ):
         run_steps(report, "chart", step)
     with running_engine(directory) as engine:
         it, failed = Release(Namespace(engine)), report.failed
         run_steps(
             report, "chart", it.three_pods_form_a_cluster, it.first_pod_rejoins_after_losing_its_volume_while_all_were_down,
-            it.rolling_updates_switch_to_tls, it.stop_hook_holds_a_pod_while_another_is_down,
+            it.rolling_updates_switch_to_tls, it.stop_hook_holds_a_pod_while_another_is_down, it.stop_hook_holds_a_pod_while_another_is_about_to_stop,
             it.scaler_asks_for_a_fourth_pod_which_joins, it.backup_job_writes_a_backup_that_verifies,
         )
         if report.failed > failed:

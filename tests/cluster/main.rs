@@ -172,6 +172,7 @@
 //! | all survivors adopt a forced recovery, and the lost nodes are refused | `sole_survivor_recovers_and_refills_two_new_nodes`, `all_survivors_adopt_one_nodes_recovery` |
 //! | only a node that stores a partition, or never will, is a voter | `nodes_without_partitions_do_not_vote`, `moves_to_dead_new_nodes_are_cancelled` |
 //! | a metadata update that changes nothing is decided too | `metadata_update_on_a_stale_member_sees_the_latest_value` |
+//! | a reservation to stop is a compare-and-set, and ends with a restart or its time | `concurrent_reservations_to_stop_keep_a_quorum`, `reservation_to_stop_ends_when_its_node_is_back`, `reservation_to_stop_outlasts_the_restart_of_another_node_and_expires` |
 //! | in a large cluster a node suspects only members that fail to answer it | `gossip_of_a_large_cluster_keeps_its_bounds` |
 //! | a member has neighbours in two zones | `node_is_down_although_its_nearest_neighbours_share_a_zone` |
 //! | **9 Rebalancing** | |

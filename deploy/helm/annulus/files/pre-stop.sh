@@ -3,7 +3,12 @@
 
 # Until the service no longer routes to this pod.
 sleep 5
-annulus status --can-stop --wait "$2" &
+# The reservation holds other pods back until this one has its signal. An image of release 0.3.0 lacks the flag.
+case $(annulus status --help) in
+  *--reserve*) reserve=--reserve=60 ;;
+  *) reserve= ;;
+esac
+annulus status --can-stop ${reserve:+"$reserve"} --wait "$2" &
 check=$!
 while sleep 1 && kill -0 "$check" 2>/dev/null; do
   # An uninstall deletes the service, and no pod will return. The other two lookups tell that from a failure of DNS.

@@ -1,6 +1,8 @@
 {{- $name := include "annulus.name" . }}
 {{- $selector := include "annulus.selector" (list . "node") }}
 {{- $scheme := ternary "HTTP" "HTTPS" (empty (include "annulus.tlsOnly" .)) }}
+{{- /* With --reuse-values, the values that the previous chart lacked are missing. */}}
+{{- $stopWait := ternary 600 .Values.stopWaitSeconds (kindIs "invalid" .Values.stopWaitSeconds) }}
 {{- $replicas := .Values.replicaCount }}
 {{- if .Values.scaler.enabled }}
 {{- /* An upgrade must not remove the nodes that the scaler has added. */}}
@@ -17,7 +19,7 @@ spec:
   # The first node is not ready until the others have joined.
   podManagementPolicy: Parallel
   updateStrategy:
-    type: {{ .Values.updateStrategy }}
+    type: {{ .Values.updateStrategy | default "RollingUpdate" }}
   # Time for hinted handoff before a rolling update restarts the next pod. Older Kubernetes versions ignore it under Parallel.
   minReadySeconds: 15
   selector:
@@ -32,7 +34,7 @@ spec:
       {{- include "annulus.pod" . | nindent 6 }}
       automountServiceAccountToken: false
       # preStop takes 5 seconds and its wait, and a graceful stop at most 8.
-      terminationGracePeriodSeconds: {{ add .Values.stopWaitSeconds 30 }}
+      terminationGracePeriodSeconds: {{ add $stopWait 30 }}
       {{- with .Values.priorityClassName }}
       priorityClassName: {{ quote . }}
       {{- end }}
@@ -127,7 +129,7 @@ spec:
                   - | {{- .Files.Get "files/pre-stop.sh" | trim | nindent 20 }}
                   - pre-stop
                   - {{ $name }}-nodes
-                  - {{ int .Values.stopWaitSeconds | quote }}
+                  - {{ int $stopWait | quote }}
           resources: {{- toYaml .Values.resources | nindent 12 }}
           volumeMounts:
             - name: data
