@@ -1,5 +1,6 @@
 //! The flags that say how a tool connects to a node. They have the names of redis-cli's.
 
+use std::io::Write as _;
 use std::path::PathBuf;
 
 use annulus_env::os::OsDisk;
@@ -9,7 +10,7 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches};
 
 use crate::cli::client::{Access, host_of};
-use crate::config::{self, Origin, secret_in};
+use crate::config::{self, Origin, secret_in, whitespace_warning};
 use crate::node::error::Error;
 
 /// The flags that give the password, in order of precedence, each with whether it names a file.
@@ -104,7 +105,13 @@ pub(super) fn password(flags: &ArgMatches, names: &[(&str, bool)]) -> Result<Str
         Some((flags.value_source(name) != Some(ValueSource::CommandLine), text, is_file))
     });
     match given.min_by_key(|(is_variable, ..)| *is_variable) {
-        Some((_, path, true)) => Ok(secret_in(&OsDisk, path.as_ref())?),
+        Some((_, path, true)) => {
+            let secret = secret_in(&OsDisk, path.as_ref())?;
+            if let Some(warning) = whitespace_warning(path.as_ref(), &secret) {
+                drop(writeln!(std::io::stderr(), "warning: {warning}"));
+            }
+            Ok(secret)
+        }
         Some((_, text, false)) => Ok(text.clone()),
         None => Ok(String::new()),
     }

@@ -34,6 +34,7 @@ pub(crate) use pair_limit::SMALL_PAIR_BYTES;
 pub use print::{meaning, print, summary, wrap};
 pub use redis_names::redis_names;
 pub use secrets::secret_in;
+pub(crate) use secrets::whitespace_warning;
 pub use settings::Settings;
 pub(crate) use sources::LEFT_VARIABLE;
 pub use sources::{Config, Sources};

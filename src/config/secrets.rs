@@ -80,6 +80,12 @@ pub fn secret_in(disk: &dyn Disk, path: &Path) -> Result<String, Error> {
     Ok(secret.to_owned())
 }
 
+/// Returns a warning if the `secret` from the file at `path` has whitespace around it, which an editor does not show.
+pub(crate) fn whitespace_warning(path: &Path, secret: &str) -> Option<String> {
+    let what = "the secret begins or ends with whitespace, which counts as part of it";
+    (secret.trim() != secret).then(|| format!("{}: {what}", path.display()))
+}
+
 /// Whether the setting `name` is a secret.
 pub(super) fn is_secret(name: &str) -> bool {
     FILES.iter().any(|(secret, _)| *secret == name)
@@ -92,6 +98,15 @@ impl Settings {
         let mut files: Vec<&Path> = secrets.filter_map(|(secret, _)| self.place(secret).file()).collect();
         files.dedup();
         files
+    }
+
+    /// Returns the [`whitespace_warning`] of each secret that was read from its own file.
+    pub(crate) fn whitespace_warnings(&self) -> Vec<String> {
+        let warning = |(secret, file): (&str, &str)| {
+            let path = self.place(secret).file().filter(|path| *path == Path::new(self.text(file)))?;
+            whitespace_warning(path, self.text(secret))
+        };
+        FILES.into_iter().filter_map(warning).collect()
     }
 
     /// Returns these settings with the current contents of the files that the cluster secrets were read from.

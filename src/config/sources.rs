@@ -71,6 +71,7 @@ impl Config {
     /// Logs warnings about values that are valid but probably unintended.
     pub fn log_warnings(&self) {
         self.settings.warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
+        self.settings.whitespace_warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
         self.settings.unused_tls_warning().iter().for_each(|warning| tracing::warn!("{warning}"));
         for path in self.settings.secret_files().into_iter().filter(|path| others_can_read(path)) {
             tracing::warn!(path = %path.display(), "other users of this machine can read the secret in this file: chmod 600");

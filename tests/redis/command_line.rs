@@ -128,6 +128,25 @@ fn secrets_are_read_from_files() {
 }
 
 #[test]
+fn whitespace_around_a_secret_is_kept_with_a_warning() {
+    const WARNING: &str = "the secret begins or ends with whitespace";
+    let file = tempfile::NamedTempFile::new().expect("a temporary file");
+    let path = file.path().to_str().expect("a short path");
+    std::fs::write(path, "hunter2 \n").expect("it can be written");
+    let server = Server::with(&["--requirepass-file", path]);
+    server.wait_until_it_logs(&format!("{path}: {WARNING}"));
+    assert_eq!(server.connect().call(&[b"AUTH", b"hunter2 "]), b"+OK\r\n");
+    let at = format!("127.0.0.1:{}", server.port());
+    for (contents, expected_code, warns) in [("hunter2 \n", 0, true), ("\thunter2", 1, true), ("hunter2\r\n", 1, false)]
+    {
+        std::fs::write(path, contents).expect("it can be written");
+        let (code, text) = annulus(&["import", "--finish", "--at", &at, "--pass-file", path]);
+        assert_eq!((code, text.contains(WARNING)), (Some(expected_code), warns), "{text}");
+        assert!(!text.contains("hunter2"), "{text}");
+    }
+}
+
+#[test]
 fn short_secret_is_refused_only_for_a_new_cluster() {
     check(&["serve", "--found", "--cluster-secret", "short"], &[], "generate one with: openssl rand -hex 32");
     let mut server = Server::start();

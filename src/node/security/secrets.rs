@@ -42,6 +42,7 @@ impl SecretFiles {
 
     pub(super) fn poll(&self, disk: &dyn Disk, peers: &PeerSecurity) {
         let Some(in_use) = peers.secrets() else { return };
+        let mut warnings = Vec::new();
         let read =
             self.settings.with_reread_cluster_secrets(disk).map_err(|error| error.to_string()).and_then(|settings| {
                 let secrets = configured(&settings).unwrap_or(in_use);
@@ -51,6 +52,7 @@ impl SecretFiles {
                             .to_owned(),
                     );
                 }
+                warnings = settings.whitespace_warnings();
                 Ok(secrets)
             });
         self.reloader.lock().observe(read, |secrets| {
@@ -60,6 +62,7 @@ impl SecretFiles {
                 );
             }
             peers.set_secrets(*secrets);
+            warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
             Ok(())
         });
     }
