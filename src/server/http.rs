@@ -154,7 +154,7 @@ impl Health {
     }
 
     fn from_services(services: &Services) -> (StatusCode, Health) {
-        let (identity, status) = (services.admin.identity(), services.admin.status());
+        let (identity, status) = (services.admin.identity(), services.status());
         let (code, word) = classify(&status);
         let health = Health {
             status: word,

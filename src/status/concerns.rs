@@ -23,6 +23,7 @@ pub(crate) enum Remedy {
     AwaitRepair,
     SyncClocks,
     Scale,
+    KillScript,
 }
 
 impl Remedy {
@@ -58,6 +59,7 @@ impl Remedy {
             }
             Remedy::SyncClocks => "check that NTP runs on every machine",
             Remedy::Scale => "see `RING SCALE` and `RING HOTKEYS`, then add nodes or change the autoscale settings",
+            Remedy::KillScript => "wait for it to end, or kill it through any node, which discards its changes",
         }
     }
 }
@@ -79,7 +81,7 @@ pub(crate) struct Concern {
 }
 
 impl Concern {
-    fn warning(text: &str, remedy: &str) -> Concern {
+    pub(crate) fn warning(text: &str, remedy: &str) -> Concern {
         Concern { text: text.to_owned(), remedy: remedy.to_owned(), is_critical: false }
     }
 

@@ -86,6 +86,41 @@ fn stop_check_does_not_wait_for_a_node_that_hangs() {
 }
 
 #[test]
+fn looping_script_is_reported_through_every_node() {
+    const PROBLEM: &str = "holds up other commands; SCRIPT KILL stops it";
+    let flags = ["--busy-reply-threshold", "50"];
+    for nodes in [vec![Server::with(&flags)], start_cluster(&flags)] {
+        expect_status(&nodes[0], "--check --wait 60", 0, "all nodes are ready");
+        let mut runaway = nodes[0].connect();
+        runaway.send(&[b"EVAL", b"while true do end", b"0"]);
+        for node in &nodes {
+            wait_until("that the page shows it", || node.http("/page/cluster.json").contains(PROBLEM));
+            expect_status(node, "--check", 1, PROBLEM);
+            expect_status(node, "--json", 0, "\"epoch\"");
+        }
+        nodes[0].connect().check(&[("SCRIPT KILL", "+OK\r\n")]);
+        runaway.reply();
+        expect_status(&nodes[0], "--check --wait 60", 0, "all nodes are ready");
+    }
+}
+
+#[test]
+fn unfinished_restore_is_reported_through_every_node() {
+    const PROBLEM: &str = "a restore is running or was interrupted";
+    for nodes in [vec![Server::start()], start_cluster(&[])] {
+        expect_status(&nodes[0], "--check --wait 60", 0, "all nodes are ready");
+        let mut client = nodes[0].connect();
+        client.check(&[(r#"SET annulus:unfinished-restore {"backup":"b","run":1,"positions":[]}"#, "+OK\r\n")]);
+        for node in &nodes {
+            expect_status(node, "--check", 1, PROBLEM);
+            wait_until("that the page shows it", || node.http("/page/cluster.json").contains(PROBLEM));
+        }
+        client.check(&[("DEL annulus:unfinished-restore", ":1\r\n")]);
+        expect_status(&nodes[0], "--check --wait 60", 0, "all nodes are ready");
+    }
+}
+
+#[test]
 fn time_of_the_last_backup_survives_a_restart() {
     let last_backup = |node: &Server| {
         let metrics = node.http("/metrics");

@@ -1,12 +1,15 @@
-//! Collects hot keys, slow commands, connections or status summaries from all members.
+//! Collects hot keys, slow commands, connections or status summaries from all members, and finds an unfinished restore.
 //!
 //! Invariant: a member that does not answer is reported as missing. Below protocol level 2, all others are.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use annulus_base::types::{Args, NodeNumber};
-use annulus_kv::coordinator::Rpc;
+use annulus_base::types::{Args, Database, NodeNumber, ValueKind};
+use annulus_kv::coordinator::{Batch, ExecMode, Rpc};
+use annulus_kv::replica::{Action, RESTORE_MARKER_KEY};
 use annulus_kv::wire::{PeerMessage, topic};
 use annulus_model::membership::ProtocolLevel;
 use annulus_model::ring::Topology;
@@ -14,12 +17,12 @@ use annulus_resp::{Reply, parse_i64};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::command::connection::client::shared_client_lines;
 use crate::command::context::{FinishContext, PlanContext, Services};
 use crate::command::error::{CommandError, Result};
-use crate::status::NodeSummary;
+use crate::status::{Concern, NodeStatus, NodeSummary};
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Applications and monitors call `CLIENT LIST`, often with a timeout of one second.
@@ -48,6 +51,40 @@ type EncodedAnswers = BTreeMap<NodeNumber, Vec<u8>>;
 const RPC: Rpc<DiagnosticsRequest, Vec<u8>> = Rpc::new(topic::DIAGNOSTICS);
 
 impl Services {
+    /// Returns the node's status, with the problems that its clients' commands cause.
+    pub(crate) fn status(&self) -> NodeStatus {
+        let mut status = self.admin.status();
+        let threshold_ms = self.admin.tunables().busy_reply_ms.load(Ordering::Relaxed);
+        status.refusals.extend(self.shared_scripts.overdue_warning(threshold_ms));
+        status
+    }
+
+    /// Reads the progress key of `annulus restore` at `QUORUM`. Returns a concern unless it is certainly absent.
+    pub(crate) fn restore_concern(&self) -> impl Future<Output = Option<Concern>> + Send + use<> {
+        let coordinator = Arc::clone(&self.coordinator);
+        Box::pin(async move {
+            let mut batch = Batch::default();
+            batch.clear(coordinator.replica().clock().now());
+            let key = batch.store(RESTORE_MARKER_KEY);
+            let index = batch.push(Database(0), key, Action::Stat);
+            let read = Box::pin(coordinator.execute(ExecMode::Each, &mut batch, &[], index + 1));
+            let is_late = timeout(ANSWER_TIMEOUT, read).await.is_err();
+            if is_late || batch.failure(index, index + 1).is_some() {
+                return Some(Concern::warning(
+                    "a QUORUM read has failed, so it is unknown whether a restore is unfinished",
+                    "solve the other problems; if there are none, look for slow replicas and long transactions",
+                ));
+            }
+            batch.found(index).is_some_and(|found| found.kind == ValueKind::String).then(|| {
+                Concern::warning(
+                    "a restore is running or was interrupted, so keys may be missing",
+                    "wait for `annulus restore`, or run it again to resume; to abandon it, delete the key \
+                     `annulus:unfinished-restore`",
+                )
+            })
+        })
+    }
+
     /// Answers another member's request. Returns `None` if it is malformed.
     pub(crate) fn answer_diagnostics(&self, request: &[u8]) -> Option<PeerMessage> {
         Some(RPC.answer(&self.own_diagnostics(postcard::from_bytes(request).ok()?)))
@@ -74,7 +111,7 @@ impl Services {
         if let Some((_, summary)) = cached.filter(|(at, _)| now < *at + SUMMARY_MAX_AGE) {
             return summary;
         }
-        let summary = NodeSummary::new(&self.admin.status(), &self.stats);
+        let summary = NodeSummary::new(&self.status(), &self.stats);
         *self.summary.0.lock() = Some((now, summary.clone()));
         summary
     }

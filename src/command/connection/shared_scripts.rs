@@ -38,6 +38,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::command::arguments::is_word;
 use crate::command::error::CommandError;
+use crate::status::{Remedy, Warning};
 
 const FIND: u8 = 0;
 const FETCH: u8 = 1;
@@ -50,6 +51,9 @@ const LONGEST_RUN: u8 = 7;
 
 /// How often the node of a late script's caller asks whether a script is the cause.
 const BUSY_POLL: Duration = Duration::from_millis(50);
+
+/// When a script is reported if `busy-reply-threshold` is 0, so that commands wait for it without end.
+const DEFAULT_THRESHOLD_MS: u64 = 5000;
 
 /// The length of a SHA-1 in hexadecimal.
 const SHA_DIGITS: usize = 40;
@@ -162,6 +166,18 @@ impl SharedScripts {
             }
         }
         found
+    }
+
+    /// Describes the oldest script on this node, if it has run past `threshold_ms`.
+    pub(in crate::command) fn overdue_warning(&self, threshold_ms: u64) -> Option<Warning> {
+        let threshold_ms = if threshold_ms == 0 { DEFAULT_THRESHOLD_MS } else { threshold_ms };
+        let (ms, kind) = self.longest_run().filter(|(ms, _)| *ms >= threshold_ms)?;
+        let (what, command) = match kind {
+            ScriptKind::Eval => ("script", "SCRIPT KILL"),
+            ScriptKind::Function => ("function", "FUNCTION KILL"),
+        };
+        let text = format!("a {what} has run for {} s and holds up other commands; {command} stops it", ms / 1000);
+        Some(Warning { text, remedy: Remedy::KillScript })
     }
 
     /// For how many milliseconds the oldest script has run, and its kind.

@@ -11,7 +11,7 @@ use crate::command::{Services, rebalance_lines};
 
 /// Asks all members for their summaries, and combines them with this node's view of the ring.
 pub(super) async fn render(services: Arc<Services>) -> Bytes {
-    let summaries = services.node_summaries().await;
+    let (summaries, restore) = tokio::join!(services.node_summaries(), services.restore_concern());
     let identity = services.admin.identity();
     let status = services.admin.status();
     let topology = services.topology.topology();
@@ -31,6 +31,8 @@ pub(super) async fn render(services: Arc<Services>) -> Bytes {
     // The forecast behind the lines is expensive in a large cluster.
     let is_rebalancing = status.partitions.to_move > 0 || topology.members().iter().any(|member| member.is_leaving);
     let progress = if is_rebalancing { rebalance_lines(&topology, &status) } else { Vec::new() };
+    let mut concerns = status.cluster.concerns(&topology);
+    concerns.extend(restore);
     let overview = json!({
         "name": identity.name,
         "version": identity.version,
@@ -42,7 +44,7 @@ pub(super) async fn render(services: Arc<Services>) -> Bytes {
         "to_move_bytes": status.partitions.to_move_bytes,
         "progress": progress,
         "upgrade": status.upgrade.lines(),
-        "concerns": status.cluster.concerns(&topology),
+        "concerns": concerns,
         "bounds_ns": BOUNDS_NS,
     });
     Bytes::from(overview.to_string())

@@ -79,7 +79,7 @@ impl Services {
 }
 
 fn own_report(services: &Services) -> MemberReport {
-    let status = services.admin.status();
+    let status = services.status();
     let cluster = services.coordinator.cluster();
     let behind = cluster.map_or(0, |cluster| cluster.stats().catch_ups.running.load(Ordering::Relaxed));
     let faults = [
@@ -242,6 +242,7 @@ fn parse_seconds(word: &[u8]) -> Result<u64> {
 pub(super) fn plan_check(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     let services = planning.services;
     let stop = parse_stop(args, &services.topology.topology(), services.admin.identity().node_number)?;
+    let restore = stop.is_none().then(|| services.restore_concern());
     let check = Check {
         admin: Arc::clone(&services.admin),
         coordinator: Arc::clone(&services.coordinator),
@@ -253,7 +254,9 @@ pub(super) fn plan_check(planning: &mut PlanContext<'_>, args: Args<'_>) -> Resu
     };
     let protocol = if planning.session.protocol == 3 { Protocol::Resp3 } else { Protocol::Resp2 };
     planning.batch.wait_for_bytes(async move {
-        check.run().await.map(|verdict| {
+        let restore = if let Some(restore) = restore { restore.await } else { None };
+        check.run().await.map(|mut verdict| {
+            verdict.problems.extend(restore.map(|concern| concern.text));
             let mut out = Vec::new();
             put_verdict(&verdict, &mut Reply::new(&mut out, protocol));
             out

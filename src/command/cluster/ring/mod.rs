@@ -37,7 +37,8 @@ use crate::command::help::reply_help;
 use crate::command::table::{Command, CommandFlags, CommandGroup, FinishFn, PlanFn};
 use crate::status::{Concern, NodeStatus};
 
-const COLD: CommandFlags = CommandFlags::UNBATCHED.with(CommandFlags::LOADING).with(CommandFlags::STALE);
+const COLD: CommandFlags =
+    CommandFlags::UNBATCHED.with(CommandFlags::LOADING).with(CommandFlags::STALE).with(CommandFlags::ALLOW_BUSY);
 const ADMIN: CommandFlags =
     CommandFlags::UNBATCHED.with(CommandFlags::ADMIN).with(CommandFlags::NO_MULTI).with(CommandFlags::NOSCRIPT);
 const CHANGES: CommandFlags = ADMIN.with(CommandFlags::AUDITED);
@@ -123,7 +124,7 @@ static SUBCOMMANDS: &[Command] = &[
     Command::new(
         "check [STOP [node ...] | RESERVE seconds [node ...]]",
         -2,
-        COLD.with(CommandFlags::NO_MULTI).with(CommandFlags::NOSCRIPT).with(CommandFlags::ALLOW_BUSY),
+        COLD.with(CommandFlags::NO_MULTI).with(CommandFlags::NOSCRIPT),
         (plan_check, finish_check),
     )
     .docs(
@@ -199,7 +200,7 @@ fn finish_help(finishing: &mut FinishContext<'_>) -> FinishResult {
 
 fn finish_ring(finishing: &mut FinishContext<'_>) -> FinishResult {
     let ring = RingView::new(finishing);
-    let status = finishing.services.admin.status();
+    let status = finishing.services.status();
     let reply = &mut finishing.reply;
     reply.map(16);
     let topology = &ring.topology;
