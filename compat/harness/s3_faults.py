@@ -6,7 +6,7 @@ import hashlib
 import http.client
 import http.server
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from harness.s3 import S3Server
 
@@ -52,12 +52,18 @@ class FaultyHandler(http.server.BaseHTTPRequestHandler):
 
 
 @contextlib.contextmanager
-def faulty(server: S3Server, upload_faults: list[Fault]) -> Iterator[dict[str, str]]:
-    """Yields the variables that lead through the proxy. The first uploads fail as given, and the first read times out."""
-    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), FaultyHandler) as proxy:
+def faulty(server: S3Server, upload_faults: list[Fault]) -> Iterator[tuple[dict[str, str], Callable[[], None]]]:
+    """Yields the variables that lead through the proxy, and a function that must be called to make it accept connections.
+
+    The first uploads fail as given, and the first read times out.
+    """
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), FaultyHandler, bind_and_activate=False) as proxy, contextlib.ExitStack() as stack:
         proxy.upstream, proxy.faults = server.port, {"PUT": iter(upload_faults), "GET": iter([REQUEST_TIMEOUT]), "POST": iter([])}
-        threading.Thread(target=proxy.serve_forever, daemon=True).start()
-        try:
-            yield {**server.environment(), "AWS_ENDPOINT_URL": f"http://127.0.0.1:{proxy.server_port}", "AWS_TIMEOUT": "10s"}
-        finally:
-            proxy.shutdown()
+        proxy.server_bind()
+
+        def listen() -> None:
+            proxy.server_activate()
+            threading.Thread(target=proxy.serve_forever, daemon=True).start()
+            stack.callback(proxy.shutdown)
+
+        yield {**server.environment(), "AWS_ENDPOINT_URL": f"http://127.0.0.1:{proxy.server_port}", "AWS_TIMEOUT": "10s"}, listen

@@ -123,11 +123,7 @@ impl Location {
                 return Err(error);
             }
             if delay == MIN_RETRY_DELAY {
-                warn(&format!(
-                    "retrying for up to {} minutes: {}",
-                    RETRY_TIME.as_secs() / 60,
-                    plain(&error.to_string())
-                ));
+                warn(&format!("retrying for up to {} minutes: {}", RETRY_TIME.as_secs() / 60, describe(&error)));
             }
             self.stop_retrying.run_until_cancelled(sleep(delay)).await.ok_or(error)?;
             delay = MAX_RETRY_DELAY.min(2 * delay);
@@ -229,13 +225,7 @@ impl Location {
     }
 
     fn failed(&self, action: &str, folder: &str, name: &str, error: &object_store::Error) -> BackupError {
-        // An HTTP client names the cause, such as a refused connection, only in its innermost error.
-        let cause = std::iter::successors(Some(error as &dyn std::error::Error), |error| error.source()).last();
-        let (mut why, cause) = (error.to_string(), cause.map(ToString::to_string).unwrap_or_default());
-        if !why.contains(&cause) {
-            why = format!("{why}: {cause}");
-        }
-        BackupError::Failed(format!("cannot {action} {}: {}", self.full_name(folder, name), plain(&why)))
+        BackupError::Failed(format!("cannot {action} {}: {}", self.full_name(folder, name), describe(error)))
     }
 
     fn full_name(&self, folder: &str, name: &str) -> String {
@@ -247,6 +237,16 @@ impl fmt::Display for Location {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(&self.text)
     }
+}
+
+fn describe(error: &object_store::Error) -> String {
+    // An HTTP client names the cause, such as a refused connection, only in its innermost error.
+    let cause = std::iter::successors(Some(error as &dyn std::error::Error), |error| error.source()).last();
+    let (mut why, cause) = (error.to_string(), cause.map(ToString::to_string).unwrap_or_default());
+    if !why.contains(&cause) {
+        why = format!("{why}: {cause}");
+    }
+    plain(&why).into_owned()
 }
 
 fn path(folder: &str, name: &str) -> Path {

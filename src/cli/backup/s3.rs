@@ -1,8 +1,8 @@
 //! The S3 client: its settings, and what its errors mean.
 
 use std::error::Error;
-use std::fmt;
 use std::sync::Arc;
+use std::{fmt, io};
 
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::client::{HttpError, HttpErrorKind};
@@ -45,16 +45,24 @@ pub(super) fn open(place: &str, sends_checksums: bool) -> Result<Arc<dyn ObjectS
     Ok(Arc::new(PrefixStore::new(builder.build().map_err(|error| invalid(&error))?, prefix)))
 }
 
-/// Whether the same request may succeed later. Until the service has answered once, a failed connection more likely
-/// means a wrong endpoint or missing credentials.
+/// Whether the same request may succeed later. Until the service has answered once, an unknown host, a bad certificate or
+/// a timeout more likely means a wrong endpoint or missing credentials.
 pub(super) fn is_transient(error: &object_store::Error, has_answered: bool) -> bool {
     if let Some(http) = find_cause::<HttpError>(error) {
-        return has_answered && http.kind() != HttpErrorKind::InvalidRequest;
+        return is_refused_or_closed(error, http) || (has_answered && http.kind() != HttpErrorKind::InvalidRequest);
     }
     // The second form is that of a key in the reply to DeleteObjects, whose error type is private.
     let text = error.to_string();
     let has_code = |code: &str| text.contains(&format!("<Code>{code}<")) || text.contains(&format!("(code: {code})"));
     matches!(status(error), Some(408 | 429 | 500 | 502..=599)) || TRANSIENT_CODES.into_iter().any(has_code)
+}
+
+/// Whether the host was reached but did not keep the connection, as while the service restarts.
+fn is_refused_or_closed(error: &object_store::Error, http: &HttpError) -> bool {
+    use io::ErrorKind::{ConnectionRefused, ConnectionReset, UnexpectedEof};
+    let kind = find_cause::<io::Error>(error).map(io::Error::kind);
+    matches!(http.kind(), HttpErrorKind::Request | HttpErrorKind::Interrupted)
+        || matches!(kind, Some(ConnectionRefused | ConnectionReset | UnexpectedEof))
 }
 
 /// Whether an upload was refused for having no checksum, as it is in a bucket with Object Lock.
