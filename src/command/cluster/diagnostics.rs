@@ -61,10 +61,10 @@ impl Services {
 
     /// Reads the progress key of `annulus restore` at `QUORUM`. Returns a concern unless it is certainly absent.
     pub(crate) fn restore_concern(&self) -> impl Future<Output = Option<Concern>> + Send + use<> {
-        let coordinator = Arc::clone(&self.coordinator);
+        let (coordinator, clock) = (Arc::clone(&self.coordinator), Arc::clone(&self.feeds.clock));
         Box::pin(async move {
             let mut batch = Batch::default();
-            batch.clear(coordinator.replica().clock().now());
+            batch.clear(coordinator.replica().clock().now_at(clock.monotonic()));
             let key = batch.store(RESTORE_MARKER_KEY);
             let index = batch.push(Database(0), key, Action::Stat);
             let read = Box::pin(coordinator.execute(ExecMode::Each, &mut batch, &[], index + 1));
