@@ -60,7 +60,9 @@ pub(super) fn is_transient(error: &object_store::Error, has_answered: bool) -> b
 /// Whether the host was reached but did not keep the connection, as while the service restarts.
 fn is_refused_or_closed(error: &object_store::Error, http: &HttpError) -> bool {
     use io::ErrorKind::{ConnectionRefused, ConnectionReset, UnexpectedEof};
-    let kind = find_cause::<io::Error>(error).map(io::Error::kind);
+    // The error of a TLS handshake is wrapped in another.
+    let kind = find_cause::<io::Error>(error)
+        .map(|outer| outer.get_ref().and_then(|inner| inner.downcast_ref::<io::Error>()).unwrap_or(outer).kind());
     matches!(http.kind(), HttpErrorKind::Request | HttpErrorKind::Interrupted)
         || matches!(kind, Some(ConnectionRefused | ConnectionReset | UnexpectedEof))
 }
