@@ -13,9 +13,10 @@
 //! then reads sees only the remaining elements.
 //!
 //! In a cluster, the key's leader sends a wake-up (`coordinator/wakeups`). It reads the key when a client is registered,
-//! which replaces the second try.
+//! which replaces the second try. `order.rs` chooses among several keys.
 
 mod level_2;
+mod order;
 pub(crate) mod retry;
 mod wait;
 
@@ -155,9 +156,9 @@ impl Connection {
         stream_ids: &[u8],
     ) -> Result<(), ConnectionClosed> {
         let command = OwnedArgs::copy_of(Args::new(&work.input, &work.spans[spans]));
-        let Some(BlockingSpec { timeout, keys, kind, group }) = resolved.command.blocking_spec(command.args()) else {
-            return Ok(());
-        };
+        let Some(spec) = resolved.command.blocking_spec(command.args()) else { return Ok(()) };
+        let mut order = self.key_order(resolved, command.args(), &spec);
+        let BlockingSpec { timeout, keys, kind, group } = spec;
         let (args, group) = (command.args(), group.map(|group| command.args().get(group)));
         let (services, client) = (Arc::clone(&self.reactor.services), Arc::clone(&self.session.client));
         let (waiting, database) = (services.coordinator.replica().waiting(), self.session.database);
@@ -169,10 +170,10 @@ impl Connection {
         let mut deadline = std::pin::pin!(sleep_until(Instant::now() + timeout.unwrap_or(FOREVER)));
         let (mut due, mut blocked, mut throttle, mut is_announced) = (None, None, WakeupThrottle::default(), false);
         loop {
-            let tried = match woken {
-                WakeReason::Registered => 0..0,
-                WakeReason::KeyWritten(index) => index..index + 1,
-                WakeReason::RetryDue => 0..keys.len(),
+            let tried: Vec<usize> = match woken {
+                WakeReason::Registered => Vec::new(),
+                WakeReason::KeyWritten(index) => self.keys_to_try(work, &mut order, &waiter, index).await,
+                WakeReason::RetryDue => (0..keys.len()).collect(),
                 WakeReason::Messages => {
                     work.output.clear();
                     client.outbox.move_into(&mut work.output);
@@ -180,14 +181,14 @@ impl Connection {
                     drop(waiter);
                     self.send(work).await?;
                     waiter = enter();
-                    0..keys.len()
+                    (0..keys.len()).collect()
                 }
                 WakeReason::TimedOut | WakeReason::Released(UnblockReason::TimedOut) => return self.reply_null(work),
                 WakeReason::Released(UnblockReason::Error) => return self.reply_unblocked(work),
                 WakeReason::Disconnected => return Err(ConnectionClosed),
             };
             due = due.filter(|_| tried.len() < keys.len());
-            for (index, key) in tried.filter_map(|index| Some((index, *keys.get(index)?))) {
+            for (index, key) in tried.into_iter().filter_map(|index| Some((index, *keys.get(index)?))) {
                 let command = BlockedCommand { resolved, args, key, kind, group, stream_ids, is_announced };
                 match self.retry(work, &command).await.inspect_err(|_| waiter.pass_on(index))? {
                     RetryOutcome::Waits(delay) => {

@@ -158,7 +158,7 @@ impl Connection {
     /// Checks whether `key` has an element to pop. Returns `Nothing` if not, and `WrongKind` if the key has another
     /// type than the expected list or sorted set. After any other verdict the command must run, if only to report its
     /// own error.
-    async fn peek(
+    pub(super) async fn peek(
         &mut self,
         work: &mut BufferSet,
         key: &[u8],
@@ -213,7 +213,7 @@ impl Connection {
         verdict
     }
 
-    fn clear_batch(&self, work: &mut BufferSet) {
+    pub(super) fn clear_batch(&self, work: &mut BufferSet) {
         let reactor = &*self.reactor;
         work.batch.clear(reactor.services.coordinator.replica().clock().now_at(reactor.clock.monotonic()));
         work.batch.set_commit_queue(&reactor.commit);

@@ -227,6 +227,60 @@ fn one_write_serves_as_many_waiters_as_it_has_elements() {
     }
 }
 
+/// Blocks a client with each command, through its node, and returns their replies to a transaction of `writes`.
+fn replies_to(cluster: &mut Cluster, commands: &[(usize, String)], writes: &str) -> Vec<String> {
+    let mut blocked = Vec::new();
+    for (node, command) in commands {
+        blocked.push(cluster.send(*node, command));
+        cluster.world.advance(100 * MS);
+    }
+    cluster.ask(1, &format!("MULTI\n{writes}\nEXEC"));
+    cluster.world.advance(500 * MS);
+    assert!(blocked.iter().all(|pending| pending.is_answered()), "{commands:?}");
+    blocked.iter().map(|pending| cluster.await_reply(pending).unwrap()).collect()
+}
+
+#[test]
+fn waiter_is_served_from_the_key_that_a_transaction_wrote_first() {
+    let cases = [
+        ("BLPOP %a %b %c 0", "RPUSH % x"),
+        ("BZPOPMIN %a %b %c 0", "ZADD % 1 x"),
+        ("XREAD BLOCK 0 STREAMS %a %b %c $ $ $", "XADD % * f x"),
+        ("XREADGROUP GROUP g me BLOCK 0 STREAMS %a %b %c > > >", "XADD % * f x"),
+    ];
+    for nodes in [3, 5] {
+        let mut cluster = Cluster::with_nodes(nodes, 3631, &[]);
+        cluster.world.advance(5 * SECOND);
+        for (case, (command, write)) in cases.into_iter().enumerate() {
+            for (node, names) in [["a", "b", "c"], ["b", "c", "a"], ["c", "b", "a"]].into_iter().enumerate() {
+                let prefix = format!("{case}:{node}:");
+                let keys = names.map(|name| format!("{prefix}{name}"));
+                for key in keys.iter().filter(|_| command.contains("GROUP")) {
+                    cluster.expect_ok(0, &format!("XGROUP CREATE {key} g $ MKSTREAM"));
+                }
+                let writes = keys.each_ref().map(|key| write.replace('%', key)).join("\n");
+                let replies = replies_to(&mut cluster, &[(node, command.replace('%', &prefix))], &writes);
+                assert!(replies[0].contains(&keys[0]), "{nodes} nodes, {writes}: {replies:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn waiters_drain_the_first_key_in_their_order_of_arrival() {
+    let mut cluster = Cluster::with_nodes(3, 3632, &[]);
+    cluster.world.advance(5 * SECOND);
+    let mut popped = |commands: &[(usize, &str)], writes: &str| {
+        let commands = Vec::from_iter(commands.iter().map(|(node, command)| (*node, (*command).to_owned())));
+        let replies = replies_to(&mut cluster, &commands, writes);
+        replies.iter().filter_map(|reply| reply.lines().last()).collect::<String>()
+    };
+    assert_eq!(popped(&[(0, "BLPOP a b 0"); 4], "RPUSH b 1 2 3\nRPUSH a 4"), "1234");
+    for node in 0..3 {
+        assert_eq!(popped(&[(0, "BLPOP b 0"), (node, "BLPOP a b 0")], "RPUSH b 1\nRPUSH a 2"), "12");
+    }
+}
+
 #[test]
 fn an_entry_wakes_one_consumer_of_each_group() {
     const GROUPS: usize = 8;

@@ -35,6 +35,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker};
 
 use annulus_base::types::{Database, ValueKind};
+use annulus_model::causality::Time;
 use annulus_model::collection::stream::{NameTag, StreamId};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -99,6 +100,8 @@ struct Queues {
     keys: BTreeMap<Vec<u8>, BTreeMap<Awaited, BTreeSet<u64>>>,
     /// The interests that have to be registered again or cancelled.
     changed: BTreeSet<Interest>,
+    /// For some of `keys`, the time of the write that has filled it; see [`WaitTicket::first_filled`].
+    filled_at: BTreeMap<Vec<u8>, Time>,
 }
 
 /// A write that a waiter must check. Ordered by age.
@@ -276,6 +279,7 @@ impl Queues {
         }
         if queues.is_empty() {
             self.keys.remove(key);
+            self.filled_at.remove(key);
         }
     }
 
@@ -349,6 +353,24 @@ impl WaitTicket<'_> {
         if let Some(waiter) = queues.waiters.get_mut(&self.id) {
             waiter.add_signal(key, sequence);
         }
+    }
+
+    /// Given the time of the last write and the index of each key that has something, returns the key that was filled first.
+    ///
+    /// A pop is a write too. The keys therefore keep their earlier times for as long as one of them is untouched, so that the
+    /// next clients drain the first key before they turn to the second.
+    #[must_use]
+    pub fn first_filled(&self, mut written: Vec<(Time, usize)>) -> Option<usize> {
+        let mut queues = self.waiting.queues.lock();
+        let Queues { waiters, filled_at, .. } = &mut *queues;
+        let keys = &waiters.get(&self.id)?.keys;
+        let known: Vec<Option<Time>> = keys.iter().map(|key| filled_at.remove(key)).collect();
+        let known_at = |index: usize| known.get(index).copied().flatten();
+        if written.iter().any(|(time, index)| known_at(*index) == Some(*time)) {
+            written.iter_mut().for_each(|(time, index)| *time = known_at(*index).unwrap_or(*time));
+        }
+        filled_at.extend(written.iter().filter_map(|(time, index)| Some((keys.get(*index)?.clone(), *time))));
+        written.into_iter().min().map(|(_, index)| index)
     }
 
     /// Waits until one of the keys is written, and returns its index.
@@ -425,6 +447,7 @@ mod tests {
     use std::task::{Context, Poll, Waker};
 
     use annulus_base::types::{Database, ValueKind};
+    use annulus_model::causality::Time;
 
     use super::{BlockedClients, WaitTicket};
     use crate::replica::key::encode_key;
@@ -469,6 +492,18 @@ mod tests {
         assert_eq!(called(&both), None);
         drop(first);
         assert_eq!([called(&both), called(&both), called(&both)], [Some(1), Some(0), None]);
+    }
+
+    #[test]
+    fn a_key_stays_first_while_the_next_one_is_untouched() {
+        let waiting = BlockedClients::default();
+        let (first, second) = (enter(&waiting, &["a", "b"]), enter(&waiting, &["b", "a"]));
+        assert_eq!(first.first_filled(vec![(Time(2), 0), (Time(1), 1)]), Some(1));
+        drop(first);
+        assert_eq!(second.first_filled(vec![(Time(3), 0), (Time(2), 1)]), Some(0), "b after a pop");
+        assert_eq!(second.first_filled(vec![(Time(5), 0), (Time(4), 1)]), Some(1), "both are filled again");
+        drop(second);
+        assert!(waiting.queues.lock().filled_at.is_empty());
     }
 
     #[test]
