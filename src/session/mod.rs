@@ -29,7 +29,8 @@ pub(crate) use registry::{Client, ClientEvent, ClientId, ClientRegistry, KillFil
 pub(crate) use remote_subscribers::RemoteSubscribers;
 pub(crate) use state::{ReplyMode, Session, SessionSettings};
 pub(crate) use tracking::{
-    BatchKeys, KeyChange, PushLimits, SessionTracking, TrackingMode, TrackingOptions, TrackingStats, TrackingTable,
+    BatchKeys, KeyChange, KeyUse, PushLimits, ScriptKeys, SessionTracking, TrackingMode, TrackingOptions,
+    TrackingStats, TrackingTable,
 };
 pub(crate) use transaction::{CommandQueue, WatchList, Watched};
 pub(crate) use txn_subscriptions::TxnSubscriptions;

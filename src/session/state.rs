@@ -16,7 +16,7 @@ use crate::session::levels::{CommandOrdering, SessionLevels};
 use crate::session::pubsub::{SubscriptionKind, Subscriptions};
 use crate::session::registry::Client;
 use crate::session::remote_subscribers::RemoteSubscribers;
-use crate::session::tracking::SessionTracking;
+use crate::session::tracking::{ScriptKeys, SessionTracking};
 use crate::session::transaction::{CommandQueue, WatchList};
 use crate::session::user::Denial;
 
@@ -152,6 +152,8 @@ pub(crate) struct Session {
     pub flushes: Flushes,
     /// What the scripts of the current command have called, while a client is monitoring.
     pub script_trace: Option<Box<crate::session::ScriptTrace>>,
+    /// The keys that the scripts of the current batch have used, if their client tracks keys.
+    pub script_keys: Option<Box<ScriptKeys>>,
     /// Set by `QUIT` and by errors after which the connection is closed once the reply is sent.
     pub closing: bool,
     /// See [`Session::reserve_state`].
@@ -185,6 +187,7 @@ impl Session {
             script_denials: Vec::new(),
             flushes: Flushes::default(),
             script_trace: None,
+            script_keys: None,
             closing: false,
             state_memory: None,
         }

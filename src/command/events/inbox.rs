@@ -154,6 +154,11 @@ impl Services {
     }
 
     fn read_own(&self, state: &mut State, now: Duration) {
+        self.process_own(state, now);
+        self.publish_due(state, now);
+    }
+
+    fn process_own(&self, state: &mut State, now: Duration) {
         let (replica, me) = (self.coordinator.replica(), self.admin.identity().node_number);
         loop {
             let wanted = state.events.latest().unwrap_or(Time::ZERO);
@@ -179,7 +184,6 @@ impl Services {
                 break;
             }
         }
-        self.publish_due(state, now);
     }
 
     /// Returns the items that were held back and the new `items`, except for the changes of a long command's keys, which
@@ -293,7 +297,12 @@ impl Services {
                     continue;
                 }
                 Reported::Stored => {
-                    self.invalidate(&item, from, now);
+                    let Some(change) = self.key_change(&item, from) else { continue };
+                    if change.is_known_here {
+                        // This node's report counts instead, and must precede those of the command's later keys.
+                        self.process_own(state, now);
+                    }
+                    self.tracking.invalidate(&change, now, self.push_limits());
                     continue;
                 }
                 Reported::Flushed => {
@@ -304,7 +313,9 @@ impl Services {
                     continue;
                 }
                 Reported::Expired { at_ms, is_emptied } => {
-                    self.invalidate(&item, from, now);
+                    if let Some(change) = self.key_change(&item, from) {
+                        self.tracking.invalidate(&change, now, self.push_limits());
+                    }
                     let majority = self.replicas(&item).len() / 2 + 1;
                     (at_ms, is_emptied, wants_events && state.expiries.add(&item, (from, majority), now))
                 }
@@ -331,25 +342,25 @@ impl Services {
         view.topology.placement_at(slot_of(item.database, item.key)).replicas.iter().map(|entry| entry.node).collect()
     }
 
-    /// Passes a replica's report of a changed key on to the tracking clients.
-    fn invalidate(&self, item: &FeedItem<'_>, from: NodeNumber, now: Duration) {
-        if !self.tracking.is_interested(item.key) {
-            return;
-        }
+    /// Describes a replica's report of a changed key, if it concerns a tracking client.
+    fn key_change<'a>(&self, item: &FeedItem<'a>, from: NodeNumber) -> Option<KeyChange<'a>> {
         let (coordinator, FeedItem { database, key, dot, .. }) = (&self.coordinator, *item);
+        let stored = Some(dot).filter(|_| item.reported == Reported::Stored);
+        if !self.tracking.observe(key, stored) {
+            return None;
+        }
         let is_live = |node: &NodeNumber| {
             coordinator.cluster().is_none_or(|cluster| *node == cluster.me() || cluster.is_responsive(*node))
         };
-        let change = KeyChange {
+        Some(KeyChange {
             key,
-            dot: Some(dot).filter(|_| item.reported == Reported::Stored),
+            dot: stored,
             from,
             replicas: self.replicas(item).into_iter().filter(is_live).count(),
             is_known_here: from != self.admin.identity().node_number
                 && coordinator.coordinates_key((database, key))
                 && coordinator.replica().has_seen(database, key, dot),
-        };
-        self.tracking.invalidate(&change, now, self.push_limits());
+        })
     }
 
     fn invalidate_all(&self) {

@@ -56,6 +56,13 @@ impl EventWriter {
 }
 
 impl Services {
+    /// Call it between the steps of a command. RENAME and the like write their destination first, but invalidate it last.
+    pub(crate) fn order_invalidations(&self, batch: &mut Batch, command: &Command) {
+        if TracedWrite::is_source_first(command) && self.coordinator.is_standalone() {
+            batch.traces().defer_reports();
+        }
+    }
+
     /// Defers the keyspace events of a command in its batch, and consumes its traces.
     #[cold]
     pub(crate) fn record_events(&self, batch: &mut Batch, finished: &FinishedCommand<'_>) {
@@ -63,6 +70,7 @@ impl Services {
         let traces = operations.clone().filter_map(|index| Some((index, batch.traces().take(index)?)));
         let mut traces: Vec<(usize, WriteTrace)> = traces.collect();
         let replica = self.coordinator.replica();
+        batch.traces().report_in_reverse(replica.changes());
         if !replica.changes().active().has(FeedTopics::EVENTS) {
             return;
         }

@@ -94,6 +94,8 @@ impl ProtocolLevel {
     pub const STAGED_VERSIONS: ProtocolLevel = ProtocolLevel(3);
     /// A chunked string may have gaps and 512 MB, a hash may have external values, and a command may refer to an upload.
     pub const LONG_VALUES: ProtocolLevel = ProtocolLevel(3);
+    /// An executor reports the keys that a forwarded script has used, for client-side caching.
+    pub const SCRIPT_KEYS: ProtocolLevel = ProtocolLevel(3);
 
     /// The level as gossip and the ledger store it.
     #[must_use]

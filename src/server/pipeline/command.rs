@@ -143,6 +143,8 @@ impl ExecContext<'_> {
         let next = self.reply_or_plan(run, args);
         if next == FinishResult::Done && !is_chunked {
             record(self, run, self.output.get(run.reply_start) == Some(&b'-'));
+        } else if next == FinishResult::More {
+            self.services.order_invalidations(self.batch, command);
         }
         next
     }

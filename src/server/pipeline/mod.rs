@@ -170,8 +170,8 @@ impl Connection {
         if self.has_unbatched_input(work) && !was_stalled {
             self.run_unbatched(work, &mut laps).await?;
         }
-        if let Some(keys) = tracked {
-            self.end_tracking(work, &keys);
+        if let Some(mut keys) = tracked {
+            self.end_tracking(work, &mut keys);
         }
         if self.has_woken_waiters(work) {
             self.yield_to_waiters().await;

@@ -20,7 +20,7 @@ use smallvec::SmallVec;
 use crate::command::{CommandError, CommandFlags, FinishResult, ResolvedCommand, Services, resolve};
 use crate::server::pipeline::command::{ExecContext, NO_LIMIT, ParsedCommand};
 use crate::server::txn::MAX_TXN_REPLY_BYTES;
-use crate::session::{Denial, ScriptTrace, Session, User};
+use crate::session::{Denial, KeyUse, ScriptKeys, ScriptTrace, Session, User};
 
 /// Maximum number of calls on unlocked keys that one attempt continues past.
 const MAX_SPECULATIVE_CALLS: usize = 65_536;
@@ -78,6 +78,8 @@ pub(super) struct ScriptHost<'a, 'l> {
     pub(super) denials: &'a mut Vec<Denial>,
     /// Receives the commands, if a client is monitoring.
     pub(super) trace: Option<&'a mut ScriptTrace>,
+    /// Receives the keys of the commands, if the client tracks keys.
+    pub(super) keys: Option<&'a mut ScriptKeys>,
     /// Keys that the script needs, or may need, and that are not locked.
     pub(super) missing: Vec<(Database, Vec<u8>)>,
     /// The commands called, with their counts.
@@ -162,6 +164,16 @@ impl ScriptHost<'_, '_> {
     }
 }
 
+/// As in Redis, only the keys of read-only commands count as read.
+#[cold]
+fn record_keys(keys: &mut ScriptKeys, ResolvedCommand { command, .. }: ResolvedCommand, args: Args<'_>) {
+    for (flag, usage) in [(CommandFlags::READONLY, KeyUse::Read), (CommandFlags::WRITE, KeyUse::Write)] {
+        if command.flags.has(flag) {
+            command.key_indexes(args).for_each(|index| keys.add(usage, args.get(index)));
+        }
+    }
+}
+
 impl CommandHost for ScriptHost<'_, '_> {
     fn call(&mut self, args: Args<'_>, protocol: Protocol, reply: &mut Vec<u8>) -> Result<(), Stopped> {
         let resolved = match self.admit(args) {
@@ -174,6 +186,9 @@ impl CommandHost for ScriptHost<'_, '_> {
         self.count(resolved);
         if let Some(trace) = &mut self.trace {
             trace.push(args, self.session.database);
+        }
+        if let Some(keys) = &mut self.keys {
+            record_keys(keys, resolved, args);
         }
         self.session.protocol = protocol.version() as u8;
         let (first, kept, part) = (self.batch.len(), self.batch.arena_bytes(), ParsedCommand { resolved, args });

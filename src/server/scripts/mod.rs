@@ -302,6 +302,7 @@ impl ExecContext<'_> {
             user: user.as_deref(),
             denials: &mut self.session.script_denials,
             trace: self.session.script_trace.as_deref_mut(),
+            keys: self.session.script_keys.as_deref_mut(),
             missing: Vec::new(),
             calls: SmallVec::new(),
             lookups: LookupCounts::default(),

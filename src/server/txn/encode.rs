@@ -3,7 +3,7 @@
 //! ```text
 //! arguments   name | body | one of the keys, to identify the partition; absent if it is not in the command's database
 //! name        "txn attempt " | kind u8 | flags u8 | the attempt's header; below protocol level 2, see [`NAMES`]
-//! flags       bit 0: sources are omitted; from protocol level 3, the higher bits: the [`LogRole`]
+//! flags       bit 0: sources are omitted; from protocol level 3, bits 1 and 2: the [`LogRole`], bit 3: report script keys
 //! body        items: number of watched keys | for each: database, key, hash, time | for each command: number of arguments, arguments
 //! number      u32; from protocol level 3, the highest bit of a command's says that it begins an execution unit
 //! database    one byte; for an absent key, then `Watched::checked_until`
@@ -26,6 +26,8 @@ pub(in crate::server) struct TxnHeader<'a> {
     pub(super) kind: TxnKind,
     /// Whether the sender repeats it with the sources of its scripts if the leader lacks one.
     pub(super) omits_sources: bool,
+    /// Whether the replies have to come with the keys that its scripts have used.
+    pub(super) wants_script_keys: bool,
     pub(super) destination: Destination<'a>,
     pub(super) role: LogRole,
 }
@@ -49,6 +51,7 @@ impl<'a> Destination<'a> {
 }
 
 const STARTS_UNIT: u32 = 1 << 31;
+const WANTS_SCRIPT_KEYS: u8 = 1 << 3;
 /// No real command has a space in its name.
 const ATTEMPT: &[u8] = b"txn attempt ";
 /// The names in a cluster at protocol level 1, where attempts are not numbered.
@@ -67,20 +70,28 @@ impl TxnHeader<'_> {
             return Some(TxnHeader {
                 kind,
                 omits_sources: flags & 1 != 0,
+                wants_script_keys: flags & WANTS_SCRIPT_KEYS != 0,
                 destination: Destination::Attempt(attempt),
                 role: [LogRole::Only, LogRole::Ordinary, LogRole::Long]
                     .into_iter()
-                    .find(|it| *it as u8 == flags >> 1)?,
+                    .find(|it| *it as u8 == (flags & !WANTS_SCRIPT_KEYS) >> 1)?,
             });
         }
         let (_, kind, destination) = NAMES.into_iter().find(|(known, ..)| *known == name)?;
-        Some(TxnHeader { kind, omits_sources: kind == TxnKind::Command, destination, role: LogRole::Only })
+        Some(TxnHeader {
+            kind,
+            omits_sources: kind == TxnKind::Command,
+            wants_script_keys: false,
+            destination,
+            role: LogRole::Only,
+        })
     }
 
     pub(in crate::server) fn name(self) -> Vec<u8> {
         if let Destination::Attempt(attempt) = self.destination {
-            return [ATTEMPT, &[self.kind as u8, u8::from(self.omits_sources) | (self.role as u8) << 1], attempt]
-                .concat();
+            let flags = u8::from(self.omits_sources) | (self.role as u8) << 1;
+            let flags = if self.wants_script_keys { flags | WANTS_SCRIPT_KEYS } else { flags };
+            return [ATTEMPT, &[self.kind as u8, flags], attempt].concat();
         }
         let named =
             NAMES.into_iter().find(|(_, kind, destination)| *kind == self.kind && *destination == self.destination);
@@ -171,6 +182,7 @@ mod tests {
         let numbered = TxnHeader {
             kind: TxnKind::Pipeline,
             omits_sources: true,
+            wants_script_keys: true,
             destination: Destination::Attempt(b"id"),
             role: LogRole::Long,
         };

@@ -46,13 +46,15 @@ impl Reactor {
         // The leader usually has the scripts too, and those of job queues have tens of kilobytes.
         let mut scripts = txn.commands.iter().filter(|command| command.is_script() && !command.is_function());
         let mut omits_sources = scripts.all(|command| is_cached(command, &self.services.scripts) == Some(true));
+        let wants_script_keys =
+            exec.session.script_keys.is_some() && !self.services.is_below_level(ProtocolLevel::SCRIPT_KEYS);
         let (attempt, mut replied) = loop {
             let attempt = coordinator.begin_attempt(log, exec.session.client.id.0);
             let numbered = attempt.as_ref().map(ForwardedAttempt::header);
             omits_sources &= attempt.is_some() || txn.kind == TxnKind::Command;
             let destination = Destination::new(numbered.as_deref(), log);
-            let encoded =
-                self.encode_txn(txn, TxnHeader { kind: txn.kind, omits_sources, destination, role: txn.role }, key);
+            let header = TxnHeader { kind: txn.kind, omits_sources, wants_script_keys, destination, role: txn.role };
+            let encoded = self.encode_txn(txn, header, key);
             match self.forward_one(route, exec.session, encoded.args(), receipt.as_deref()).await {
                 Ok(reply) if omits_sources && reply.verdict == CommandVerdict::UnknownScript => omits_sources = false,
                 replied => break (attempt, replied),
@@ -108,6 +110,7 @@ fn committed(bytes: Vec<u8>, node: NodeNumber) -> ForwardedReply {
 impl ExecContext<'_> {
     /// Takes over the leader's answer to [`ExecContext::run_forwarded_txn`].
     fn accept_replies(&mut self, txn: ClusterTxn<'_>, log: PartitionId, mut reply: ForwardedReply) -> TxnOutcome {
+        self.detach_script_keys(txn, &mut reply);
         self.detach_written_keys(&mut reply);
         let outcome = match reply.verdict {
             CommandVerdict::Changed => return TxnOutcome::WatchChanged,
@@ -150,6 +153,7 @@ impl ExecContext<'_> {
         let DecodedTxn { queue, unit_starts, watched } = decode_exec(body)?;
         let services = self.services;
         self.session.in_exec = header.kind == TxnKind::Exec;
+        self.session.script_keys = header.wants_script_keys.then(Box::default);
         let mut commands = queued_commands(&queue);
         if commands.len() < queue.count() {
             (0..queue.count()).for_each(|_| self.write_error(&UNKNOWN_TO_LEADER));

@@ -238,13 +238,14 @@ impl<'a> Txn<'a> {
     }
 }
 
-/// The end of the replies, values, messages, denials and trace before an attempt.
+/// The end of the replies, values, messages, denials, trace and script keys before an attempt.
 pub(super) struct OutputMark {
     pub(super) output_bytes: usize,
     arena_bytes: usize,
     deferred_bytes: usize,
     denials: usize,
     trace_bytes: usize,
+    script_keys: usize,
 }
 
 impl OutputMark {
@@ -255,6 +256,7 @@ impl OutputMark {
             deferred_bytes: exec.batch.deferred_bytes(),
             denials: exec.session.script_denials.len(),
             trace_bytes: exec.session.script_trace.as_ref().map_or(0, |trace| trace.as_bytes().len()),
+            script_keys: exec.session.script_keys.as_ref().map_or(0, |keys| keys.len()),
         }
     }
 
@@ -265,6 +267,7 @@ impl OutputMark {
         exec.batch.truncate_deferred(self.deferred_bytes);
         exec.session.script_denials.truncate(self.denials);
         exec.session.script_trace.iter_mut().for_each(|trace| trace.truncate(self.trace_bytes));
+        exec.session.script_keys.iter_mut().for_each(|keys| keys.truncate(self.script_keys));
     }
 }
 

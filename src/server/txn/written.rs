@@ -4,8 +4,9 @@
 //! The replies are preceded by [`MARKER`] and the encoded keys. Without them, any
 //! key may have been written. A transaction that has flushed puts [`FLUSH_MARKER`] and its [`Flushes`] first.
 //! While clients track keys, each written version comes before all that, for `NOLOOP`: [`DOT_MARKER`], actor u64, time u64.
+//! If the client tracks keys, the very first are those that its scripts have used: [`SCRIPT_KEYS_MARKER`], the keys, prefixed.
 
-use annulus_base::codec::{Reader, put_u64};
+use annulus_base::codec::{Reader, put_bytes, put_u64};
 use annulus_kv::coordinator::ForwardedReply;
 use annulus_kv::replica::FeedTopics;
 use annulus_kv::wire::CommandVerdict;
@@ -17,7 +18,7 @@ use crate::command::CommandFlags;
 use crate::server::pipeline::command::{ExecContext, ParsedCommand};
 use crate::server::txn::keys::{needs_whole_store, txn_keys};
 use crate::server::txn::route::ClusterTxn;
-use crate::session::Flushes;
+use crate::session::{Flushes, KeyUse};
 
 /// No RESP reply starts with this byte.
 const MARKER: u8 = 0;
@@ -25,6 +26,8 @@ const MARKER: u8 = 0;
 const FLUSH_MARKER: u8 = 1;
 /// Likewise.
 const DOT_MARKER: u8 = 2;
+/// Likewise, but sent only on request.
+const SCRIPT_KEYS_MARKER: u8 = 3;
 const MARKED_DOT_BYTES: usize = 17;
 
 fn decode_dot(marked: &[u8]) -> Option<Dot> {
@@ -43,6 +46,10 @@ impl ExecContext<'_> {
     /// What precedes the replies.
     pub(super) fn written_keys(&mut self) -> Vec<u8> {
         let mut header = Vec::new();
+        if let Some(keys) = &self.session.script_keys {
+            header.push(SCRIPT_KEYS_MARKER);
+            put_bytes(&mut header, &keys.encode());
+        }
         let coordinator = &self.services.coordinator;
         let has_markers =
             || coordinator.cluster().is_some_and(|cluster| cluster.level() >= ProtocolLevel::NUMBERED_ATTEMPTS);
@@ -60,6 +67,22 @@ impl ExecContext<'_> {
         header.push(MARKER);
         self.session.writes.encode(&mut header);
         header
+    }
+
+    /// Records the keys that the scripts of `txn` have used on its executor, and removes them from its replies.
+    pub(super) fn detach_script_keys(&mut self, txn: ClusterTxn<'_>, reply: &mut ForwardedReply) {
+        let Some(keys) = &mut self.session.script_keys else { return };
+        let mut reader = Reader::new(&reply.bytes);
+        if let (Ok(SCRIPT_KEYS_MARKER), Ok(encoded)) = (reader.u8(), reader.prefixed()) {
+            keys.add_encoded(encoded);
+            let length = reader.offset();
+            reply.bytes.drain(..length);
+        } else if reply.verdict == CommandVerdict::Done {
+            // Below protocol level 3, only the declared keys are known.
+            for ParsedCommand { resolved, args } in txn.commands.iter().filter(|part| part.is_script()) {
+                resolved.command.key_indexes(*args).for_each(|index| keys.add(KeyUse::Read, args.get(index)));
+            }
+        }
     }
 
     /// Records the keys that an executor has written, and removes them from its replies.

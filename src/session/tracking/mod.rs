@@ -3,13 +3,15 @@
 //! As in Redis, keys are tracked by name, whatever their database, and a key is forgotten once it is invalidated.
 //!
 //! Invariant: a key is registered before it is read. If it changes before the reply is written, the message follows the
-//! reply, so that a client never caches a value after its invalidation.
+//! reply, so that a client never caches a value after its invalidation. `scripts.rs` gives the same result for scripts.
 //!
 //! Lock order: the table, then outboxes.
 
 mod recipient;
+mod scripts;
 
 pub(crate) use recipient::{PushLimits, SessionTracking, TrackingMode, TrackingOptions};
+pub(crate) use scripts::{KeyUse, ScriptKeys};
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -23,6 +25,7 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 
 use crate::session::tracking::recipient::Recipient;
+use crate::session::tracking::scripts::RecentChanges;
 use crate::session::{Client, ClientId};
 
 /// Maximum memory of the tracked keys. Beyond it, as beyond `tracking-table-max-keys`, keys are invalidated early.
@@ -54,8 +57,12 @@ pub(crate) struct KeyChange<'a> {
 pub(crate) struct BatchKeys {
     /// The keys to track, each with whether its read includes this node's replica.
     pub reads: Vec<(Box<[u8]>, bool)>,
-    /// The keys that it may write.
+    /// The keys that it may write, in order.
     pub writes: Vec<Box<[u8]>>,
+    /// The keys that its scripts declare, if they are going to report those that they use.
+    pub declared: Vec<Box<[u8]>>,
+    /// Whether the keys that its scripts read are tracked.
+    pub tracks_scripts: bool,
 }
 
 /// The sizes of the table, and counts since the start.
@@ -94,6 +101,7 @@ struct Table {
     /// The changes of the next broadcast, and when it is due at the latest.
     ready: Vec<(Box<[u8]>, Option<Dot>)>,
     ready_deadline: Option<Duration>,
+    recent: RecentChanges,
 }
 
 /// Sorted by id, each with whether all its reads have included this node's replica.
@@ -148,23 +156,45 @@ impl TrackingTable {
         let table = &mut *self.table.lock();
         let Some(recipient) = table.recipients.get_mut(&id) else { return };
         recipient.hold(keys);
+        if keys.tracks_scripts {
+            table.recent.begin(id);
+        }
         for (key, is_local) in &keys.reads {
             table.add_reader(key, (id, *is_local));
         }
-        while max_keys > 0 && table.keys.len() as u64 > max_keys || table.bytes > MAX_TABLE_BYTES {
-            let after = (Bound::Excluded(&*table.eviction_cursor), Bound::Unbounded);
-            let Some((key, _)) = table.keys.range::<[u8], _>(after).chain(&table.keys).next() else { break };
-            let key = key.clone();
-            table.invalidate_readers(&key, None, |_, _| true, limits);
-            table.eviction_cursor = key;
+        table.evict(max_keys, limits);
+    }
+
+    /// Tracks the keys that the scripts of the batch have read, and invalidates those that have changed since it began.
+    pub(crate) fn track_script_reads(&self, id: ClientId, used: &ScriptKeys, max_keys: u64, limits: PushLimits<'_>) {
+        let table = &mut *self.table.lock();
+        let Some(recipient) = table.recipients.get_mut(&id) else { return };
+        let mut reads = BTreeSet::new();
+        for (usage, key) in used.in_order() {
+            match usage {
+                KeyUse::Read => _ = reads.insert(key),
+                KeyUse::Write => {}
+                KeyUse::Omitted => recipient.invalidate_all(limits),
+            }
         }
+        reads.iter().for_each(|key| recipient.hold_read(key));
+        let changed: Vec<(&[u8], Option<Dot>)> = match table.recent.since(id) {
+            Some(changes) => changes.filter_map(|(key, dot)| Some((*reads.get(&**key)?, *dot))).collect(),
+            None => reads.iter().map(|key| (*key, None)).collect(),
+        };
+        table.recent.end(id);
+        reads.iter().for_each(|key| table.add_reader(key, (id, false)));
+        for (key, dot) in changed {
+            table.invalidate_readers(key, dot, |reader, _| reader == id, limits);
+        }
+        table.evict(max_keys, limits);
     }
 
     /// Sends the messages that were held back for the connection `id`, whose batch has written the versions `own`.
     pub(crate) fn end_batch(&self, id: ClientId, (keys, own): (&BatchKeys, &[Dot]), limits: PushLimits<'_>) {
         if let Some(recipient) = self.table.lock().recipients.get_mut(&id) {
             recipient.invalidate_unheld(keys, limits);
-            recipient.release(own, limits);
+            recipient.release(&keys.writes, own, limits);
         }
     }
 
@@ -177,17 +207,16 @@ impl TrackingTable {
     pub(crate) fn invalidate_written(&self, writer: ClientId, keys: &BatchKeys, limits: PushLimits<'_>) {
         let table = &mut *self.table.lock();
         let skips_own = table.recipients.get(&writer).is_some_and(|recipient| recipient.options.skips_own_writes);
-        // What it has also read is a script's key or the like, which it often does not change.
-        let read: BTreeSet<&[u8]> = keys.reads.iter().map(|(key, _)| &**key).collect();
         for key in &keys.writes {
-            table.invalidate_readers(key, None, |id, _| id != writer || !skips_own && !read.contains(&**key), limits);
+            table.invalidate_readers(key, None, |id, _| id != writer || !skips_own, limits);
         }
     }
 
-    /// Whether a change of `key` concerns any connection.
-    pub(crate) fn is_interested(&self, key: &[u8]) -> bool {
+    /// Keeps a change of `key` for the running scripts, and returns whether it already concerns any connection.
+    pub(crate) fn observe(&self, key: &[u8], dot: Option<Dot>) -> bool {
         self.is_used() && {
-            let table = self.table.lock();
+            let mut table = self.table.lock();
+            table.recent.add(key, dot);
             table.keys.contains_key(key) || table.broadcast_recipients(key).next().is_some()
         }
     }
@@ -242,7 +271,7 @@ impl TrackingTable {
     pub(crate) fn invalidate_all(&self, limits: PushLimits<'_>) {
         let table = &mut *self.table.lock();
         (table.keys, table.delayed, table.items, table.bytes) = Default::default();
-        (table.ready, table.ready_deadline) = Default::default();
+        (table.ready, table.ready_deadline, table.recent) = Default::default();
         table.recipients.values_mut().for_each(|recipient| recipient.invalidate_all(limits));
         self.flushes.fetch_add(u64::from(!table.recipients.is_empty()), Ordering::Relaxed);
     }
@@ -266,6 +295,7 @@ impl TrackingTable {
 
 impl Table {
     fn remove(&mut self, id: ClientId) {
+        self.recent.end(id);
         for prefix in self.recipients.remove(&id).into_iter().flat_map(|recipient| recipient.close().prefixes) {
             if self.prefixes.get_mut(&prefix).is_some_and(|clients| clients.remove(&id) && clients.is_empty()) {
                 self.prefixes.remove(&prefix);
@@ -287,6 +317,16 @@ impl Table {
                 readers.insert(index, (id, is_local));
                 (self.items, self.bytes) = (self.items + 1, self.bytes + READER_BYTES);
             }
+        }
+    }
+
+    fn evict(&mut self, max_keys: u64, limits: PushLimits<'_>) {
+        while max_keys > 0 && self.keys.len() as u64 > max_keys || self.bytes > MAX_TABLE_BYTES {
+            let after = (Bound::Excluded(&*self.eviction_cursor), Bound::Unbounded);
+            let Some((key, _)) = self.keys.range::<[u8], _>(after).chain(&self.keys).next() else { break };
+            let key = key.clone();
+            self.invalidate_readers(&key, None, |_, _| true, limits);
+            self.eviction_cursor = key;
         }
     }
 

@@ -73,12 +73,26 @@ impl SessionTracking {
     }
 }
 
+/// A key whose invalidation waits for the end of a batch.
+#[derive(Default)]
+struct HeldKey {
+    is_read: bool,
+    /// The versions that have been reported meanwhile.
+    dots: SmallVec<[Option<Dot>; 1]>,
+    /// The number of the first report.
+    first_report: u64,
+}
+
 pub(super) struct Recipient {
     client: Arc<Client>,
     target: Arc<Client>,
     pub(super) options: TrackingOptions,
-    /// The keys of its running batch, each with the versions that have been reported meanwhile.
-    held: BTreeMap<Box<[u8]>, SmallVec<[Option<Dot>; 1]>>,
+    /// The keys of its running batch.
+    held: BTreeMap<Box<[u8]>, HeldKey>,
+    /// Whether any other key is held too once it changes, because a script may use it.
+    holds_all: bool,
+    /// Numbers the first reports of held keys.
+    reports: u64,
     /// Times and actors.
     own_dots: BTreeSet<(u64, u64)>,
 }
@@ -86,7 +100,15 @@ pub(super) struct Recipient {
 impl Recipient {
     pub(super) fn new(client: Arc<Client>, target: Arc<Client>, options: TrackingOptions) -> Recipient {
         show_options(&client, Some(&options));
-        Recipient { client, target, options, held: BTreeMap::new(), own_dots: BTreeSet::new() }
+        Recipient {
+            client,
+            target,
+            options,
+            held: BTreeMap::new(),
+            holds_all: false,
+            reports: 0,
+            own_dots: BTreeSet::new(),
+        }
     }
 
     /// Ends the tracking, and returns its options.
@@ -96,18 +118,31 @@ impl Recipient {
     }
 
     pub(super) fn hold(&mut self, keys: &BatchKeys) {
-        // Which versions are its own is known only afterwards.
-        let writes = keys.writes.iter().filter(|_| self.options.skips_own_writes);
-        let held = keys.reads.iter().map(|(key, _)| key).chain(writes);
-        self.held.extend(held.map(|key| (key.clone(), SmallVec::new())));
+        // Which versions are its own is known only afterwards, and replicas may report them in any order.
+        if self.options.skips_own_writes || self.options.mode != TrackingMode::Broadcast {
+            self.held.extend(keys.writes.iter().chain(&keys.declared).map(|key| (key.clone(), HeldKey::default())));
+        }
+        keys.reads.iter().for_each(|(key, _)| self.hold_read(key));
+        // Its own connection gets no message before the reply anyway, but another would wait for a long script.
+        self.holds_all = keys.tracks_scripts && self.options.redirect.is_none();
     }
 
-    pub(super) fn release(&mut self, own: &[Dot], limits: PushLimits<'_>) {
+    pub(super) fn hold_read(&mut self, key: &[u8]) {
+        self.held.entry(key.into()).or_default().is_read = true;
+    }
+
+    /// Sends the held messages: those for `first` in that order, and then the others in the order of their reports.
+    pub(super) fn release(&mut self, first: &[Box<[u8]>], own: &[Dot], limits: PushLimits<'_>) {
         if self.options.skips_own_writes {
             self.own_dots.extend(own.iter().map(|dot| (dot.time.0, dot.actor.bits())));
         }
-        let held = std::mem::take(&mut self.held);
-        let changed = held.iter().filter(|(_, dots)| !dots.iter().all(|dot| self.is_own(*dot))).map(|(key, _)| &**key);
+        self.holds_all = false;
+        let mut held = std::mem::take(&mut self.held);
+        held.retain(|_, key| !key.dots.iter().all(|dot| self.is_own(*dot)));
+        let first: Vec<_> = first.iter().filter_map(|key| held.remove_entry(key)).collect();
+        let mut others = Vec::from_iter(held);
+        others.sort_by_key(|(_, key)| key.first_report);
+        let changed = first.iter().chain(&others).map(|(key, _)| &**key);
         match self.options.mode {
             TrackingMode::Broadcast => self.send_by_prefix(changed.collect(), limits),
             _ => changed.for_each(|key| self.send(Some(&[key]), limits)),
@@ -155,10 +190,17 @@ impl Recipient {
     /// Returns whether the client is sure to be told, so that the key need no longer be tracked.
     pub(super) fn invalidate(&mut self, key: &[u8], dot: Option<Dot>, limits: PushLimits<'_>) -> bool {
         let is_own = self.is_own(dot);
+        if self.holds_all {
+            self.held.entry(key.into()).or_default();
+        }
         match self.held.get_mut(key) {
-            Some(dots) if dots.len() >= MAX_HELD_DOTS => dots[0] = None,
-            Some(dots) => {
-                dots.push(dot);
+            Some(held) if held.dots.len() >= MAX_HELD_DOTS => held.dots[0] = None,
+            Some(held) => {
+                if held.dots.is_empty() {
+                    self.reports += 1;
+                    held.first_report = self.reports;
+                }
+                held.dots.push(dot);
                 return !self.options.skips_own_writes || dot.is_none();
             }
             None if is_own => return false,
@@ -179,7 +221,7 @@ impl Recipient {
     pub(super) fn invalidate_all(&mut self, limits: PushLimits<'_>) {
         self.send(None, limits);
         // The message may overtake the replies of the running batch.
-        self.held.values_mut().for_each(|dots| dots.push(None));
+        self.held.values_mut().filter(|key| key.is_read).for_each(|key| key.dots.push(None));
     }
 
     /// Invalidates `keys`, or all keys.

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use annulus_base::types::{Database, PartitionId};
-use annulus_model::causality::Time;
+use annulus_model::causality::{RecordView, Time};
 use annulus_model::membership::ProtocolLevel;
 use futures_util::future::{BoxFuture, FutureExt as _};
 use parking_lot::Mutex;
@@ -31,7 +31,7 @@ use crate::coordinator::locking::message::Blob;
 use crate::coordinator::locking::turn::CHUNKS_IN_FLIGHT;
 use crate::coordinator::locking::txn::{FetchPermit, FetchQueue};
 use crate::planted::Bug;
-use crate::replica::{BatchWrites, DatabaseSet, Failure, Moment, Overlay, Replica, Sequence};
+use crate::replica::{BatchWrites, DatabaseSet, Failure, FeedTopics, Moment, Overlay, Replica, Sequence};
 use crate::thresholds::Threshold;
 
 /// Rounds of locking after which finished transactions no longer wait for those that keep finding keys.
@@ -205,7 +205,21 @@ fn seal(replica: &Replica, mut overlay: Overlay) -> Result<(Vec<LoggedRecord>, B
         let holders = overlay.key(cell).map(|key| key.holders.clone()).unwrap_or_default();
         LoggedRecord { cell: cell.into(), record: record.into(), holders }
     };
-    Ok((records.iter().map(to_logged).collect(), flushes))
+    let mut records: Vec<LoggedRecord> = records.iter().map(to_logged).collect();
+    if replica.changes().active().has(FeedTopics::KEYS) {
+        records = in_order_of_writes(&records);
+    }
+    Ok((records, flushes))
+}
+
+/// Replicas store records, and report them to tracking clients, in this order. Those of one key stay together and in order.
+#[cold]
+fn in_order_of_writes(records: &[LoggedRecord]) -> Vec<LoggedRecord> {
+    let mut keys: Vec<&[LoggedRecord]> = records.chunk_by(|one, next| one.cell == next.cell).collect();
+    keys.sort_by_cached_key(|key| {
+        RecordView::decode(&key[0].record.0).map_or(Time::ZERO, |record| record.newest_time())
+    });
+    keys.concat()
 }
 
 impl ExecutorTask {

@@ -9,7 +9,7 @@ use annulus_model::collection::{first_expiry, has_field_ttls, key_expiry};
 use annulus_storage::{Draft, Read, Verdict};
 
 use crate::replica::cell_op::{raw_view, view};
-use crate::replica::changes::{FeedItem, FeedTopics, PendingEvents, Reported};
+use crate::replica::changes::{ChangeFeed, FeedItem, FeedTopics, PendingEvents, Reported};
 use crate::replica::key::decode_key;
 use crate::replica::write::WriteContext;
 use crate::replica::{Existed, Replica};
@@ -51,6 +51,8 @@ struct Traced {
     by_operation: BTreeMap<usize, WriteTrace>,
     own_dots: Vec<Dot>,
     pending: Option<PendingEvents>,
+    /// The changed keys of the running command, if they are reported at its end.
+    deferred: Option<Vec<(Database, Vec<u8>, Dot)>>,
 }
 
 impl WriteTraces {
@@ -76,6 +78,19 @@ impl WriteTraces {
     pub(in crate::replica) fn mark_side_effect(&mut self) {
         if let Some(trace) = self.state.as_mut().and_then(|traced| traced.by_operation.get_mut(&self.current)) {
             trace.has_side_effect = true;
+        }
+    }
+
+    /// Keeps further changed keys out of the feed until [`WriteTraces::report_in_reverse`].
+    pub fn defer_reports(&mut self) {
+        self.state.get_or_insert_default().deferred.get_or_insert_default();
+    }
+
+    /// Reports the deferred keys to `feed`, the last one first.
+    pub fn report_in_reverse(&mut self, feed: &ChangeFeed) {
+        let Some(deferred) = self.state.as_mut().and_then(|traced| traced.deferred.take()) else { return };
+        for (database, key, dot) in deferred.into_iter().rev() {
+            feed.append(&FeedItem { reported: Reported::Stored, database, key: &key, dot });
         }
     }
 
@@ -128,6 +143,7 @@ impl WriteTraces {
     pub fn roll_back(&mut self) {
         if let Some(traced) = &mut self.state {
             traced.by_operation.clear();
+            traced.deferred = None;
         }
     }
 
@@ -173,7 +189,7 @@ impl WriteContext<'_> {
     /// Reports a write to the feed, and adds its trace to `traces`.
     #[cold]
     #[inline(never)]
-    pub(in crate::replica) fn observe(&self, write: &CellWrite<'_, '_>, traces: Option<&mut WriteTraces>) {
+    pub(in crate::replica) fn observe(&self, write: &CellWrite<'_, '_>, mut traces: Option<&mut WriteTraces>) {
         let Some(cell) = decode_key(write.draft.key()).filter(|cell| cell.database.0 < DATABASES) else { return };
         let (feed, at_ms) = (&self.replica.changes, self.replica.clock.expiry_time(self.now).own_ms());
         let is_stored = matches!(write.verdict, Verdict::Put | Verdict::Relieve);
@@ -184,7 +200,12 @@ impl WriteContext<'_> {
             .is_some_and(|new| !self.is_overlay && is_change(&self.raw.after_flush(self.flushed), new, at_ms))
         {
             let dot = after.map_or_else(Dot::default, |version| version.dot);
-            feed.append(&FeedItem { reported: Reported::Stored, database: self.database, key: cell.key, dot });
+            match traces.as_mut().and_then(|traces| traces.state.as_mut()?.deferred.as_mut()) {
+                Some(deferred) => deferred.push((self.database, cell.key.to_vec(), dot)),
+                None => {
+                    feed.append(&FeedItem { reported: Reported::Stored, database: self.database, key: cell.key, dot })
+                }
+            }
         }
         let Some(traces) = traces else { return };
         let has_written = write.has_written;
