@@ -191,6 +191,7 @@
 //! | a woken node registers again or cancels | `unused_wakeup_goes_to_a_waiter_on_another_node` |
 //! | registrations move when the leader changes, and expire | `waiter_follows_a_change_of_leader`, `registrations_end_with_their_clients_or_their_node` |
 //! | a blocked client whose attempt meets a change of leader keeps waiting | `each_job_is_delivered_once_and_promptly_while_nodes_join` |
+//! | a woken client leaves its wake-up unused while an earlier key has something | `waiter_is_served_from_the_key_that_a_transaction_wrote_first`, `waiters_drain_the_first_key_in_their_order_of_arrival` |
 //! | a periodic check asks a majority | `check_finds_a_write_that_the_leader_has_missed`, `element_of_a_lost_wakeup_goes_to_another_node` |
 //! | loads and flushes of scripts go to all nodes, and a node fetches a script that it misses | `script_cached_through_one_node_is_known_on_all_until_flushed`, `loaded_script_outlives_its_node_and_reaches_absent_and_new_ones` |
 //! | **11 Large collections** | |
@@ -271,6 +272,9 @@
 //! | plain writes go to the leader while events are wanted | `events_of_racing_writes_end_with_the_winner` |
 //! | `expired` takes the reports of a majority | `replica_that_missed_persist_publishes_no_expiry` |
 //! | a node that hears nothing from a member invalidates everything | `isolated_node_invalidates_everything` |
+//! | a script's executor reports the keys of its last attempt | `scripts_track_the_keys_that_they_read` |
+//! | a node keeps the changes that arrive while a script runs | `change_before_a_script_has_reported_its_keys_is_not_missed` |
+//! | replicas store a transaction's records in the order of its writes | `invalidations_come_in_the_order_of_the_keys` |
 //! | **15 Cancellation** | |
 //! | one job stores, applies and publishes a topology | `cancelled_adoption_is_not_repeated_over_later_writes` |
 //! | the executor logs the events of a forwarded transaction | `committed_transaction_publishes_its_events_although_its_request_was_dropped` |

@@ -286,8 +286,7 @@ impl ExecContext<'_> {
                 return Ok(Duration::ZERO);
             }
         };
-        session.database = self.session.database;
-        session.levels = self.session.levels;
+        (session.database, session.levels) = (self.session.database, self.session.levels);
         session.remote_subscribers.clone_from(&self.session.remote_subscribers);
         let (before, protocol) = (self.output.len(), protocol_of(self.session));
         let is_read_only = program.is_read_only() || part.resolved.command.flags.has(CommandFlags::READONLY);

@@ -101,6 +101,7 @@ mod staged_versions;
 mod stop_check_links;
 pub(crate) mod sync_status;
 pub(crate) mod tombstone_gc;
+mod tracking;
 pub(crate) mod transactions;
 pub(crate) mod txn_log;
 mod txn_time;
