@@ -86,6 +86,8 @@ bugs! {
     KeysExpireInsideTxn,
     /// A transaction writes with its arrival time, which tombstone collection may have passed.
     FenceRejectsCommit,
+    /// An executor commits a built version that no other node has staged.
+    OnlyExecutorStages,
 }
 
 impl Bug {

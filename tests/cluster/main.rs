@@ -214,6 +214,9 @@
 //! | a reproposal that has timed out is not passed to the next replica | `after_a_fault_commands_recover_and_no_other_follower_needs_a_copy` |
 //! | a search skips no chunk that has changed since a scan examined it | `random_list_commands_survive_the_absence_of_each_replica` |
 //! | chunks that are written ahead of a long command's header are visible all at once or not at all | `long_rename_is_atomic_when_a_node_loses_power` |
+//! | an upload is a long command on any leader | `upload_follows_a_change_of_leader` |
+//! | a replica that has reaped a long field applies no edit that keeps it | `late_edit_of_a_reaped_external_value_has_no_base`, `replica_that_has_reaped_a_long_field_gets_it_back_if_its_ttl_was_removed` |
+//! | a full disk fails an upload or a build without effect, and its pages are reclaimed | `disk_that_fills_during_an_upload_keeps_the_old_value`, `disks_that_fill_during_a_build_keep_the_old_values` |
 //! | **12 Key locks** | |
 //! | a replica answers no quorum read of a locked key until the release | `read_of_a_locked_key_waits_for_the_release` |
 //! | keys are counted or listed only after the release | `counting_keys_waits_for_the_release`, `listing_keys_waits_for_the_release` |

@@ -6,3 +6,4 @@ mod incremental_sync;
 mod replacing_writes;
 mod search;
 mod staged_versions;
+mod uploads;

@@ -78,6 +78,56 @@ fn check_hashes(writer: &mut Connection, reader: &mut Connection) {
     expect(writer, &[b"HSET", b"text", b"a", &one], wrong_type);
 }
 
+/// Checks that the reply to `line` is `head`, followed by `parts` in any order.
+#[track_caller]
+fn expect_parts(client: &mut Connection, line: &str, head: &str, parts: &[&[u8]]) {
+    let reply = client.call(&Vec::from_iter(line.split(' ').map(str::as_bytes)));
+    let (mut rest, mut left) = (reply.strip_prefix(head.as_bytes()).unwrap_or(b"?"), parts.to_vec());
+    while let Some(index) = left.iter().position(|part| rest.starts_with(part)) {
+        rest = &rest[left.swap_remove(index).len()..];
+    }
+    assert!(rest.is_empty() && left.is_empty(), "{line}: {}", reply[..reply.len().min(200)].escape_ascii());
+}
+
+fn check_field_replies(client: &mut Connection) {
+    // The replies with all fields exceed what is read without streaming.
+    let (one, two) = (value_of(1, BYTES), value_of(2, 64_000 * 5));
+    let pairs: [(&[u8], &[u8]); 5] = [(b"a", &one), (b"b", &one), (b"c", &one), (b"d", &two), (b"n", b"1")];
+    expect(client, &[b"HSET", b"hash", b"a", &one, b"b", &one, b"c", &one, b"d", &two, b"n", b"1"], ":5\r\n");
+    let (values, fields) = (pairs.map(|it| bulk(it.1)), pairs.map(|(name, value)| [bulk(name), bulk(value)].concat()));
+    let (values, fields) = (values.each_ref().map(Vec::as_slice), fields.each_ref().map(Vec::as_slice));
+    let (first, fourth, nil) = (values[0], values[3], &b"$-1\r\n"[..]);
+    expect_parts(client, "HVALS hash", "*5\r\n", &values);
+    expect_parts(client, "HSCAN hash 0", "*2\r\n$1\r\n0\r\n*10\r\n", &fields);
+    expect_parts(client, "HSCAN hash 0 MATCH a", "*2\r\n$1\r\n0\r\n*2\r\n", &fields[..1]);
+    client.check(&[("HSCAN hash 0 MATCH a NOVALUES", "*2\r\n$1\r\n0\r\n*1\r\n$1\r\na\r\n")]);
+    expect_parts(client, "HRANDFIELD hash 9 WITHVALUES", "*10\r\n", &fields);
+    expect_parts(client, "HGETDEL hash FIELDS 4 b b c n", "*4\r\n", &[&[first, nil, first, values[4]].concat()]);
+    expect_parts(client, "HGETEX hash EX 9000 FIELDS 2 a x", "*2\r\n", &[&[first, nil].concat()]);
+    client.check(&[("HEXPIRE hash 9000 NX FIELDS 1 a", "*1\r\n:0\r\n")]);
+    expect_parts(client, "HGETEX hash PERSIST FIELDS 1 a", "*1\r\n", &[first]);
+    client.check(&[("HTTL hash FIELDS 1 a", "*1\r\n:-1\r\n")]);
+    expect_parts(client, "HGETEX hash PXAT 1 FIELDS 1 a", "*1\r\n", &[first]);
+    expect_parts(client, "HRANDFIELD hash -2 WITHVALUES", "*4\r\n", &[fields[3]; 2]);
+    expect_parts(client, "HGETDEL hash FIELDS 1 d", "*1\r\n", &[fourth]);
+    client.check(&[("EXISTS hash", ":0\r\n")]);
+}
+
+fn check_string_replies(client: &mut Connection) {
+    let value = value_of(2, 64_000 * 5);
+    expect(client, &[b"SET", b"text", &value], OK);
+    expect_value(client, &[b"GETEX", b"text", b"EX", b"9000"], &value);
+    assert!(client.number("TTL text") > 8000);
+    expect_value(client, &[b"GETEX", b"text", b"PERSIST"], &value);
+    client.check(&[("TTL text", ":-1\r\n")]);
+    expect_value(client, &[b"GETSET", b"text", b"x"], &value);
+    expect_value(client, &[b"GETSET", b"text", &value], b"x");
+    expect_value(client, &[b"GETEX", b"text", b"PXAT", b"1"], &value);
+    expect(client, &[b"SETNX", b"text", &value], ":1\r\n");
+    expect_value(client, &[b"GETDEL", b"text"], &value);
+    client.check(&[("EXISTS text", ":0\r\n")]);
+}
+
 fn check_stored(client: &mut Connection) {
     expect_value(client, &[b"GET", b"text"], &value_of(1, BYTES));
     expect_value(client, &[b"HGET", b"hash", b"a"], &value_of(1, BYTES));
@@ -133,6 +183,19 @@ fn any_node_stores_long_values() {
         check_tools(&nodes[0]);
         nodes[0].signal(Signal::KILL);
         nodes[1..].iter().for_each(|node| check_stored(&mut node.connect()));
+    }
+}
+
+#[test]
+fn scans_and_updates_reply_with_long_values() {
+    let (single, nodes) = (Server::with(LIMITS), start_cluster_of(5, LIMITS));
+    wait_until("the cluster's start", || all_are_connected(&nodes));
+    for node in &nodes {
+        wait_until("level 3", || node.connect().line("SETRANGE {a} 2000000 x").starts_with(':'));
+    }
+    for node in nodes.iter().chain([&single]) {
+        check_field_replies(&mut node.connect());
+        check_string_replies(&mut node.connect());
     }
 }
 

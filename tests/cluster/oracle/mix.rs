@@ -267,7 +267,7 @@ impl Mix {
         if self.has(Feature::SizeLimits) {
             settings.extend([("max-pair-bytes", "1KB"), ("keys-reply-max", rng.pick(&["1", "2", "3"]))]);
         } else {
-            settings.push(("max-pair-bytes", "256KB"));
+            settings.extend([("max-pair-bytes", "256KB"), ("max-string-bytes", "512MB")]);
         }
         if self.has(Feature::Uploads) {
             settings.push(("max-string-bytes", "32KB"));

@@ -43,6 +43,7 @@ fn mix_for(bug: Bug, seed: u64) -> Mix {
         ReadOvertakesWrite => (3, &[Pipelines]),
         KeysExpireInsideTxn => (3, &[Multi, Scripts, UnevenLinks, Ttls]),
         FenceRejectsCommit => (5, &[Backlog, Purges]),
+        OnlyExecutorStages => (5, &[SizeLimits, Uploads, Multi, ReadBack]),
     };
     Mix::focus(seed, nodes, features)
 }

@@ -11,7 +11,7 @@ const VALUE_BYTES: usize = 256 << 10;
 const OPENINGS: [&str; 3] = ["PING", "INCR other", "DBSIZE"];
 
 fn found(nodes: usize) -> Cluster {
-    let mut cluster = Cluster::with_nodes(nodes, 5209, &[("max-pair-bytes", "1MB"), ("max-string-bytes", "1MB")]);
+    let mut cluster = Cluster::with_nodes(nodes, 5209, &[("max-pair-bytes", "1MB")]);
     cluster.world.advance(Duration::from_secs(10));
     cluster
 }

@@ -108,5 +108,6 @@ mod txn_time;
 pub(crate) mod undecided_flush;
 pub(crate) mod unfit_leaders;
 pub(crate) mod upgrade_hold;
+mod uploads;
 pub(crate) mod wakeups;
 pub(crate) mod watches;

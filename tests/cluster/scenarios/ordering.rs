@@ -184,7 +184,7 @@ fn concurrent_msets_do_not_mix_and_one_delete_counts_the_key() {
 
 #[test]
 fn command_beyond_a_limit_fails_no_other() {
-    let mut cluster = found(3, &[("max-pair-bytes", "1KB"), ("max-string-bytes", "1KB")]);
+    let mut cluster = found(3, &[("max-pair-bytes", "1KB")]);
     let replies = cluster.ask(0, "INCR a\nSETRANGE b 2000 x\nINCR a\nMULTI\nINCR a\nSETRANGE b 2000 x\nEXEC\nINCR a");
     let codes = Vec::from_iter(replies.lines().filter_map(|line| line.split(' ').next())).join(" ");
     assert_eq!(codes, ":1 -ERR :2 +OK +QUEUED +QUEUED *2 -ERR -ERR :3");

@@ -69,7 +69,10 @@ fn config(name: &str, (join_setting, dc): (Option<JoinSetting>, &str), overrides
     ];
     let overrides = overrides.iter().map(|(name, value)| (*name, (*value).to_owned()));
     for (name, value) in join_setting.into_iter().chain(others).chain(overrides) {
-        settings.set(name, &value, Origin::Default).unwrap();
+        // Unless they are given, these two follow from other settings.
+        let is_size_limit = matches!(name, "max-pair-bytes" | "max-string-bytes");
+        let origin = if is_size_limit { Origin::Flag(name.to_owned()) } else { Origin::Default };
+        settings.set(name, &value, origin).unwrap();
     }
     settings.check().unwrap();
     Config { settings, file: None::<PathBuf> }

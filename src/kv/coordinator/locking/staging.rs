@@ -21,6 +21,7 @@ use crate::coordinator::locking::executor::is_away;
 use crate::coordinator::locking::message::{Blob, TxnRequest};
 use crate::coordinator::stall::MAX_PACE_PAUSE;
 use crate::coordinator::{Cluster, Coordinator, StallTimer};
+use crate::planted::Bug;
 use crate::replica::{
     BuiltVersion, ChunkSetKey, Failure, Sequence, SourcePage, SourceRequest, SparedSet, StagedEnd, StagedId,
     is_valid_key,
@@ -189,6 +190,9 @@ impl Coordinator {
         let mut nodes: Nodes = cluster.view().placement(self.replica.partition_of_cell(cell)).nodes().collect();
         nodes.retain(|node| !holders.contains(node) && !is_away(cluster, *node));
         nodes.extend(holders.iter().copied());
+        if Bug::OnlyExecutorStages.is_planted() {
+            nodes.retain(|node| *node == cluster.me());
+        }
         // This node has the chunks already.
         let own = Some(set).filter(|_| version.chunks.is_stored());
         let (mut next, mut number, mut count) = (Some(i64::MIN), 0, 0);

@@ -55,10 +55,10 @@ pub(crate) struct StagedEnd {
 /// A complete version as a lock cell stores it.
 #[derive(Debug, PartialEq, Eq)]
 pub(in crate::replica) struct StoredVersion {
-    cell: Vec<u8>,
-    dot: Dot,
-    chunk_set: u64,
-    end: StagedEnd,
+    pub cell: Vec<u8>,
+    pub dot: Dot,
+    pub chunk_set: u64,
+    pub end: StagedEnd,
 }
 
 impl StoredVersion {

@@ -155,9 +155,12 @@ impl Replica {
 
 #[cfg(test)]
 mod tests {
-    use annulus_model::causality::Ballot;
+    use annulus_model::causality::{Actor, Ballot, Dot, Time};
 
-    use super::{DatabaseSet, Sequence, StoredLocks};
+    use super::{DatabaseSet, Sequence, StoredLocks, StoredVersion};
+    use crate::replica::StagedEnd;
+
+    const GOLDEN_2: &str = include_str!("../../../../tests/data/key-locks-2.txt");
 
     #[test]
     fn the_format_is_stable() {
@@ -169,13 +172,22 @@ mod tests {
         assert_eq!(StoredLocks::decode(&bytes[..bytes.len() - 1]), None);
     }
 
+    fn staged(cell: &[u8], [actor, time, chunk_set]: [u64; 3], chunks: u64, header: &[u8]) -> StoredVersion {
+        let (dot, end) = (Dot::new(Actor::from_bits(actor), Time(time)), StagedEnd { header: header.to_vec(), chunks });
+        StoredVersion { cell: cell.to_vec(), dot, chunk_set, end }
+    }
+
     #[test]
-    fn the_format_with_staged_versions_is_stable() {
-        let word = |number: u64| number.to_le_bytes();
-        let staged = [&b"\x01\x02ab"[..], &word(4), &word(5), &word(6), b"\x09\x03hdr"].concat();
-        let bytes = [&b"\x80\x02"[..], &word(2), &word(3), b"\x01\x07\x00", &staged, b"\x02ab"].concat();
-        let locks = StoredLocks::decode(&bytes).expect("it is valid");
-        assert_eq!((locks.batch, locks.staged.len(), &locks.cells[..]), (7, 1, &[&b"ab"[..]][..]));
-        assert_eq!(locks.encode(), bytes);
+    fn the_format_with_staged_versions_matches_golden_file() {
+        let message = Sequence { ballot: Ballot::from_words([2, 3]).expect("a ballot"), number: 300 };
+        let staged = vec![staged(b"ab", [4, 5, 6], 9, b"one"), staged(b"cde", [260, 261, 262], 20_000, b"other")];
+        let cells = vec![&b"ab"[..], b"cde"];
+        let locks = StoredLocks { message, batch: 7, databases: DatabaseSet(5), staged, cells };
+        let bytes = locks.encode();
+        let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+        assert_eq!(hex, GOLDEN_2.split_whitespace().collect::<String>());
+        assert_eq!(StoredLocks::decode(&bytes), Some(locks));
+        let staged_end = bytes.len() - b"\x02ab\x03cde".len();
+        assert!((0..staged_end).all(|len| StoredLocks::decode(&bytes[..len]).is_none()));
     }
 }

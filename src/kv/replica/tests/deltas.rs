@@ -1,10 +1,12 @@
 //! Tests of replicating large collections between two replicas with deltas.
 
 use annulus_base::types::{Database, ValueKind};
-use annulus_model::causality::{Context, Record};
+use annulus_model::causality::{Context, Record, RecordDraft};
+use annulus_model::collection::edits::CollectionEdit;
 use annulus_model::collection::list::{List, ListEnd};
 use annulus_model::collection::{Element, Hash, Set};
 
+use crate::replica::large::delta::{Delta, DeltaBase};
 use crate::replica::tests::harness::TestReplica;
 use crate::replica::tests::large_lists::{POP, PUSH, element, params};
 use crate::replica::tests::replication::{REPAIR, member, merge_record};
@@ -125,6 +127,44 @@ fn inline_hash_is_not_swept() {
     one.replica.sweep_fields(&Replica::cell(Database(0), b"hash"), u64::MAX).expect("a sound store");
     let (outcome, arena) = one.apply(0, "hash", Action::ReadAny, b"");
     assert!(matches!(outcome, Outcome::Found(found) if found.value.of(&arena) == value));
+}
+
+/// The replica has removed the field as expired, and the edit has removed its TTL just in time.
+#[test]
+fn late_edit_of_a_reaped_external_value_has_no_base() {
+    const ADD: Change = |current, inputs, draft| {
+        let new = std::iter::once(Element { value: b"value", ..Element::named(inputs.operand) }).collect();
+        Hash::decode_or_empty(current.map(|current| current.value))
+            .and_then(|hash| hash.insert_all(&new, draft.value))
+            .expect("a hash");
+        Effect::Write
+    };
+    // Hashes with one field, whose value is the external one with number 0, or a short one.
+    const EXTERNAL: &[u8] = b"\x02\x02f\x81\xe8\x87\x80\x04\0";
+    const SHORT: &[u8] = b"\x02\x02f\x01v";
+    for (count, is_large) in [(1, false), (600, true)] {
+        let (one, other) = pair();
+        let params = Params { kind: Some(ValueKind::Hash), reach: Reach::Name, ..Params::default() };
+        let add = |number| {
+            let record = one.replicate("list", (Action::Change(ADD, params), &element(number)), &Context::new());
+            Record::decode(record).expect("a record")
+        };
+        let records = Vec::from_iter((0..=count).map(add));
+        records[..count].iter().for_each(|record| assert_stored(&other, record));
+        assert_eq!(other.replica.chunk_count() > 0, is_large);
+        let [base, dot] = [count - 1, count].map(|index| records[index].view().greatest().expect("a version").dot);
+        let edit_adding = |added: &[u8]| {
+            let mut edits = Vec::new();
+            CollectionEdit::Named { removed: &[0], added }.encode(&mut edits);
+            let delta = Delta { count: count + 1, bytes: 0, base: DeltaBase::Version(base), edits: &edits }.encode();
+            let view = records[count].view();
+            let mut draft = RecordDraft::from_record(&view);
+            draft.replace_payload(dot, &delta);
+            draft.to_record()
+        };
+        assert_eq!(merge_record(&other, "list", &edit_adding(EXTERNAL).view(), REPAIR), MergeResult::MissingBase);
+        assert_stored(&other, &edit_adding(SHORT));
+    }
 }
 
 #[test]
