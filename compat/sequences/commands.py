@@ -31,7 +31,7 @@ EXPIRIES = {b"EX": seconds, b"PX": milliseconds, b"EXAT": moment_seconds, b"PXAT
 # What Annulus has beyond this grammar: judged by `cases`, by a scenario, or its own, without a counterpart in Redis.
 LEFT_TO_SCENARIOS = {
     "QUIT", "SHUTDOWN", "LOLWUT", "SWAPDB", "MONITOR", "CONSISTENCY", "VGET", "VSET", "VDEL", "SIBLINGS", "RING", "SNAPSHOT", "LATENCY",
-    "SAVE", "BGSAVE", "BGREWRITEAOF", "ACL", "BACKUP", "SENTINEL",
+    "SAVE", "BGSAVE", "BGREWRITEAOF", "ACL", "BACKUP", "SENTINEL", "SYNC", "PSYNC", "REPLCONF",
     # Whoever listens gets messages between replies; some fixed cases have what can be foreseen.
     "SUBSCRIBE", "UNSUBSCRIBE", "PSUBSCRIBE", "PUNSUBSCRIBE", "SSUBSCRIBE", "SUNSUBSCRIBE",
     # Younger than Redis 7.0.

@@ -196,15 +196,7 @@ fn put_page(
     reply.array(page.items.len());
     let mut encoded = Vec::new();
     for BackupItem { position, database, key, expiry, value } in &page.items {
-        let (offset, is_last, bytes) = match value {
-            BackupValue::Whole(kind, value) => {
-                encoded.clear();
-                payload::put_value(*kind, value, slew, &mut encoded)?;
-                (0, true, &encoded[..])
-            }
-            BackupValue::Siblings(bytes) => (0, true, &bytes[..]),
-            BackupValue::Piece { offset, bytes, is_last } => (*offset, *is_last, &bytes[..]),
-        };
+        let (offset, is_last, bytes) = encode_value(value, slew, &mut encoded)?;
         reply.array(7);
         reply.bulk(position);
         reply.integer(i64::from(database.0));
@@ -220,6 +212,23 @@ fn put_page(
         page.unchanged.iter().flat_map(|range| [&range.from, &range.to]).for_each(|position| reply.bulk(position));
     }
     Ok(())
+}
+
+/// Returns the offset of an item's bytes in the encoding of its value, whether they are the last, and the bytes.
+pub(super) fn encode_value<'a>(
+    value: &'a BackupValue,
+    slew: ClockSlew,
+    buffer: &'a mut Vec<u8>,
+) -> std::result::Result<(u64, bool, &'a [u8]), Failure> {
+    Ok(match value {
+        BackupValue::Whole(kind, value) => {
+            buffer.clear();
+            payload::put_value(*kind, value, slew, buffer)?;
+            (0, true, &buffer[..])
+        }
+        BackupValue::Siblings(bytes) => (0, true, &bytes[..]),
+        BackupValue::Piece { offset, bytes, is_last } => (*offset, *is_last, &bytes[..]),
+    })
 }
 
 fn plan_done(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {

@@ -47,4 +47,6 @@ pub(crate) enum CommandRole {
     Time,
     /// `WAIT` and `WAITAOF`.
     Wait,
+    /// `SYNC`, whose reply may be an RDB file.
+    Sync,
 }

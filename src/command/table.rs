@@ -19,7 +19,7 @@ use crate::command::role::CommandRole;
 use crate::command::server::{self, config, info, introspection, latency, slowlog};
 use crate::command::sets::{self, combine, moves as set_moves};
 use crate::command::strings::{self, bitfield, bitmap, bitop, compare, increx, lcs, multi, numbers, ranges};
-use crate::command::{acl, backup, functions, hyperloglog, inert, pubsub, sentinel, sorted, streams};
+use crate::command::{acl, backup, functions, hyperloglog, inert, pubsub, replication, sentinel, sorted, streams};
 
 /// Plans a command's operations; an error becomes its reply.
 pub(crate) type PlanFn = fn(&mut PlanContext<'_>, Args<'_>) -> Result<()>;
@@ -480,6 +480,7 @@ static FAMILIES: &[&[Command]] = &[
     transactions::COMMANDS,
     server::COMMANDS,
     backup::COMMANDS,
+    replication::COMMANDS,
     acl::COMMANDS,
     slowlog::COMMANDS,
     latency::COMMANDS,

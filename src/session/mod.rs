@@ -8,6 +8,7 @@ mod monitors;
 mod outbox;
 mod pause;
 mod pubsub;
+mod rdb_request;
 mod registry;
 mod remote_subscribers;
 mod state;
@@ -25,6 +26,7 @@ pub(crate) use monitors::{CommandSource, Monitors, ScriptTrace, monitor_line};
 pub(crate) use pause::{PauseMode, PauseState};
 
 pub(crate) use pubsub::{Channels, OutputLimit, SubscriptionKind, subscription_bytes};
+pub(crate) use rdb_request::RdbContents;
 pub(crate) use registry::{Client, ClientEvent, ClientId, ClientRegistry, KillFilter, UnblockReason};
 pub(crate) use remote_subscribers::RemoteSubscribers;
 pub(crate) use state::{ReplyMode, Session, SessionSettings};

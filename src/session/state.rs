@@ -14,6 +14,7 @@ use crate::session::fence::SessionFence;
 use crate::session::flushes::Flushes;
 use crate::session::levels::{CommandOrdering, SessionLevels};
 use crate::session::pubsub::{SubscriptionKind, Subscriptions};
+use crate::session::rdb_request::RdbRequest;
 use crate::session::registry::Client;
 use crate::session::remote_subscribers::RemoteSubscribers;
 use crate::session::tracking::{ScriptKeys, SessionTracking};
@@ -154,6 +155,8 @@ pub(crate) struct Session {
     pub script_trace: Option<Box<crate::session::ScriptTrace>>,
     /// The keys that the scripts of the current batch have used, if their client tracks keys.
     pub script_keys: Option<Box<ScriptKeys>>,
+    /// Chosen by `REPLCONF`.
+    pub rdb_request: RdbRequest,
     /// Set by `QUIT` and by errors after which the connection is closed once the reply is sent.
     pub closing: bool,
     /// See [`Session::reserve_state`].
@@ -188,6 +191,7 @@ impl Session {
             flushes: Flushes::default(),
             script_trace: None,
             script_keys: None,
+            rdb_request: RdbRequest::default(),
             closing: false,
             state_memory: None,
         }
@@ -292,6 +296,7 @@ impl Session {
         self.receipts.set_enabled(false);
         self.trust = trust;
         self.fence = None;
+        self.rdb_request = RdbRequest::default();
         self.replies.reset();
         self.client.set_name(String::new());
     }

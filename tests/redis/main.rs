@@ -59,6 +59,7 @@ mod numbers;
 mod partial_reads;
 mod process;
 mod pubsub;
+mod rdb_transfer;
 mod readiness;
 mod redis_settings;
 mod replication;

@@ -26,7 +26,10 @@ fn the_manual_lists_every_missing_command_of_redis() {
     let refused = listed("| Always refused |");
     assert!(!refused.is_empty());
     for name in refused {
-        let line = if name == "swapdb" { "swapdb 0 1".to_owned() } else { name.replace('|', " ") };
+        let line = match name.as_str() {
+            "swapdb" | "psync" => format!("{name} 0 1"),
+            _ => name.replace('|', " "),
+        };
         let reply = client.line(&line);
         assert!(reply.starts_with("-ERR") && !reply.contains("unknown") && !reply.contains("arguments"), "{reply}");
     }

@@ -16,8 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::cli::backup::create::{BackupOptions, RANGES, create};
 use crate::cli::backup::error::{BackupError, Result};
-use crate::cli::backup::export::{RdbWriter, export};
-use crate::cli::backup::field_ttls::FieldTtls;
+use crate::cli::backup::export::{create_dump, export};
 use crate::cli::backup::location::{Location, MANIFESTS};
 use crate::cli::backup::manifest::Manifest;
 use crate::cli::backup::progress::{contents, counted, print, print_error, warn};
@@ -27,6 +26,7 @@ use crate::cli::backup::retention::{Collected, collect_garbage, expire};
 use crate::cli::backup::snapshot::Snapshot;
 use crate::cli::backup::verify::verify;
 use crate::cli::{Access, access_flags};
+use crate::command::rdb::FieldTtls;
 use crate::node::signal::{HangupAction, StopSignals};
 
 const S3_HELP: &str = "For S3, set AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION. For a service other than \
@@ -317,7 +317,7 @@ async fn run_restore(flags: &ArgMatches) -> Result<()> {
 async fn run_export(flags: &ArgMatches) -> Result<()> {
     let path = flags.get_one::<PathBuf>("dump").expect("the argument is required");
     let field_ttls = flags.get_one::<FieldTtls>("field-ttls").copied();
-    let writer = RdbWriter::create(path, field_ttls)?;
+    let writer = create_dump(path, field_ttls)?;
     let job = async |snapshot: &Arc<Snapshot>, interrupt: &CancellationToken| {
         interrupt.run_until_cancelled(export(snapshot, writer)).await.ok_or(BackupError::Interrupted)?
     };

@@ -15,7 +15,8 @@ use crate::cli::backup::parallel::run_jobs;
 use crate::cli::backup::progress::{Progress, warn};
 use crate::cli::backup::range_writer::RangeWriter;
 use crate::cli::backup::retention::{renew_lease, write_lease};
-use crate::cli::backup::snapshot::{PagePart, Snapshot};
+use crate::cli::backup::snapshot::Snapshot;
+use crate::command::rdb::PagePart;
 
 /// The number of ranges of slots, and so the most jobs that can run at once.
 pub(super) const RANGES: u16 = 8;

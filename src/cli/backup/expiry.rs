@@ -6,9 +6,9 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use crate::cli::backup::chunks::{ChunkReader, ChunkedValue};
-use crate::cli::backup::field_ttls::{FieldTtls, HashConverter, REDIS_HASH};
 use crate::cli::backup::record::{Entry, Value};
 use crate::cli::import::ReadAt as _;
+use crate::command::rdb::{FieldTtls, HashConverter, REDIS_HASH};
 
 /// Whether the TTL of a key has passed.
 pub(super) fn has_ttl_passed(entry: &Entry<'_>, now_ms: u64) -> bool {

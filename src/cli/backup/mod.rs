@@ -26,7 +26,6 @@ mod dry_run;
 mod error;
 mod expiry;
 mod export;
-mod field_ttls;
 mod layers;
 mod location;
 mod manifest;
@@ -44,7 +43,6 @@ mod s3;
 mod snapshot;
 #[cfg(test)]
 mod tests;
-mod unfinished_import;
 mod verify;
 
 pub use commands::{backup_commands, run_backup_command};

@@ -12,7 +12,7 @@ use crate::cli::backup::expiry::has_ttl_passed;
 use crate::cli::backup::layers::{LayerMerge, Versions, layers_to_keep};
 use crate::cli::backup::manifest::{Layer, SlotRange};
 use crate::cli::backup::record::{Entry, Record, Value};
-use crate::cli::backup::snapshot::Piece;
+use crate::command::rdb::Piece;
 
 /// Longer values are stored as chunks.
 const MAX_INLINE_BYTES: usize = 32 << 10;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use annulus_base::types::{hash_slot, plain};
+use annulus_base::types::plain;
 use annulus_storage::ScanRange;
 use redis_protocol::resp2::types::OwnedFrame;
 use tokio::time::{Instant, sleep, timeout};
@@ -15,9 +15,9 @@ use tokio_util::sync::CancellationToken;
 use crate::cli::Access;
 use crate::cli::backup::error::{BackupError, Result};
 use crate::cli::backup::progress::warn;
-use crate::cli::backup::unfinished_import::{ExpiryRewriter, is_checkpoint};
 use crate::cli::client::{ErrorReply, NodeClient, pairs, unexpected_reply};
-use crate::cli::import::{CHECKPOINT_KEY, encode_request};
+use crate::cli::import::encode_request;
+use crate::command::rdb::{PagePart, PageSequence, Piece, checkpoint_slot, shows_import};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -49,26 +49,6 @@ pub(super) struct Snapshot {
     /// The keys read so far whose further concurrent values were left out.
     pub(super) keys_with_siblings: AtomicU64,
     has_unfinished_import: AtomicBool,
-}
-
-/// A key with some bytes of its value. An offset of 0 discards the earlier pieces of the same key.
-#[derive(Clone, Debug)]
-pub(super) struct Piece {
-    pub(super) position: Vec<u8>,
-    pub(super) database: u64,
-    pub(super) key: Vec<u8>,
-    /// In milliseconds since the Unix epoch, or 0.
-    pub(super) expiry: u64,
-    pub(super) offset: u64,
-    pub(super) is_last: bool,
-    pub(super) bytes: Vec<u8>,
-}
-
-/// What a page says about the next positions.
-pub(super) enum PagePart {
-    Piece(Piece),
-    /// These have the same keys and values as in the earlier snapshot.
-    Unchanged(ScanRange),
 }
 
 impl Snapshot {
@@ -110,15 +90,14 @@ impl Snapshot {
 
     /// Returns whether the snapshot was taken during a live import. If so, later readers correct its expiries.
     pub(super) async fn detect_import(&self) -> Result<bool> {
-        let slot = hash_slot(CHECKPOINT_KEY).0;
+        let slot = checkpoint_slot().0;
         let mut reader = self.read((slot, slot));
-        let mut is_found = false;
-        while let Some(pieces) = reader.next().await? {
-            is_found = pieces.iter().any(is_checkpoint);
-            if is_found || pieces.iter().any(|piece| piece.database > 0) {
-                break;
+        let is_found = loop {
+            let Some(pieces) = reader.next().await? else { break false };
+            if let Some(is_found) = shows_import(&pieces) {
+                break is_found;
             }
-        }
+        };
         // These keys will be read again.
         self.keys_with_siblings.store(0, Ordering::Relaxed);
         self.has_unfinished_import.store(is_found, Ordering::Relaxed);
@@ -189,18 +168,15 @@ impl Snapshot {
 
     /// Starts reading the keys from the first to the last of these slots.
     pub(super) fn read(&self, slots: (u16, u16)) -> SnapshotReader<'_> {
-        let (cursor, order) = (Some(Vec::new()), PieceOrder::default());
         SnapshotReader {
             snapshot: self,
             slots,
             node: self.live_node.load(Ordering::Relaxed),
             client: None,
-            cursor,
-            order,
+            pages: PageSequence::new(self.has_unfinished_import.load(Ordering::Relaxed)),
             options: Vec::new(),
             since: None,
             has_lost_siblings: false,
-            rewriter: self.has_unfinished_import.load(Ordering::Relaxed).then(ExpiryRewriter::default),
         }
     }
 }
@@ -212,22 +188,19 @@ pub(super) struct SnapshotReader<'a> {
     /// The index of the node in use.
     node: usize,
     client: Option<NodeClient>,
-    /// `None` once the range is finished.
-    cursor: Option<Vec<u8>>,
-    order: PieceOrder,
+    pages: PageSequence,
     /// The options of BACKUP READ.
     options: Vec<&'static [u8]>,
     /// The token of an earlier snapshot, whose unchanged keys are left out.
     since: Option<String>,
     has_lost_siblings: bool,
-    rewriter: Option<ExpiryRewriter>,
 }
 
 impl SnapshotReader<'_> {
     /// Asks for siblings too, and only for what has changed since the snapshot with the token `since`. It does neither
     /// during an import, where all expiries must be corrected.
     pub(super) fn for_backup(mut self, is_throttled: bool, since: Option<String>) -> Self {
-        if self.rewriter.is_none() {
+        if !self.pages.corrects_expiries() {
             self.options.push(b"SIBLINGS");
             self.since = since;
         }
@@ -240,39 +213,22 @@ impl SnapshotReader<'_> {
     /// Returns the snapshot's token, unless expiries were corrected or siblings left out. A later backup must then read
     /// these keys again, to do the same or to report it.
     pub(super) fn complete_copy_of(&self) -> Option<String> {
-        (self.rewriter.is_none() && !self.has_lost_siblings).then(|| self.snapshot.token.clone())
+        (!self.pages.corrects_expiries() && !self.has_lost_siblings).then(|| self.snapshot.token.clone())
     }
 
     /// Returns the next pieces, which may be none, or `None` at the end. Not for a reader that leaves out unchanged keys.
     pub(super) async fn next(&mut self) -> Result<Option<Vec<Piece>>> {
-        let piece = |part| match part {
-            PagePart::Piece(piece) => Ok(piece),
-            PagePart::Unchanged(_) => Err(BackupError::from(unexpected_reply())),
-        };
-        self.next_parts().await?.map(|parts| parts.into_iter().map(piece).collect()).transpose()
+        Ok(self.next_parts().await?.map(PagePart::into_pieces).transpose()?)
     }
 
     /// Returns the next page, which may be empty, or `None` at the end.
     pub(super) async fn next_parts(&mut self) -> Result<Option<Vec<PagePart>>> {
-        let Some(cursor) = self.cursor.take() else { return Ok(None) };
+        let Some(cursor) = self.pages.cursor().map(<[u8]>::to_vec) else { return Ok(None) };
         let reply = self.read_with_retry(&cursor).await?;
-        let (cursor, mut parts, siblings) = parse_page(reply, self.since.is_some()).ok_or_else(unexpected_reply)?;
+        let (cursor, parts, siblings) = parse_page(reply, self.since.is_some()).ok_or_else(unexpected_reply)?;
         self.snapshot.keys_with_siblings.fetch_add(siblings, Ordering::Relaxed);
         self.has_lost_siblings |= siblings > 0;
-        self.cursor = Some(cursor).filter(|cursor| !cursor.is_empty());
-        let is_ordered = parts.iter().all(|part| self.order.accept_part(part));
-        if !is_ordered || (self.cursor.is_none() && self.order.next_offset.is_some()) {
-            return Err(BackupError::Failed("the cluster sent a key out of order or incompletely".to_owned()));
-        }
-        if let Some(rewriter) = &mut self.rewriter {
-            parts.retain(|part| !matches!(part, PagePart::Piece(piece) if is_checkpoint(piece)));
-            for part in &mut parts {
-                if let PagePart::Piece(piece) = part {
-                    rewriter.rewrite(piece)?;
-                }
-            }
-        }
-        Ok(Some(parts))
+        Ok(Some(self.pages.accept(cursor, parts)?))
     }
 
     async fn read_with_retry(&mut self, cursor: &[u8]) -> Result<OwnedFrame> {
@@ -328,39 +284,6 @@ impl SnapshotReader<'_> {
             self.node = (self.node + 1) % nodes.len();
             sleep(RETRY_DELAY).await;
         }
-    }
-}
-
-/// Checks that keys ascend and that their pieces leave no gap. A backup of anything else would be silently wrong.
-#[derive(Default)]
-struct PieceOrder {
-    position: Vec<u8>,
-    /// Where the unfinished value continues.
-    next_offset: Option<u64>,
-    /// The end of the last unchanged range.
-    skipped_to: Vec<u8>,
-}
-
-impl PieceOrder {
-    fn accept_part(&mut self, part: &PagePart) -> bool {
-        match part {
-            PagePart::Piece(piece) => piece.position >= self.skipped_to && self.accept(piece),
-            PagePart::Unchanged(ScanRange { from, to }) => {
-                let is_next = *from > self.position && *from >= self.skipped_to && from < to;
-                self.skipped_to.clone_from(to);
-                is_next && self.next_offset.is_none()
-            }
-        }
-    }
-
-    fn accept(&mut self, piece: &Piece) -> bool {
-        let is_next = match self.next_offset {
-            Some(offset) => piece.position == self.position && (piece.offset == offset || piece.offset == 0),
-            None => piece.position > self.position && piece.offset == 0,
-        };
-        self.position.clone_from(&piece.position);
-        self.next_offset = (!piece.is_last).then(|| piece.offset + piece.bytes.len() as u64);
-        is_next
     }
 }
 
@@ -441,48 +364,4 @@ async fn call(client: &mut NodeClient, words: &[&[u8]]) -> io::Result<OwnedFrame
 
 fn timed_out() -> io::Error {
     io::Error::new(io::ErrorKind::TimedOut, "the node is not responding")
-}
-
-#[cfg(test)]
-mod tests {
-    use annulus_storage::ScanRange;
-
-    use super::{PagePart, Piece, PieceOrder};
-
-    /// Whether pieces of two bytes each, given as position, offset and whether it is the last, are all accepted.
-    fn are_accepted(pieces: &[(u8, u64, bool)]) -> bool {
-        let mut order = PieceOrder::default();
-        pieces.iter().all(|&(position, offset, is_last)| {
-            let (position, bytes) = (vec![position], vec![0; 2]);
-            order.accept(&Piece { position, database: 0, key: Vec::new(), expiry: 0, offset, is_last, bytes })
-        })
-    }
-
-    #[test]
-    fn gaps_repeats_and_unfinished_values_are_rejected() {
-        assert!(are_accepted(&[(1, 0, true), (2, 0, false), (2, 2, false), (2, 0, false), (2, 2, true), (3, 0, true)]));
-        assert!(!are_accepted(&[(1, 0, false), (1, 3, true)]));
-        assert!(!are_accepted(&[(1, 0, true), (1, 0, true)]));
-        assert!(!are_accepted(&[(2, 0, true), (1, 0, true)]));
-        assert!(!are_accepted(&[(1, 0, false), (2, 0, true)]));
-        assert!(!are_accepted(&[(1, 2, true)]));
-    }
-
-    #[test]
-    fn unchanged_range_may_overlap_nothing() {
-        let range = |from, to| PagePart::Unchanged(ScanRange { from: vec![from], to: vec![to] });
-        let piece = |position, is_last| {
-            let position = vec![position];
-            PagePart::Piece(Piece { position, database: 0, key: vec![], expiry: 0, offset: 0, is_last, bytes: vec![] })
-        };
-        let are_accepted = |parts: &[PagePart]| {
-            let mut order = PieceOrder::default();
-            parts.iter().all(|part| order.accept_part(part))
-        };
-        assert!(are_accepted(&[range(0, 2), range(2, 3), piece(3, true), range(4, 5)]));
-        assert!(!are_accepted(&[range(0, 2), piece(1, true)]));
-        assert!(!are_accepted(&[piece(1, true), range(1, 2)]));
-        assert!(!are_accepted(&[piece(1, false), range(2, 3)]));
-        assert!(!are_accepted(&[range(0, 2), range(1, 3)]));
-    }
 }

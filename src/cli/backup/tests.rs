@@ -17,8 +17,7 @@ use crate::cli::backup::blocks::{BlockAddress, Destination};
 use crate::cli::backup::chunks::{ChunkReader, ChunkedValue};
 use crate::cli::backup::create::bases;
 use crate::cli::backup::error::{BackupError, Result};
-use crate::cli::backup::export::RdbWriter;
-use crate::cli::backup::field_ttls::FieldTtls;
+use crate::cli::backup::export::create_dump;
 use crate::cli::backup::layers::{LayerMerge, MAX_LAYERS};
 use crate::cli::backup::location::{DATA, LEASES, Location, MANIFESTS};
 use crate::cli::backup::manifest::{Manifest, new_id};
@@ -26,9 +25,9 @@ use crate::cli::backup::progress::Progress;
 use crate::cli::backup::range_writer::RangeWriter;
 use crate::cli::backup::record::{Chunk, Entry, Value};
 use crate::cli::backup::retention::{Collected, LEASE_MS, collect_garbage, collect_garbage_at, expire, write_lease};
-use crate::cli::backup::snapshot::Piece;
 use crate::cli::backup::verify::verify;
 use crate::cli::import::ReadAt as _;
+use crate::command::rdb::{FieldTtls, Piece};
 
 /// Expiry and value, by database and key.
 type Data = BTreeMap<(u64, Vec<u8>), (u64, Vec<u8>)>;
@@ -435,7 +434,7 @@ fn an_export_discards_a_restarted_value_and_appears_only_when_complete() {
     let abandoned = vec![0; 2 << 20];
     let pieces = [piece(0, false, &abandoned), piece(0, false, b""), piece(0, false, b"\0\x02h"), piece(3, true, b"i")];
     for is_finished in [false, true] {
-        let mut writer = RdbWriter::create(&path, None).unwrap();
+        let mut writer = create_dump(&path, None).unwrap();
         pieces.iter().for_each(|piece| writer.push(piece, 0).unwrap());
         assert!(OsDisk.open(&path, OpenMode::Read).is_err());
         is_finished.then(move || writer.finish().unwrap());
@@ -448,7 +447,7 @@ fn an_export_discards_a_restarted_value_and_appears_only_when_complete() {
 fn dropping_field_ttls_does_not_revive_expired_fields() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("dump.rdb");
-    let mut writer = RdbWriter::create(&path, Some(FieldTtls::Drop)).unwrap();
+    let mut writer = create_dump(&path, Some(FieldTtls::Drop)).unwrap();
     for (key, fields) in [(b"a", &b"\x01\x05\x01f\x01v"[..]), (b"b", b"\x02\x05\x01f\x01v\x06\x01g\x01w")] {
         let (position, bytes) = (key.to_vec(), [b"\x18\x01\0\0\0\0\0\0\0", fields].concat());
         let piece = Piece { position, database: 0, key: key.to_vec(), expiry: 0, offset: 0, is_last: true, bytes };
@@ -466,10 +465,10 @@ fn only_a_live_field_ttl_needs_a_choice() {
     let bytes = b"\x18\x01\0\0\0\0\0\0\0\x02\x05\x01f\x01v\0\x01g\x01w".to_vec();
     let piece =
         Piece { position: vec![1], database: 0, key: b"h".to_vec(), expiry: 0, offset: 0, is_last: true, bytes };
-    let error = RdbWriter::create(&path, None).unwrap().push(&piece, 4).unwrap_err();
+    let error = BackupError::from(create_dump(&path, None).unwrap().push(&piece, 4).unwrap_err());
     assert!(error.to_string().contains("--field-ttls"), "{error}");
     for choice in [None, Some(FieldTtls::Drop)] {
-        let mut writer = RdbWriter::create(&path, choice).unwrap();
+        let mut writer = create_dump(&path, choice).unwrap();
         writer.push(&piece, 5).unwrap();
         assert_eq!(writer.finish().unwrap().hashes_with_ttls, 0);
         assert_export(&path, b"REDIS0010\xfe\0\x04\x01h\x81\0\0\0\0\0\0\0\x01\x01g\x01w\xff");

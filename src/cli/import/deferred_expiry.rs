@@ -19,11 +19,8 @@ use crate::cli::import::connections::{
 use crate::cli::import::large::encode_request;
 use crate::cli::import::rdb::{RdbPair, RdbValue, has_field_ttls};
 use crate::command::payload::{decode, encode};
+use crate::command::rdb::{defer, is_deferred, real};
 
-/// Expiries before this time, in the year 2248, are deferred.
-const HORIZON_MS: i64 = 1 << 43;
-/// Deferred expiries lie in the years 3642 to 3921, below the limit of 2^46 for hash fields.
-const OFFSET_MS: i64 = 6 * HORIZON_MS;
 /// Expiries that one script restores.
 const EXPIRIES_PER_SCRIPT: usize = 500;
 /// Hashes that are scanned at the same time.
@@ -40,27 +37,6 @@ for i, key in ipairs(KEYS) do
     redis.call('HPEXPIREAT', key, real, 'FIELDS', 1, field:sub(2))
   end
 end";
-
-/// Returns the expiry to store for the real one.
-pub(super) fn defer(at_ms: i64) -> i64 {
-    if at_ms < HORIZON_MS {
-        at_ms.max(1) + OFFSET_MS
-    } else if is_deferred(at_ms) {
-        // It would be taken for a deferred one.
-        OFFSET_MS - 1
-    } else {
-        at_ms
-    }
-}
-
-/// Returns the real expiry for a stored one.
-pub(in crate::cli) fn real(stored_ms: i64) -> i64 {
-    if is_deferred(stored_ms) { stored_ms - OFFSET_MS } else { stored_ms }
-}
-
-fn is_deferred(stored_ms: i64) -> bool {
-    (OFFSET_MS..OFFSET_MS + HORIZON_MS).contains(&stored_ms)
-}
 
 /// Defers the expiries of a key and its fields. Returns whether it has field TTLs.
 pub(super) fn defer_pair(pair: &mut RdbPair) -> bool {

@@ -17,12 +17,12 @@ use annulus_model::collection::stream::{self, Stream};
 use annulus_model::collection::{Element, Hash, Set, Unreadable, bucket_bytes};
 use annulus_resp::{Protocol, Reply};
 
-use crate::cli::import::deferred_expiry::defer;
 use crate::cli::import::error::RdbError;
 use crate::cli::import::rdb::{RdbValue, has_field_ttls, has_items, is_stream, prefix_bytes, skip_element};
 use crate::cli::import::reader::RdbReader;
 use crate::cli::import::stream_groups::{StreamGroups, id_text};
 use crate::command::payload::{PayloadError, decode_part, kind_of, put_length, verify_footer, with_footer};
+use crate::command::rdb::defer;
 
 /// The maximum size in the file, including the type, of a collection that is sent in one RESTORE.
 const RESTORE_BYTES: usize = 16 << 20;

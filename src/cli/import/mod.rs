@@ -34,6 +34,7 @@ use tokio::time::Instant;
 
 use crate::cli::Access;
 use crate::cli::import::error::RdbError;
+use crate::cli::import::live::checkpoint::CHECKPOINT_KEY;
 use crate::cli::import::rdb::{RdbItem, RdbParser};
 use crate::cli::import::sender::RefusedKeys;
 use crate::node::error::Error;
@@ -41,10 +42,8 @@ use crate::node::error::Error;
 pub use flags::live_import_flags;
 pub use live::LiveImport;
 
-pub(super) use deferred_expiry::real as real_expiry;
 pub(super) use fence::{Fence, TAKEOVER_DELAY};
 pub(super) use large::encode_request;
-pub(super) use live::checkpoint::CHECKPOINT_KEY;
 pub(super) use rdb::RdbPair;
 pub(super) use reader::ReadAt;
 pub(super) use sender::{KeySender, STAGING_PREFIX, WriteMode, key_id};

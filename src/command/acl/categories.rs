@@ -64,7 +64,7 @@ const EXCEPTIONS: &[(&str, &str)] = &[
 ];
 
 /// The commands, with their subcommands, that can return the value of any key.
-const READS_ALL_KEYS: [&str; 2] = ["backup", "ring|slowlog"];
+const READS_ALL_KEYS: [&str; 3] = ["backup", "ring|slowlog", "sync"];
 
 /// A command or subcommand, as rules see it.
 pub(in crate::command) struct CommandEntry {

@@ -12,7 +12,7 @@ const COMMANDS: &str = "\
     cluster|getslotmigrations cluster|links cluster|meet cluster|migrateslots cluster|migration cluster|myshardid \
     cluster|replicate cluster|reset cluster|set-config-epoch cluster|setslot cluster|syncslots \
     commandlog debug digest failover host: hotkeys migrate module|load module|loadex module|unload \
-    pfdebug pfselftest post psync replconf replicaof restore-asking script|show slaveof stralgo sync trimslots \
+    pfdebug pfselftest post replicaof restore-asking script|show slaveof stralgo trimslots \
     vadd vcard vdim vemb vgetattr vinfo vismember vlinks vrandmember vrange vrem vsetattr vsim xcfgset \
     xidmprecord xnack";
 const CATEGORIES: &str = "@array @bloom @cms @cuckoo @json @search @tdigest @timeseries @topk @vectorset";

@@ -65,7 +65,7 @@ pub(crate) use blocked_clients::{Awaited, BlockedClients, Candidate, Demand, Due
 pub use blocked_clients::{WaitTicket, Wakes};
 pub use changes::{ChangeFeed, FeedItem, FeedPage, FeedPoll, FeedTopics, Reported, WriteTrace, WriteTraces};
 pub(crate) use contexts::{ContextKey, ContextPage, key_position, slot_position};
-pub use eviction::{CacheLimit, Eviction, EvictionOrder, EvictionStats, RESTORE_MARKER_KEY};
+pub use eviction::{CacheLimit, Eviction, EvictionOrder, EvictionStats, IMPORT_CHECKPOINT_KEY, RESTORE_MARKER_KEY};
 pub(crate) use eviction::{KeyAccess, Sample, SampleCursors, SampledKey, access_hash};
 pub(crate) use exclusive::ExclusiveTxn;
 pub(crate) use expiry::ExpiryTracker;

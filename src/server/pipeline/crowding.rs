@@ -89,7 +89,7 @@ impl Connection {
     #[inline]
     pub(super) fn reserve_for_commands(&self, work: &mut BufferSet, gathered: &Gathered, room: BatchRoom) {
         let (first_span, queued) = match gathered {
-            Gathered::Nothing | Gathered::Held | Gathered::Wait(..) => return,
+            Gathered::Nothing | Gathered::Held | Gathered::Wait(..) | Gathered::Sync(..) => return,
             Gathered::Batch => (work.entries.first().map_or(0, |entry| entry.spans.start), 0),
             Gathered::Atomic(_, spans) => (spans.start, self.queued_arguments()),
             Gathered::Run(run) => (run.requests.first().map_or(0, |request| request.spans.start), 0),
@@ -115,7 +115,7 @@ impl Connection {
     fn written_bytes(&self, work: &BufferSet, gathered: &Gathered) -> usize {
         let of_request = |resolved, spans: &Range<usize>| self.request_bytes(work, resolved, spans);
         match gathered {
-            Gathered::Nothing | Gathered::Held | Gathered::Wait(..) => 0,
+            Gathered::Nothing | Gathered::Held | Gathered::Wait(..) | Gathered::Sync(..) => 0,
             Gathered::Batch => {
                 work.entries.iter().filter_map(|it| Some(of_request(it.step.command()?, &it.spans))).sum()
             }

@@ -6,6 +6,7 @@
 
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use annulus_base::types::{Args, NodeNumber};
@@ -13,6 +14,7 @@ use annulus_kv::coordinator::{Batch, ConsistencyLevels, LookupCounts};
 use annulus_kv::replica::Failure;
 use tokio::time::{Instant, timeout_at};
 
+use crate::command::rdb::RdbStream;
 use crate::command::{CommandError, ResolvedCommand, StreamedReply};
 use crate::server::buffer_pool::BufferSet;
 use crate::server::connection::{Connection, ConnectionClosed, Reactor};
@@ -37,6 +39,8 @@ pub(crate) enum PageSource {
     Local(StreamedReply),
     /// The reply with this number on that node.
     Remote(NodeNumber, u64),
+    /// The reply to SYNC.
+    Rdb(RdbStream),
 }
 
 impl PageSource {
@@ -49,6 +53,10 @@ impl PageSource {
             PageSource::Remote(node, id) => {
                 let (page, has_more) = reactor.fetch_page(node, id, is_first).await?;
                 Ok((page, has_more.then_some(self)))
+            }
+            PageSource::Rdb(stream) => {
+                let (page, rest) = Box::pin(stream.next_page()).await?;
+                Ok((page, rest.map(PageSource::Rdb)))
             }
         }
     }
@@ -169,7 +177,9 @@ impl Connection {
                     rest = next;
                     deadline +=
                         begun.elapsed() + Duration::from_millis(1000 * page.len() as u64 / MIN_BYTES_PER_SECOND);
-                    if page.is_empty() || rest.is_none() {
+                    // A client that waits for pages is not idle.
+                    self.session.client.active_ms.store(reactor.clock.wall_ms(), Ordering::Relaxed);
+                    if rest.is_none() || page.is_empty() && !self.session.client.is_closing() {
                         continue;
                     }
                 }

@@ -21,6 +21,7 @@ mod order;
 mod partial;
 mod pause;
 pub(crate) mod prefetch;
+mod rdb_transfer;
 pub(crate) mod receipts;
 mod run;
 pub(crate) mod sampling;
@@ -39,7 +40,7 @@ use annulus_kv::wire::ErrorKind;
 use annulus_resp::{Reply, Scanned};
 
 use crate::command::{
-    Command, CommandError, CommandFlags, FinishResult, ResolvedCommand, is_sentinel_command, resolve,
+    Command, CommandError, CommandFlags, CommandRole, FinishResult, ResolvedCommand, is_sentinel_command, resolve,
 };
 use crate::server::buffer_pool::{BufferSet, RequestEntry, RequestStep};
 use crate::server::connection::{Connection, ConnectionClosed};
@@ -73,6 +74,8 @@ enum Gathered {
     Run(Box<Run>),
     /// `WAIT` or `WAITAOF`.
     Wait(ResolvedCommand, std::ops::Range<usize>),
+    /// A `SYNC` that gets an RDB file.
+    Sync(ResolvedCommand, std::ops::Range<usize>),
 }
 
 /// Whether a command name is the start of an HTTP line. A web page can make a browser send an HTTP request here with
@@ -109,7 +112,7 @@ pub(super) fn is_monitored(command: &Command) -> bool {
 fn writes(gathered: &Gathered, work: &BufferSet) -> bool {
     let may_write = |resolved: ResolvedCommand| !resolved.command.flags.has(CommandFlags::READONLY);
     match gathered {
-        Gathered::Nothing | Gathered::Held | Gathered::Wait(..) => false,
+        Gathered::Nothing | Gathered::Held | Gathered::Wait(..) | Gathered::Sync(..) => false,
         Gathered::Batch => work.entries.iter().filter_map(|entry| entry.step.command()).any(may_write),
         Gathered::Atomic(resolved, _) => may_write(*resolved),
         Gathered::Run(run) => run.commands().any(|request| may_write(request.resolved)),
@@ -154,6 +157,7 @@ impl Connection {
             Gathered::Batch => self.run_batch(work).await?,
             Gathered::Run(mut run) => Box::pin(self.execute_run(work, &mut run)).await?,
             Gathered::Wait(resolved, spans) => Box::pin(self.run_wait(work, resolved, spans)).await?,
+            Gathered::Sync(resolved, spans) => Box::pin(self.run_sync(work, resolved, spans)).await?,
             Gathered::Atomic(resolved, spans) if resolved.command.flags.has(CommandFlags::BLOCKING) => {
                 Box::pin(self.run_blocking(work, resolved, spans)).await?;
             }
@@ -273,6 +277,9 @@ impl Connection {
                 }
                 if resolved.command.waits_for_replicas() {
                     return Gathered::Wait(resolved, spans);
+                }
+                if resolved.command.role == CommandRole::Sync && self.session.rdb_request.can_be_served() {
+                    return Gathered::Sync(resolved, spans);
                 }
                 self.plan(work, spans, step);
                 break;

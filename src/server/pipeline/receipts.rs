@@ -49,7 +49,7 @@ impl Connection {
             {
                 self.begin_receipt(work, 0, spans.start);
             }
-            Gathered::Atomic(..) | Gathered::Nothing | Gathered::Held | Gathered::Wait(..) => {}
+            Gathered::Atomic(..) | Gathered::Nothing | Gathered::Held | Gathered::Wait(..) | Gathered::Sync(..) => {}
         }
     }
 

@@ -12,6 +12,7 @@ use std::time::Duration;
 use annulus_base::types::plain;
 use annulus_env::Random as _;
 use annulus_env::os::OsRandom;
+use annulus_kv::replica::IMPORT_CHECKPOINT_KEY;
 use redis_protocol::resp2::types::OwnedFrame;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
@@ -26,7 +27,7 @@ use crate::cli::import::live::console::Console;
 use crate::cli::import::source::Slots;
 
 /// The name of the key, in database 0.
-pub(in crate::cli) const CHECKPOINT_KEY: &[u8] = b"annulus:unfinished-import";
+pub(in crate::cli) const CHECKPOINT_KEY: &[u8] = IMPORT_CHECKPOINT_KEY;
 /// How long a transaction that is not atomic may take.
 const INCOMPLETE_TIMEOUT: Duration = Duration::from_secs(60);
 /// After a stop signal, how long a node that fails is retried.

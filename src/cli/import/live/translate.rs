@@ -7,8 +7,9 @@
 use annulus_base::types::DATABASES;
 use annulus_resp::parse_i64;
 
-use crate::cli::import::deferred_expiry::{defer, defer_fields};
+use crate::cli::import::deferred_expiry::defer_fields;
 use crate::cli::import::large::encode_request;
+use crate::command::rdb::defer;
 
 /// Does the work of XDELEX, XACKDEL and XNACK.
 const STREAM_SCRIPT: &str = include_str!("stream_commands.lua");

@@ -18,9 +18,10 @@ use crate::cli::import::connections::{
     Connections, Cursor, checked, error, into_bytes, into_integer, into_items, into_strings, is_unknown_command,
     scan_page,
 };
-use crate::cli::import::deferred_expiry::{field_expiries_request, real};
+use crate::cli::import::deferred_expiry::field_expiries_request;
 use crate::cli::import::display_key;
 use crate::cli::import::large::encode_request;
+use crate::command::rdb::real;
 
 /// Keys whose first page is read at the same time, and keys whose later pages are.
 const FIRST_PAGES: usize = 256;

@@ -122,6 +122,14 @@ impl Backups<'_> {
         }
     }
 
+    /// Like [`Backups::end`], but does not wait for the other nodes.
+    pub fn end_without_waiting(self, token: &BackupToken) {
+        self.close_snapshot(token.id);
+        if let Some(cluster) = self.coordinator.cluster() {
+            drop(BACKUP.ask(cluster, &peers(cluster, token), &BackupRequest::Close(token.id)));
+        }
+    }
+
     /// Postpones the expiry of a snapshot on all its nodes, including those that are not being read.
     fn keep_snapshot(self, token: &BackupToken) {
         self.snapshots.get(token.id);

@@ -27,7 +27,7 @@ use crate::replica::{Failure, Replica};
 /// The key in database 0 in which an unfinished restore records its progress. It is never evicted.
 pub const RESTORE_MARKER_KEY: &[u8] = b"annulus:unfinished-restore";
 /// The same for the checkpoint of a live import.
-const IMPORT_CHECKPOINT_KEY: &[u8] = b"annulus:unfinished-import";
+pub const IMPORT_CHECKPOINT_KEY: &[u8] = b"annulus:unfinished-import";
 
 /// What a key counts for beside its name and its values: about the size of its version metadata.
 const KEY_OVERHEAD_BYTES: u64 = 64;

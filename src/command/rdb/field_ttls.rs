@@ -7,43 +7,29 @@
 //! ```
 
 use annulus_base::codec::Reader;
-use clap::builder::PossibleValue;
 
-use crate::cli::import::real_expiry;
 use crate::command::payload::{VALKEY_HASH, put_length, read_len, read_string};
+use crate::command::rdb::unfinished_import::real;
 
 /// The type that a snapshot uses for a hash with field TTLs.
-pub(super) const REDIS_HASH: u8 = 24;
+pub(crate) const REDIS_HASH: u8 = 24;
 const PLAIN_HASH: u8 = 4;
 /// Starts a length of eight bytes.
 const LENGTH_64: u8 = 0x81;
+/// The lowest first byte of a string that is encoded as an integer.
+const FIRST_INTEGER: u8 = 0xC0;
 
 /// What an export does with field TTLs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum FieldTtls {
+pub(crate) enum FieldTtls {
     Redis,
     Valkey,
     Drop,
 }
 
-impl clap::ValueEnum for FieldTtls {
-    fn value_variants<'a>() -> &'a [Self] {
-        &[FieldTtls::Redis, FieldTtls::Valkey, FieldTtls::Drop]
-    }
-
-    fn to_possible_value(&self) -> Option<PossibleValue> {
-        let (name, help) = match self {
-            FieldTtls::Redis => ("redis", "Keep them; only Redis 7.4 and later load the file"),
-            FieldTtls::Valkey => ("valkey", "Keep them; only Valkey 9 and later load the file"),
-            FieldTtls::Drop => ("drop", "Make such fields permanent; every server loads the file"),
-        };
-        Some(PossibleValue::new(name).help(help))
-    }
-}
-
 impl FieldTtls {
     /// Returns the type with which such a hash is written.
-    pub(super) fn hash_type(self) -> u8 {
+    pub(crate) fn hash_type(self) -> u8 {
         match self {
             FieldTtls::Redis => REDIS_HASH,
             FieldTtls::Valkey => VALKEY_HASH,
@@ -54,7 +40,8 @@ impl FieldTtls {
 
 /// Converts one hash of type 24 to one of the three types, from pieces that are cut anywhere. Fields that have already
 /// expired are left out, since type 4 would make them permanent.
-pub(super) struct HashConverter {
+#[derive(Clone)]
+pub(crate) struct HashConverter {
     output: FieldTtls,
     now_ms: u64,
     /// The fields that were written, and those that were left out.
@@ -62,27 +49,49 @@ pub(super) struct HashConverter {
     has_live_ttl: bool,
     /// The first expiry and the number of fields still to come, once the header has been read.
     state: Option<(u64, u64)>,
-    /// An incomplete header or field.
+    /// The value of the current field. It may be too long to be buffered.
+    value: Option<OpenValue>,
+    /// An incomplete header, or the incomplete start of a field.
     pending: Vec<u8>,
+}
+
+#[derive(Clone, Copy)]
+struct OpenValue {
+    bytes_left: u64,
+    expiry: Option<u64>,
+    is_live: bool,
 }
 
 impl HashConverter {
     /// Returns `None` if the hash needs no conversion.
-    pub(super) fn new(choice: FieldTtls, now_ms: u64) -> Option<HashConverter> {
+    pub(crate) fn new(choice: FieldTtls, now_ms: u64) -> Option<HashConverter> {
         (choice != FieldTtls::Redis).then(|| HashConverter::with_output(choice, now_ms))
     }
 
     /// Keeps type 24 and all fields, but corrects the expiries that a live import has deferred.
-    pub(super) fn with_real_expiries() -> HashConverter {
+    pub(crate) fn with_real_expiries() -> HashConverter {
         HashConverter::with_output(FieldTtls::Redis, 0)
     }
 
-    fn with_output(output: FieldTtls, now_ms: u64) -> HashConverter {
-        HashConverter { output, now_ms, counts: (0, 0), has_live_ttl: false, state: None, pending: Vec::new() }
+    /// Takes no field for expired, so that [`HashConverter::has_live_ttl`] shows whether any has a TTL.
+    pub(crate) fn for_finding_ttls() -> HashConverter {
+        HashConverter::with_output(FieldTtls::Drop, 0)
     }
 
-    /// Takes the next bytes after the type, and appends the fields that they complete to `out`.
-    pub(super) fn push(&mut self, bytes: &[u8], out: &mut Vec<u8>) {
+    fn with_output(output: FieldTtls, now_ms: u64) -> HashConverter {
+        HashConverter {
+            output,
+            now_ms,
+            counts: (0, 0),
+            has_live_ttl: false,
+            state: None,
+            value: None,
+            pending: Vec::new(),
+        }
+    }
+
+    /// Takes the next bytes after the type, and appends their conversion to `out`.
+    pub(crate) fn push(&mut self, bytes: &[u8], out: &mut Vec<u8>) {
         let mut pending = std::mem::take(&mut self.pending);
         pending.extend_from_slice(bytes);
         let mut start = 0;
@@ -93,27 +102,30 @@ impl HashConverter {
         self.pending = pending;
     }
 
-    pub(super) fn is_complete(&self) -> bool {
-        matches!(self.state, Some((_, 0))) && self.pending.is_empty()
+    pub(crate) fn is_complete(&self) -> bool {
+        matches!(self.state, Some((_, 0))) && self.value.is_none() && self.pending.is_empty()
     }
 
-    pub(super) fn has_live_field(&self) -> bool {
+    pub(crate) fn has_live_field(&self) -> bool {
         self.counts.0 > 0
     }
 
     /// Returns whether a field that has not expired had a TTL.
-    pub(super) fn has_live_ttl(&self) -> bool {
+    pub(crate) fn has_live_ttl(&self) -> bool {
         self.has_live_ttl
     }
 
     /// Returns the true number of fields, if it is less than the one that the output starts with.
-    pub(super) fn corrected_count(&self) -> Option<u64> {
+    pub(crate) fn corrected_count(&self) -> Option<u64> {
         let (written, expired) = self.counts;
         (expired > 0).then_some(written)
     }
 
-    /// Converts the header or one field if `bytes` has all of it, and returns its length.
+    /// Converts the header or the start of a field if `bytes` has all of it, or else a part of a value. Returns its length.
     fn convert_next(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> Option<usize> {
+        if let Some(value) = self.value {
+            return self.copy_value(value, bytes, out);
+        }
         let mut reader = Reader::new(bytes);
         let Some((first, left)) = self.state else {
             let (first, count) = (reader.u64().ok()?, read_len(&mut reader).ok()?);
@@ -128,28 +140,45 @@ impl HashConverter {
         let (left, after) = (left.checked_sub(1)?, read_len(&mut reader).ok()?);
         let start = reader.offset();
         skip_string(&mut reader)?;
-        skip_string(&mut reader)?;
+        let bytes_left = if *bytes.get(reader.offset())? >= FIRST_INTEGER {
+            skip_string(&mut reader)?;
+            0
+        } else {
+            read_len(&mut reader).ok()?
+        };
         self.state = Some((first, left));
         let expiry = after.checked_sub(1).map(|after| first.saturating_add(after));
-        if expiry.is_some_and(|expiry| expiry <= self.now_ms) {
-            self.counts.1 += 1;
-        } else {
+        let is_live = expiry.is_none_or(|expiry| expiry > self.now_ms);
+        self.value = Some(OpenValue { bytes_left, expiry, is_live });
+        if is_live {
             self.counts.0 += 1;
             self.has_live_ttl |= expiry.is_some();
             if self.output == FieldTtls::Redis {
-                put_length(expiry.map_or(0, |expiry| real_expiry(expiry as i64) as u64), out);
+                put_length(expiry.map_or(0, |expiry| real(expiry as i64) as u64), out);
             }
             out.extend_from_slice(&bytes[start..reader.offset()]);
-            if self.output == FieldTtls::Valkey {
-                out.extend_from_slice(&expiry.map_or(-1, |expiry| expiry as i64).to_le_bytes());
-            }
+        } else {
+            self.counts.1 += 1;
         }
         Some(reader.offset())
+    }
+
+    fn copy_value(&mut self, value: OpenValue, bytes: &[u8], out: &mut Vec<u8>) -> Option<usize> {
+        let count = value.bytes_left.min(bytes.len() as u64) as usize;
+        let bytes_left = value.bytes_left - count as u64;
+        self.value = (bytes_left > 0).then_some(OpenValue { bytes_left, ..value });
+        if value.is_live {
+            out.extend_from_slice(&bytes[..count]);
+            if bytes_left == 0 && self.output == FieldTtls::Valkey {
+                out.extend_from_slice(&value.expiry.map_or(-1, |expiry| expiry as i64).to_le_bytes());
+            }
+        }
+        (count > 0 || bytes_left == 0).then_some(count)
     }
 }
 
 /// Encodes a count with a fixed width, so that it can be corrected in place.
-pub(super) fn count_bytes(count: u64) -> Vec<u8> {
+pub(crate) fn count_bytes(count: u64) -> Vec<u8> {
     [&[LENGTH_64][..], &count.to_be_bytes()].concat()
 }
 
@@ -177,5 +206,14 @@ mod tests {
                 assert_eq!(out, [&count_bytes(2), expected].concat());
             }
         }
+    }
+
+    #[test]
+    fn values_are_not_buffered() {
+        let (mut converter, mut out) = (HashConverter::for_finding_ttls(), Vec::new());
+        converter.push(b"\x01\0\0\0\0\0\0\0\x01\0\x01f\x04ab", &mut out);
+        assert!(out.ends_with(b"\x01f\x04ab") && !converter.is_complete());
+        converter.push(b"cd", &mut out);
+        assert!(out.ends_with(b"\x04abcd") && converter.is_complete());
     }
 }
