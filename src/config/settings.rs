@@ -189,6 +189,10 @@ impl Settings {
     pub(crate) fn unix_socket_mode(&self) -> Result<Option<u16>, Error> {
         let mode = u16::from_str_radix(&self.count("unixsocketperm").to_string(), 8);
         let mode = mode.map_err(|_| self.conflict("unixsocketperm", "it must be an octal number, such as 770"))?;
+        // YAML turns 0660 into 432, with which all users could connect. No such number lets the owner write.
+        if mode & 0o600 == 0o400 {
+            return Err(self.conflict("unixsocketperm", "the owner could not connect; in YAML, omit the leading zero"));
+        }
         Ok(Some(mode).filter(|mode| *mode > 0))
     }
 

@@ -122,6 +122,7 @@ fn unusable_values_stop_the_start() {
     assert_refused(&["--unixsocket", &format!("{path}/missing")], 1, "unixsocket: cannot listen on");
     assert_refused(&["--unixsocket", &format!("{path}\n")], 2, "control characters");
     assert_refused(&["--unixsocket", &path, "--unixsocketperm", "680"], 2, "an octal number");
+    assert_refused(&["--unixsocket", &path, "--unixsocketperm", &0o660.to_string()], 2, "omit the leading zero");
     let mut server = Server::start();
     stop(&mut server, Signal::TERM);
     let inside = format!("{}/a.sock", server.data().display());
