@@ -127,6 +127,11 @@ impl NodeClient {
         Ok(client)
     }
 
+    #[cfg(test)]
+    pub(crate) fn from_stream(stream: Box<dyn Stream>) -> NodeClient {
+        NodeClient { stream }
+    }
+
     /// Returns the connection, for an exchange that does not consist of requests and replies.
     pub(crate) fn into_stream(self) -> Box<dyn Stream> {
         self.stream

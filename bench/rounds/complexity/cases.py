@@ -203,10 +203,10 @@ NOT_APPLICABLE = {
     "writes as SET or SETNX does": "setex psetex mset msetnx msetex",
     "works as XDEL, and XACK for each group, do": "xdelex xackdel",
     "runs other commands, as EVAL does": "evalsha eval_ro evalsha_ro fcall fcall_ro",
-    "works on whole databases": "flushall flushdb snapshot backup",
-    "is always refused": "swapdb save bgsave bgrewriteaof object|freq",
+    "works on whole databases": "flushall flushdb snapshot backup sync",
+    "is always refused": "swapdb save bgsave bgrewriteaof psync object|freq",
     "reads no value": """
-        wait waitaof memory lolwut module time shutdown role lastsave acl slowlog latency sentinel config info command monitor
+        wait waitaof memory lolwut module time shutdown role lastsave acl slowlog latency sentinel config info command monitor replconf
         ping echo auth hello reset quit client consistency discard cluster readonly readwrite asking ring script function
         subscribe unsubscribe psubscribe punsubscribe ssubscribe sunsubscribe publish spublish pubsub object|help xgroup|help xinfo|help
     """,

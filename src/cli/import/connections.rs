@@ -146,16 +146,31 @@ impl Connections {
         (requests, count): (&[u8], usize),
         extra: Duration,
     ) -> io::Result<Vec<OwnedFrame>> {
-        let sent = async {
-            self.grow(1).await?;
-            let connection = &mut self.open[0];
-            connection.reply_timeout = TIMEOUT + extra;
-            let replies = connection.pipeline(database, requests, count).await;
-            connection.reply_timeout = TIMEOUT;
-            replies
+        let replies = match self.grow(1).await {
+            Ok(()) => self.open[0].pipeline_slow(database, (requests, count), extra).await,
+            Err(error) => Err(error),
         };
-        let replies = sent.await;
         self.fail_over(replies, count)
+    }
+
+    /// Like [`Connections::pipeline_slow`], for requests that do harm if they run late. It fails if the node neither
+    /// replies nor closes the connection, because that node may run them when it recovers.
+    pub(super) async fn pipeline_in_order(
+        &mut self,
+        database: u64,
+        (requests, count): (&[u8], usize),
+        extra: Duration,
+    ) -> io::Result<Vec<OwnedFrame>> {
+        if let Err(error) = self.grow(1).await {
+            return self.fail_over(Err(error), count);
+        }
+        match self.open[0].pipeline_slow(database, (requests, count), extra).await {
+            Err(error) if error.kind() == io::ErrorKind::TimedOut => {
+                self.open.clear();
+                Err(error)
+            }
+            replies => self.fail_over(replies, count),
+        }
     }
 
     /// Sends requests that may run in any order, and returns their replies in the order given.
@@ -373,6 +388,18 @@ impl Connection {
         self.send(requests, count).await
     }
 
+    async fn pipeline_slow(
+        &mut self,
+        database: u64,
+        (requests, count): (&[u8], usize),
+        extra: Duration,
+    ) -> io::Result<Vec<OwnedFrame>> {
+        self.reply_timeout = TIMEOUT + extra;
+        let replies = self.pipeline(database, requests, count).await;
+        self.reply_timeout = TIMEOUT;
+        replies
+    }
+
     async fn send_one(&mut self, words: &[&[u8]]) -> io::Result<OwnedFrame> {
         self.send(&encode_request(words), 1).await?.pop().ok_or_else(unexpected_reply)
     }
@@ -452,4 +479,46 @@ pub(super) fn first_cursor() -> Cursor {
 pub(super) fn scan_page(reply: OwnedFrame) -> io::Result<(Cursor, Vec<Vec<u8>>)> {
     let [cursor, items] = into_items(reply)?.try_into().map_err(|_| unexpected_reply())?;
     Ok((Some(into_bytes(cursor)?).filter(|cursor| cursor != b"0"), into_strings(items)?))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+    use std::time::Duration;
+
+    use tokio::io::DuplexStream;
+    use tokio::time::Instant;
+
+    use super::{Connection, Connections, NO_REPLY, TIMEOUT, error};
+    use crate::cli::Access;
+    use crate::cli::client::NodeClient;
+
+    /// Returns connections to a target with two members, and the first member's end.
+    fn target() -> (Connections, DuplexStream) {
+        let (near, far) = tokio::io::duplex(1024);
+        let client = NodeClient::from_stream(Box::new(near));
+        let mut target = Connections { is_target: true, ..Connections::new("first", &Access::default()) };
+        target.addresses.push("second".to_owned());
+        target.open.push(Connection { client, database: 0, used_at: Instant::now(), reply_timeout: TIMEOUT });
+        (target, far)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn parts_go_to_another_member_only_if_the_first_has_closed_the_connection() {
+        let part = (&b"RPUSH list a\r\n"[..], 1);
+        let (mut hung, _node) = target();
+        let failure = hung.pipeline_in_order(0, part, Duration::ZERO).await.unwrap_err();
+        assert_eq!(failure.kind(), io::ErrorKind::TimedOut);
+
+        let (mut dead, node) = target();
+        drop(node);
+        let replies = dead.pipeline_in_order(0, part, Duration::ZERO).await.unwrap();
+        assert!(error(&replies[0]).is_some_and(|why| why.starts_with(NO_REPLY)));
+        assert_eq!(dead.addresses[0], "second");
+
+        let (mut hung, _node) = target();
+        let replies = hung.pipeline(0, b"SET key a\r\n", 1).await.unwrap();
+        assert!(error(&replies[0]).is_some_and(|why| why.starts_with(NO_REPLY)));
+        assert_eq!(hung.addresses[0], "second");
+    }
 }

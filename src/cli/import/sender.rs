@@ -519,7 +519,9 @@ impl KeySender {
                 }
             }
             let begun = Instant::now();
-            let replies = self.pipeline(&batch, count).await.map_err(SendError::Failed)?;
+            let extra = self.copy_time(&batch);
+            let sent = self.connections.pipeline_in_order(self.database, (&batch, count), extra);
+            let replies = sent.await.map_err(SendError::Failed)?;
             if begun.elapsed() > BATCH_TIME {
                 *window = count.div_ceil(2);
             } else if count == *window {
@@ -562,9 +564,10 @@ impl KeySender {
 
     /// Repeats an idempotent request while its error is transient, and returns the last reply.
     async fn send_with_retry(&mut self, request: &[u8]) -> io::Result<OwnedFrame> {
-        let mut first_failure = None;
+        let (extra, mut first_failure) = (self.copy_time(request), None);
         loop {
-            let reply = self.pipeline(request, 1).await?.pop().ok_or_else(unexpected_reply)?;
+            let mut replies = self.connections.pipeline_slow(self.database, (request, 1), extra).await?;
+            let reply = replies.pop().ok_or_else(unexpected_reply)?;
             match error(&reply) {
                 Some(why) if should_retry(why, &mut first_failure) => sleep(RETRY_DELAY).await,
                 _ => return Ok(reply),
@@ -572,11 +575,11 @@ impl KeySender {
         }
     }
 
-    async fn pipeline(&mut self, requests: &[u8], count: usize) -> io::Result<Vec<OwnedFrame>> {
+    /// Returns the time that a node may need to copy the long values in `requests`, and their collection.
+    fn copy_time(&self, requests: &[u8]) -> Duration {
         let is_upload = self.limits.is_some_and(|limits| requests.len() > limits.pair_bytes);
         let copied = if is_upload { self.sent_bytes + requests.len() as u64 } else { 0 };
-        let extra = Duration::from_secs(copied / SLOWEST_COPY_RATE);
-        self.connections.pipeline_slow(self.database, (requests, count), extra).await
+        Duration::from_secs(copied / SLOWEST_COPY_RATE)
     }
 
     /// Sends the last batch and returns the keys that the node refused.

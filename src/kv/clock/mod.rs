@@ -475,7 +475,7 @@ impl NodeClock {
 
     /// Returns the current time for commands.
     #[must_use]
-    pub(crate) fn now(&self) -> Moment {
+    pub fn now(&self) -> Moment {
         self.time_source.now()
     }
 
