@@ -9,7 +9,6 @@ use std::sync::atomic::Ordering;
 
 use annulus_base::types::Args;
 use annulus_kv::replica::{Failure, UPLOAD_PAGE_BYTES, Upload};
-use annulus_model::quorum::ConsistencyLevel;
 use annulus_resp::LongArgument;
 use tokio::time::timeout;
 
@@ -84,11 +83,9 @@ impl Connection {
         Ok(())
     }
 
-    /// Whether to upload a value that could also be kept in memory. An upload needs a majority, and that of a field copies its hash.
+    /// Whether to upload a value that could also be kept in memory. That of a field would copy its hash.
     fn prefers_upload(&self, begun: Args<'_>) -> bool {
-        use ConsistencyLevel::{All, EachQuorum, Quorum};
-        let needs_majority = matches!(self.session.levels.write().0, Quorum | EachQuorum | All);
-        is_string_next(begun) && (needs_majority || self.reactor.services.coordinator.is_standalone())
+        is_string_next(begun) && self.reactor.services.coordinator.favours_uploads(self.session.levels.write().0)
     }
 
     /// The error that a request which begins so is certain to get. A client that may not write must not fill the disk.

@@ -171,10 +171,10 @@ fn concurrent_reads_of_a_large_value_take_turns() {
     let limits = ["--connection-buffers-max", "24MB", "--query-buffer-max", "12MB", "--max-pair-bytes", "6MB"];
     let flags = [&limits[..], &["--request-timeout", "5s"]].concat();
     let (single, cluster) = (Server::with(&flags), start_cluster(&flags));
-    // A socket can take a reply of 4 MB at once, and then no read has to wait.
+    // A socket can take a reply of 4 MB at once, and then no read has to wait. Unlike SET, MSET stores the value whole.
     let value = value_of(1).repeat(60);
     for server in [&single, &cluster[0]] {
-        wait_until("that writes succeed", || server.connect().call(&[b"SET", b"page", &value]) == OK.as_bytes());
+        wait_until("that writes succeed", || server.connect().call(&[b"MSET", b"page", &value]) == OK.as_bytes());
         check_reads_take_turns(server, &[b"GET", b"page"], &bulk(&value));
         wait_until("that writes succeed", || server.connect().call(&[b"HSET", b"hash", b"field", &value])[0] == b':');
         check_reads_take_turns(
@@ -190,13 +190,13 @@ fn transactions_and_scripts_that_get_no_memory_wait_and_run_once() {
     let limits = ["--connection-buffers-max", "24MB", "--query-buffer-max", "12MB", "--max-pair-bytes", "6MB"];
     let flags = [&limits[..], &["--request-timeout", "5s"]].concat();
     let (single, cluster) = (Server::with(&flags), start_cluster(&flags));
-    // A socket can take a reply of 4 MB at once, and then no read has to wait.
+    // A socket can take a reply of 4 MB at once, and then no read has to wait. Unlike SET, MSET stores the value whole.
     let value = value_of(1).repeat(60);
     let script = b"local kept = ('x'):rep(12 * 2^20) for _ = 1, 1e6 do end redis.call('INCR', KEYS[2]) \
         return redis.call('GET', KEYS[1])";
     for servers in [std::slice::from_ref(&single), &cluster] {
         let mut client = servers[0].connect();
-        wait_until("that writes succeed", || servers[0].connect().call(&[b"SET", b"page", &value]) == OK.as_bytes());
+        wait_until("that writes succeed", || servers[0].connect().call(&[b"MSET", b"page", &value]) == OK.as_bytes());
         let mut clients: Vec<Connection> = servers.iter().cycle().take(24).map(Server::connect).collect();
         clients.iter_mut().for_each(|client| client.send(&[b"EVAL", script, b"2", b"page", b"count"]));
         for client in &mut clients {

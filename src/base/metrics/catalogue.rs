@@ -89,7 +89,7 @@ topics! {
         RECEIVED_BYTES = counter("annulus_received_bytes_total", &[], "Bytes received from clients.");
         LONG_COMMANDS = counter("annulus_long_commands_total", &[], "Commands on large values that ran here on a thread of their own.");
         BUILT_BYTES = counter("annulus_built_bytes_total", &[], "Bytes of the large results that those commands have written.");
-        UPLOADED_BYTES = counter("annulus_uploaded_bytes_total", &[], "Bytes of values above max-pair-bytes received from clients.");
+        UPLOADED_BYTES = counter("annulus_uploaded_bytes_total", &[], "Bytes of long values that were written to disk as clients sent them.");
         STREAMED_REPLIES = gauge(
             "annulus_streamed_replies",
             &[],

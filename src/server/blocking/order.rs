@@ -1,7 +1,8 @@
 //! Serves a client that is blocked on several keys from the one that was written first, in a cluster.
 //!
 //! Wake-ups come from the keys' leaders, in any order. A woken client therefore reads when its keys were written. That read waits
-//! for locks, so it sees all of a transaction that has caused the wake-up.
+//! for locks, so it sees all of a transaction that has caused the wake-up. It is skipped if this node's replicas show that
+//! nothing has happened to the other keys.
 //!
 //! Invariant: a client takes an element only from the key that has woken it, because others may be ahead of it at an earlier key.
 
@@ -54,7 +55,13 @@ impl Connection {
         if order.keys.is_empty() || order.awaited.take() == Some(woken) {
             return vec![woken];
         }
-        let mut written = self.written_keys(work, order).await;
+        let mut others = order.keys.clone();
+        others.swap_remove(woken);
+        let (coordinator, database) = (&self.reactor.services.coordinator, self.session.database);
+        if Box::pin(coordinator.are_untouched(database, &others, order.since)).await {
+            return vec![woken];
+        }
+        let mut written = Box::pin(self.written_keys(work, order)).await;
         if !written.iter().any(|(_, index)| *index == woken) {
             return vec![woken];
         }

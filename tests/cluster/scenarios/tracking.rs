@@ -124,3 +124,12 @@ fn a_source_is_invalidated_before_its_destination() {
     write(&mut node, 1, "RENAME z a\nSMOVE y b member");
     assert_eq!(keys.borrow().concat(), "zayb");
 }
+
+#[test]
+fn noloop_skips_only_its_own_deletes() {
+    let mut node = start(1);
+    write(&mut node, 1, "SET a 1\nRPUSH b x\nSET c 1");
+    let keys = track(&mut node, (0, 0), " NOLOOP", "EXISTS a b c\nDEL a\nLPOP b");
+    write(&mut node, 1, "DEL c");
+    assert_eq!(*keys.borrow(), ["c"]);
+}

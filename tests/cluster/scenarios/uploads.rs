@@ -290,3 +290,14 @@ fn disks_that_fill_during_a_build_keep_the_old_values() {
         expect_reclaimed(&mut cluster);
     }
 }
+
+#[test]
+fn one_full_disk_refuses_no_string_that_fits_in_memory() {
+    let mut cluster = Cluster::with_nodes(3, 7017, &[("memtable-bytes", "32MB"), ("request-timeout", "5s")]);
+    cluster.world.advance(10 * SECOND);
+    cluster.expect_ok(0, "SET k old");
+    fill_disk(&mut cluster, 0);
+    cluster.world.advance(5 * SECOND);
+    let set = format!("SET k {}", value("t", (4 << 20) + 1));
+    (0..2).for_each(|node| assert_eq!(ask_long(&mut cluster, node, &set), OK, "through node {node}"));
+}

@@ -267,6 +267,22 @@ fn waiter_is_served_from_the_key_that_a_transaction_wrote_first() {
 }
 
 #[test]
+fn idle_keys_that_the_node_stores_cost_a_woken_client_no_read() {
+    let mut cluster = Cluster::with_nodes(3, 3633, &[]);
+    cluster.world.advance(5 * SECOND);
+    cluster.ask(1, "RPUSH b x\nLPOP b");
+    let [alone, with_others] = ["BLPOP b 0", "BLPOP a b c 0"].map(|command| {
+        let blocked = cluster.send(0, command);
+        cluster.world.advance(100 * MS);
+        let before = total(&mut cluster, "coordinated_reads");
+        cluster.ask(1, "RPUSH b x");
+        assert!(cluster.await_reply(&blocked).unwrap().ends_with("x\r\n"));
+        total(&mut cluster, "coordinated_reads") - before
+    });
+    assert_eq!(alone, with_others);
+}
+
+#[test]
 fn waiters_drain_the_first_key_in_their_order_of_arrival() {
     let mut cluster = Cluster::with_nodes(3, 3632, &[]);
     cluster.world.advance(5 * SECOND);

@@ -1,12 +1,35 @@
 //! Decides from the local replica alone whether a key has something for its blocked clients.
 
-use annulus_base::types::ValueKind;
+use annulus_base::types::{Database, ValueKind};
+use annulus_model::causality::Time;
 use annulus_model::collection::Unreadable;
 use annulus_model::collection::stream::{StreamId, StreamView, entries};
 
-use crate::coordinator::Batch;
 use crate::coordinator::wakeups::Wakeups;
-use crate::replica::{Action, Answer, Awaited, Current, Examine, Inputs, Interest, Outcome, Params, Reach};
+use crate::coordinator::{Batch, Coordinator};
+use crate::replica::{Action, Answer, Awaited, Current, Examine, Inputs, Interest, Outcome, Params, Reach, Replica};
+
+impl Coordinator {
+    /// Whether this node stores all `keys`, and none is locked here or has a value that was written at `since` or later.
+    pub async fn are_untouched(&self, database: Database, keys: &[&[u8]], since: Time) -> bool {
+        let mut batch = Batch::default();
+        batch.clear(self.replica.clock().now());
+        for &key in keys {
+            // The locks come first, because a transaction's records are stored before it is unlocked.
+            let is_locked = self.replica.locks().blockers(&Replica::cell(database, key), true).is_some();
+            if is_locked || !self.coordinates_key((database, key)) {
+                return false;
+            }
+            let key = batch.store(key);
+            batch.push(database, key, Action::Stat);
+        }
+        self.execute_local(&mut batch, &[], keys.len()).await;
+        (0..keys.len()).all(|index| match batch.outcome(index) {
+            Outcome::Found(found) => found.written < since,
+            outcome => matches!(outcome, Outcome::Absent),
+        })
+    }
+}
 
 impl Wakeups<'_> {
     /// For each interest, whether a client that tried now would get a reply. It comes with the ID after which its XREAD

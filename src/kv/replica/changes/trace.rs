@@ -195,11 +195,18 @@ impl WriteContext<'_> {
         let is_stored = matches!(write.verdict, Verdict::Put | Verdict::Relieve);
         let new = is_stored.then(|| raw_view(Some(write.draft.record())).ok()).flatten();
         let after = new.as_ref().unwrap_or(write.old).greatest();
-        if new
-            .as_ref()
-            .is_some_and(|new| !self.is_overlay && is_change(&self.raw.after_flush(self.flushed), new, at_ms))
+        if let Some(new) = &new
+            && !self.is_overlay
+            && is_change(&self.raw.after_flush(self.flushed), new, at_ms)
         {
-            let dot = after.map_or_else(Dot::default, |version| version.dot);
+            let dot = match after {
+                Some(version) => version.dot,
+                // On a standalone node, a delete leaves its dot only in the context.
+                None if !self.replica.is_clustered() && new.newest_time() > write.old.newest_time() => {
+                    Dot { actor: self.replica.actor(), time: new.newest_time() }
+                }
+                None => Dot::default(),
+            };
             match traces.as_mut().and_then(|traces| traces.state.as_mut()?.deferred.as_mut()) {
                 Some(deferred) => deferred.push((self.database, cell.key.to_vec(), dot)),
                 None => {
