@@ -38,7 +38,8 @@ impl ScriptKeys {
     #[cold]
     pub(crate) fn add(&mut self, usage: KeyUse, key: &[u8]) {
         let is_full = self.bytes > MAX_SCRIPT_KEY_BYTES;
-        let entry = if is_full { (KeyUse::Omitted, Box::default()) } else { (usage, Box::from(key)) };
+        let entry: (KeyUse, Box<[u8]>) =
+            if is_full { (KeyUse::Omitted, Box::default()) } else { (usage, Box::from(key)) };
         let (position, bytes) = (self.entries.len(), ENTRY_BYTES + entry.1.len());
         if *self.entries.entry(entry).or_insert(position) == position {
             self.bytes += bytes;

@@ -301,3 +301,19 @@ fn one_full_disk_refuses_no_string_that_fits_in_memory() {
     let set = format!("SET k {}", value("t", (4 << 20) + 1));
     (0..2).for_each(|node| assert_eq!(ask_long(&mut cluster, node, &set), OK, "through node {node}"));
 }
+
+#[test]
+fn one_full_disk_stops_no_build() {
+    let (text, set) = (value("t", ONE_PAGE), |key| format!("SET {key} {}", value("t", ONE_PAGE)));
+    for full in 0..3 {
+        let (mut cluster, entry) = (found(3, 7018), (full + 1) % 3);
+        cluster.expect_ok(entry, "SET k old");
+        fill_disk(&mut cluster, full);
+        cluster.world.advance(5 * SECOND);
+        for key in ["a", "b", "c", "d", "e", "f"] {
+            assert_eq!(ask_long(&mut cluster, entry, &set(key)), OK, "node {full} is full");
+            cluster.expect_ok(entry, &format!("RENAME {key} renamed"));
+            expect_read(&mut cluster, (entry, "QUORUM"), "GET renamed", &bulk(&text));
+        }
+    }
+}

@@ -22,7 +22,7 @@ use crate::coordinator::locking::delivery::Nodes;
 use crate::coordinator::locking::executor::{Answer, ExecutorTask, is_away};
 use crate::coordinator::locking::lagging::LaggingKey;
 use crate::coordinator::locking::message::{Blob, KeyRequest, KeyResponse, NodeKeys, ReadLimits};
-use crate::coordinator::locking::quorum::{NotLocked, Vote, count_votes};
+use crate::coordinator::locking::quorum::{NotLocked, Vote, count_votes, full_holders};
 use crate::coordinator::locking::time::BatchTime;
 use crate::coordinator::replicated::add_majority_hint;
 use crate::coordinator::{Cluster, ClusterView};
@@ -62,6 +62,12 @@ struct WantedKey {
 }
 
 impl WantedKey {
+    /// Whether further votes are of no use. One may still replace a lock holder whose disk is full.
+    fn is_decided(&self) -> bool {
+        let has_full_holder = |locked: &LockedKey| full_holders(&self.votes, &locked.holders).next().is_some();
+        self.result.as_ref().is_ok_and(|locked| locked.disk_full.is_some() || !has_full_holder(locked))
+    }
+
     /// The replicas whose records `locked` may lack.
     fn unread(&self, view: &ClusterView, locked: &LockedKey) -> Nodes {
         let agrees = |vote: &Vote| vote.grant().is_some_and(|grant| grant.promised == Some(locked.ballot));
@@ -191,7 +197,7 @@ impl BatchKeys {
     }
 
     fn is_decided(&self) -> bool {
-        self.wanted_databases.is_empty() && self.wanted.iter().all(|key| key.result.is_ok())
+        self.wanted_databases.is_empty() && self.wanted.iter().all(WantedKey::is_decided)
     }
 
     /// Whether this round has locked some keys, and a replica has left others to the next because of their size.
@@ -275,7 +281,7 @@ impl BatchKeys {
         self.closed_until = self.closed_until.max(Time(response.closed_until));
         let disk_full: Option<Arc<str>> = response.disk_full.map(Arc::from);
         let asked = self.wanted.iter_mut().filter(|key| view.placement(key.partition).includes(node));
-        for (key, response) in asked.zip(response.keys).filter(|(key, _)| key.result.is_err()) {
+        for (key, response) in asked.zip(response.keys).filter(|(key, _)| !key.is_decided()) {
             key.declined.extend(matches!(&response, KeyResponse::Granted(grant) if !grant.may_lead).then_some(node));
             if matches!(&response, KeyResponse::Granted(grant) if grant.is_copy_outpaced) {
                 self.outpaced.insert(key.cell.clone());

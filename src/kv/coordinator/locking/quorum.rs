@@ -93,6 +93,13 @@ pub(super) fn count_votes(
     if is_in_sync {
         holders = in_sync;
     }
+    if full_holders(votes, &holders).next().is_some() {
+        let with_space: Nodes =
+            holders.iter().copied().filter(|node| full_holders(votes, &[*node]).next().is_none()).collect();
+        if with_space.contains(&leader) && is_quorum(&with_space) {
+            holders = with_space;
+        }
+    }
     if large_versions_hash(&newest).is_some() {
         if !is_in_sync {
             return Err(NotLocked::Lagging);
@@ -107,11 +114,16 @@ pub(super) fn count_votes(
         (omitted, Some(source.unwrap_or(leader)).filter(|node| *node != me))
     };
     let omitted = record.as_deref().map_or(omitted, OmittedString::in_record).into_iter().map(with_source).collect();
-    let full = || votes.iter().filter(|vote| holders.contains(&vote.node) && vote.disk_full.is_some());
+    let full = || full_holders(votes, &holders);
     let is_full = 2 * full().count() > holders.len() || full().any(|vote| vote.node == leader);
     let disk_full = full().find_map(|vote| vote.disk_full.clone()).filter(|_| is_full);
     let (source, record) = (Some(source).filter(|node| *node != me), record.unwrap_or(merged));
     Ok(LockedKey { ballot, floor, holders, is_in_sync, omitted, source, disk_full, record })
+}
+
+/// The votes of those `holders` whose disk is full. They cannot stage the result of a build.
+pub(super) fn full_holders<'a>(votes: &'a [Vote], holders: &'a [NodeNumber]) -> impl Iterator<Item = &'a Vote> {
+    votes.iter().filter(|vote| vote.disk_full.is_some() && holders.contains(&vote.node))
 }
 
 /// Merges replicas' records of one key. An empty one stands for none.
@@ -207,6 +219,13 @@ mod tests {
         let locked = count(A, &[grant(A, A, &stored), grant(B, A, &stored)]).expect("locked");
         assert_eq!((locked.record.to_vec(), locked.is_in_sync), (stored, true));
         assert!(matches!(count(A, &[grant(A, A, &[1]), grant(B, A, &[1])]), Err(NotLocked::Failed(_))));
+    }
+
+    #[test]
+    fn full_replica_is_a_lock_holder_only_if_the_majority_needs_it() {
+        let votes = [grant(A, A, &[]), Vote { disk_full: Some("full".into()), ..grant(B, A, &[]) }, grant(C, A, &[])];
+        assert_eq!(count(A, &votes[..2]).expect("locked").holders[..], [A, B]);
+        assert_eq!(count(A, &votes).expect("locked").holders[..], [A, C]);
     }
 
     #[test]
