@@ -93,13 +93,7 @@ pub(super) fn count_votes(
     if is_in_sync {
         holders = in_sync;
     }
-    if full_holders(votes, &holders).next().is_some() {
-        let with_space: Nodes =
-            holders.iter().copied().filter(|node| full_holders(votes, &[*node]).next().is_none()).collect();
-        if with_space.contains(&leader) && is_quorum(&with_space) {
-            holders = with_space;
-        }
-    }
+    holders = without_full(votes, &holders).filter(|it| it.contains(&leader) && is_quorum(it)).unwrap_or(holders);
     if large_versions_hash(&newest).is_some() {
         if !is_in_sync {
             return Err(NotLocked::Lagging);
@@ -124,6 +118,12 @@ pub(super) fn count_votes(
 /// The votes of those `holders` whose disk is full. They cannot stage the result of a build.
 pub(super) fn full_holders<'a>(votes: &'a [Vote], holders: &'a [NodeNumber]) -> impl Iterator<Item = &'a Vote> {
     votes.iter().filter(|vote| vote.disk_full.is_some() && holders.contains(&vote.node))
+}
+
+/// The other `holders`, if the disk of any is full.
+fn without_full(votes: &[Vote], holders: &[NodeNumber]) -> Option<Nodes> {
+    let is_full = |node: &NodeNumber| full_holders(votes, holders).any(|vote| vote.node == *node);
+    full_holders(votes, holders).next().map(|_| holders.iter().copied().filter(|node| !is_full(node)).collect())
 }
 
 /// Merges replicas' records of one key. An empty one stands for none.
