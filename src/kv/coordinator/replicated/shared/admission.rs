@@ -35,9 +35,11 @@ impl Coordinator {
         }
         let view = cluster.borrow_view();
         let stores_all = cluster.coordinates_all(&view);
+        // If every node is a replica, piggybacked reads save more.
+        let updates = !stores_all || batch.piggybacks.is_empty();
         for index in 0..batch.len() {
             let operation = batch.cell(index).filter(|operation| operation.action.is_write() == writes)?;
-            let operand = batch.operand(operand_if_shared(operation.action, levels, stores_all)?, input);
+            let operand = batch.operand(operand_if_shared(operation.action, levels, stores_all, updates)?, input);
             let key = batch.operand(operation.key, input);
             if key.len() + operand.len() > Threshold::SharedOperationBytes.get()
                 || !self.is_quick(cluster, &view, &operation, key)
@@ -68,16 +70,15 @@ impl Coordinator {
     }
 }
 
-/// Returns the operand of `action`, if such actions share rounds at `levels`.
-fn operand_if_shared(action: Action, levels: ConsistencyLevels, stores_all: bool) -> Option<Operand> {
+/// Returns the operand of `action`, if such actions share rounds at `levels`. Updates do only with `updates`.
+fn operand_if_shared(action: Action, levels: ConsistencyLevels, stores_all: bool, updates: bool) -> Option<Operand> {
     // At a higher level, one slow node would delay keys that it does not store.
     let is_majority = |level| matches!(level, ConsistencyLevel::Quorum | ConsistencyLevel::LocalQuorum);
     match action {
         Action::Read | Action::Stat if is_majority(levels.read) => Some(Operand::default()),
         Action::Examine(_, params) if is_majority(levels.read) => Some(params.operand),
         Action::Write { value, .. } if stores_all || is_majority(levels.write) => Some(value),
-        // If every node is a replica, piggybacked reads save more.
-        Action::Change(_, params) if !stores_all && levels.write == ConsistencyLevel::Quorum => Some(params.operand),
+        Action::Change(_, params) if updates && levels.write == ConsistencyLevel::Quorum => Some(params.operand),
         _ => None,
     }
 }
