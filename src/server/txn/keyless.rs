@@ -4,9 +4,15 @@ use annulus_kv::replica::KeySet;
 
 use crate::server::pipeline::command::ExecContext;
 use crate::server::txn::local;
+use crate::server::txn::publish::ChannelLookup;
 use crate::server::txn::runner::{Abort, Txn, TxnOutcome};
 
-pub(super) async fn attempt(exec: &mut ExecContext<'_>, txn: &Txn<'_>) -> Result<TxnOutcome, Abort> {
+pub(super) async fn attempt(
+    exec: &mut ExecContext<'_>,
+    txn: &Txn<'_>,
+    channels: &mut ChannelLookup,
+) -> Result<TxnOutcome, Abort> {
+    channels.run(exec).await;
     let database = exec.session.database;
     let result = run(exec, txn).await;
     exec.session.select(database);

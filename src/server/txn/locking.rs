@@ -5,11 +5,13 @@ use annulus_base::types::PartitionId;
 use annulus_kv::coordinator::{LockError, LockingTxn, LogRole, TurnResult, TxnTurn, TxnView as _};
 use annulus_kv::replica::Failure;
 use annulus_kv::thresholds::Threshold;
+use futures_util::FutureExt as _;
 
 use crate::command::take_messages;
 use crate::server::pipeline::command::{ExecContext, ParsedCommand};
 use crate::server::txn::keys::{reads_values, txn_keys};
 use crate::server::txn::policy::MAX_TXN_REPLY_BYTES;
+use crate::server::txn::publish::ChannelLookup;
 use crate::server::txn::runner::{Abort, Txn, TxnOutcome, TxnScope};
 use crate::server::txn::script::describe_script;
 use crate::server::txn::{local, watch};
@@ -22,8 +24,10 @@ pub(super) async fn attempt(
     stage: &mut ExecContext<'_>,
     txn: &mut Txn<'_>,
     log: Option<PartitionId>,
+    channels: &mut ChannelLookup,
 ) -> Result<TxnOutcome, Abort> {
     let (coordinator, database) = (&stage.services.coordinator, stage.session.database);
+    let locks_first = txn.locking.is_none() && channels.is_due();
     let mut state = match txn.locking.take() {
         Some(state) => state,
         None => {
@@ -50,7 +54,11 @@ pub(super) async fn attempt(
     if state.runs_alone() && state.label.script.is_none() {
         state.label.script = txn.commands.iter().find_map(describe_script);
     }
-    let result = take_turn(stage, txn, &mut state).await;
+    let requested = if locks_first { request_locks(stage, &mut state) } else { Ok(()) };
+    let result = match requested {
+        Ok(()) => take_turn(stage, txn, &mut state, channels).await,
+        Err(error) => Err(error),
+    };
     // The client's node repeats each SELECT for the connection.
     stage.session.select(database);
     let result = match result {
@@ -78,11 +86,19 @@ pub(super) async fn attempt(
     result
 }
 
+/// Queues the first request for locks without waiting, so that the lookup of the channels takes place during that round.
+fn request_locks(exec: &ExecContext<'_>, state: &mut LockingTxn) -> Result<(), LockError> {
+    // A turn that comes at once is taken again after the lookup. Until then it would keep the others from theirs.
+    exec.services.coordinator.await_turn(state, exec.batch).now_or_never().transpose().map(drop)
+}
+
 async fn take_turn(
     stage: &mut ExecContext<'_>,
     txn: &Txn<'_>,
     state: &mut LockingTxn,
+    channels: &mut ChannelLookup,
 ) -> Result<Result<TxnOutcome, Abort>, LockError> {
+    channels.run(stage).await;
     let ExecContext { session, services, batch, output, is_counted, .. } = stage;
     let stage = &mut ExecContext { session, services, batch, output, is_isolated: true, is_counted: *is_counted };
     let coordinator = &stage.services.coordinator;

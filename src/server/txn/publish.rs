@@ -1,5 +1,5 @@
-//! Counts the receivers of a transaction's messages on all nodes. The channels of queued commands are looked up before the first
-//! attempt. An attempt whose script publishes to another channel is repeated, as for a key that was not declared.
+//! Counts the receivers of a transaction's messages on all nodes. The channels of queued commands are looked up while the keys
+//! are being locked. An attempt whose script publishes to another channel is repeated, as for a key that was not declared.
 
 use std::sync::Arc;
 
@@ -38,9 +38,14 @@ impl ChannelLookup {
         self.unknown = exec.unknown_channels();
     }
 
+    /// Whether there is anything to ask.
+    pub(super) fn is_due(&self) -> bool {
+        !self.unknown.is_empty()
+    }
+
     /// Asks the other nodes, if there is anything to ask.
     pub(super) async fn run(&mut self, exec: &mut ExecContext<'_>) {
-        let Some(cluster) = exec.services.coordinator.cluster().filter(|_| !self.unknown.is_empty()) else { return };
+        let Some(cluster) = exec.services.coordinator.cluster().filter(|_| self.is_due()) else { return };
         self.lookups += 1;
         let known = Arc::make_mut(exec.session.remote_subscribers.get_or_insert_default());
         Box::pin(fetch_subscribers(cluster, known, (self.lookups <= MAX_LOOKUPS).then_some(&self.unknown))).await;

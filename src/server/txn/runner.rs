@@ -179,7 +179,6 @@ impl<'a> Txn<'a> {
         stage.session.remote_subscribers = None;
         let mut channels = ChannelLookup::new(stage, self.commands);
         loop {
-            channels.run(stage).await;
             let limits = scope.limits();
             if retries.is_first_attempt() || limits.script_time_is_per_attempt {
                 self.scripts.set_time_left(limits.script_time);
@@ -193,8 +192,8 @@ impl<'a> Txn<'a> {
             let attempted = match scope {
                 TxnScope::Local => local::attempt(stage, self).await,
                 TxnScope::Exclusive => Box::pin(exclusive::attempt(stage, self)).await,
-                TxnScope::Keyless => Box::pin(keyless::attempt(stage, self)).await,
-                TxnScope::Locking(log) => Box::pin(locking::attempt(stage, self, log)).await,
+                TxnScope::Keyless => Box::pin(keyless::attempt(stage, self, &mut channels)).await,
+                TxnScope::Locking(log) => Box::pin(locking::attempt(stage, self, log, &mut channels)).await,
             };
             self.is_long |= matches!(attempted, Err(Abort::Long));
             stage.batch.limit_work(was_limited);

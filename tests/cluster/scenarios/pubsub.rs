@@ -14,6 +14,7 @@ use crate::sim::trio::{PORT, Trio};
 use crate::sim::world::Host;
 
 const MESSAGE: &str = "*3\r\n$7\r\nmessage\r\n$4\r\nnews\r\n";
+const ROUND_TRIP_MS: u64 = 80;
 
 async fn connect(host: &Host, node: usize) -> Box<dyn Stream> {
     let address = SocketAddr::new(ip(NAMES[node]), PORT);
@@ -167,6 +168,43 @@ fn transactions_count_the_subscribers_on_all_nodes() {
             assert_eq!(trio.ask(node, &format!("EVAL \"{chain}\" {keys}")), ":9\r\n", "{node}: {keys}");
         }
     }
+}
+
+/// Three nodes that are far apart, with a subscriber on one of them.
+fn found_far_apart(seed: u64) -> Trio {
+    let mut trio = Trio::found(seed);
+    trio.world.add_host("listener", |host| subscriber(host, 1));
+    for (one, other) in [(0, 1), (0, 2), (1, 2)] {
+        trio.inject(Fault::Delay(one, other, ROUND_TRIP_MS / 2));
+    }
+    trio.world.advance(Duration::from_secs(10));
+    trio
+}
+
+/// Returns the round trips between nodes that `lines` take, whose replies must end with `ending`. It is the fewest of three
+/// calls, because the first may wait for a takeover or for a script's source.
+fn round_trips(trio: &mut Trio, node: usize, lines: &str, ending: &str) -> u64 {
+    let times = (0..3).map(|_| {
+        trio.world.advance(Duration::from_secs(1));
+        let (begun, replies) = (trio.world.elapsed(), trio.ask(node, lines));
+        assert!(replies.ends_with(ending), "{lines}: {replies}");
+        (trio.world.elapsed() - begun).as_millis() as u64
+    });
+    (times.min().unwrap() + ROUND_TRIP_MS / 4) / ROUND_TRIP_MS
+}
+
+#[test]
+fn publish_adds_one_round_trip_to_multi() {
+    let mut trio = found_far_apart(97);
+    for node in 0..3 {
+        for write in ["SET a 1", "MSET a 1 b 2"] {
+            let without = round_trips(&mut trio, node, &format!("MULTI\n{write}\nEXISTS a\nEXEC"), ":1\r\n");
+            let with = round_trips(&mut trio, node, &format!("MULTI\n{write}\nPUBLISH news x\nEXEC"), ":1\r\n");
+            assert!(without >= 2 && with <= without + 1, "{write} on {node}: {with} instead of {without}");
+        }
+    }
+    trio.world.advance(Duration::from_secs(1));
+    assert_eq!(trio.world.events.count("listener", "heard $1 x "), 3 * 2 * 3);
 }
 
 /// Sends `lines` to the second node and calls `meanwhile`. Returns all output after the last QUEUED, without the lengths.
