@@ -71,8 +71,7 @@ pub(crate) use keys::wait::WaitSpec;
 pub(crate) use limits::{REPLY_FULL, SCRIPT_CACHE_FULL};
 pub(crate) use lookup::{ResolvedCommand, new_stats, resolve};
 pub(crate) use pubsub::{
-    ChannelSet, PendingMessages, answer_pubsub_query, deferred_messages, fetch_subscribers, publish_deferred,
-    subscription_kind, take_messages,
+    PendingMessages, answer_pubsub_query, fetch_subscribers, publish_deferred, subscription_kind, take_messages,
 };
 pub(crate) use role::CommandRole;
 pub(crate) use sentinel::{Sentinel, is_sentinel_command};

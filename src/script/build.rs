@@ -1,6 +1,7 @@
 //! Build script: compiles the Lua 5.1.5 of the `lua-src` crate with the patches below, and links it for `mlua`.
 //!
-//! Stock Lua 5.1 hashes only a sample of a long string, and is not safe under a memory limit. Neither can be fixed from outside.
+//! Stock Lua 5.1 hashes only a sample of a long string, is not safe under a memory limit, and does not tell a function whether its
+//! results are used. None of that can be changed from outside.
 
 #![expect(clippy::disallowed_methods, reason = "this runs at build time, not in a node")]
 
@@ -67,6 +68,13 @@ const PATCHES: &[Patch] = &[
         old: "void *luaM_toobig (",
         new: "LUA_API lu_byte *lua_outofmemoryflag (lua_State *L) { return &G(L)->outofmemory; }
               void *luaM_toobig (",
+    },
+    // Lets `redis.call` tell a statement from an expression.
+    Patch {
+        file: "lapi.c",
+        old: "LUA_API int lua_gettop (",
+        new: "LUA_API int lua_discardsresults (lua_State *L) { return L->ci->nresults == 0; }
+              LUA_API int lua_gettop (",
     },
     // A resize grows the array part and then allocates the hash part. If that fails, the keys that now belong in the array are
     // still in the hash part: reads miss them and `next` loops forever. So move them first.

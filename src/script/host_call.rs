@@ -35,6 +35,11 @@ const BUFFER_BYTES: usize = 64 << 10;
 const VALUE_FACTOR: usize = 64;
 const VALUE_OVERHEAD: usize = 16 << 10;
 
+unsafe extern "C" {
+    /// Whether the caller of the running function takes none of its results. `build.rs` adds it to Lua.
+    fn lua_discardsresults(state: *mut ffi::lua_State) -> c_int;
+}
+
 /// The state behind `redis.call`.
 pub(super) struct HostCall {
     guard: Rc<ScriptGuard>,
@@ -161,12 +166,20 @@ impl HostCall {
     }
 
     /// Executes the buffered command on the host.
-    fn execute(&self, CommandBuffers { input, spans, reply }: &mut CommandBuffers) -> Result<(), Stopped> {
+    fn execute(
+        &self,
+        CommandBuffers { input, spans, reply }: &mut CommandBuffers,
+        is_statement: bool,
+    ) -> Result<(), Stopped> {
         let protocol = self.protocol.protocol.get();
         // Take the host, so that it cannot be borrowed twice.
         let called = self.host.take().ok_or(Stopped).and_then(|mut host| {
             // SAFETY: the host is valid while a script runs (see `lend`), and nothing else has access to it.
-            let called = unsafe { host.as_mut() }.call(Args::new(input, spans), protocol, reply);
+            let (target, args) = (unsafe { host.as_mut() }, Args::new(input, spans));
+            let called = match is_statement {
+                true => target.call_as_statement(args, protocol, reply),
+                false => target.call(args, protocol, reply),
+            };
             self.host.set(Some(host));
             called
         });
@@ -197,7 +210,7 @@ impl HostCall {
             Some(pending) => pending?,
             None => {
                 self.buffer_command(lua, args, &mut buffers)?;
-                self.execute(&mut buffers)?;
+                self.execute(&mut buffers, false)?;
             }
         }
         let value = self.create_values(lua, buffers.reply.len(), || ReplyDecoder(&buffers.reply).next(lua))?;
@@ -225,7 +238,9 @@ impl HostCall {
             buffers.end_argument();
         }
         self.guard.check_memory(buffers.input.len()).ok()?;
-        let done = self.guard.step_command().and_then(|()| self.execute(&mut buffers));
+        // SAFETY: it only reads the frame of the running function.
+        let is_statement = unsafe { lua_discardsresults(state) } != 0;
+        let done = self.guard.step_command().and_then(|()| self.execute(&mut buffers, is_statement));
         let scalar = done.ok().and_then(|()| parse_scalar(&buffers.reply));
         if scalar.is_none() {
             self.pending.set(Some(done));

@@ -82,6 +82,14 @@ pub trait CommandHost {
     /// The script must stop at once. The code that runs it knows the reason.
     fn call(&mut self, args: Args<'_>, protocol: Protocol, reply: &mut Vec<u8>) -> Result<(), Stopped>;
 
+    /// Like [`CommandHost::call`], for a call that is a statement. The script sees the reply only if it is an error.
+    ///
+    /// # Errors
+    /// As for [`CommandHost::call`].
+    fn call_as_statement(&mut self, args: Args<'_>, protocol: Protocol, reply: &mut Vec<u8>) -> Result<(), Stopped> {
+        self.call(args, protocol, reply)
+    }
+
     /// Whether the script's user may run a command; `None` if it is not a valid command.
     fn may_call(&self, _args: Args<'_>) -> Option<bool> {
         Some(true)

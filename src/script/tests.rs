@@ -14,6 +14,8 @@ use crate::{CommandHost, Interpreter, Invocation, Options, Script, ScriptLimits,
 #[derive(Default)]
 struct RecordingHost {
     calls: Vec<String>,
+    /// The indexes of the calls that were statements.
+    statements: Vec<usize>,
 }
 
 impl CommandHost for RecordingHost {
@@ -26,6 +28,11 @@ impl CommandHost for RecordingHost {
             _ => Reply::new(reply, protocol).bulk(args.get(args.count() - 1)),
         }
         Ok(())
+    }
+
+    fn call_as_statement(&mut self, args: Args<'_>, protocol: Protocol, reply: &mut Vec<u8>) -> Result<(), Stopped> {
+        self.statements.push(self.calls.len());
+        self.call(args, protocol, reply)
     }
 }
 
@@ -66,6 +73,17 @@ fn scripts_have_their_keys_and_call_their_host() {
     let reply = run(&interpreter, text, ScriptLimits::default(), &mut host);
     assert_eq!(reply.as_deref(), Ok("*3\r\n:2\r\n$1\r\na\r\n$3\r\ntwo\r\n"));
     assert_eq!(host.calls, ["one k2 1.5 2", "two"]);
+}
+
+#[test]
+fn host_learns_which_calls_are_statements() {
+    let (interpreter, mut host) = (interpreter(), RecordingHost::default());
+    let text = "local call = redis.call redis.call('a') local b = call('b') call('d', call('c')) \
+        if call('e') then b = {call('f')} end b = redis.pcall('g') b = (function() return call('h') end)() return call('i')";
+    let reply = run(&interpreter, text, ScriptLimits::default(), &mut host);
+    assert_eq!(reply.as_deref(), Ok("$1\r\ni\r\n"));
+    assert_eq!(host.calls, ["a", "b", "c", "d c", "e", "f", "g", "h", "i"]);
+    assert_eq!(host.statements, [0, 3]);
 }
 
 #[test]

@@ -28,7 +28,7 @@ pub(crate) use pause::{PauseMode, PauseState};
 pub(crate) use pubsub::{Channels, OutputLimit, SubscriptionKind, subscription_bytes};
 pub(crate) use rdb_request::RdbContents;
 pub(crate) use registry::{Client, ClientEvent, ClientId, ClientRegistry, KillFilter, UnblockReason};
-pub(crate) use remote_subscribers::RemoteSubscribers;
+pub(crate) use remote_subscribers::{ChannelSet, RemoteSubscribers};
 pub(crate) use state::{ReplyMode, Session, SessionSettings};
 pub(crate) use tracking::{
     BatchKeys, KeyChange, KeyUse, PushLimits, ScriptKeys, SessionTracking, TrackingMode, TrackingOptions,

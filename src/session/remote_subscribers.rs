@@ -1,11 +1,14 @@
 //! The numbers of subscribers on other nodes, as one transaction has asked for them. PUBLISH cannot wait for those nodes while
 //! the transaction runs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_base::types::glob_match;
 
 use crate::session::pubsub::{SUBSCRIPTION_KINDS, SubscriptionKind};
+
+/// Channels, each with its kind.
+pub(crate) type ChannelSet = BTreeSet<(SubscriptionKind, Vec<u8>)>;
 
 /// Either the receivers of some channels, including those by pattern, or all subscriptions.
 #[derive(Clone, Default)]

@@ -16,7 +16,7 @@ use crate::session::levels::{CommandOrdering, SessionLevels};
 use crate::session::pubsub::{SubscriptionKind, Subscriptions};
 use crate::session::rdb_request::RdbRequest;
 use crate::session::registry::Client;
-use crate::session::remote_subscribers::RemoteSubscribers;
+use crate::session::remote_subscribers::{ChannelSet, RemoteSubscribers};
 use crate::session::tracking::{ScriptKeys, SessionTracking};
 use crate::session::transaction::{CommandQueue, WatchList};
 use crate::session::user::Denial;
@@ -137,6 +137,8 @@ pub(crate) struct Session {
     pub subscriptions: Option<Box<Subscriptions>>,
     /// What the running transaction or script knows about subscribers on other nodes.
     pub remote_subscribers: Option<Arc<RemoteSubscribers>>,
+    /// In a cluster, the channels whose numbers of receivers the running attempt has had to guess.
+    pub guessed_channels: ChannelSet,
     /// Set while `CLIENT TRACKING` is on.
     pub tracking: Option<SessionTracking>,
     /// Whether `EXEC` is running its queue. Published messages are deferred until it ends.
@@ -182,6 +184,7 @@ impl Session {
             writes: ClientWrites::default(),
             subscriptions: None,
             remote_subscribers: None,
+            guessed_channels: ChannelSet::new(),
             tracking: None,
             in_exec: false,
             txn_error: None,

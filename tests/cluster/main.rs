@@ -266,6 +266,7 @@
 //! | a string that was replaced before its fetch is granted whole | `transaction_that_reads_an_omitted_string_finishes_beside_its_writers` |
 //! | a replica defers the grant of a cold key | `cold_keys_delay_only_their_own_transaction` |
 //! | the lookup of subscribers takes place during the round of locking | `publish_adds_one_round_trip_to_multi` |
+//! | a script waits only for the numbers of receivers that it uses | `publish_adds_one_round_trip_to_a_script_that_discards_the_count` |
 //! | **13 Backups** | |
 //! | views are opened under a lock on all databases, and read from a majority | `backups_show_one_moment_under_faults`, `backups_show_one_moment_under_churn` |
 //! | a range is skipped only if every replica of the earlier snapshot reports no change | `backup_has_a_write_that_its_own_node_has_missed`, `backup_reads_everything_while_a_replica_cannot_report_its_changes` |

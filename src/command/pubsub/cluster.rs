@@ -17,10 +17,7 @@ use annulus_resp::parse_i64;
 
 use crate::command::context::Services;
 use crate::command::pubsub::{pack_items, subscription_kind};
-use crate::session::{RemoteSubscribers, SubscriptionKind};
-
-/// Channels, each with its kind.
-pub(crate) type ChannelSet = BTreeSet<(SubscriptionKind, Vec<u8>)>;
+use crate::session::{ChannelSet, RemoteSubscribers, SubscriptionKind};
 
 const KINDS: [SubscriptionKind; 3] = [SubscriptionKind::Channel, SubscriptionKind::Pattern, SubscriptionKind::Shard];
 

@@ -28,14 +28,9 @@ fn is_message(entry: &[&[u8]; 3]) -> bool {
     entry[0] != DEFERRED_EVENTS && entry[0] != PENDING
 }
 
-/// The command, channel and payload of each message that the running transaction has published.
-pub(crate) fn deferred_messages(batch: &Batch) -> impl Iterator<Item = [&[u8]; 3]> {
-    entries(batch.deferred()).filter(is_message)
-}
-
 /// Removes the messages from a batch, and returns each as a query. Returns `None` if there are none.
 fn take_queries(batch: &mut Batch) -> Option<Vec<Vec<u8>>> {
-    deferred_messages(batch).next()?;
+    entries(batch.deferred()).find(is_message)?;
     let deferred = batch.take_deferred();
     entries(&deferred).filter(|entry| !is_message(entry)).for_each(|entry| batch.defer_message(entry));
     Some(entries(&deferred).filter(is_message).map(|message| pack_items(message.into_iter())).collect())

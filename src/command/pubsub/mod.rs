@@ -8,8 +8,8 @@
 mod cluster;
 mod deferred;
 
-pub(crate) use cluster::{ChannelSet, answer_pubsub_query, fetch_subscribers};
-pub(crate) use deferred::{PendingMessages, deferred_messages, publish_deferred, take_messages};
+pub(crate) use cluster::{answer_pubsub_query, fetch_subscribers};
+pub(crate) use deferred::{PendingMessages, publish_deferred, take_messages};
 
 use annulus_base::codec::{Items, put_item};
 use annulus_base::types::Args;
@@ -285,6 +285,9 @@ fn finish_publish(finishing: &mut FinishContext<'_>) -> FinishResult {
         finishing.batch.defer_message([args.get(0), name, payload]);
         // If the number is unknown, the transaction asks for it and runs again.
         let remote = finishing.session.remote_subscribers.as_ref().and_then(|remote| remote.receivers(kind, name));
+        if remote.is_none() && !services.coordinator.is_standalone() {
+            finishing.session.guessed_channels.insert((kind, name.to_vec()));
+        }
         finishing.reply.integer((services.channels.receiver_count(kind, name) + remote.unwrap_or(0)) as i64);
         return FinishResult::Done;
     }

@@ -223,6 +223,14 @@ impl CommandHost for ScriptHost<'_, '_> {
         Ok(())
     }
 
+    /// A number of receivers that the script discards needs no lookup.
+    fn call_as_statement(&mut self, args: Args<'_>, protocol: Protocol, reply: &mut Vec<u8>) -> Result<(), Stopped> {
+        let guessed = std::mem::take(&mut self.session.guessed_channels);
+        let result = self.call(args, protocol, reply);
+        self.session.guessed_channels = guessed;
+        result
+    }
+
     fn may_call(&self, args: Args<'_>) -> Option<bool> {
         let resolved = resolve(args).ok()?;
         Some(self.user.is_none_or(|user| user.check(resolved, args).is_ok()))

@@ -310,6 +310,7 @@ impl ExecContext<'_> {
         let run = program.run(interpreter, call, limits, &mut caller, &mut Reply::new(self.output, protocol));
         let ScriptHost { missing, calls, lookups, locks, .. } = caller;
         self.session.flushes.merge(std::mem::take(&mut session.flushes));
+        self.session.guessed_channels.append(&mut session.guessed_channels);
         let error = session.txn_error.take().or_else(|| self.classify_script_reply(before, interpreter));
         let ended = match run {
             Err(StopReason::Killed) => Err(Abort::Killed),
@@ -325,8 +326,7 @@ impl ExecContext<'_> {
         self.session.txn_error = self.session.txn_error.take().or(error);
         let elapsed = clock.monotonic().saturating_sub(begun);
         self.count_script_calls(&calls, lookups, elapsed);
-        session.write_levels.iter().for_each(|level| self.session.record_write(*level));
-        session.write_levels.clear();
+        session.write_levels.drain(..).for_each(|level| self.session.record_write(level));
         self.session.writes.take_from(&mut session.writes, self.batch.now());
         self.end(before, Some(part.resolved));
         Ok(elapsed)

@@ -1,13 +1,12 @@
 //! Counts the receivers of a transaction's messages on all nodes. The channels of queued commands are looked up while the keys
-//! are being locked. An attempt whose script publishes to another channel is repeated, as for a key that was not declared.
+//! are being locked. An attempt whose script uses the count of another channel is repeated, as for a key that was not declared.
 
 use std::sync::Arc;
 
-use crate::command::{
-    ChannelSet, CommandRole, Services, deferred_messages, fetch_subscribers, subscription_kind, take_messages,
-};
+use crate::command::{CommandRole, Services, fetch_subscribers, subscription_kind, take_messages};
 use crate::server::pipeline::command::{ExecContext, ParsedCommand};
 use crate::server::txn::runner::{Abort, TxnOutcome};
+use crate::session::ChannelSet;
 
 /// After this many lookups, all subscriptions are fetched: the script may name another channel in every attempt.
 const MAX_LOOKUPS: usize = 3;
@@ -34,8 +33,8 @@ impl ChannelLookup {
     }
 
     /// Notes the channels of an attempt that is about to be rolled back.
-    pub(super) fn add_attempt(&mut self, exec: &ExecContext<'_>) {
-        self.unknown = exec.unknown_channels();
+    pub(super) fn add_attempt(&mut self, exec: &mut ExecContext<'_>) {
+        self.unknown = std::mem::take(&mut exec.session.guessed_channels);
     }
 
     /// Whether there is anything to ask.
@@ -53,16 +52,9 @@ impl ChannelLookup {
 }
 
 impl ExecContext<'_> {
-    fn unknown_channels(&self) -> ChannelSet {
-        let known = self.session.remote_subscribers.as_deref();
-        let channels = deferred_messages(self.batch).map(|[command, name, _]| (subscription_kind(command), name));
-        let unknown = channels.filter(|(kind, name)| known.is_none_or(|known| known.receivers(*kind, name).is_none()));
-        unknown.map(|(kind, name)| (kind, name.to_vec())).collect()
-    }
-
     /// In a cluster, aborts an attempt that has had to guess a number of receivers.
     pub(super) fn check_receivers(&self, outcome: TxnOutcome) -> Result<TxnOutcome, Abort> {
-        if self.unknown_channels().is_empty() { Ok(outcome) } else { Err(Abort::Restart) }
+        if self.session.guessed_channels.is_empty() { Ok(outcome) } else { Err(Abort::Restart) }
     }
 
     /// In a cluster, delivers the messages of a transaction that has used no key, and so has no commit.

@@ -207,6 +207,25 @@ fn publish_adds_one_round_trip_to_multi() {
     assert_eq!(trio.world.events.count("listener", "heard $1 x "), 3 * 2 * 3);
 }
 
+#[test]
+fn publish_adds_one_round_trip_to_a_script_that_discards_the_count() {
+    let mut trio = found_far_apart(98);
+    let eval = |rest: &str| format!("EVAL \"local id = redis.call('incr', KEYS[1]) {rest}\" 1 n");
+    let publish = "redis.call('publish', 'job' .. id, 'x') redis.call('publish', 'news', 'x')";
+    for node in 0..3 {
+        let without = round_trips(&mut trio, node, &eval("return 1"), ":1\r\n");
+        for (extra, result) in [(1, "1"), (2, "redis.call('publish', 'news', 'y')")] {
+            let with = round_trips(&mut trio, node, &eval(&format!("{publish} return {result}")), ":1\r\n");
+            assert!(without >= 2 && with <= without + extra, "{result} on {node}: {with} instead of {without}");
+        }
+        let used_first = eval(&format!("local count = redis.call('publish', 'news', 'z') {publish} return count"));
+        assert_eq!(trio.ask(node, &used_first), ":1\r\n");
+    }
+    trio.world.advance(Duration::from_secs(1));
+    let heard = ["x", "y", "z"].map(|message| trio.world.events.count("listener", &format!("heard $1 {message} ")));
+    assert_eq!(heard, [3 * (2 * 3 + 1), 3 * 3, 3]);
+}
+
 /// Sends `lines` to the second node and calls `meanwhile`. Returns all output after the last QUEUED, without the lengths.
 fn exec_output(trio: &mut Trio, name: &'static str, lines: String, meanwhile: impl FnOnce(&mut Trio)) -> String {
     trio.world.add_host(name, move |host| {
