@@ -173,6 +173,14 @@ pub static SPECS: &[Spec] = &[
          afterwards. Allow at least 10 for each node that a data centre will ever have.",
     ),
     Spec::new(
+        "placement",
+        Kind::Choice(&["groups", "spread"]),
+        "groups",
+        "How partitions are placed. With groups, sets of as many nodes as replicas store the same partitions, so that \
+         writes scale. With spread, a dead node's load and rebuild fall on many nodes. It applies when the cluster is \
+         bootstrapped; after that, use RING REGROUP.",
+    ),
+    Spec::new(
         "name",
         Kind::Word,
         "",

@@ -324,11 +324,15 @@ impl Admin for NodeAdmin {
     }
 
     fn settings(&self) -> Vec<Setting> {
-        let replicas = self.agreement.current().topology().replicas_in(&self.identity.dc);
+        let topology = self.agreement.current().topology();
         let settings = self.settings.lock();
         let shown = settings.iter().map(|(spec, value)| Setting {
             name: spec.name,
-            value: if spec.name == "replicas" { replicas.to_string() } else { value.to_string() },
+            value: match spec.name {
+                "replicas" => topology.replicas_in(&self.identity.dc).to_string(),
+                "placement" => topology.placement_name().to_owned(),
+                _ => value.to_string(),
+            },
             is_mutable: spec.change == Change::WhileRunning,
             is_secret: spec.is_secret,
         });

@@ -125,7 +125,8 @@ impl BootstrapInputs<'_> {
         }
         if facts.topology.is_none() {
             // The directory was created by a version that supported only standalone nodes.
-            let topology = self.first_topology(facts.cluster_id, vec![self.candidate(facts.node_id)], facts.layout)?;
+            let own = vec![self.candidate(facts.node_id)];
+            let topology = self.first_topology(facts.cluster_id, own, facts.layout, ProtocolLevel::OLDEST)?;
             ledger.update(|facts| facts.adopt(encode_topology(&topology)))?;
         }
         Ok(ledger)
@@ -136,9 +137,14 @@ impl BootstrapInputs<'_> {
         cluster: ClusterId,
         candidates: Vec<Candidate>,
         layout: PartitionLayout,
+        level: ProtocolLevel,
     ) -> Result<Topology, Error> {
         let replicas = self.settings.count("replicas") as u8;
-        Ok(Topology::bootstrap(cluster, layout, replicas, candidates).map_err(topology::Error::from)?)
+        let topology = match level >= ProtocolLevel::GROUPS && self.settings.text("placement") == "groups" {
+            true => Topology::bootstrap_in_groups(cluster, layout, replicas, candidates),
+            false => Topology::bootstrap(cluster, layout, replicas, candidates),
+        };
+        Ok(topology.map_err(topology::Error::from)?)
     }
 
     /// Creates a cluster of all `candidates` and returns the membership of `own` in it.
@@ -146,7 +152,7 @@ impl BootstrapInputs<'_> {
         let (mut cluster, mut secret) = (ClusterId([0; 20]), Secret([0; 32]));
         self.env.random.fill(&mut cluster.0);
         self.env.random.fill(&mut secret.0);
-        let topology = self.first_topology(cluster, candidates, self.settings.layout()?)?;
+        let topology = self.first_topology(cluster, candidates, self.settings.layout()?, level)?;
         let topology = if level >= ProtocolLevel::VOTER_LOGS { topology.with_global_log() } else { topology };
         identity::check_levels(self.settings, &topology)?;
         tracing::info!(%cluster, nodes = topology.members().len(), "bootstrapped a new cluster");

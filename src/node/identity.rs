@@ -93,7 +93,9 @@ pub(super) fn member_settings(settings: &Settings, topology: &Topology, id: Node
     let (weight, replicas) = (member.weight.to_string(), topology.replicas_in(&member.dc).to_string());
     let facts = [("dc", &*member.dc), ("name", name), ("zone", zone), ("weight", &*weight), ("replicas", &*replicas)];
     let partitions = topology.layout().partitions().to_string();
-    for (setting, value) in facts.into_iter().chain([("partitions", &*partitions)]) {
+    for (setting, value) in
+        facts.into_iter().chain([("partitions", &*partitions), ("placement", topology.placement_name())])
+    {
         effective.set(setting, value, settings.place(setting).clone())?;
     }
     Ok(effective)
@@ -156,6 +158,14 @@ fn warn_about_mismatches(settings: &Settings, topology: &Topology, member: &Memb
     let (asked, stays) = (settings.count("partitions"), topology.layout().partitions());
     if is_given(settings, "partitions") && asked != u64::from(stays) {
         tracing::warn!(asked, stays, "the partitions setting is ignored: it applies only to a new cluster");
+    }
+    let (asked, stays) = (settings.text("placement"), topology.placement_name());
+    if is_given(settings, "placement") && asked != stays {
+        tracing::warn!(
+            asked,
+            stays,
+            "the placement setting is ignored: it applies only to a new cluster; see RING REGROUP"
+        );
     }
 }
 

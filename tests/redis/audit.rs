@@ -43,7 +43,7 @@ fn each_flush_is_logged_once_by_the_node_of_its_client() {
 fn changes_are_logged_without_secrets_or_control_characters() {
     let node = Server::start();
     let mut client = node.connect();
-    client.check(&[("acl setuser ann on >hunter2", OK), ("RING CONFIG SET timeout 90", OK)]);
+    client.check(&[("acl setuser ann on >hunter2", OK), ("RING CONFIG SET timeout 90", OK), ("RING REGROUP", OK)]);
     assert!(client.line("ACL SETUSER ann hunter2").starts_with("-ERR"));
     for read in ["RING CONFIG GET *", "RING REPLICAS", "RING HOTKEYS", "RING SLOWLOG", "RING CHECK"] {
         client.line(read);
@@ -57,6 +57,7 @@ fn changes_are_logged_without_secrets_or_control_characters() {
     let expected = [
         "ACL SETUSER ann on >(redacted)",
         "RING CONFIG SET timeout 90",
+        "RING REGROUP",
         r"ACL DELUSER a\\nb",
         "CONFIG SET timeout 80 requirepass (redacted)",
     ];

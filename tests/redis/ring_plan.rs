@@ -37,6 +37,24 @@ fn plan_reports_moves_and_changes_nothing() {
 }
 
 #[test]
+fn new_cluster_has_groups_unless_it_is_spread_or_held() {
+    let has_groups = |server: &Server| {
+        let mut client = server.connect();
+        let shown = ["RING", "CONFIG GET placement"].map(|line| client.line(line).contains("\r\n$6\r\ngroups\r\n"));
+        assert_eq!(shown[0], shown[1]);
+        shown[0]
+    };
+    assert!(has_groups(&Server::start()));
+    let held = Server::with(&["--upgrade-hold", "yes"]);
+    let refusal = held.connect().line("RING REGROUP");
+    assert!(refusal.starts_with("-ERR RING REGROUP needs protocol level 3") && !has_groups(&held), "{refusal}");
+    let spread = Server::with(&["--placement", "spread"]);
+    assert!(spread.connect().line("RING PLAN REGROUP").contains("replica sets: 1 -> 1") && !has_groups(&spread));
+    assert_eq!(spread.connect().line("RING REGROUP"), "+OK\r\n");
+    assert!(has_groups(&spread));
+}
+
+#[test]
 fn invalid_plan_reports_the_reason() {
     let server = Server::start();
     let mut client = server.connect();
@@ -48,7 +66,10 @@ fn invalid_plan_reports_the_reason() {
         ("RING PLAN ADD a WEIGHT a 10001", "-ERR node "),
         ("RING PLAN REMOVE ADD a", "-ERR ADD, REMOVE and WEIGHT must be followed"),
         ("RING PLAN nobody 5", "-ERR RING PLAN requires"),
-        ("RING PLAN ADD", "-ERR wrong number of arguments"),
+        ("RING PLAN", "-ERR wrong number of arguments"),
+        ("RING PLAN ADD", "-ERR ADD, REMOVE and WEIGHT must be followed"),
+        ("RING PLAN REGROUP now", "-ERR RING PLAN requires"),
+        ("RING REGROUP now", "-ERR wrong number of arguments"),
         ("RING PLAN FORCE FORCE", "-ERR syntax error"),
     ] {
         let reply = client.line(line);

@@ -160,6 +160,7 @@ mod tests {
             ("ring|nodes", "slow"),
             ("ring|finalize", "admin slow dangerous"),
             ("ring|hotkeys", "admin slow dangerous"),
+            ("ring|regroup", "admin slow dangerous"),
             ("ring|remove", "admin slow dangerous"),
             ("ring|unquarantine", "admin slow dangerous"),
             ("ring|weight", "admin slow dangerous"),

@@ -96,6 +96,8 @@ impl ProtocolLevel {
     pub const LONG_VALUES: ProtocolLevel = ProtocolLevel(3);
     /// An executor reports the keys that a forwarded script has used, for client-side caching.
     pub const SCRIPT_KEYS: ProtocolLevel = ProtocolLevel(3);
+    /// The topology may place partitions in groups.
+    pub const GROUPS: ProtocolLevel = ProtocolLevel(3);
 
     /// The level as gossip and the ledger store it.
     #[must_use]

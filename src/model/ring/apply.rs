@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_base::types::{ClusterId, Database, Epoch, NodeId, NodeNumber, PartitionId, PartitionLayout};
 
+use crate::ring::groups::Groups;
 use crate::ring::member_index::MemberIndex;
 use crate::ring::metadata::SharedMetadata;
 use crate::ring::moves::with_since;
@@ -22,7 +23,7 @@ pub(crate) const MAX_MEMBERS: usize = 1_000;
 const _: () = assert!(MAX_MEMBERS < u16::MAX as usize, "numbers have 16 bits");
 
 impl Topology {
-    /// Builds a cluster's first topology from `candidates`. The result does not depend on their order.
+    /// Builds a cluster's first topology from `candidates`, without groups. The result does not depend on their order.
     ///
     /// # Errors
     /// [`ChangeError`] if the candidates cannot form a cluster with `replicas` in each data centre.
@@ -30,7 +31,30 @@ impl Topology {
         cluster: ClusterId,
         layout: PartitionLayout,
         replicas: u8,
+        candidates: Vec<Candidate>,
+    ) -> Result<Topology, ChangeError> {
+        Topology::first(cluster, layout, replicas, candidates, None)
+    }
+
+    /// Like [`Topology::bootstrap`], and places the partitions in groups. Needs protocol level 3.
+    ///
+    /// # Errors
+    /// As [`Topology::bootstrap`].
+    pub fn bootstrap_in_groups(
+        cluster: ClusterId,
+        layout: PartitionLayout,
+        replicas: u8,
+        candidates: Vec<Candidate>,
+    ) -> Result<Topology, ChangeError> {
+        Topology::first(cluster, layout, replicas, candidates, Some(Groups::new()))
+    }
+
+    fn first(
+        cluster: ClusterId,
+        layout: PartitionLayout,
+        replicas: u8,
         mut candidates: Vec<Candidate>,
+        groups: Option<Groups>,
     ) -> Result<Topology, ChangeError> {
         let replicas = ReplicationFactors::uniform(replicas);
         if let Some(reason) = replicas.validation_error() {
@@ -52,6 +76,7 @@ impl Topology {
             flushes: BTreeMap::new(),
             metadata: SharedMetadata::default(),
             global_log: None,
+            groups,
         };
         for candidate in candidates {
             if topology.members.last().is_some_and(|last| last.id == candidate.id) {
@@ -60,7 +85,7 @@ impl Topology {
             topology.add_member(candidate)?;
         }
         topology.check_has_data_node()?;
-        let lists = plan(&topology.members, &topology.replicas, &topology.partitions);
+        let lists = plan(&topology.members, &topology.replicas, &mut topology.groups, &topology.partitions);
         for (partition, list) in topology.partitions.iter_mut().zip(lists) {
             partition.replicas = list.into_iter().map(|node| ReplicaEntry { node, since: Epoch(1) }).collect();
         }
@@ -99,6 +124,7 @@ impl Topology {
             TopologyChange::Replicas { dc, replicas } => next.set_replicas(dc.as_deref(), *replicas)?,
             TopologyChange::LogCreated => next.create_global_log(),
             TopologyChange::LogMoved(started) => next.end_log_move(*started),
+            TopologyChange::Grouped => next.enable_groups(),
         }
         if next.voters.iter().any(|&voter| next.member(voter).is_none())
             || (self.members.len() != next.members.len() && !matches!(change, TopologyChange::Voters(_)))

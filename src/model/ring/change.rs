@@ -61,13 +61,15 @@ pub enum TopologyChange {
     LogCreated,
     /// The move of the global log that began in this epoch is complete: the voters are its acceptors.
     LogMoved(Epoch),
+    /// Partitions are placed in groups. This moves none: see [`TopologyChange::Step`]. Needs protocol level 3.
+    Grouped,
 }
 
 impl TopologyChange {
-    /// Returns whether it changes the metadata or a replication factor.
+    /// Returns whether it changes the metadata, a replication factor or the kind of placement.
     #[must_use]
     pub fn changes_settings(&self) -> bool {
-        matches!(self, TopologyChange::Metadata(_) | TopologyChange::Replicas { .. })
+        matches!(self, TopologyChange::Metadata(_) | TopologyChange::Replicas { .. } | TopologyChange::Grouped)
     }
 
     /// Returns a short description for the log.

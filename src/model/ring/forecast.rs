@@ -1,5 +1,5 @@
-//! Dry runs: the topology that would result if nodes joined, left or changed weight, or the replication factor changed.
-//! All changes are planned together, as in a cluster that receives them at once.
+//! Dry runs: the topology that would result if nodes joined, left or changed weight, the replication factor changed, or
+//! partitions were regrouped. All changes are planned together, as in a cluster that receives them at once.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -31,6 +31,8 @@ pub enum ForecastChange {
         /// The factor.
         replicas: u8,
     },
+    /// Partitions are placed in groups.
+    Regroup,
 }
 
 /// The reason why a forecast cannot be made.
@@ -141,6 +143,7 @@ impl Topology {
                 })?;
             }
             ForecastChange::Replicas { dc, replicas } => self.set_replicas(dc.as_deref(), *replicas)?,
+            ForecastChange::Regroup => self.enable_groups(),
             ForecastChange::Remove(name) => self.find_member_mut(name)?.is_leaving = true,
             ForecastChange::Weight(name, weight) => {
                 let member = self.find_member_mut(name)?;

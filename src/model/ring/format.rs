@@ -1,7 +1,7 @@
 //! The encoding of a topology, as decided by consensus, sent between nodes and stored in the ledger.
 //!
 //! ```text
-//! version u8 | body | extension, from version 2 on | global log, in version 3
+//! version u8 | body | extension, from version 2 on | global log, in version 3 | option of it, and groups, in version 4
 //!
 //! body, in postcard: integers are varints, sequences and strings are length-prefixed, options are prefixed with 0 or 1
 //!     cluster 20 | partitions u16 | N u8 | epoch | members | next number u16 | removed ids | voters | placements | flushes
@@ -16,11 +16,14 @@
 //!     factors     sequence of: data centre | its N u8, where that differs from the N of the body
 //!
 //! global log, in postcard: acceptors | changed, an epoch
+//!
+//! groups, in postcard: a sequence of sequences of node numbers
 //! ```
 //!
 //! Members are sorted by number, and all other sets and maps by value or key. Version 2 is written only if version 1
 //! cannot express the topology, because older releases read only that; it allows no list with more than N nodes in a
-//! data centre. Version 3 is written once there is a global log. A topology thus has exactly one encoding.
+//! data centre. Version 3 is written once there is a global log, and version 4 once there are groups. A topology thus
+//! has exactly one encoding.
 //! The code that stores or sends the bytes adds a checksum. The decoder reads the version first, to distinguish a newer
 //! format from corruption.
 
@@ -30,6 +33,7 @@ use std::sync::Arc;
 use annulus_base::types::{ClusterId, Database, Epoch, NodeId, NodeNumber, PartitionId, PartitionLayout};
 use serde::{Deserialize, Serialize};
 
+use crate::ring::groups::Groups;
 use crate::ring::member_index::MemberIndex;
 use crate::ring::metadata::SharedMetadata;
 use crate::ring::replication::ReplicationFactors;
@@ -39,8 +43,10 @@ use crate::ring::{LogPlacement, Member, PartitionPlacement, ReplicaEntry, Topolo
 const FIRST_VERSION: u8 = 1;
 /// The first one with the extension.
 const METADATA_VERSION: u8 = 2;
+/// The first one with the global log.
+const LOG_VERSION: u8 = 3;
 /// The newest format version.
-const VERSION: u8 = 3;
+const VERSION: u8 = 4;
 
 /// Maximum accepted encoding size: several times that of a thousand nodes with 16,384 moving partitions.
 pub(crate) const MAX_TOPOLOGY_BYTES: usize = 16 << 20;
@@ -115,14 +121,15 @@ impl Topology {
             placements: self.partitions.iter().map(placement).collect(),
             flushes: self.flushes.iter().map(|(&database, &time)| (database, time)).collect(),
         };
-        let encoded = if self.needs_metadata_format() || self.global_log.is_some() {
+        let encoded = if self.needs_metadata_format() || self.global_log.is_some() || self.is_grouped() {
             let extension = Extension {
                 metadata: self.metadata().clone().into_iter().collect(),
                 factors: self.replicas.overrides.clone().into_iter().collect(),
             };
-            match &self.global_log {
-                Some(log) => postcard::to_extend(&(body, extension, log), vec![VERSION]),
-                None => postcard::to_extend(&(body, extension), vec![METADATA_VERSION]),
+            match (&self.global_log, &self.groups) {
+                (log, Some(groups)) => postcard::to_extend(&(body, extension, log, groups), vec![VERSION]),
+                (Some(log), None) => postcard::to_extend(&(body, extension, log), vec![LOG_VERSION]),
+                (None, None) => postcard::to_extend(&(body, extension), vec![METADATA_VERSION]),
             }
         } else {
             postcard::to_extend(&body, vec![FIRST_VERSION])
@@ -139,24 +146,27 @@ impl Topology {
             return Err(TopologyDecodeError::Malformed("it is longer than 16 MiB"));
         }
         let parts = match bytes.split_first() {
-            Some((&FIRST_VERSION, body)) => {
-                postcard::take_from_bytes::<Body>(body).map(|(body, rest)| ((body, Extension::default(), None), rest))
-            }
+            Some((&FIRST_VERSION, body)) => postcard::take_from_bytes::<Body>(body)
+                .map(|(body, rest)| ((body, Extension::default(), None, None), rest)),
             Some((&METADATA_VERSION, body)) => postcard::take_from_bytes::<(Body, Extension)>(body)
-                .map(|((body, extension), rest)| ((body, extension, None), rest)),
-            Some((&VERSION, body)) => postcard::take_from_bytes::<(Body, Extension, LogPlacement)>(body)
-                .map(|((body, extension, log), rest)| ((body, extension, Some(log)), rest)),
+                .map(|((body, extension), rest)| ((body, extension, None, None), rest)),
+            Some((&LOG_VERSION, body)) => postcard::take_from_bytes::<(Body, Extension, LogPlacement)>(body)
+                .map(|((body, extension, log), rest)| ((body, extension, Some(log), None), rest)),
+            Some((&VERSION, body)) => {
+                postcard::take_from_bytes::<(Body, Extension, Option<LogPlacement>, Groups)>(body)
+                    .map(|((body, extension, log, groups), rest)| ((body, extension, log, Some(groups)), rest))
+            }
             Some((0, _)) | None => return Err(TopologyDecodeError::Malformed("it has no version")),
             Some((&version, _)) => return Err(TopologyDecodeError::NewerVersion { version }),
         };
         let topology = match parts {
-            Ok(((body, extension, log), [])) => {
-                body.into_topology(extension, log).map_err(TopologyDecodeError::Invalid)?
+            Ok(((body, extension, log, groups), [])) => {
+                body.into_topology(extension, log, groups).map_err(TopologyDecodeError::Invalid)?
             }
             Ok(_) => return Err(TopologyDecodeError::Malformed("it has trailing bytes")),
             Err(_) => return Err(TopologyDecodeError::Malformed("it is truncated or damaged")),
         };
-        if bytes[0] != VERSION && topology.needs_metadata_format() != (bytes[0] == METADATA_VERSION) {
+        if bytes[0] < LOG_VERSION && topology.needs_metadata_format() != (bytes[0] == METADATA_VERSION) {
             return Err(TopologyDecodeError::Invalid("its version does not match its contents"));
         }
         Ok(topology)
@@ -164,7 +174,12 @@ impl Topology {
 }
 
 impl Body {
-    fn into_topology(self, extension: Extension, global_log: Option<LogPlacement>) -> Result<Topology, &'static str> {
+    fn into_topology(
+        self,
+        extension: Extension,
+        global_log: Option<LogPlacement>,
+        groups: Option<Groups>,
+    ) -> Result<Topology, &'static str> {
         let placement = |(index, placement): (usize, EncodedPlacement)| PartitionPlacement {
             id: PartitionId(index as u16),
             replicas: placement.replicas.into(),
@@ -189,6 +204,7 @@ impl Body {
             flushes: self.flushes.into_iter().collect::<BTreeMap<_, _>>(),
             metadata: SharedMetadata(Arc::new(extension.metadata.into_iter().collect())),
             global_log,
+            groups,
         };
         let error = if is_ordered { validate::topology_error(&topology) } else { Some("a list is out of order") };
         error.map_or(Ok(topology), Err)

@@ -11,7 +11,7 @@
 //! - `moves.rs`: how partitions move between preference lists. `catch_up.rs`: when a move is complete.
 //! - `replication.rs`: the replication factor of each data centre.
 //! - `voters.rs`: the choice of voters. `global_log.rs`: the transaction log that follows them.
-//! - `plan/`: the target placement of partitions.
+//! - `plan/`: the target placement of partitions. `groups.rs`: placement in groups of nodes.
 //! - `diff.rs`: the moves between two topologies. `progress.rs`: rebalance progress. `forecast.rs`: dry runs.
 //! - `recovery.rs`: the topology that a single survivor builds.
 //! - `epochs.rs`: when nodes at different epochs are compatible. `broadcast.rs`: who passes a topology on to whom.
@@ -28,6 +28,7 @@ mod fixtures;
 mod forecast;
 mod format;
 mod global_log;
+mod groups;
 mod member;
 mod member_index;
 mod metadata;

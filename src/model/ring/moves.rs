@@ -47,7 +47,7 @@ impl Topology {
     /// then those of leaving members.
     pub(super) fn apply_step(&mut self, step: &RebalanceStep) {
         self.end_moves(&step.done, |partition| partition.replicas = partition.target().clone());
-        let planned = plan(&self.members, &self.replicas, &self.partitions);
+        let planned = plan(&self.members, &self.replicas, &mut self.groups, &self.partitions);
         let mut moves_per_node = BTreeMap::<NodeNumber, u32>::new();
         for node in self.partitions.iter().filter(|partition| partition.is_moving()).flat_map(PartitionPlacement::nodes)
         {
@@ -186,6 +186,7 @@ impl Topology {
 
     /// Starts moving every partition of `old` to `new`. A move from `new` to `old` is cancelled instead.
     fn substitute(&mut self, old: NodeNumber, new: NodeNumber) {
+        self.groups.iter_mut().flatten().flatten().filter(|node| **node == old).for_each(|node| *node = new);
         for partition in self
             .partitions
             .iter_mut()

@@ -66,7 +66,8 @@ impl Topology {
             }
         }
         if next.partitions.iter().any(|partition| partition.replicas.is_empty()) {
-            let (planned, since) = (plan(&next.members, &next.replicas, &next.partitions), next.epoch);
+            let (planned, since) =
+                (plan(&next.members, &next.replicas, &mut next.groups, &next.partitions), next.epoch);
             for (partition, list) in
                 next.partitions.iter_mut().zip(planned).filter(|(partition, _)| partition.replicas.is_empty())
             {

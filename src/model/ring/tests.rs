@@ -16,6 +16,7 @@ use crate::ring::{
 const GOLDEN: &str = include_str!("../../../tests/data/topology-1.txt");
 const GOLDEN_2: &str = include_str!("../../../tests/data/topology-2.txt");
 const GOLDEN_3: &str = include_str!("../../../tests/data/topology-3.txt");
+const GOLDEN_4: &str = include_str!("../../../tests/data/topology-4.txt");
 
 /// The id of the node with this index.
 pub(super) fn node_id(index: usize) -> NodeId {
@@ -434,6 +435,16 @@ fn third_format_adds_the_global_log() {
     assert_eq!(Topology::decode(&third), Ok(topology));
 }
 
+#[test]
+fn fourth_format_adds_the_groups() {
+    let [third, fourth]: [Vec<u8>; 2] =
+        [GOLDEN_3, GOLDEN_4].map(|hex| hex.trim().as_bytes().chunks(2).map(parse_hex_byte).collect());
+    let groups = Some(vec![vec![NodeNumber(1), NodeNumber(3)], vec![NodeNumber(4)]]);
+    let topology = Topology { groups, ..Topology::decode(&third).expect("a topology of format 3") };
+    assert_eq!(topology.encode(), fourth, "a change of the format needs a new version and a golden file of its own");
+    assert_eq!(Topology::decode(&fourth), Ok(topology));
+}
+
 fn parse_hex_byte(digits: &[u8]) -> u8 {
     let digits = std::str::from_utf8(digits).expect("digits");
     u8::from_str_radix(digits, 16).expect("two hexadecimal digits")
@@ -442,8 +453,8 @@ fn parse_hex_byte(digits: &[u8]) -> u8 {
 #[test]
 fn newer_version_is_distinguished_from_corruption() {
     let mut bytes = three_nodes().encode();
-    bytes[0] = 4;
-    assert_eq!(Topology::decode(&bytes), Err(TopologyDecodeError::NewerVersion { version: 4 }));
+    bytes[0] = 5;
+    assert_eq!(Topology::decode(&bytes), Err(TopologyDecodeError::NewerVersion { version: 5 }));
     assert!(Topology::decode(&bytes).expect_err("later").to_string().contains("upgrade this node"));
     assert!(matches!(Topology::decode(&[]), Err(TopologyDecodeError::Malformed(_))));
     let mut long = three_nodes().encode();

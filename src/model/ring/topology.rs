@@ -14,6 +14,7 @@ use std::ops::RangeInclusive;
 use annulus_base::types::SLOTS;
 use annulus_base::types::{ClusterId, Database, Epoch, NodeId, NodeNumber, PartitionId, PartitionLayout, Slot};
 
+use crate::ring::groups::Groups;
 use crate::ring::member_index::MemberIndex;
 use crate::ring::metadata::SharedMetadata;
 use crate::ring::replication::ReplicationFactors;
@@ -37,6 +38,7 @@ pub struct Topology {
     pub(super) flushes: BTreeMap<Database, u64>,
     pub(super) metadata: SharedMetadata,
     pub(super) global_log: Option<LogPlacement>,
+    pub(super) groups: Option<Groups>,
 }
 
 /// A node's share of the ring, counted over the lists that apply once all moves have finished.

@@ -24,6 +24,7 @@ const OFF_ON_ONE_NODE: &[Feature] = &[
     Feature::Decommissions,
     Feature::HeldLevel,
     Feature::Finalize,
+    Feature::Regroups,
 ];
 /// The `max-data-bytes` of a cache: the keys of a round or two.
 pub(crate) const CACHE_BYTES: u64 = 1024;
@@ -134,10 +135,14 @@ pub(crate) enum Feature {
     Decommissions,
     /// With `SizeLimits`: strings and fields above `max-pair-bytes`, and gaps in strings.
     Uploads,
+    /// The cluster is founded with its partitions in groups.
+    Groups,
+    /// RING REGROUP while clients work.
+    Regroups,
 }
 
 /// All features, by the percentage of seeds that have them.
-fn frequencies() -> [(u64, &'static [Feature]); 16] {
+fn frequencies() -> [(u64, &'static [Feature]); 17] {
     use Feature::*;
     [
         (100, &[MessageOrder, MultiKey]),
@@ -175,6 +180,7 @@ fn frequencies() -> [(u64, &'static [Feature]); 16] {
         (15, &[HeldLevel]),
         (30, &[Times, ClosedConnections, Damage, StrandedSets]),
         (70, &[Uploads]),
+        (40, &[Groups, Regroups]),
     ]
 }
 
@@ -225,6 +231,11 @@ impl Mix {
         features.retain(|feature| !off.contains(feature));
         if !features.contains(&Feature::HeldLevel) {
             features.remove(&Feature::Finalize);
+        }
+        let stays_held = features.contains(&Feature::HeldLevel) && !features.contains(&Feature::Finalize);
+        let is_grouped = features.contains(&Feature::Groups) && !features.contains(&Feature::HeldLevel);
+        if stays_held || is_grouped {
+            features.remove(&Feature::Regroups);
         }
         if !features.contains(&Feature::SizeLimits) {
             features.remove(&Feature::Uploads);
@@ -286,6 +297,9 @@ impl Mix {
         }
         if self.nodes >= 5 {
             settings.push(("replicas", self.replicas().to_string().leak()));
+        }
+        if self.has(Feature::Groups) {
+            settings.push(("placement", "groups"));
         }
         if self.has(Feature::HeldLevel) {
             settings.push(("upgrade-hold", "yes"));

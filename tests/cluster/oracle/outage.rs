@@ -24,8 +24,14 @@ const OTHER_FAULTS: &[Feature] = &[
     Feature::GracefulStops,
 ];
 /// The faults that a focused mix does not repeat.
-pub(crate) const LONG_FAULTS: [Feature; 5] =
-    [Feature::Joins, Feature::Backlog, Feature::Replacements, Feature::Decommissions, Feature::Finalize];
+pub(crate) const LONG_FAULTS: [Feature; 6] = [
+    Feature::Joins,
+    Feature::Backlog,
+    Feature::Replacements,
+    Feature::Decommissions,
+    Feature::Finalize,
+    Feature::Regroups,
+];
 /// The faults that have a schedule of their own.
 const SCHEDULED_FAULTS: &[Feature] =
     &[Feature::Stalls, Feature::SlowWriters, Feature::ClosedConnections, Feature::Damage, Feature::StrandedSets];

@@ -30,6 +30,7 @@ pub(crate) mod forced_recovery;
 pub(crate) mod former_leaders;
 pub(crate) mod forward_batches;
 pub(crate) mod gossip;
+pub(crate) mod groups;
 pub(crate) mod hangs;
 pub(crate) mod heavy_transactions;
 pub(crate) mod hint_delivery;

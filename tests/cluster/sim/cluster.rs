@@ -66,6 +66,8 @@ fn config(name: &str, (join_setting, dc): (Option<JoinSetting>, &str), overrides
         ("allow-open", "true".to_owned()),
         ("cluster-secret", "known to all of these".to_owned()),
         ("memtable-bytes", "4MB".to_owned()),
+        // Scenarios look for keys with any combination of replicas.
+        ("placement", "spread".to_owned()),
     ];
     let overrides = overrides.iter().map(|(name, value)| (*name, (*value).to_owned()));
     for (name, value) in join_setting.into_iter().chain(others).chain(overrides) {

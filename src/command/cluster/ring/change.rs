@@ -1,7 +1,8 @@
-//! RING REMOVE and RING WEIGHT: remove nodes or change their share of the ring. The reply is sent once the members have
-//! agreed on the change; the partitions move afterwards, while the cluster keeps serving.
+//! RING REMOVE, WEIGHT and REGROUP: remove nodes, change their share of the ring, or place partitions in groups. The reply is
+//! sent once the members have agreed on the change; the partitions move afterwards, while the cluster keeps serving.
 
 use annulus_base::types::Args;
+use annulus_model::membership::ProtocolLevel;
 use annulus_model::ring::{ForecastChange, ForecastError, Topology, TopologyChange};
 
 use crate::command::cluster::ring::plan::parse_weight;
@@ -39,6 +40,16 @@ pub(super) fn plan_weight(planning: &mut PlanContext<'_>, args: Args<'_>) -> Res
     check_changes(&topology, &[ForecastChange::Weight(name.clone(), weight)], is_forced)?;
     let node = topology.find_member(name).map_err(|error| to_command_error(&error))?.number;
     planning.batch.wait_for(planning.services.admin.propose_changes(vec![TopologyChange::Weight(node, weight)]));
+    Ok(())
+}
+
+/// `RING REGROUP`
+pub(super) fn plan_regroup(planning: &mut PlanContext<'_>, _: Args<'_>) -> Result<()> {
+    // A standalone node has a level too: it could not be rolled back with groups in its ledger.
+    if planning.services.status().upgrade.level < ProtocolLevel::GROUPS.0 {
+        return Err(CommandError::text("ERR RING REGROUP needs protocol level 3: complete the upgrade first"));
+    }
+    planning.batch.wait_for(planning.services.admin.propose_changes(vec![TopologyChange::Grouped]));
     Ok(())
 }
 

@@ -21,7 +21,7 @@ use annulus_model::ring::{Member, Topology};
 use annulus_resp::Reply;
 
 use crate::command::cluster::endpoint;
-use crate::command::cluster::ring::change::{plan_remove, plan_weight};
+use crate::command::cluster::ring::change::{plan_regroup, plan_remove, plan_weight};
 use crate::command::cluster::ring::check::{finish_check, plan_check};
 use crate::command::cluster::ring::config::{finish_config, plan_config};
 use crate::command::cluster::ring::dc_loss::{reply_losses, stalled_moves};
@@ -58,11 +58,11 @@ static SUBCOMMANDS: &[Command] = &[
     sub("key key", 3, finish_key, "Returns a key's slot, partition and replicas, in leader order."),
     sub(
         "plan [ADD name ... [DC dc] [ZONE zone]] [REMOVE (node ... | DC name)] [WEIGHT (node weight) ...] \
-         [REPLICAS factor [DC name]] [FORCE]",
-        -4,
+         [REPLICAS factor [DC name]] [REGROUP] [FORCE]",
+        -3,
         finish_plan,
-        "Dry run: shows the data that a new replication factor, or adding, removing or reweighting nodes would move, \
-         by source and destination.",
+        "Dry run: shows the data that regrouping, a new replication factor, or adding, removing or reweighting \
+         nodes would move, by source and destination.",
     ),
     mutating(
         "remove (node [node ...] | DC name) [FORCE]",
@@ -76,6 +76,13 @@ static SUBCOMMANDS: &[Command] = &[
         -4,
         plan_weight,
         "Sets a node's share of the data. The default is 100; with 0 it stores no data but still serves clients.",
+    ),
+    mutating(
+        "regroup",
+        2,
+        plan_regroup,
+        "Moves the partitions online to groups of nodes that store the same ones, so that writes scale. It cannot be \
+         undone. PLAN REGROUP shows what would move.",
     ),
     Command::new("replicas [factor [DC name] [FORCE]]", -2, CHANGES, (plan_replicas, finish_replicas)).docs(
         CommandGroup::Cluster,
@@ -202,7 +209,7 @@ fn finish_ring(finishing: &mut FinishContext<'_>) -> FinishResult {
     let ring = RingView::new(finishing);
     let status = finishing.services.status();
     let reply = &mut finishing.reply;
-    reply.map(16);
+    reply.map(18);
     let topology = &ring.topology;
     number_field(reply, "epoch", topology.epoch().0);
     number_field(reply, "nodes", topology.members().len() as u64);
@@ -238,6 +245,8 @@ fn finish_ring(finishing: &mut FinishContext<'_>) -> FinishResult {
     reply.bulk(b"scans");
     reply.array(scans.len());
     scans.iter().for_each(|line| reply.bulk(line.as_bytes()));
+    text_field(reply, "placement", topology.placement_name());
+    number_field(reply, "replica-sets", topology.replica_sets() as u64);
     FinishResult::Done
 }
 

@@ -1,8 +1,8 @@
-//! RING PLAN: a dry run that shows what adding, removing or reweighting nodes, or a new replication factor, would move.
+//! RING PLAN: a dry run that shows what adding, removing or reweighting nodes, a new replication factor or regrouping would move.
 //!
 //! ```text
 //! RING PLAN [ADD name ... [DC dc] [ZONE zone]] [REMOVE (node ... | DC name)] [WEIGHT node weight ...]
-//!           [REPLICAS factor [DC name]] [FORCE]
+//!           [REPLICAS factor [DC name]] [REGROUP] [FORCE]
 //! ```
 //!
 //! Clauses may be repeated, and all are planned together. Sizes are estimates: each partition replica counts as an
@@ -26,8 +26,7 @@ use crate::status::{ClusterStatus, MemberHealth};
 const DEFAULT_ZONE: &str = "zone1";
 /// A node should have this many times the incoming bytes free.
 const HEADROOM_FACTOR: f64 = 1.3;
-const NO_CLAUSE: &str =
-    "ERR RING PLAN requires at least one of ADD name ..., REMOVE node ..., WEIGHT node weight ... or REPLICAS factor";
+const NO_CLAUSE: &str = "ERR RING PLAN requires at least one of ADD name ..., REMOVE node ..., WEIGHT node weight ..., REPLICAS factor or REGROUP";
 
 pub(super) fn finish_plan(finishing: &mut FinishContext<'_>) -> FinishResult {
     let topology = finishing.services.topology.topology();
@@ -93,9 +92,10 @@ fn parse(args: Args<'_>, topology: &Topology, own_dc: &str) -> Result<(Vec<Forec
             is_forced = true;
             continue;
         }
-        if word.eq_ignore_ascii_case("REPLICAS") {
+        let is_regroup = word.eq_ignore_ascii_case("REGROUP");
+        if is_regroup || word.eq_ignore_ascii_case("REPLICAS") {
             check_has_node(clause.take(), requests.len() > begun)?;
-            requests.push(parse_replicas(&mut words)?);
+            requests.push(if is_regroup { ForecastChange::Regroup } else { parse_replicas(&mut words)? });
             continue;
         }
         let is_location = word.eq_ignore_ascii_case("DC") || word.eq_ignore_ascii_case("ZONE");
@@ -291,7 +291,9 @@ impl<'a> PlanEstimate<'a> {
                 human_bytes(bytes.1)
             )
         };
-        std::iter::once(first).chain(self.nodes.iter().map(line)).collect()
+        let sets = (self.before.is_grouped() != self.after.is_grouped())
+            .then(|| format!("replica sets: {} -> {}", self.before.replica_sets(), self.after.replica_sets()));
+        std::iter::once(first).chain(sets).chain(self.nodes.iter().map(line)).collect()
     }
 
     /// Describes the nodes from which `node` receives data.

@@ -40,6 +40,17 @@ impl DataCentre {
         }
     }
 
+    /// Returns these nodes in another order, in which [`DataCentre::index`] does not work.
+    pub(super) fn reordered(&self, order: &[usize]) -> DataCentre {
+        DataCentre {
+            name: self.name.clone(),
+            numbers: order.iter().map(|&node| self.numbers[node]).collect(),
+            weights: order.iter().map(|&node| self.weights[node]).collect(),
+            zones: order.iter().map(|&node| self.zones[node]).collect(),
+            zone_count: self.zone_count,
+        }
+    }
+
     pub(super) fn len(&self) -> usize {
         self.numbers.len()
     }

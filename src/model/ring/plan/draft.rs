@@ -141,6 +141,12 @@ impl<'a> Draft<'a> {
         self.put(partition, new);
     }
 
+    /// Replaces the whole list of `partition`.
+    pub(super) fn assign(&mut self, partition: usize, nodes: &[usize]) {
+        std::mem::take(&mut self.lists[partition]).into_iter().for_each(|node| self.counts[node] -= 1);
+        nodes.iter().for_each(|&node| self.put(partition, node));
+    }
+
     /// Makes partitions with the same nodes adjacent. Valid only before any node stores data, while partitions are
     /// interchangeable.
     pub(super) fn group_equal_lists(&mut self) {

@@ -3,13 +3,14 @@
 //!
 //! Each data centre is planned separately. The goals, in order of priority: replicas in distinct zones where there are
 //! enough zones, and spread as evenly as possible where there are not; shares proportional to the weights, as far as
-//! attainable; the fewest moves.
+//! attainable; few replica sets, if the cluster has groups; the fewest moves.
 //!
 //! 1. `data_centre.rs`: the planner's view of a data centre. `share.rs`: the attainable shares and each node's quota of
 //!    partitions.
-//! 2. `draft.rs`: partitions keep their replicas unless a rule forbids it. `fill.rs`: vacancies are filled by a
-//!    clockwise
-//!    walk of the ring. `balance.rs`: overloaded nodes give partitions to underloaded ones, via other nodes if necessary.
+//! 2. `draft.rs`: partitions keep their replicas unless a rule forbids it.
+//!    - With groups, `groups.rs` forms them, and `sets.rs` gives each partition one of a few replica sets.
+//!    - Without, `fill.rs` fills vacancies by a clockwise walk of the ring. In `balance.rs`, overloaded nodes give partitions
+//!      to underloaded ones, via other nodes if necessary.
 //! 3. `order.rs`: the order within each list. In a new cluster, partitions with the same nodes are adjacent.
 //!
 //! Invariant: the same input gives the same plan on every machine. The planner uses only indices and sorted lists, and
@@ -19,17 +20,23 @@ mod balance;
 mod data_centre;
 mod draft;
 mod fill;
+mod groups;
 mod order;
+mod sets;
 mod share;
 
+#[cfg(test)]
+mod group_tests;
 #[cfg(test)]
 mod tests;
 
 use annulus_base::types::{NodeNumber, PartitionLayout};
 use smallvec::SmallVec;
 
+use crate::ring::groups::Groups;
 use crate::ring::plan::data_centre::DataCentre;
 use crate::ring::plan::draft::{Draft, NodeIndices};
+use crate::ring::plan::groups::Grouping;
 use crate::ring::replication::ReplicationFactors;
 use crate::ring::{Member, PartitionPlacement};
 
@@ -37,16 +44,25 @@ use crate::ring::{Member, PartitionPlacement};
 pub(super) type PlannedList = SmallVec<[NodeNumber; 3]>;
 
 /// Returns the target list of each partition, with `replicas` per data centre. `partitions` is the current placement.
+/// If the cluster has `groups`, updates them.
 pub(super) fn plan(
     members: &[Member],
     replicas: &ReplicationFactors,
+    groups: &mut Option<Groups>,
     partitions: &[PartitionPlacement],
 ) -> Vec<PlannedList> {
     let is_new_cluster = partitions.iter().all(|partition| partition.replicas.is_empty());
+    let known = groups.as_mut().map(std::mem::take).unwrap_or_default();
     plan_each_dc(members, replicas, partitions, |draft| {
         let is_empty = draft.original.iter().all(NodeIndices::is_empty);
-        fill::fill(draft);
-        balance::balance(draft);
+        if let Some(groups) = groups {
+            let grouping = Grouping::new(draft, &known);
+            sets::place(draft, &grouping);
+            groups.extend(grouping.to_stored(&draft.dc.numbers));
+        } else {
+            fill::fill(draft);
+            balance::balance(draft);
+        }
         if is_empty {
             draft.group_equal_lists();
             let mut lists = order::order_from_scratch(draft);
@@ -74,7 +90,7 @@ fn plan_each_dc(
     members: &[Member],
     replicas: &ReplicationFactors,
     partitions: &[PartitionPlacement],
-    plan: impl Fn(&mut Draft<'_>) -> Vec<NodeIndices>,
+    mut plan: impl FnMut(&mut Draft<'_>) -> Vec<NodeIndices>,
 ) -> Vec<PlannedList> {
     let mut lists = vec![PlannedList::new(); partitions.len()];
     for dc in DataCentre::all(members) {

@@ -20,6 +20,48 @@ pub(super) struct PlacementGoal {
     pub(super) shares: Vec<f64>,
 }
 
+/// The positions of one list that are still open, and the zones that may fill them.
+pub(super) struct ZonePositions {
+    open: usize,
+    /// The open positions that must go to zones below their minimum.
+    reserved: usize,
+    /// For each zone, the least and the most positions that it has yet to fill.
+    bounds: Vec<(usize, usize)>,
+}
+
+impl ZonePositions {
+    pub(super) fn new(open: usize, bounds: Vec<(usize, usize)>) -> ZonePositions {
+        ZonePositions { open, reserved: bounds.iter().map(|(least, _)| least).sum(), bounds }
+    }
+
+    /// The positions of an empty list.
+    pub(super) fn of(goal: &PlacementGoal) -> ZonePositions {
+        let bounds = goal.zone_min.iter().copied().zip(goal.zone_max.iter().copied());
+        ZonePositions::new(goal.per_partition, bounds.collect())
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.open == 0
+    }
+
+    pub(super) fn admits(&self, zone: usize) -> bool {
+        let (least, most) = self.bounds[zone];
+        self.open > 0 && most > 0 && (least > 0 || self.reserved < self.open)
+    }
+
+    /// Fills a position with a node of `zone`. Returns false if there is none for it.
+    pub(super) fn take(&mut self, zone: usize) -> bool {
+        let is_admitted = self.admits(zone);
+        if is_admitted {
+            let (least, most) = self.bounds[zone];
+            self.open -= 1;
+            self.reserved -= usize::from(least > 0);
+            self.bounds[zone] = (least.saturating_sub(1), most - 1);
+        }
+        is_admitted
+    }
+}
+
 /// Computes the goal for `replicas` per partition, or one per node if there are fewer nodes.
 pub(super) fn goal(dc: &DataCentre, replicas: usize) -> PlacementGoal {
     let per_partition = replicas.min(dc.len());

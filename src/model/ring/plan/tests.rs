@@ -15,16 +15,16 @@ use crate::ring::{Candidate, MoveId, PartitionPlacement, RebalanceStep, Topology
 
 /// The quality of a topology's placement.
 #[derive(Debug, Default)]
-struct Quality {
+pub(super) struct Quality {
     /// Lists that use fewer zones than possible, or have more replicas in one zone than necessary.
-    zone_violations: usize,
+    pub(super) zone_violations: usize,
     /// The largest deviation of a node from its attainable share, beyond one partition, as a fraction of that share.
-    share_error: f64,
+    pub(super) share_error: f64,
     /// The largest such deviation for the share of primaries.
-    primary_error: f64,
+    pub(super) primary_error: f64,
 }
 
-fn quality(topology: &Topology) -> Quality {
+pub(super) fn quality(topology: &Topology) -> Quality {
     let (mut figures, partitions) = (Quality::default(), topology.partitions().len() as f64);
     let shares: BTreeMap<_, _> = topology.shares().into_iter().map(|share| (share.node, share)).collect();
     for dc in DataCentre::all(topology.members()) {
@@ -62,13 +62,13 @@ fn primary_shares(dc: &DataCentre, shares: &[f64]) -> Vec<f64> {
     at(level).map(|share| share / total).collect()
 }
 
-fn count_moves(old: &Topology, new: &Topology) -> usize {
+pub(super) fn count_moves(old: &Topology, new: &Topology) -> usize {
     old.moves_to(new).iter().filter(|moved| moved.to.is_some()).count()
 }
 
 /// A lower bound on the replicas that must move to get from `old` to the attainable shares of `new`, in whole
 /// partitions: the nodes' total deficit or surplus, or the per-partition bound if that is higher.
-fn fewest_moves(old: &Topology, new: &Topology) -> usize {
+pub(super) fn fewest_moves(old: &Topology, new: &Topology) -> usize {
     let held: BTreeMap<_, _> = old.shares().into_iter().map(|share| (share.node, share.partitions as usize)).collect();
     let of_dc = |dc: &DataCentre| {
         let (goal, partitions) = (goal(dc, usize::from(new.replicas_in(&dc.name))), new.partitions().len() as f64);
@@ -221,7 +221,7 @@ fn replicas_of_a_lost_node_are_spread_widely() {
 
 /// The number of lists in a client's slot map: one per run of adjacent partitions with the same nodes in the same
 /// order.
-fn count_runs(topology: &Topology) -> usize {
+pub(super) fn count_runs(topology: &Topology) -> usize {
     let nodes =
         |partition: &PartitionPlacement| partition.target().iter().map(|replica| replica.node).collect::<Vec<_>>();
     topology.partitions().chunk_by(|one, next| nodes(one) == nodes(next)).count()
@@ -322,7 +322,7 @@ fn step(topology: &Topology) -> Topology {
 }
 
 /// Generates nodes as (data centre, zone, weight).
-fn nodes() -> impl Strategy<Value = Vec<(usize, usize, u32)>> {
+pub(super) fn nodes() -> impl Strategy<Value = Vec<(usize, usize, u32)>> {
     vec((0..2_usize, 0..4_usize, proptest::sample::select(vec![1_u32, 10, 50, 100, 150, 1000])), 1..16)
 }
 

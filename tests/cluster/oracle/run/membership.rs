@@ -58,6 +58,18 @@ impl Run {
         self.work_until(by, "RING", is_still);
     }
 
+    pub(super) fn regroup(&mut self) {
+        let by = self.staying_node();
+        if self.cluster.try_ask(by, "INFO cluster").is_some_and(|info| info.contains(HELD_LEVEL)) {
+            self.finalize();
+        }
+        self.cluster.world.log("RING REGROUP");
+        self.work_until(by, "RING REGROUP", |reply| reply == "+OK\r\n");
+        // The plan counts the moves that have yet to start.
+        self.work_until(by, "RING PLAN REGROUP", is_still);
+        self.work_until(by, "RING", is_still);
+    }
+
     pub(super) fn expect_held_level(&mut self) {
         let info = self.cluster.ask(0, "INFO cluster");
         assert!(info.contains(HELD_LEVEL), "{info}");

@@ -122,6 +122,7 @@ impl Run {
             Feature::Replacements => self.replace(),
             Feature::Decommissions => self.decommission(),
             Feature::Finalize => self.finalize(),
+            Feature::Regroups => self.regroup(),
             Feature::Backlog => self.backlog_round(),
             Feature::Stalls => self.stall_round(),
             Feature::SlowWriters => self.slow_writer_round(),
