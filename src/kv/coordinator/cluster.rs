@@ -168,6 +168,8 @@ pub struct ClusterView {
     quorums: Vec<Arc<QuorumRequirement>>,
     /// Whether this node may coordinate for every partition.
     pub(super) coordinates_all: bool,
+    /// See [`Topology::preferred_coordinators`].
+    pub(super) preferred_coordinators: Vec<NodeNumber>,
     /// How long the partitions have had their current first replicas.
     pub(super) order_age: OrderAge,
     pub(super) history: EpochHistory,
@@ -682,6 +684,7 @@ impl ClusterView {
         let quorums = partitions.map(quorum).collect();
         let update = EpochHistory::new(&topology, None);
         ClusterView {
+            preferred_coordinators: topology.preferred_coordinators(),
             topology,
             quorum_topology,
             quorums,

@@ -1,7 +1,8 @@
 //! Placement in groups: N nodes of a data centre store the same partitions. A cluster then has few replica sets, so that a
 //! batch of commands needs few messages.
 
-use std::collections::BTreeSet;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_base::types::NodeNumber;
 
@@ -30,6 +31,39 @@ impl Topology {
     pub fn replica_sets(&self) -> usize {
         let nodes = |placement: &PartitionPlacement| BTreeSet::from_iter(placement.target().iter().map(|it| it.node));
         self.partitions.iter().map(nodes).collect::<BTreeSet<_>>().len()
+    }
+
+    /// For each partition, the replica to which other nodes should forward plain writes. Partitions with the same replicas
+    /// in the first data centre have the same one, so that their writes share messages. Empty if there is no preference,
+    /// because the cluster has no groups or only one such set.
+    #[must_use]
+    pub fn preferred_coordinators(&self) -> Vec<NodeNumber> {
+        let dc = |node: NodeNumber| self.member(node).map(|member| &member.dc);
+        let mut sets = BTreeMap::<Vec<NodeNumber>, Vec<usize>>::new();
+        for (index, placement) in self.partitions.iter().enumerate().filter(|_| self.is_grouped()) {
+            let first = placement.replicas.chunk_by(|one, next| dc(one.node) == dc(next.node)).next();
+            let mut nodes: Vec<NodeNumber> = first.into_iter().flatten().map(|replica| replica.node).collect();
+            nodes.sort_unstable();
+            sets.entry(nodes).or_default().push(index);
+        }
+        if sets.len() < 2 {
+            return Vec::new();
+        }
+        // The groups are usually the largest sets. They share no node, so a change of the others does not affect them.
+        let mut sets = Vec::from_iter(sets);
+        sets.sort_by_key(|(_, partitions)| Reverse(partitions.len()));
+        let mut preferred = vec![NodeNumber(0); self.partitions.len()];
+        let mut counts = BTreeMap::<NodeNumber, usize>::new();
+        for (nodes, partitions) in sets {
+            let load = |node: &NodeNumber| {
+                let weight = self.member(*node).map_or(1, |member| member.weight.max(1));
+                (counts.get(node).copied().unwrap_or(0) + partitions.len()) as u64 * 1_000_000 / u64::from(weight)
+            };
+            let Some(node) = nodes.into_iter().min_by_key(load) else { continue };
+            *counts.entry(node).or_default() += partitions.len();
+            partitions.into_iter().for_each(|partition| preferred[partition] = node);
+        }
+        preferred
     }
 
     /// Has the planner form groups from its next run on.

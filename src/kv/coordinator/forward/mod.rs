@@ -259,7 +259,10 @@ impl Coordinator {
         let is_get = range.len() == 1 && matches!(first.action, Action::Read);
         let is_local =
             cluster.coordinates(placement) || is_get && reads_directly(cluster, placement, batch.levels(range.start));
-        (!is_local).then(|| cluster.coordinators(placement).into_vec())
+        (!is_local).then(|| match first.action.is_write() {
+            true => cluster.write_coordinators(placement).into_vec(),
+            false => cluster.coordinators(placement).into_vec(),
+        })
     }
 
     /// The members that may lead the partition of `key`, in order of preference and possibly including this node. Empty

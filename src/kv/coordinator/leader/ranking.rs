@@ -38,7 +38,12 @@ impl Cluster {
 
     /// The reachable members that may coordinate for a partition. Unfit and then stalled ones come last.
     pub(in crate::coordinator) fn coordinators(&self, placement: &PartitionPlacement) -> NodeOrder {
-        let nodes: NodeOrder = placement.nodes().filter(|node| coordinates(placement, *node)).collect();
+        self.rank(&in_order(placement, &[]), self.coordinates(placement), Responsiveness::is_stalled)
+    }
+
+    /// Like [`Cluster::coordinators`], and prefers the one that gets the plain writes of all partitions with these replicas.
+    pub(in crate::coordinator) fn write_coordinators(&self, placement: &PartitionPlacement) -> NodeOrder {
+        let nodes = in_order(placement, &self.borrow_view().preferred_coordinators);
         self.rank(&nodes, self.coordinates(placement), Responsiveness::is_stalled)
     }
 
@@ -60,4 +65,13 @@ impl Cluster {
         ranked.sort_by_key(|(is_last, _)| *is_last);
         ranked.into_iter().map(|(_, node)| node).collect()
     }
+}
+
+/// The replicas that may coordinate for a partition: its entry in `preferred`, if it has one, and then the others in list order.
+pub(super) fn in_order(placement: &PartitionPlacement, preferred: &[NodeNumber]) -> NodeOrder {
+    let mut nodes: NodeOrder = placement.nodes().filter(|node| coordinates(placement, *node)).collect();
+    if let Some(first) = preferred.get(usize::from(placement.id.0)) {
+        nodes.sort_by_key(|node| node != first);
+    }
+    nodes
 }

@@ -301,7 +301,7 @@ impl<'a> BatchSegment<'a> {
             return None;
         }
         let placement = self.view.placement(partition);
-        (!self.cluster.coordinates(placement)).then(|| self.cluster.coordinators(placement))
+        (!self.cluster.coordinates(placement)).then(|| self.cluster.write_coordinators(placement))
     }
 
     /// The leader candidates of `partition`, if `operation` is a plain write for a majority and another node leads.

@@ -1,5 +1,7 @@
 //! Tests of placement in groups. To print the figures, run `cargo test -p annulus-model group_tests -- --nocapture`.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use annulus_base::types::{ClusterId, NodeNumber, PartitionLayout};
 use proptest::prelude::{ProptestConfig, proptest};
 
@@ -143,6 +145,24 @@ fn groups_are_formed_again_after_a_recovery_and_from_nonsense() {
     for (damaged, sets) in [(recovered, 2), (Topology { groups: nonsense, ..topology }, 3)] {
         let next = finish_moves(&apply_and_place(&damaged, &TopologyChange::Grouped));
         assert_eq!((next.replica_sets(), quality(&next).zone_violations), (sets, 0));
+    }
+}
+
+#[test]
+fn each_replica_set_has_one_preferred_coordinator() {
+    assert!(founded(equal_nodes(3, 1), 3).preferred_coordinators().is_empty());
+    assert!(bootstrapped(equal_nodes(9, 1), 3).preferred_coordinators().is_empty());
+    for (nodes, most) in [(4, 256), (5, 410), (9, 342), (10, 260), (24, 128)] {
+        let topology = founded(equal_nodes(nodes, 1), 3);
+        let preferred = topology.preferred_coordinators();
+        let mut by_set = BTreeMap::new();
+        for (partition, node) in topology.partitions().iter().zip(&preferred) {
+            assert!(partition.includes(*node));
+            assert_eq!(*by_set.entry(BTreeSet::from_iter(partition.nodes())).or_insert(node), node);
+        }
+        let count = |node: &NodeNumber| preferred.iter().filter(|other| *other == node).count();
+        let busiest = by_set.values().map(|node| count(node)).max().expect("there are sets");
+        assert!(busiest <= most, "{nodes} nodes: {busiest}");
     }
 }
 
