@@ -170,6 +170,8 @@ pub struct ClusterView {
     pub(super) coordinates_all: bool,
     /// See [`Topology::preferred_coordinators`].
     pub(super) preferred_coordinators: Vec<NodeNumber>,
+    /// See [`Topology::preferred_leaders`].
+    pub(super) preferred_leaders: Vec<NodeNumber>,
     /// How long the partitions have had their current first replicas.
     pub(super) order_age: OrderAge,
     pub(super) history: EpochHistory,
@@ -685,6 +687,7 @@ impl ClusterView {
         let update = EpochHistory::new(&topology, None);
         ClusterView {
             preferred_coordinators: topology.preferred_coordinators(),
+            preferred_leaders: topology.preferred_leaders(),
             topology,
             quorum_topology,
             quorums,

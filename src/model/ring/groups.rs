@@ -13,6 +13,9 @@ use crate::ring::{PartitionPlacement, Topology};
 /// They are the planner's memory, and decide only where it sends partitions. It checks them each time, so any value is valid.
 pub(super) type Groups = Vec<Vec<NodeNumber>>;
 
+/// The metadata key of the setting `cluster-mode`. Its value is a revision, a space and the mode.
+const CLUSTER_MODE_KEY: &[u8] = b"setting/cluster-mode";
+
 impl Topology {
     /// Whether the planner places partitions in groups. They may not have moved there yet.
     #[must_use]
@@ -64,6 +67,18 @@ impl Topology {
             partitions.into_iter().for_each(|partition| preferred[partition] = node);
         }
         preferred
+    }
+
+    /// For each partition, the replica that should lead it instead of the first on its list. Empty if there is no preference.
+    ///
+    /// Cluster clients send an update to the first on the list, which would have to forward it. So there is a preference only
+    /// if the cluster-wide settings rule them out. A node's own setting does not count, because all must choose the same leader.
+    #[must_use]
+    pub fn preferred_leaders(&self) -> Vec<NodeNumber> {
+        match self.metadata().get(CLUSTER_MODE_KEY).is_some_and(|value| value.ends_with(b" no")) {
+            true => self.preferred_coordinators(),
+            false => Vec::new(),
+        }
     }
 
     /// Has the planner form groups from its next run on.

@@ -25,6 +25,7 @@ const OFF_ON_ONE_NODE: &[Feature] = &[
     Feature::HeldLevel,
     Feature::Finalize,
     Feature::Regroups,
+    Feature::GroupLeaders,
 ];
 /// The `max-data-bytes` of a cache: the keys of a round or two.
 pub(crate) const CACHE_BYTES: u64 = 1024;
@@ -139,6 +140,8 @@ pub(crate) enum Feature {
     Groups,
     /// RING REGROUP while clients work.
     Regroups,
+    /// A cluster-wide `cluster-mode no`, with which one node leads all partitions of a group.
+    GroupLeaders,
 }
 
 /// All features, by the percentage of seeds that have them.
@@ -180,7 +183,7 @@ fn frequencies() -> [(u64, &'static [Feature]); 17] {
         (15, &[HeldLevel]),
         (30, &[Times, ClosedConnections, Damage, StrandedSets]),
         (70, &[Uploads]),
-        (40, &[Groups, Regroups]),
+        (40, &[Groups, Regroups, GroupLeaders]),
     ]
 }
 

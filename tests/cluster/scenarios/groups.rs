@@ -1,5 +1,6 @@
 //! Tests of placement in groups.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::sim::cluster::Cluster;
@@ -54,6 +55,30 @@ fn upgraded_cluster_regroups_only_on_command_and_loses_no_update() {
     cluster.inject(Fault::Die(1, CrashKind::Kill));
     cluster.world.advance(5 * SECOND);
     (0..KEYS).for_each(|key| assert_eq!(cluster.get(0, &format!("count{key}")), Some(rounds.to_string())));
+}
+
+#[test]
+fn one_node_leads_a_group_only_without_cluster_clients() {
+    let (mut cluster, mut rounds) = (Cluster::with_nodes(6, 7103, &[("placement", "groups")]), 0);
+    let leaders = |cluster: &mut Cluster| {
+        BTreeSet::from_iter((0..60).map(|key| number(cluster, &format!("RING KEY count{key}"), "number")))
+    };
+    count(&mut cluster, &mut rounds);
+    assert_eq!(leaders(&mut cluster).len(), 6);
+    cluster.expect_ok(0, "RING CONFIG SET cluster-mode no");
+    assert_eq!(leaders(&mut cluster).len(), 2);
+    (0..6).for_each(|_| count(&mut cluster, &mut rounds));
+    // A node forwards every update of a key that it does not lead.
+    let forwarded = |cluster: &mut Cluster, node: usize| {
+        let info = cluster.ask(node, "INFO all");
+        info.lines().find_map(|line| line.strip_prefix("coordinated_forwarded:")?.parse::<usize>().ok()).unwrap()
+    };
+    let forwards_all = |node: &usize| {
+        let before = forwarded(&mut cluster, *node);
+        (0..30).for_each(|key| assert!(cluster.ask(*node, &format!("INCR other{key}")).starts_with(':')));
+        forwarded(&mut cluster, *node) >= before + 30
+    };
+    assert_eq!((0..6).filter(forwards_all).count(), 4);
 }
 
 #[test]

@@ -310,7 +310,9 @@ fn finish_key(finishing: &mut FinishContext<'_>) -> FinishResult {
     let partition = layout.partition_of(slot);
     let first = layout.first_slot(partition).0;
     let dc = finishing.services.admin.identity().dc.clone();
-    let replicas: Vec<&Member> = ring.topology.preference_list_for_dc(partition, &dc).collect();
+    let mut replicas: Vec<&Member> = ring.topology.preference_list_for_dc(partition, &dc).collect();
+    let leader = ring.topology.preferred_leaders().get(usize::from(partition.0)).copied();
+    replicas.sort_by_key(|member| (member.dc != dc, Some(member.number) != leader));
     let purged = finishing.services.coordinator.replica().gc().floor(partition).wall_ms();
     let reply = &mut finishing.reply;
     reply.map(8);

@@ -1,6 +1,6 @@
-//! Leader handover when a new topology puts a different member first in a partition's preference list.
+//! Leader handover when a new topology puts a different member first among a partition's replicas (`ranking.rs`).
 //!
-//! The first member of a key's list runs its updates, under the key's lock. Members adopt a topology one after another,
+//! The first replica of a key runs its updates, under the key's lock. Members adopt a topology one after another,
 //! so two might briefly both be first and update the same old value, which would lose one result. Therefore:
 //!
 //! - a member that becomes first asks its predecessors whether they have adopted the new topology and finished the work
@@ -26,6 +26,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use crate::coordinator::cluster::{Cluster, ClusterView};
+use crate::coordinator::leader::ranking::first_replica;
 use crate::peer::CallContext;
 use crate::topology::{TopologyRequest, TopologyResponse};
 
@@ -66,8 +67,7 @@ pub(crate) struct OrderAge {
 impl OrderAge {
     /// The age for `next`, the topology that follows `view`.
     pub(crate) fn after(view: &ClusterView, next: &Topology) -> OrderAge {
-        let mut partitions = view.topology.partitions().iter().zip(next.partitions());
-        match partitions.any(|(partition, next)| first_replica(partition) != first_replica(next)) {
+        match first_replicas(view, next).any(|(_, old, new)| old != new) {
             true => OrderAge { has_changed: true, begun: OnceLock::new() },
             false => view.order_age.clone(),
         }
@@ -79,8 +79,14 @@ impl OrderAge {
     }
 }
 
-fn first_replica(partition: &PartitionPlacement) -> Option<NodeNumber> {
-    partition.replicas.first().map(|replica| replica.node)
+/// Each partition's placement in `view`, and its first replica there and in `next`.
+fn first_replicas<'a>(
+    view: &'a ClusterView,
+    next: &'a Topology,
+) -> impl Iterator<Item = (&'a PartitionPlacement, Option<NodeNumber>, Option<NodeNumber>)> {
+    let preferred = next.preferred_leaders();
+    let partitions = view.topology.partitions().iter().zip(next.partitions());
+    partitions.map(move |(old, new)| (old, first_replica(old, &view.preferred_leaders), first_replica(new, &preferred)))
 }
 
 impl LeaderHandover {
@@ -89,11 +95,9 @@ impl LeaderHandover {
         let topology = &view.topology;
         // If epochs were skipped, any replica may have been first in between.
         let is_next = next.epoch().0 == topology.epoch().0 + 1;
-        let partitions = topology.partitions().iter().zip(next.partitions());
-        let taken = partitions
-            .filter(|(partition, next)| first_replica(next) == Some(me) && first_replica(partition) != Some(me))
-            .map(|(partition, _)| partition);
-        let before = taken.flat_map(|partition| partition.nodes().take(if is_next { 1 } else { usize::MAX }));
+        let taken = first_replicas(view, next).filter(|(_, old, new)| *new == Some(me) && *old != Some(me));
+        let before =
+            taken.flat_map(|(partition, old, _)| partition.nodes().filter(move |node| !is_next || old == Some(*node)));
         let mut state = self.state.lock();
         state.predecessors.extend(before.filter(|node| *node != me && next.member(*node).is_some()));
         state.epoch = next.epoch();

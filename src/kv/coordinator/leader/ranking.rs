@@ -1,6 +1,6 @@
 //! The order in which a partition's replicas are asked to lead or to coordinate.
 //!
-//! All nodes should choose the same leader. The order therefore depends only on the preference list, on the health that
+//! All nodes should choose the same leader. The order therefore depends only on the topology, on the health that
 //! the members publish, and on whether a process answers at all. A member that is merely slow keeps its place.
 
 use annulus_base::types::NodeNumber;
@@ -19,7 +19,8 @@ impl Cluster {
 
     /// The members that may lead a partition, in the order of [`Cluster::rank_leaders`].
     pub(in crate::coordinator) fn leader_candidates(&self, placement: &PartitionPlacement) -> NodeOrder {
-        let mut order = self.rank_leaders(placement.nodes().filter(|node| coordinates(placement, *node)));
+        let nodes = in_order(placement, &self.borrow_view().preferred_leaders);
+        let mut order = self.rank_leaders(nodes.into_iter());
         order.retain(|node| *node != self.me() || self.coordinates(placement));
         order
     }
@@ -31,7 +32,7 @@ impl Cluster {
 
     /// Whether this node is the first leader candidate regardless of the state of the other members.
     pub(in crate::coordinator) fn is_preferred_leader(&self, placement: &PartitionPlacement) -> bool {
-        placement.nodes().next() == Some(self.me())
+        first_replica(placement, &self.borrow_view().preferred_leaders) == Some(self.me())
             && self.coordinates(placement)
             && self.unfit_nodes().is_none_or(|unfit| !unfit.contains(self.me()))
     }
@@ -68,10 +69,16 @@ impl Cluster {
 }
 
 /// The replicas that may coordinate for a partition: its entry in `preferred`, if it has one, and then the others in list order.
-pub(super) fn in_order(placement: &PartitionPlacement, preferred: &[NodeNumber]) -> NodeOrder {
+fn in_order(placement: &PartitionPlacement, preferred: &[NodeNumber]) -> NodeOrder {
     let mut nodes: NodeOrder = placement.nodes().filter(|node| coordinates(placement, *node)).collect();
     if let Some(first) = preferred.get(usize::from(placement.id.0)) {
         nodes.sort_by_key(|node| node != first);
     }
     nodes
+}
+
+/// The first of [`in_order`].
+pub(super) fn first_replica(placement: &PartitionPlacement, preferred: &[NodeNumber]) -> Option<NodeNumber> {
+    let first = preferred.get(usize::from(placement.id.0)).copied().filter(|node| coordinates(placement, *node));
+    first.or_else(|| placement.nodes().next())
 }

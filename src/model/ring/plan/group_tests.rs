@@ -8,7 +8,7 @@ use proptest::prelude::{ProptestConfig, proptest};
 use crate::ring::fixtures::{apply_and_place, finish_moves};
 use crate::ring::plan::tests::{count_moves, count_runs, fewest_moves, nodes, quality};
 use crate::ring::tests::{bootstrapped, candidate, node_id};
-use crate::ring::{Candidate, ForecastChange, MoveId, RebalanceStep, Topology, TopologyChange};
+use crate::ring::{Candidate, ForecastChange, MetadataEdit, MoveId, RebalanceStep, Topology, TopologyChange};
 
 fn founded(candidates: Vec<Candidate>, replicas: u8) -> Topology {
     Topology::bootstrap_in_groups(ClusterId([9; 20]), PartitionLayout::default(), replicas, candidates)
@@ -164,6 +164,17 @@ fn each_replica_set_has_one_preferred_coordinator() {
         let busiest = by_set.values().map(|node| count(node)).max().expect("there are sets");
         assert!(busiest <= most, "{nodes} nodes: {busiest}");
     }
+}
+
+#[test]
+fn one_node_leads_a_replica_set_only_without_cluster_clients() {
+    let topology = founded(equal_nodes(6, 1), 3);
+    let with_mode = |value: &str| {
+        let edit = MetadataEdit { key: "setting/cluster-mode".into(), expected: None, value: Some(value.into()) };
+        topology.apply(&TopologyChange::Metadata(vec![edit])).expect("it is allowed")
+    };
+    assert!(topology.preferred_leaders().is_empty() && with_mode("1 sharded").preferred_leaders().is_empty());
+    assert_eq!(BTreeSet::from_iter(with_mode("2 no").preferred_leaders()).len(), 2);
 }
 
 proptest! {

@@ -93,6 +93,9 @@ impl Run {
         if self.mix.has(Feature::HeldLevel) {
             self.expect_held_level();
         }
+        if self.mix.has(Feature::GroupLeaders) {
+            self.cluster.expect_ok(0, "RING CONFIG SET cluster-mode no");
+        }
         (0..self.mix.healthy_rounds()).for_each(|_| self.plain_round());
         if self.mix.has(Feature::ClientPauses) {
             (0..2).for_each(|_| self.client_pause_round());
