@@ -128,6 +128,14 @@ impl DcView<'_> {
         if self.rules.max_nodes > 0 { least.min(self.rules.max_nodes) } else { least }
     }
 
+    /// The number of nodes that `load` calls for. Spare nodes add disk space, but no capacity for writes, because they make
+    /// the batches of every group smaller. A busy data centre therefore completes a group.
+    fn nodes_to_add(&self, load: &DcLoad) -> u32 {
+        let step = if self.topology.is_grouped() && load.is_busy() { self.replicas() } else { 1 };
+        let nodes = self.data_nodes().count() as u32;
+        (nodes + load.nodes_to_add()).next_multiple_of(step) - nodes
+    }
+
     /// If exactly one member is down and it is in this data centre, returns it, the time when it went down, and any
     /// node that has since joined its zone.
     fn lost_member(&self) -> Option<(&Member, Duration, Option<&Member>)> {
@@ -271,8 +279,8 @@ impl DcScaler {
         let (more, why) = if holders < view.min_nodes() {
             (view.min_nodes() - holders, format!("it has {holders}, and the minimum is {}", view.min_nodes()))
         } else if is_sustained && would_help {
-            let more =
-                if most == 0 { load.nodes_to_add() } else { load.nodes_to_add().min(most.saturating_sub(members)) };
+            let more = view.nodes_to_add(load);
+            let more = if most == 0 { more } else { more.min(most.saturating_sub(members)) };
             (more, load.describe(load.nodes + more, &format!(" for {}", format_duration(window))))
         } else {
             self.is_unfulfilled &= self.high_since.is_some();

@@ -68,7 +68,11 @@ impl DcLoad {
 
     /// Returns whether there are too few nodes for the load.
     pub(super) fn is_high(&self) -> bool {
-        self.load > HIGH_LOAD * self.nodes || self.needs_disk_space()
+        self.is_busy() || self.needs_disk_space()
+    }
+
+    pub(super) fn is_busy(&self) -> bool {
+        self.load > HIGH_LOAD * self.nodes
     }
 
     pub(super) fn needs_disk_space(&self) -> bool {

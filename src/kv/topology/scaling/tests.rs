@@ -150,6 +150,27 @@ fn busy_cluster_gets_the_nodes_it_needs() {
 }
 
 #[test]
+fn busy_cluster_with_groups_completes_one() {
+    // Nodes, their load, disk usage and limit, and the decision.
+    for (nodes, load, disk, max_nodes, decision) in [
+        (3, 80, 10, 9, "add 3 nodes"),
+        (4, 80, 10, 9, "add 2 nodes"),
+        (5, 75, 10, 9, "add 1 node"),
+        (6, 75, 10, 9, "add 3 nodes"),
+        (3, 80, 10, 4, "add 1 node"),
+        (3, 20, 80, 9, "add 1 node"),
+    ] {
+        let mut fixture = Fixture { disk, ..Fixture::new(nodes) };
+        fixture.topology = fixture.topology.apply(&TopologyChange::Grouped).expect("it is allowed");
+        fixture.rules.max_nodes = max_nodes;
+        let seen = NodeObservation { load: busy(load), disk, is_down: false };
+        fixture.overrides = (1..=u16::from(nodes)).map(|node| (node, seen)).collect();
+        fixture.advance(3 * MINUTE + TICK, |_| 0);
+        fixture.assert_logged(&[decision]);
+    }
+}
+
+#[test]
 fn hot_key_adds_no_nodes() {
     let with_hot_rate = |rate: u64| {
         let mut fixture = Fixture::new(4);
