@@ -447,7 +447,7 @@ impl Reader<'_> {
 
     /// Adds the value of a key, if it has one. For a large collection, returns where to read it instead.
     fn add_key(&mut self, cell: &Blob, copies: &Copies) -> Result<Option<LargeCursor>, Failure> {
-        let merged = merge_records(copies.iter().map(|(_, record)| record))?;
+        let merged = merge_records(copies.iter().map(|(_, record)| &*record.0))?;
         let (merged, own_ms) = (merged.as_ref().map(Record::view).unwrap_or_default(), self.now.own_ms());
         let Some(winner) = merged.winner(own_ms) else { return Ok(None) };
         let is_hash = winner.kind == ValueKind::Hash;

@@ -8,6 +8,7 @@ use std::time::Duration;
 use annulus_base::types::{Epoch, NodeNumber, PartitionId};
 use annulus_model::causality::Ballot;
 use annulus_model::membership::ProtocolLevel;
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use parking_lot::Mutex;
@@ -537,13 +538,14 @@ fn call(
         let message = to_message(request);
         let epoch = if may_use_older_epoch { cluster.epoch_to_send(&message, epoch) } else { epoch };
         let answer = coordinator.call_txn(cluster, (node, epoch, limit), &message);
-        return Box::pin(async move { answer.await.ok() });
+        return Box::pin(async move { LockResponse::decode(&answer.await.ok()?) });
     }
     let (coordinator, owned, queue) = (Arc::clone(coordinator), Arc::clone(cluster), queue.cloned());
     let deadline = Instant::now() + limit;
     let task = cluster.background().spawn(async move {
         if is_local {
-            return coordinator.apply_lock_request(&owned, &request, queue.as_ref(), epoch, deadline).await.ok();
+            let response = coordinator.apply_lock_request(&owned, &request, queue.as_ref(), epoch, deadline).await;
+            return response.ok().map(Bytes::from);
         }
         // Later messages may overtake it meanwhile, as they may on the connection.
         let message = coordinator.on_pool(move || Ok(to_message(request))).await.ok()?;
@@ -551,5 +553,5 @@ fn call(
         drop(message);
         answer.await.ok()
     });
-    Box::pin(async move { task.await.ok()? })
+    Box::pin(async move { LockResponse::decode(&task.await.ok()??) })
 }

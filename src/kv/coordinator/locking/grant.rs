@@ -7,7 +7,7 @@ use annulus_model::causality::{Ballot, RecordView};
 use tokio::time::{Instant, timeout_at};
 
 use crate::coordinator::large_copy::CopyPacer;
-use crate::coordinator::locking::message::{Blob, Grant, KeyRequest, KeyResponse, LockRequest, ReadLimits};
+use crate::coordinator::locking::message::{Blob, Grant, KeyRequest, KeyResponse, LockRequest, ReadLimits, append};
 use crate::coordinator::member_service::CellLoader;
 use crate::coordinator::{Cluster, Coordinator, FETCH_KEYS};
 use crate::replica::{Failure, LOOK_AHEAD, MAX_TXN_BYTES, ReadResult, put_omitting};
@@ -15,6 +15,8 @@ use crate::thresholds::Threshold;
 
 /// How long a request waits for the disk before it defers keys. The fsync of its locks runs meanwhile.
 const DISK_WAIT: Duration = Duration::from_millis(2);
+/// Room for a grant without its record, and for the end of the response.
+const GRANT_OVERHEAD: usize = 64;
 
 /// Reads the keys of one request.
 struct GrantReader<'a> {
@@ -77,13 +79,14 @@ impl GrantReader<'_> {
 }
 
 impl Coordinator {
-    /// Answers for each key of `request`, given whether it is `granted`.
+    /// Appends a [`KeyResponse`] for each key of `request`, given whether it is `granted`.
     pub(super) async fn read_locked_keys(
         &self,
         cluster: &Cluster,
         request: &LockRequest,
         granted: &[bool],
-    ) -> Vec<KeyResponse> {
+        out: &mut Vec<u8>,
+    ) {
         let (replica, keys) = (&self.replica, &request.keys);
         let mut reader = GrantReader {
             request,
@@ -93,32 +96,33 @@ impl Coordinator {
             read_bytes: 0,
             pacer: CopyPacer::default(),
         };
-        let (mut responses, mut bytes) = (Vec::with_capacity(keys.len()), 0);
-        let mut record = Vec::new();
+        let (mut record, mut bytes) = (Vec::new(), 0);
+        out.reserve(keys.len() * GRANT_OVERHEAD);
         for (index, (KeyRequest { cell: Blob(cell), .. }, is_granted)) in keys.iter().zip(granted).enumerate() {
             if index.is_multiple_of(LOOK_AHEAD) {
                 replica.prefetch_cells(keys[index..].iter().map(|key| &*key.cell.0));
             }
             if !is_granted || bytes > MAX_TXN_BYTES {
-                responses.push(if *is_granted { KeyResponse::TooLarge } else { KeyResponse::Conflict });
+                append(out, &if *is_granted { KeyResponse::TooLarge } else { KeyResponse::Conflict });
                 continue;
             }
             // Read before the record, so that no result of a lower ballot arrives unseen.
             let partition = replica.partition_of_cell(cell);
             let (promised, floor) = (replica.leadership().promised(partition), replica.gc().floor(partition).0);
-            responses.push(match reader.read(index, &mut record).await {
+            match reader.read(index, &mut record).await {
                 Ok(true) => {
                     bytes += record.len();
                     let is_leader = promised.is_some_and(|ballot| self.leads_under(cluster, partition, ballot));
                     let may_lead = is_leader || self.may_lead(partition);
-                    let (is_copy_outpaced, record) = (replica.is_copy_outpaced(cell), record[..].into());
-                    KeyResponse::Granted(Grant { promised, is_leader, may_lead, is_copy_outpaced, floor, record })
+                    let (is_copy_outpaced, record) = (replica.is_copy_outpaced(cell), &record[..]);
+                    let grant = Grant { promised, is_leader, may_lead, is_copy_outpaced, floor, record };
+                    out.reserve(record.len() + GRANT_OVERHEAD);
+                    append(out, &KeyResponse::Granted(grant));
                 }
-                Ok(false) => KeyResponse::Deferred,
-                Err(failure) => KeyResponse::Failed(failure.to_string()),
-            });
+                Ok(false) => append(out, &KeyResponse::Deferred),
+                Err(failure) => append(out, &KeyResponse::Failed(&failure.to_string())),
+            }
         }
-        responses
     }
 
     fn leads_under(&self, cluster: &Cluster, partition: PartitionId, ballot: Ballot) -> bool {

@@ -3,8 +3,8 @@
 //! Invariant: only answers to one message are counted together, within one request timeout and one topology. *Breaks
 //! otherwise:* b answers, is restored from a backup and syncs with a; only then is a locked, and b counts without a lock.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::sync::OnceLock;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -12,6 +12,7 @@ use annulus_base::types::{NodeNumber, PartitionId};
 use annulus_model::causality::{Ballot, Time};
 use annulus_model::quorum::{ConsistencyLevel, QuorumOp};
 use foldhash::fast::RandomState;
+use smallvec::SmallVec;
 use tokio::time::Instant;
 
 use crate::coordinator::cluster::ClusterStats;
@@ -21,7 +22,7 @@ use crate::coordinator::locking::batch::{Refusal, TurnRequest};
 use crate::coordinator::locking::delivery::Nodes;
 use crate::coordinator::locking::executor::{Answer, ExecutorTask, is_away};
 use crate::coordinator::locking::lagging::LaggingKey;
-use crate::coordinator::locking::message::{Blob, KeyRequest, KeyResponse, NodeKeys, ReadLimits};
+use crate::coordinator::locking::message::{Blob, Grants, KeyRequest, KeyResponse, LockResponse, NodeKeys, ReadLimits};
 use crate::coordinator::locking::quorum::{NotLocked, Vote, count_votes, full_holders};
 use crate::coordinator::locking::time::BatchTime;
 use crate::coordinator::replicated::add_majority_hint;
@@ -55,23 +56,27 @@ struct WantedKey {
     partition: PartitionId,
     strings: StringNeed,
     may_defer: bool,
-    votes: Vec<Vote>,
+    votes: KeyVotes,
     /// The replicas that have answered that they cannot lead its partition now.
     declined: Nodes,
     result: Result<LockedKey, NotLocked>,
 }
 
-impl WantedKey {
+/// The votes on a key in one round.
+#[derive(Default)]
+struct KeyVotes {
+    /// Each as the position of an answer in the round, and of the key in that answer.
+    positions: SmallVec<[(u32, u32); 3]>,
     /// Whether further votes are of no use. One may still replace a lock holder whose disk is full.
-    fn is_decided(&self) -> bool {
-        let has_full_holder = |locked: &LockedKey| full_holders(&self.votes, &locked.holders).next().is_some();
-        self.result.as_ref().is_ok_and(|locked| locked.disk_full.is_some() || !has_full_holder(locked))
-    }
+    is_decided: bool,
+    has_deferral: bool,
+}
 
+impl WantedKey {
     /// The replicas whose records `locked` may lack.
-    fn unread(&self, view: &ClusterView, locked: &LockedKey) -> Nodes {
-        let agrees = |vote: &Vote| vote.grant().is_some_and(|grant| grant.promised == Some(locked.ballot));
-        let is_read = |node| self.votes.iter().any(|vote| vote.node == node && agrees(vote));
+    fn unread(&self, view: &ClusterView, votes: &[Vote<'_>], locked: &LockedKey) -> Nodes {
+        let agrees = |vote: &Vote<'_>| vote.grant().is_some_and(|grant| grant.promised == Some(locked.ballot));
+        let is_read = |node| votes.iter().any(|vote| vote.node == node && agrees(vote));
         view.placement(self.partition).nodes().filter(|node| !is_read(*node)).collect()
     }
 
@@ -92,8 +97,9 @@ pub(super) struct BatchKeys {
     pub(super) begun: Instant,
     /// Whether it takes any transaction, and not one that runs alone.
     pub(super) is_shared: bool,
-    /// `None` for a key that is wanted or locked.
-    keys: HashMap<Blob, Option<Refusal>, RandomState>,
+    /// All that are wanted, locked or refused.
+    keys: HashSet<Blob, RandomState>,
+    refusals: HashMap<Blob, Refusal, RandomState>,
     wanted: Vec<WantedKey>,
     wanted_databases: DatabaseSet,
     pub(super) databases: DatabaseSet,
@@ -124,12 +130,13 @@ struct RequiredNodes {
 impl BatchKeys {
     pub(super) fn new(batch: Sequence) -> BatchKeys {
         let (keys, wanted, wanted_databases, databases, database_refusal, database_grants, asked) = Default::default();
-        let outpaced = BTreeSet::new();
+        let (refusals, outpaced) = Default::default();
         BatchKeys {
             batch,
             begun: Instant::now(),
             is_shared: false,
             keys,
+            refusals,
             wanted,
             wanted_databases,
             databases,
@@ -161,9 +168,8 @@ impl BatchKeys {
             self.wanted.reserve(request.cells.len());
         }
         for (partition, cell) in &request.cells {
-            if !self.keys.contains_key(cell) {
-                self.keys.insert(cell.clone(), None);
-                let (result, votes, declined) = (Err(NotLocked::NoQuorum(None)), Vec::new(), Nodes::new());
+            if self.keys.insert(cell.clone()) {
+                let (result, votes, declined) = (Err(NotLocked::NoQuorum(None)), KeyVotes::default(), Nodes::new());
                 let strings = if request.whole_cells.contains(cell) { StringNeed::Certain } else { request.strings };
                 let (cell, partition, may_defer) = (cell.clone(), *partition, request.may_defer);
                 self.wanted.push(WantedKey { cell, partition, strings, may_defer, votes, declined, result });
@@ -177,12 +183,12 @@ impl BatchKeys {
     /// Whether the last round has locked everything that `request` needs.
     pub(super) fn has_all(&self, request: &TurnRequest) -> bool {
         self.databases.includes(request.databases)
-            && request.cells.iter().all(|(_, cell)| self.keys.get(cell).is_some_and(Option::is_none))
+            && request.cells.iter().all(|(_, cell)| self.keys.contains(cell) && !self.refusals.contains_key(cell))
     }
 
     /// Why `request` cannot run in this batch.
     pub(super) fn refusal(&self, request: &TurnRequest) -> Option<Refusal> {
-        let mut refusals = request.cells.iter().filter_map(|(_, cell)| self.keys.get(cell)?.clone());
+        let mut refusals = request.cells.iter().filter_map(|(_, cell)| self.refusals.get(cell).cloned());
         let refusal = refusals.next().map(|first| match first {
             Refusal::Lagging(mut keys) => {
                 keys.extend(refusals.flat_map(|it| if let Refusal::Lagging(more) = it { more } else { Vec::new() }));
@@ -197,20 +203,19 @@ impl BatchKeys {
     }
 
     fn is_decided(&self) -> bool {
-        self.wanted_databases.is_empty() && self.wanted.iter().all(WantedKey::is_decided)
+        self.wanted_databases.is_empty() && self.wanted.iter().all(|key| key.votes.is_decided)
     }
 
     /// Whether this round has locked some keys, and a replica has left others to the next because of their size.
     fn is_partly_read(&self) -> bool {
-        let is_unread = |key: &WantedKey| key.votes.iter().any(|vote| matches!(vote.response, KeyResponse::Deferred));
-        self.wanted.iter().any(|key| key.result.is_err() && !key.may_defer && is_unread(key))
+        self.wanted.iter().any(|key| key.result.is_err() && !key.may_defer && key.votes.has_deferral)
             && self.wanted.iter().any(|key| key.result.is_ok())
     }
 
     /// Refuses the wanted keys and databases, and the keys in `rest`.
     fn refuse_all(&mut self, rest: impl Iterator<Item = WantedKey>, refusal: &Refusal) {
         let refused = std::mem::take(&mut self.wanted).into_iter().chain(rest);
-        self.keys.extend(refused.map(|key| (key.cell, Some(refusal.clone()))));
+        self.refusals.extend(refused.map(|key| (key.cell, refusal.clone())));
         if !std::mem::take(&mut self.wanted_databases).is_empty() {
             self.database_refusal = Some(Refusal::Later);
         }
@@ -234,7 +239,7 @@ impl BatchKeys {
         let refusal = |failure| Refusal::Failed(add_majority_hint(failure));
         self.wanted.retain(|key| {
             let Err(failure) = check(key.partition) else { return true };
-            self.keys.insert(key.cell.clone(), Some(refusal(failure)));
+            self.refusals.insert(key.cell.clone(), refusal(failure));
             false
         });
         if !self.wanted_databases.is_empty()
@@ -271,38 +276,43 @@ impl BatchKeys {
         requests
     }
 
-    /// Counts an answer to the requests that were made under `view`.
-    fn count(&mut self, task: &ExecutorTask, view: &ClusterView, Answer { node, response, .. }: Answer) {
-        let Some(response) = response else { return };
-        if !response.counts {
-            self.has_quarantined_replica = true;
-            return self.wanted.iter_mut().for_each(|key| key.declined.push(node));
-        }
-        self.closed_until = self.closed_until.max(Time(response.closed_until));
-        let disk_full: Option<Arc<str>> = response.disk_full.map(Arc::from);
+    /// Counts the last of the `answers` to the requests that were made under `view`.
+    fn count(&mut self, task: &ExecutorTask, view: &ClusterView, answers: &[(NodeNumber, Grants<'_>)]) {
+        let Some(&(node, ref grants)) = answers.last() else { return };
+        self.closed_until = self.closed_until.max(Time(grants.closed_until));
+        let mut votes = Vec::new();
         let asked = self.wanted.iter_mut().filter(|key| view.placement(key.partition).includes(node));
-        for (key, response) in asked.zip(response.keys).filter(|(key, _)| !key.is_decided()) {
-            key.declined.extend(matches!(&response, KeyResponse::Granted(grant) if !grant.may_lead).then_some(node));
-            if matches!(&response, KeyResponse::Granted(grant) if grant.is_copy_outpaced) {
-                self.outpaced.insert(key.cell.clone());
+        for (key, (response, index)) in asked.zip(grants.keys.iter().zip(0..)).filter(|(key, _)| !key.votes.is_decided)
+        {
+            if let KeyResponse::Granted(grant) = response {
+                key.declined.extend((!grant.may_lead).then_some(node));
+                self.outpaced.extend(grant.is_copy_outpaced.then(|| key.cell.clone()));
             }
-            key.votes.push(Vote { node, response, disk_full: disk_full.clone() });
+            key.votes.has_deferral |= matches!(response, KeyResponse::Deferred);
+            key.votes.positions.push((answers.len() as u32 - 1, index));
+            votes.clear();
+            votes.extend(key.votes.positions.iter().map(|&(answer, index)| {
+                let (node, grants) = &answers[answer as usize];
+                Vote { node: *node, response: grants.keys[index as usize], disk_full: grants.disk_full }
+            }));
             let requirement = view.read_requirement(ConsistencyLevel::Quorum, key.partition);
             let is_current = |locked: &LockedKey| locked.ballot.epoch() == view.placement(key.partition).changed;
-            key.result = match count_votes(&requirement, task.cluster.me(), &key.votes) {
+            key.result = match count_votes(&requirement, task.cluster.me(), &votes) {
                 Ok(locked) if !is_current(&locked) => Err(NotLocked::NoQuorum(None)),
                 Ok(locked) if self.coverage == ReadCoverage::All => {
-                    let unread = key.unread(view, &locked);
+                    let unread = key.unread(view, &votes, &locked);
                     if accept_without(&unread, &mut self.required, &mut self.coverage) {
                         Ok(locked)
                     } else {
-                        Err(NotLocked::NoQuorum(key.votes.iter().filter_map(|vote| vote.grant()?.promised).max()))
+                        Err(NotLocked::NoQuorum(votes.iter().filter_map(|vote| vote.grant()?.promised).max()))
                     }
                 }
                 result => result,
             };
+            let has_full_holder = |locked: &LockedKey| full_holders(&votes, &locked.holders).next().is_some();
+            key.votes.is_decided = key.result.as_ref().is_ok_and(|it| it.disk_full.is_some() || !has_full_holder(it));
         }
-        if let Some(newest) = response.databases {
+        if let Some(newest) = grants.databases {
             task.coordinator.replica.clock().observe(Time(newest), task.cluster.options().max_skew);
             self.database_grants.push(node);
             let is_granted = |partition| {
@@ -345,12 +355,12 @@ impl BatchKeys {
                 result @ Err(_) => {
                     // A replica that is slow to answer would otherwise send the string once for each round.
                     let strings = if strings == StringNeed::Certain { strings } else { StringNeed::OnDemand };
-                    let votes = Vec::new();
+                    let votes = KeyVotes::default();
                     self.wanted.push(WantedKey { cell, partition, strings, may_defer, votes, declined, result });
                     continue;
                 }
             };
-            self.keys.insert(cell, Some(refusal));
+            self.refusals.insert(cell, refusal);
         }
     }
 }
@@ -434,18 +444,8 @@ impl ExecutorTask {
                 keys.required.nodes.extend(requests.0.keys().filter(|node| !is_away(&self.cluster, **node)));
             }
             let round_end = if keys.required.nodes.is_empty() { deadline } else { required_until };
-            let (message, mut silent) = self.send(&view, Some(keys.batch.number), requests);
-            while !keys.is_decided() && silent.iter().any(|node| keys.awaits(&self.cluster, *node)) {
-                self.note_catch_ups(silent.iter().copied().filter(|node| keys.awaits(&self.cluster, *node)));
-                let answer = self.next_event(round_end.min(Instant::now() + CHECK_INTERVAL)).await;
-                if Instant::now() >= round_end {
-                    break;
-                }
-                if let Some(answer) = answer.filter(|answer| answer.message == message) {
-                    silent.remove(&answer.node);
-                    keys.count(self, &view, answer);
-                }
-            }
+            let sent = self.send(&view, Some(keys.batch.number), requests);
+            self.await_grants(keys, &view, sent, round_end).await;
             drop(view);
             let is_leader = self.is_leading();
             delayed_rounds += usize::from(keys.required.have_delayed);
@@ -460,6 +460,36 @@ impl ExecutorTask {
             let until = Instant::now() + Duration::from_millis(pause.copied().unwrap_or_default());
             while !keys.is_decided() && Instant::now() < until {
                 self.next_event(until).await;
+            }
+        }
+    }
+
+    /// Counts the answers of the `silent` nodes to `message` until the round is decided, none is worth waiting for, or `end`.
+    async fn await_grants(
+        &mut self,
+        keys: &mut BatchKeys,
+        view: &ClusterView,
+        (message, mut silent): (u64, BTreeSet<NodeNumber>),
+        end: Instant,
+    ) {
+        // The answers are slices of these.
+        let responses: BTreeMap<_, OnceLock<LockResponse>> =
+            silent.iter().map(|node| (*node, OnceLock::new())).collect();
+        let mut answers = Vec::new();
+        while !keys.is_decided() && silent.iter().any(|node| keys.awaits(&self.cluster, *node)) {
+            self.note_catch_ups(silent.iter().copied().filter(|node| keys.awaits(&self.cluster, *node)));
+            let answer = self.next_event(end.min(Instant::now() + CHECK_INTERVAL)).await;
+            if Instant::now() >= end {
+                break;
+            }
+            let Some(Answer { node, response, .. }) = answer.filter(|it| it.message == message) else { continue };
+            let Some(response) = silent.remove(&node).then_some(response).flatten() else { continue };
+            if !response.counts {
+                keys.has_quarantined_replica = true;
+                keys.wanted.iter_mut().for_each(|key| key.declined.push(node));
+            } else if let Ok(grants) = postcard::from_bytes(&responses[&node].get_or_init(|| response).grants) {
+                answers.push((node, grants));
+                keys.count(self, view, &answers);
             }
         }
     }

@@ -1,12 +1,13 @@
 //! The messages between executors and replicas, encoded with postcard.
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_base::types::{Database, Epoch, NodeNumber, PartitionId, ScriptKind};
 use annulus_model::causality::{Ballot, Time};
-use serde::de::{DeserializeOwned, Visitor};
+use bytes::Bytes;
+use postcard::ser_flavors::Size;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use tokio::time::Instant;
 
@@ -36,26 +37,30 @@ impl From<&[u8]> for Blob {
 
 impl Serialize for Blob {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_bytes(&self.0)
+        put_slice(&self.0, serializer)
     }
 }
 
 impl<'de> Deserialize<'de> for Blob {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Blob, D::Error> {
-        struct BlobVisitor;
-        impl Visitor<'_> for BlobVisitor {
-            type Value = Blob;
-
-            fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-                formatter.write_str("bytes")
-            }
-
-            fn visit_bytes<E>(self, bytes: &[u8]) -> Result<Blob, E> {
-                Ok(bytes.into())
-            }
-        }
-        deserializer.deserialize_bytes(BlobVisitor)
+        <&[u8]>::deserialize(deserializer).map(Blob::from)
     }
+}
+
+fn put_slice<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_bytes(bytes)
+}
+
+/// Appends the encoding of `value`.
+pub(super) fn append(out: &mut Vec<u8>, value: &impl Serialize) {
+    *out = postcard::to_extend(value, std::mem::take(out)).expect("encoding into memory cannot fail");
+}
+
+/// Returns `out` with the encoding of `value`. It measures that first, so that a long one is not moved as it grows.
+pub(super) fn encode_after(mut out: Vec<u8>, value: &impl Serialize) -> Vec<u8> {
+    out.reserve_exact(postcard::serialize_with_flavor(value, Size::default()).unwrap_or_default());
+    append(&mut out, value);
+    out
 }
 
 #[derive(Serialize, Deserialize)]
@@ -121,8 +126,7 @@ enum TxnRequestKind {
 
 impl TxnRequest {
     pub(super) fn to_message(&self) -> PeerMessage {
-        let put = |body| postcard::to_extend(self, body).expect("encoding into memory cannot fail");
-        let message = PeerMessage::cold_with(topic::TXN, put).unordered();
+        let message = PeerMessage::cold_with(topic::TXN, |body| encode_after(body, self)).unordered();
         let is_large = matches!(
             self,
             TxnRequest::Chunks(_) | TxnRequest::Values(_) | TxnRequest::SourcePage(_) | TxnRequest::Stage(_)
@@ -213,19 +217,32 @@ pub(super) struct KeyRequest {
     pub(super) promise: Option<Ballot>,
 }
 
-/// Sent once the records and the locks are durable.
-#[derive(Serialize, Deserialize)]
+/// Sent once the records and the locks are durable. Its fields are encoded in this order.
 pub(super) struct LockResponse {
     /// False if the replica is quarantined. Nothing that it stores or answers counts then.
     pub(super) counts: bool,
     /// The ballot of the last message that it has applied.
     pub(super) ballot: Ballot,
+    /// The encoded [`Grants`]. Those that arrive after a majority's are never decoded.
+    pub(super) grants: Bytes,
+}
+
+impl LockResponse {
+    pub(super) fn decode(bytes: &Bytes) -> Option<LockResponse> {
+        let ((counts, ballot), rest) = postcard::take_from_bytes(bytes).ok()?;
+        Some(LockResponse { counts, ballot, grants: bytes.slice_ref(rest) })
+    }
+}
+
+#[derive(Deserialize)]
+pub(super) struct Grants<'a> {
     /// One for each requested key, or none if the message was outdated.
-    pub(super) keys: Vec<KeyResponse>,
+    #[serde(borrow)]
+    pub(super) keys: Vec<KeyResponse<'a>>,
     /// If the databases are granted: an upper bound on the times of its versions.
     pub(super) databases: Option<u64>,
     /// Its error for writes that need space.
-    pub(super) disk_full: Option<String>,
+    pub(super) disk_full: Option<&'a str>,
     /// The time up to which tombstone collection may reject records of the keys in spite of their locks. Release 0.2.0
     /// neither sends nor reads this last field.
     #[serde(deserialize_with = "default_if_absent")]
@@ -236,21 +253,21 @@ fn default_if_absent<'de, T: Deserialize<'de> + Default, D: Deserializer<'de>>(d
     Ok(T::deserialize(deserializer).unwrap_or_default())
 }
 
-#[derive(Clone, Serialize, Deserialize)]
-pub(super) enum KeyResponse {
-    Granted(Grant),
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(super) enum KeyResponse<'a> {
+    Granted(#[serde(borrow)] Grant<'a>),
     /// Another log has locked the key.
     Conflict,
     /// The response has no room for the record.
     TooLarge,
     /// The record cannot be read.
-    Failed(String),
+    Failed(&'a str),
     /// The record is on disk, or the replica has read too much for this request.
     Deferred,
 }
 
-#[derive(Clone, Serialize, Deserialize)]
-pub(super) struct Grant {
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(super) struct Grant<'a> {
     pub(super) promised: Option<Ballot>,
     /// Whether the replica leads the key's partition under that ballot.
     pub(super) is_leader: bool,
@@ -260,7 +277,8 @@ pub(super) struct Grant {
     pub(super) is_copy_outpaced: bool,
     pub(super) floor: u64,
     /// The record as stored, without flushed versions. It may omit a long string, and is empty if there is none.
-    pub(super) record: Blob,
+    #[serde(serialize_with = "put_slice")]
+    pub(super) record: &'a [u8],
 }
 
 #[derive(Serialize, Deserialize)]
@@ -285,13 +303,13 @@ pub(super) enum NoAnswer {
 }
 
 impl Coordinator {
-    /// Sends `request` at once, under `epoch`, and returns a future for the answer.
-    pub(super) fn call_txn<T: DeserializeOwned>(
+    /// Sends `request` at once, under `epoch`, and returns a future for the encoded answer.
+    pub(super) fn call_txn(
         self: &Arc<Self>,
         cluster: &Arc<Cluster>,
         (node, epoch, limit): (NodeNumber, Epoch, Duration),
         request: &PeerMessage,
-    ) -> impl Future<Output = Result<T, NoAnswer>> + use<T> {
+    ) -> impl Future<Output = Result<Bytes, NoAnswer>> + use<> {
         let now = Instant::now();
         let terms = CallContext { epoch, time: self.replica.clock().hlc_now(), now, deadline: now + limit };
         let sent = cluster.members().request(node, request, &terms);
@@ -304,7 +322,7 @@ impl Coordinator {
             match PeerResponse::decode(&frame) {
                 Ok(PeerResponse::Cold { topic: topic::TXN, bytes }) => {
                     yield_after_copy(bytes.len()).await;
-                    postcard::from_bytes(bytes).map_err(|_| NoAnswer::Unknown)
+                    Ok(frame.body.slice_ref(bytes))
                 }
                 Ok(PeerResponse::Refused(refused)) => {
                     if refused.refusal.reason == RefusalReason::OtherEpoch {
@@ -327,7 +345,8 @@ impl Coordinator {
     ) -> Result<T, NoAnswer> {
         let (coordinator, cluster) = cluster.owned().ok_or(NoAnswer::Refused)?;
         let epoch = cluster.view().topology.epoch();
-        coordinator.call_txn(&cluster, (node, epoch, limit), &request.to_message()).await
+        let answer = coordinator.call_txn(&cluster, (node, epoch, limit), &request.to_message()).await?;
+        postcard::from_bytes(&answer).map_err(|_| NoAnswer::Unknown)
     }
 
     /// Sends `request` to the first leader candidate of `log` that can lead it. Returns `None` if that is this node.

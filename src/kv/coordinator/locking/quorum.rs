@@ -4,6 +4,7 @@
 //! *Breaks otherwise:* the transaction misses an INCR that only the leader has so far; or a new leader has already read
 //! the key, and computes from the same value.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use annulus_base::types::NodeNumber;
@@ -11,18 +12,18 @@ use annulus_model::causality::{Ballot, FormatError, PurgeBounds, Record, RecordV
 use annulus_model::quorum::{QuorumOp, QuorumRequirement};
 
 use crate::coordinator::locking::delivery::Nodes;
-use crate::coordinator::locking::message::{Blob, Grant, KeyResponse};
+use crate::coordinator::locking::message::{Grant, KeyResponse};
 use crate::replica::{Failure, LockedKey, OmittedString, large_versions_hash};
 
 /// One replica's response about one key.
-pub(super) struct Vote {
+pub(super) struct Vote<'a> {
     pub(super) node: NodeNumber,
-    pub(super) response: KeyResponse,
-    pub(super) disk_full: Option<Arc<str>>,
+    pub(super) response: KeyResponse<'a>,
+    pub(super) disk_full: Option<&'a str>,
 }
 
-impl Vote {
-    pub(super) fn grant(&self) -> Option<&Grant> {
+impl<'a> Vote<'a> {
+    pub(super) fn grant(&self) -> Option<&Grant<'a>> {
         if let KeyResponse::Granted(grant) = &self.response { Some(grant) } else { None }
     }
 }
@@ -43,15 +44,11 @@ pub(super) enum NotLocked {
     Failed(Failure),
 }
 
-fn view(grant: &Grant) -> RecordView<'_> {
-    RecordView::decode(&grant.record.0).unwrap_or_default()
-}
-
 /// Counts the `votes` of the replicas in `requirement`, for the executor `me`.
 pub(super) fn count_votes(
     requirement: &QuorumRequirement,
     me: NodeNumber,
-    votes: &[Vote],
+    votes: &[Vote<'_>],
 ) -> Result<LockedKey, NotLocked> {
     let is_quorum =
         |nodes: &Nodes| requirement.shortfall(QuorumOp::Write, requirement.set_of(nodes.iter().copied())).is_none();
@@ -67,10 +64,10 @@ pub(super) fn count_votes(
         return Err(explain(votes));
     }
     let floor = Time(agreeing().map(|(_, grant)| grant.floor).max().unwrap_or_default());
-    let records = || agreeing().chain(own).map(|(_, grant)| &grant.record);
+    let records = || agreeing().chain(own).map(|(_, grant)| grant.record);
     let common = records().next().filter(|first| records().skip(1).all(|other| other == *first));
-    let merged: Arc<[u8]> = match common {
-        Some(Blob(record)) => Arc::clone(record),
+    let merged: Cow<'_, [u8]> = match common {
+        Some(record) => record.into(),
         None => merge_records(records()).map_err(NotLocked::Failed)?.map(Record::into_bytes).unwrap_or_default().into(),
     };
     let newest = RecordView::decode_or_empty(Some(&*merged).filter(|record| !record.is_empty()));
@@ -79,8 +76,8 @@ pub(super) fn count_votes(
         return Err(NotLocked::NoQuorum(Some(source.ballot)));
     }
     let omitted = OmittedString::in_record(&merged);
-    let has_all = |grant: &Grant| {
-        let record = view(grant);
+    let has_all = |grant: &Grant<'_>| {
+        let record = RecordView::decode(grant.record).unwrap_or_default();
         newest.entries().all(|dot| dot.time <= floor || record.covers(dot))
             && newest.values().all(|version| record.covers(version.dot))
             && omitted.iter().all(|omitted| record.values().any(|version| version.dot == omitted.dot))
@@ -99,46 +96,46 @@ pub(super) fn count_votes(
             return Err(NotLocked::Lagging);
         }
         source = if holders.contains(&me) { me } else { leader };
-        record = grants().find(|(node, _)| *node == source).map(|(_, grant)| Arc::clone(&grant.record.0));
+        record = grants().find(|(node, _)| *node == source).map(|(_, grant)| grant.record);
     }
     // A replica that has omitted nothing may be of release 0.3.0, which cannot be asked for the string.
     let with_source = |omitted| {
-        let omitting = grants().filter(|(_, grant)| OmittedString::in_record(&grant.record.0).contains(&omitted));
+        let omitting = grants().filter(|(_, grant)| OmittedString::in_record(grant.record).contains(&omitted));
         let source = omitting.map(|(node, _)| node).max_by_key(|node| (*node == me, *node == leader));
         (omitted, Some(source.unwrap_or(leader)).filter(|node| *node != me))
     };
-    let omitted = record.as_deref().map_or(omitted, OmittedString::in_record).into_iter().map(with_source).collect();
+    let omitted = record.map_or(omitted, OmittedString::in_record).into_iter().map(with_source).collect();
     let full = || full_holders(votes, &holders);
     let is_full = 2 * full().count() > holders.len() || full().any(|vote| vote.node == leader);
-    let disk_full = full().find_map(|vote| vote.disk_full.clone()).filter(|_| is_full);
-    let (source, record) = (Some(source).filter(|node| *node != me), record.unwrap_or(merged));
+    let disk_full = full().find_map(|vote| vote.disk_full).filter(|_| is_full).map(Arc::from);
+    let (source, record) = (Some(source).filter(|node| *node != me), Arc::from(record.unwrap_or(&merged)));
     Ok(LockedKey { ballot, floor, holders, is_in_sync, omitted, source, disk_full, record })
 }
 
 /// The votes of those `holders` whose disk is full. They cannot stage the result of a build.
-pub(super) fn full_holders<'a>(votes: &'a [Vote], holders: &'a [NodeNumber]) -> impl Iterator<Item = &'a Vote> {
+pub(super) fn full_holders<'a>(votes: &'a [Vote<'a>], holders: &'a [NodeNumber]) -> impl Iterator<Item = &'a Vote<'a>> {
     votes.iter().filter(|vote| vote.disk_full.is_some() && holders.contains(&vote.node))
 }
 
 /// The other `holders`, if the disk of any is full.
-fn without_full(votes: &[Vote], holders: &[NodeNumber]) -> Option<Nodes> {
+fn without_full(votes: &[Vote<'_>], holders: &[NodeNumber]) -> Option<Nodes> {
     let is_full = |node: &NodeNumber| full_holders(votes, holders).any(|vote| vote.node == *node);
     full_holders(votes, holders).next().map(|_| holders.iter().copied().filter(|node| !is_full(node)).collect())
 }
 
 /// Merges replicas' records of one key. An empty one stands for none.
 pub(in crate::coordinator) fn merge_records<'a>(
-    records: impl Iterator<Item = &'a Blob>,
+    records: impl Iterator<Item = &'a [u8]>,
 ) -> Result<Option<Record>, Failure> {
     let mut merged: Option<Record> = None;
-    for record in records.filter(|record| !record.0.is_empty()) {
+    for record in records.filter(|record| !record.is_empty()) {
         merged = Some(match merged {
-            Some(merged) if merged.as_bytes() == &*record.0 => merged,
+            Some(merged) if merged.as_bytes() == record => merged,
             Some(merged) => {
-                let record = RecordView::decode(&record.0).map_err(unreadable)?;
+                let record = RecordView::decode(record).map_err(unreadable)?;
                 merge(&merged.view(), &record, PurgeBounds::default())?.plan.to_record()
             }
-            None => Record::decode(record.0.to_vec()).map_err(unreadable)?,
+            None => Record::decode(record.to_vec()).map_err(unreadable)?,
         });
     }
     Ok(merged)
@@ -148,13 +145,13 @@ fn unreadable(error: FormatError) -> Failure {
     Failure::Storage(format!("a record cannot be read: {error}").into())
 }
 
-fn explain(votes: &[Vote]) -> NotLocked {
-    let reason = |vote: &Vote| match &vote.response {
+fn explain(votes: &[Vote<'_>]) -> NotLocked {
+    let reason = |vote: &Vote<'_>| match vote.response {
         KeyResponse::Granted(_) => None,
         KeyResponse::Conflict => Some(NotLocked::Conflict),
         KeyResponse::Deferred => Some(NotLocked::Deferred),
         KeyResponse::TooLarge => Some(NotLocked::TooLarge),
-        KeyResponse::Failed(text) => Some(NotLocked::Failed(Failure::Storage(text.as_str().into()))),
+        KeyResponse::Failed(text) => Some(NotLocked::Failed(Failure::Storage(text.into()))),
     };
     let greatest = || NotLocked::NoQuorum(votes.iter().filter_map(|vote| vote.grant()?.promised).max());
     votes.iter().find_map(reason).unwrap_or_else(greatest)
@@ -190,14 +187,13 @@ mod tests {
     }
 
     /// A grant of `node`, which has promised the ballot of `leader`.
-    fn grant(node: NodeNumber, leader: NodeNumber, record: &[u8]) -> Vote {
+    fn grant(node: NodeNumber, leader: NodeNumber, record: &[u8]) -> Vote<'_> {
         let (promised, is_leader) = (Some(ballot(leader)), node == leader);
-        let grant =
-            Grant { promised, is_leader, may_lead: true, is_copy_outpaced: false, floor: 0, record: record.into() };
+        let grant = Grant { promised, is_leader, may_lead: true, is_copy_outpaced: false, floor: 0, record };
         Vote { node, response: KeyResponse::Granted(grant), disk_full: None }
     }
 
-    fn count(executor: NodeNumber, votes: &[Vote]) -> Result<LockedKey, NotLocked> {
+    fn count(executor: NodeNumber, votes: &[Vote<'_>]) -> Result<LockedKey, NotLocked> {
         let dc = DcIndex(0);
         let current = &[A, B, C].map(|node| ListMember { node, dc });
         let lists = PreferenceLists { current, next: None, local: dc, client_dc: dc };
@@ -223,7 +219,7 @@ mod tests {
 
     #[test]
     fn full_replica_is_a_lock_holder_only_if_the_majority_needs_it() {
-        let votes = [grant(A, A, &[]), Vote { disk_full: Some("full".into()), ..grant(B, A, &[]) }, grant(C, A, &[])];
+        let votes = [grant(A, A, &[]), Vote { disk_full: Some("full"), ..grant(B, A, &[]) }, grant(C, A, &[])];
         assert_eq!(count(A, &votes[..2]).expect("locked").holders[..], [A, B]);
         assert_eq!(count(A, &votes).expect("locked").holders[..], [A, C]);
     }

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::coordinator::large_copy::{CopyPacer, pause_after_keys, yield_after_copy};
 use crate::coordinator::leader::encode;
-use crate::coordinator::locking::message::{Blob, KeyRequest, LockRequest, LockResponse, TxnRequest};
+use crate::coordinator::locking::message::{Blob, KeyRequest, LockRequest, TxnRequest, append};
 use crate::coordinator::member_service::{CellLoader, refusal_for, refusal_message};
 use crate::coordinator::{Cluster, CommitQueue, Coordinator, FETCH_KEYS, StallTimer};
 use crate::replica::{
@@ -56,7 +56,7 @@ impl Coordinator {
         }
         let answer = match request {
             Ok(TxnRequest::Lock(request)) => {
-                self.apply_lock_request(cluster, &request, Some(queue), epoch, deadline).await.map(|it| encode(&it))
+                self.apply_lock_request(cluster, &request, Some(queue), epoch, deadline).await
             }
             Ok(TxnRequest::Resolve { log, node, batch }) => {
                 self.resend_state(cluster, log, (node, batch), Some(queue));
@@ -108,7 +108,7 @@ impl Coordinator {
         }
     }
 
-    /// Applies a request of the executor, which may be this node's.
+    /// Applies a request of the executor, which may be this node's. Returns the encoded response.
     pub(super) async fn apply_lock_request(
         &self,
         cluster: &Cluster,
@@ -116,7 +116,7 @@ impl Coordinator {
         queue: Option<&Arc<CommitQueue>>,
         epoch: Epoch,
         deadline: Instant,
-    ) -> Result<LockResponse, Failure> {
+    ) -> Result<Vec<u8>, Failure> {
         let applied = self.replica.locks().applied(request.log).filter(|_| is_valid(request));
         // The mutex is fair, so the requests of one executor are applied in the order of their arrival.
         let mut applied = applied.ok_or_else(|| Failure::Refused("invalid lock request".into()))?.lock().await;
@@ -141,16 +141,19 @@ impl Coordinator {
             self.replica.engine().expedite(self.replica.visible_lsn());
             queue.start_commit(self.replica.visible_lsn());
         }
-        let (mut keys, mut databases) = (Vec::new(), None);
+        let (mut response, mut databases) = (Vec::new(), None);
+        let key_count = acquired.as_ref().map_or(0, |acquired| acquired.cells.len());
+        // Whether it counts is known only at the end.
+        append(&mut response, &(false, ballot, key_count));
         if let Some(acquired) = acquired {
             if self.replica.engine().check_space().is_err() {
                 self.report_write_refusal(cluster);
             }
             self.prepare_ballots(cluster, &request.keys, (queue, deadline)).await?;
-            keys = self.read_locked_keys(cluster, request, &acquired.cells).await;
+            self.read_locked_keys(cluster, request, &acquired.cells, &mut response).await;
             databases = acquired.databases.then(|| self.replica.max_dot_time().0);
         }
-        if !keys.is_empty() && self.replica.has_flushed_after(epoch) {
+        if key_count > 0 && self.replica.has_flushed_after(epoch) {
             return Err(Failure::Moved);
         }
         let disk_full = self.replica.engine().check_space().err().map(|error| error.to_string());
@@ -159,15 +162,9 @@ impl Coordinator {
             sleep(RELEASE_DELAY).await;
         }
         self.await_durable(position, queue).await?;
-        let counts = counted_before && self.counts_for_request(cluster, request);
-        Ok(LockResponse {
-            counts,
-            ballot,
-            keys,
-            databases,
-            disk_full,
-            closed_until: self.closed_until(&request.keys).0,
-        })
+        response[0] = u8::from(counted_before && self.counts_for_request(cluster, request));
+        append(&mut response, &(databases, disk_full, self.closed_until(&request.keys).0));
+        Ok(response)
     }
 
     /// The latest time of a purge round that has begun for one of `keys`. Call it once they are locked: later rounds wait for that.

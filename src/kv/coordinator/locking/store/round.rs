@@ -218,8 +218,8 @@ impl<'a> LogAccess<'a> {
                 self.ask_locally(&call.request, begun).await?.ok()
             } else if self.cluster.is_reachable(node) {
                 let (coordinator, cluster) = self.cluster.owned()?;
-                let epoch = coordinator.epoch();
-                match coordinator.call_txn::<StoreResponse>(&cluster, (node, epoch, limit), &call.message).await {
+                let answer = coordinator.call_txn(&cluster, (node, coordinator.epoch(), limit), &call.message).await;
+                match answer.and_then(|bytes| postcard::from_bytes(&bytes).map_err(|_| NoAnswer::Unknown)) {
                     // Its connection is open, so it has timed out, whatever else is being transferred.
                     Err(NoAnswer::Unknown) if cluster.is_reachable(node) => return None,
                     answer => answer.ok(),
