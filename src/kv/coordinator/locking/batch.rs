@@ -22,12 +22,11 @@ use crate::coordinator::TxnMessages;
 use crate::coordinator::cluster::ClusterStats;
 use crate::coordinator::large_copy::pause_after_keys;
 use crate::coordinator::locking::completions::{AttemptId, Completion};
-use crate::coordinator::locking::delivery::LoggedRecord;
 use crate::coordinator::locking::executor::{BatchStage, Executor, ExecutorTask, RESEND_PAUSE, is_away};
 use crate::coordinator::locking::lagging::LaggingKey;
 use crate::coordinator::locking::locker::{BatchKeys, StringNeed};
-use crate::coordinator::locking::log::Section;
-use crate::coordinator::locking::message::Blob;
+use crate::coordinator::locking::log::{LoggedRecord, Section};
+use crate::coordinator::locking::message::{Blob, KeyRecord};
 use crate::coordinator::locking::turn::CHUNKS_IN_FLIGHT;
 use crate::coordinator::locking::txn::{FetchPermit, FetchQueue};
 use crate::planted::Bug;
@@ -198,27 +197,33 @@ impl Admission {
     }
 }
 
-/// Frees the overlay of a batch, and returns the records and flushes for its log.
-fn seal(replica: &Replica, mut overlay: Overlay) -> Result<(Vec<LoggedRecord>, BTreeMap<Database, Time>), Failure> {
+/// What a batch adds to its log.
+struct SealedBatch {
+    section: Section,
+    /// The number of records in that.
+    count: usize,
+    flushes: BTreeMap<Database, Time>,
+}
+
+/// Encodes the results of a batch, and frees its overlay.
+fn seal(replica: &Replica, mut overlay: Overlay) -> Result<SealedBatch, Failure> {
     let BatchWrites { records, flushes } = replica.seal_overlay(&mut overlay)?;
-    let to_logged = |(cell, record): (&[u8], &[u8])| {
+    let to_logged = |(cell, record)| {
         let holders = overlay.key(cell).map(|key| key.holders.clone()).unwrap_or_default();
-        LoggedRecord { cell: cell.into(), record: record.into(), holders }
+        LoggedRecord { key: KeyRecord { cell, record }, holders }
     };
-    let mut records: Vec<LoggedRecord> = records.iter().map(to_logged).collect();
+    let mut records = Vec::from_iter(records.iter().map(to_logged));
     if replica.changes().active().has(FeedTopics::KEYS) {
         records = in_order_of_writes(&records);
     }
-    Ok((records, flushes))
+    Ok(SealedBatch { section: Section::of_records(&records), count: records.len(), flushes })
 }
 
 /// Replicas store records, and report them to tracking clients, in this order. Those of one key stay together and in order.
 #[cold]
-fn in_order_of_writes(records: &[LoggedRecord]) -> Vec<LoggedRecord> {
-    let mut keys: Vec<&[LoggedRecord]> = records.chunk_by(|one, next| one.cell == next.cell).collect();
-    keys.sort_by_cached_key(|key| {
-        RecordView::decode(&key[0].record.0).map_or(Time::ZERO, |record| record.newest_time())
-    });
+fn in_order_of_writes<'a>(records: &[LoggedRecord<'a>]) -> Vec<LoggedRecord<'a>> {
+    let mut keys = Vec::from_iter(records.chunk_by(|one, next| one.key.cell == next.key.cell));
+    keys.sort_by_cached_key(|all| RecordView::decode(all[0].key.record).map_or(Time::ZERO, |it| it.newest_time()));
     keys.concat()
 }
 
@@ -420,7 +425,7 @@ impl ExecutorTask {
             seal(&self.coordinator.replica, spent)
         };
         let outcome = match sealed {
-            Ok((records, flushes)) => self.log_batch(batch, records, flushes).await,
+            Ok(sealed) => self.log_batch(batch, sealed).await,
             Err(failure) => BatchOutcome::Failed(failure),
         };
         if matches!(outcome, BatchOutcome::Committed) {
@@ -434,17 +439,13 @@ impl ExecutorTask {
     }
 
     /// Writes a batch to the log and queues its records, or only confirms the ballot if it has no effect.
-    async fn log_batch(
-        &mut self,
-        batch: &OpenBatch,
-        records: Vec<LoggedRecord>,
-        flushes: BTreeMap<Database, Time>,
-    ) -> BatchOutcome {
+    async fn log_batch(&mut self, batch: &OpenBatch, sealed: SealedBatch) -> BatchOutcome {
+        let SealedBatch { section, count, flushes } = sealed;
         let Sequence { ballot, number } = batch.sequence;
         let completions = std::mem::take(&mut *batch.completions.lock());
         self.drop_replies();
         let Some(term) = &mut self.state.term else { return BatchOutcome::Aborted };
-        let is_read = records.is_empty() && flushes.is_empty() && completions.is_empty();
+        let is_read = count == 0 && flushes.is_empty() && completions.is_empty();
         // Otherwise a steady stream of reads would keep deleted values in the log.
         if is_read && !term.log.has_shrunk() && self.cluster.level() >= ProtocolLevel::VOTER_LOGS {
             return self.log().confirm(ballot).await.map_or(BatchOutcome::Aborted, |()| BatchOutcome::Committed);
@@ -452,8 +453,7 @@ impl ExecutorTask {
         term.log.history.record(ballot, number);
         term.log.flushes = flushes;
         term.log.completions.add(completions);
-        let count = records.len();
-        let mut delivery = self.address(Section::of_records(&records), records);
+        let mut delivery = self.address(section, None);
         let Err(error) = self.write_log(Some(&mut delivery)).await else {
             ClusterStats::add(&self.cluster.stats().writes, count as u64);
             self.deliver(delivery);

@@ -14,8 +14,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use annulus_base::types::NodeNumber;
 use smallvec::SmallVec;
 
-use crate::coordinator::locking::log::Section;
-use crate::coordinator::locking::message::Blob;
+use crate::coordinator::locking::log::{LoggedRecord, Section};
+use crate::coordinator::locking::message::{Blob, KeyRecord};
 use crate::replica::{MAX_TXN_BYTES, OmittedString};
 use crate::thresholds::Threshold;
 
@@ -26,28 +26,31 @@ const MAX_SENDS: u8 = 16;
 /// Merging a record costs about as much as this many of its bytes.
 const RECORD_OVERHEAD: usize = 96;
 
-/// A committed record with its engine key, and the replicas whose locks counted for it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct LoggedRecord {
-    pub(super) cell: Blob,
-    pub(super) record: Blob,
-    pub(super) holders: Nodes,
+/// The room that a record takes in a message. A replica has to store an omitted string again.
+fn cost_of(KeyRecord { cell, record }: KeyRecord<'_>) -> usize {
+    cell.len() + record.len() + RECORD_OVERHEAD + OmittedString::bytes_in(record)
 }
 
-impl LoggedRecord {
-    pub(super) fn bytes(&self) -> usize {
-        self.cell.0.len() + self.record.0.len()
+/// The records for one message, as offsets into the bytes of sections.
+#[derive(Default)]
+pub(super) struct DueRecords(Vec<(Blob, Vec<usize>)>);
+
+impl DueRecords {
+    fn new(mut sections: Vec<(Blob, Vec<usize>)>) -> DueRecords {
+        sections.retain(|(_, offsets)| !offsets.is_empty());
+        DueRecords(sections)
     }
 
-    /// The room that it takes in a message. A replica has to store an omitted string again.
-    fn cost(&self) -> usize {
-        self.bytes() + RECORD_OVERHEAD + OmittedString::bytes_in(&self.record.0)
+    pub(super) fn len(&self) -> usize {
+        self.0.iter().map(|(_, offsets)| offsets.len()).sum()
     }
 
-    /// This record with only those lock holders that are among `nodes`, if there are any.
-    pub(super) fn held_by(&self, nodes: &[NodeNumber]) -> Option<LoggedRecord> {
-        let holders: Nodes = self.holders.iter().copied().filter(|node| nodes.contains(node)).collect();
-        (!holders.is_empty()).then(|| LoggedRecord { holders, ..self.clone() })
+    pub(super) fn to_vec(&self) -> Vec<KeyRecord<'_>> {
+        let mut records = Vec::with_capacity(self.len());
+        for (Blob(bytes), offsets) in &self.0 {
+            records.extend(offsets.iter().map(|offset| KeyRecord::at(bytes, *offset)));
+        }
+        records
     }
 }
 
@@ -55,15 +58,15 @@ impl LoggedRecord {
 struct Recipient {
     node: NodeNumber,
     is_holder: bool,
-    /// Ascending indexes into [`Delivery::records`].
+    /// Ascending offsets into [`Delivery::section`].
     records: Vec<usize>,
-    /// The sum of their [`LoggedRecord::cost`].
+    /// The sum of their [`cost_of`].
     cost: usize,
     /// The first lock request that carried the records.
     first_message: Option<u64>,
     /// The last one, unless it has failed.
     in_flight: Option<u64>,
-    /// The records with a lower index are in the page that is in flight.
+    /// The records with a lower offset are in the page that is in flight.
     page_end: usize,
     sends: u8,
 }
@@ -79,9 +82,9 @@ impl Recipient {
         self.node == node && (self.is_holder || self.in_flight.is_none())
     }
 
-    fn retain(&mut self, all: &[LoggedRecord], is_kept: impl Fn(usize) -> bool) {
-        self.records.retain(|index| is_kept(*index));
-        self.cost = self.records.iter().map(|index| all[*index].cost()).sum();
+    fn retain(&mut self, section: &Section, is_kept: impl Fn(usize) -> bool) {
+        self.records.retain(|offset| is_kept(*offset));
+        self.cost = self.records.iter().map(|offset| cost_of(section.record(*offset))).sum();
     }
 }
 
@@ -117,16 +120,15 @@ struct NodeState {
 pub(super) struct Delivery {
     /// The records as the log stores them.
     pub(super) section: Section,
-    records: Vec<LoggedRecord>,
     recipients: Vec<Recipient>,
 }
 
 impl Delivery {
-    /// Addresses each record to its lock holders and to the other `replicas` of its engine key.
-    pub(super) fn new(section: Section, records: Vec<LoggedRecord>, replicas: impl Fn(&[u8]) -> Nodes) -> Delivery {
+    /// Addresses each record to its lock holders and to the other `replicas` of its engine key. `waiting` is as for [`Section::records`].
+    pub(super) fn new(section: Section, waiting: Option<Nodes>, replicas: impl Fn(&[u8]) -> Nodes) -> Delivery {
         let mut recipients: Vec<Recipient> = Vec::new();
-        for (index, record @ LoggedRecord { cell, holders, .. }) in records.iter().enumerate() {
-            let others = replicas(&cell.0).into_iter().filter(|node| !holders.contains(node));
+        for (offset, LoggedRecord { key, holders }) in section.records(waiting) {
+            let (others, cost) = (replicas(key.cell).into_iter().filter(|node| !holders.contains(node)), cost_of(key));
             for node in holders.iter().copied().chain(others) {
                 let is_holder = holders.contains(&node);
                 let position = recipients.iter().position(|it| it.node == node && it.is_holder == is_holder);
@@ -134,24 +136,20 @@ impl Delivery {
                     recipients.push(Recipient::new(node, is_holder));
                     recipients.len() - 1
                 });
-                recipients[position].records.push(index);
-                recipients[position].cost += record.cost();
+                recipients[position].records.push(offset);
+                recipients[position].cost += cost;
             }
         }
-        Delivery { section, records, recipients }
+        Delivery { section, recipients }
     }
 
-    /// The indexes of the records that are due to `node`, in order.
+    /// The offsets of the records that are due to `node`, in order.
     fn due_to(&self, node: NodeNumber) -> Vec<usize> {
-        let mut indexes = Vec::new();
-        self.recipients.iter().filter(|it| it.is_due(node)).for_each(|it| indexes.extend_from_slice(&it.records));
+        let mut offsets = Vec::new();
+        self.recipients.iter().filter(|it| it.is_due(node)).for_each(|it| offsets.extend_from_slice(&it.records));
         // A log of version 2 is recovered as one batch, in which the deltas of a key can have different holders.
-        indexes.sort_unstable();
-        indexes
-    }
-
-    fn cell_and_record(&self, index: usize) -> (Blob, Blob) {
-        (self.records[index].cell.clone(), self.records[index].record.clone())
+        offsets.sort_unstable();
+        offsets
     }
 
     /// The lock holders that have not acknowledged their records.
@@ -160,9 +158,8 @@ impl Delivery {
     }
 
     /// The records that the log has to keep.
-    pub(super) fn unacknowledged(&self) -> impl Iterator<Item = LoggedRecord> {
-        let holders: Nodes = self.holders().collect();
-        self.records.iter().filter_map(move |record| record.held_by(&holders))
+    pub(super) fn unacknowledged(&self) -> impl Iterator<Item = LoggedRecord<'_>> {
+        self.section.records(Some(self.holders().collect())).map(|(_, record)| record)
     }
 }
 
@@ -195,10 +192,10 @@ impl Deliveries {
 
     /// The size of the records that every lock request to `node` has to carry.
     pub(super) fn held_bytes(&self, node: NodeNumber) -> usize {
-        self.cost_of(|recipient| recipient.node == node && recipient.is_holder)
+        self.total_cost(|recipient| recipient.node == node && recipient.is_holder)
     }
 
-    fn cost_of(&self, is_counted: impl Fn(&Recipient) -> bool) -> usize {
+    fn total_cost(&self, is_counted: impl Fn(&Recipient) -> bool) -> usize {
         self.iter().flat_map(|batch| &batch.recipients).filter(|it| is_counted(it)).map(|it| it.cost).sum()
     }
 
@@ -214,48 +211,46 @@ impl Deliveries {
 
     pub(super) fn next_step(&self, node: NodeNumber) -> NextStep {
         let state = self.nodes.get(&node);
-        let repeated = self.cost_of(|recipient| recipient.is_due(node) && recipient.in_flight.is_some());
+        let repeated = self.total_cost(|recipient| recipient.is_due(node) && recipient.in_flight.is_some());
         if state.is_some_and(|state| state.page.is_some()) || repeated > Threshold::RepeatedReleaseBytes.get() {
             return NextStep::Wait;
         }
         // The pages of a quarantined node would never end, and its quarantine ends only after the release.
         let counts = state.is_none_or(|state| state.last_result != Some(DeliveryResult::NotCounted));
-        let fits = self.cost_of(|recipient| recipient.is_due(node)) <= Threshold::ReleaseBytes.get();
+        let fits = self.total_cost(|recipient| recipient.is_due(node)) <= Threshold::ReleaseBytes.get();
         if fits || !counts { NextStep::Send } else { NextStep::SendPage }
     }
 
-    /// The engine keys and records for the lock request `message` to `node`.
-    pub(super) fn take_for(&mut self, node: NodeNumber, message: u64) -> Vec<(Blob, Blob)> {
+    /// The records for the lock request `message` to `node`.
+    pub(super) fn take_for(&mut self, node: NodeNumber, message: u64) -> DueRecords {
         let mut due = Vec::new();
         for batch in &mut self.batches {
-            due.extend(batch.due_to(node).into_iter().map(|index| batch.cell_and_record(index)));
+            due.push((batch.section.blob(), batch.due_to(node)));
             for recipient in batch.recipients.iter_mut().filter(|it| it.is_due(node)) {
                 recipient.first_message.get_or_insert(message);
                 recipient.in_flight = Some(message);
                 recipient.sends = recipient.sends.saturating_add(1);
             }
         }
-        due
+        DueRecords::new(due)
     }
 
-    /// The first engine keys and records that are due to `node`, for the page `message`.
-    pub(super) fn take_page(&mut self, node: NodeNumber, message: u64) -> Vec<(Blob, Blob)> {
+    /// The first records that are due to `node`, for the page `message`.
+    pub(super) fn take_page(&mut self, node: NodeNumber, message: u64) -> DueRecords {
         self.nodes.entry(node).or_default().page = Some(message);
-        let mut page = Vec::new();
-        let mut cost = 0;
+        let (mut page, mut cost) = (Vec::new(), 0);
         for batch in &mut self.batches {
-            let mut end = 0;
-            for index in batch.due_to(node) {
-                cost += batch.records[index].cost();
-                if cost > Threshold::ReleaseBytes.get() && !page.is_empty() {
-                    break;
-                }
-                page.push(batch.cell_and_record(index));
-                end = index + 1;
-            }
+            let fits = |offset: &usize| {
+                let is_first = cost == 0;
+                cost += cost_of(batch.section.record(*offset));
+                is_first || cost <= Threshold::ReleaseBytes.get()
+            };
+            let offsets = Vec::from_iter(batch.due_to(node).into_iter().take_while(fits));
+            let end = offsets.last().map_or(0, |last| last + 1);
             batch.recipients.iter_mut().filter(|it| it.is_due(node)).for_each(|it| it.page_end = end);
+            page.push((batch.section.blob(), offsets));
         }
-        page
+        DueRecords::new(page)
     }
 
     /// Records how `node` has answered `message`, which is a lock request or a page.
@@ -280,11 +275,11 @@ impl Deliveries {
     }
 
     fn end_page(&mut self, node: NodeNumber, result: DeliveryResult) {
-        for Delivery { records, recipients, .. } in &mut self.batches {
+        for Delivery { section, recipients } in &mut self.batches {
             for recipient in recipients.iter_mut().filter(|it| it.node == node && it.page_end > 0) {
                 let end = std::mem::take(&mut recipient.page_end);
                 if result == DeliveryResult::Stored {
-                    recipient.retain(records, |index| index >= end);
+                    recipient.retain(section, |offset| offset >= end);
                 } else {
                     recipient.sends = recipient.sends.saturating_add(1);
                 }
@@ -295,17 +290,17 @@ impl Deliveries {
 
     /// Forgets the recipients that are no longer replicas of an engine key.
     pub(super) fn retain_replicas(&mut self, is_replica: impl Fn(&[u8], NodeNumber) -> bool) {
-        for Delivery { records, recipients, .. } in &mut self.batches {
+        for Delivery { section, recipients } in &mut self.batches {
             for recipient in recipients {
                 let node = recipient.node;
-                recipient.retain(records, |index| is_replica(&records[index].cell.0, node));
+                recipient.retain(section, |offset| is_replica(section.record(offset).cell, node));
             }
         }
         self.remove(|_, recipient| recipient.records.is_empty());
     }
 
     /// Passes to `hint` the records for replicas without a lock that `is_away`, have failed too often or are too far behind.
-    pub(super) fn give_up(&mut self, is_away: impl Fn(NodeNumber) -> bool, hint: impl Fn(NodeNumber, &LoggedRecord)) {
+    pub(super) fn give_up(&mut self, is_away: impl Fn(NodeNumber) -> bool, hint: impl Fn(NodeNumber, KeyRecord<'_>)) {
         let mut later_bytes = 0;
         for batch in self.batches.iter_mut().rev() {
             if later_bytes > MAX_TXN_BYTES {
@@ -313,19 +308,19 @@ impl Deliveries {
             }
             later_bytes += batch.section.bytes().len();
         }
-        self.remove(|records, recipient| {
+        self.remove(|section, recipient| {
             let has_failed = recipient.in_flight.is_none() && recipient.sends >= MAX_SENDS;
             let gives_up = !recipient.is_holder && (has_failed || is_away(recipient.node));
             if gives_up {
-                recipient.records.iter().for_each(|index| hint(recipient.node, &records[*index]));
+                recipient.records.iter().for_each(|offset| hint(recipient.node, section.record(*offset)));
             }
             gives_up
         });
     }
 
-    fn remove(&mut self, is_done: impl Fn(&[LoggedRecord], &Recipient) -> bool) {
-        self.batches.retain_mut(|Delivery { records, recipients, .. }| {
-            for done in recipients.extract_if(.., |recipient| is_done(records, recipient)) {
+    fn remove(&mut self, is_done: impl Fn(&Section, &Recipient) -> bool) {
+        self.batches.retain_mut(|Delivery { section, recipients }| {
+            for done in recipients.extract_if(.., |recipient| is_done(section, recipient)) {
                 self.has_shrunk |= done.is_holder;
             }
             !recipients.is_empty()
@@ -340,22 +335,25 @@ mod tests {
     use annulus_base::types::NodeNumber;
 
     use super::DeliveryResult::{Failed, NotCounted, Stored};
-    use super::{Deliveries, Delivery, LoggedRecord, NextStep, Section};
-    use crate::coordinator::locking::message::Blob;
+    use super::{Deliveries, Delivery, DueRecords, KeyRecord, LoggedRecord, NextStep, Section};
     use crate::thresholds::Threshold;
 
     const NODES: [NodeNumber; 3] = [NodeNumber(1), NodeNumber(2), NodeNumber(3)];
 
-    fn one_record() -> Deliveries {
+    /// Batches that give `record` to keys of one byte.
+    fn batches(cells: &[&str], record: &[u8], holders: &[NodeNumber]) -> Deliveries {
         let mut deliveries = Deliveries::default();
-        let records = vec![LoggedRecord { cell: b"k"[..].into(), record: b"r"[..].into(), holders: NODES[..2].into() }];
-        deliveries.push(Delivery::new(Section::of_records(&records), records, |_| NODES[..].into()));
+        for cells in cells {
+            let logged = |cell| LoggedRecord { key: KeyRecord { cell, record }, holders: holders.into() };
+            let section = Section::of_records(&Vec::from_iter(cells.as_bytes().chunks(1).map(logged)));
+            deliveries.push(Delivery::new(section, None, |_| NODES[..].into()));
+        }
         deliveries
     }
 
     #[test]
     fn a_record_stays_until_every_lock_holder_has_it() {
-        let ([a, b, c], mut deliveries) = (NODES, one_record());
+        let ([a, b, c], mut deliveries) = (NODES, batches(&["k"], b"r", &NODES[..2]));
         assert!(NODES.iter().all(|node| deliveries.take_for(*node, 5).len() == 1));
         deliveries.on_result(a, 5, Stored);
         deliveries.on_result(c, 5, Stored);
@@ -369,7 +367,7 @@ mod tests {
 
     #[test]
     fn another_replica_gets_a_record_once_and_a_hint_if_it_is_away() {
-        let (c, mut deliveries, hints) = (NODES[2], one_record(), Cell::new(0));
+        let (c, mut deliveries, hints) = (NODES[2], batches(&["k"], b"r", &NODES[..2]), Cell::new(0));
         assert_eq!([1, 2].map(|message| deliveries.take_for(c, message).len()), [1, 0]);
         deliveries.on_result(c, 2, Stored);
         deliveries.on_result(c, 1, Failed);
@@ -382,19 +380,11 @@ mod tests {
 
     /// Two batches of three records. Two records fit into a message.
     fn large_batches() -> Deliveries {
-        let mut deliveries = Deliveries::default();
-        let record = Blob::from(&vec![0; Threshold::ReleaseBytes.get() * 2 / 5][..]);
-        for cells in [b"abc", b"def"] {
-            let logged =
-                |cell: &[u8]| LoggedRecord { cell: cell.into(), record: record.clone(), holders: NODES[..1].into() };
-            deliveries
-                .push(Delivery::new(Section::new(b""), cells.chunks(1).map(logged).collect(), |_| NODES[..].into()));
-        }
-        deliveries
+        batches(&["abc", "def"], &vec![0; Threshold::ReleaseBytes.get() * 2 / 5], &NODES[..1])
     }
 
-    fn cells(records: Vec<(Blob, Blob)>) -> Vec<u8> {
-        records.into_iter().map(|(cell, _)| cell.0[0]).collect()
+    fn cells(records: DueRecords) -> Vec<u8> {
+        records.to_vec().iter().map(|it| it.cell[0]).collect()
     }
 
     #[test]

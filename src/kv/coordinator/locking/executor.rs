@@ -19,10 +19,12 @@ use tokio::time::{Instant, sleep_until, timeout};
 use crate::coordinator::cluster::ClusterStats;
 use crate::coordinator::locking::batch::TurnRequest;
 use crate::coordinator::locking::completions::{Acknowledgement, AttemptId, Lookup};
-use crate::coordinator::locking::delivery::{DeliveryResult, LoggedRecord, NextStep};
+use crate::coordinator::locking::delivery::{DeliveryResult, DueRecords, NextStep, Nodes};
 use crate::coordinator::locking::fairness::KeyPause;
 use crate::coordinator::locking::holder::LastTurn;
-use crate::coordinator::locking::message::{Blob, LockRequest, LockResponse, NodeKeys, TxnRequest};
+use crate::coordinator::locking::message::{
+    Blob, KeyRecord, KeyRequest, LockRequest, LockResponse, ReadLimits, TxnRequest,
+};
 use crate::coordinator::locking::outcome::extend_for_recovery;
 use crate::coordinator::locking::term::Term;
 use crate::coordinator::{Cluster, ClusterView, CommitQueue, Coordinator};
@@ -109,6 +111,41 @@ pub(super) struct ExecutorState {
     pub(super) expects_undeclared_keys: bool,
     /// The last epoch in which a lock request has failed, perhaps because it carried an older one.
     failed_epoch: Option<Epoch>,
+}
+
+/// A key to lock.
+pub(super) struct AskedKey {
+    pub(super) cell: Blob,
+    pub(super) replicas: Nodes,
+    pub(super) leader: Option<NodeNumber>,
+    pub(super) promise: Option<Ballot>,
+    pub(super) limits: ReadLimits,
+}
+
+/// What one message asks these nodes for.
+#[derive(Default)]
+pub(super) struct LockRound {
+    pub(super) nodes: BTreeSet<NodeNumber>,
+    pub(super) keys: Arc<[AskedKey]>,
+    pub(super) databases: DatabaseSet,
+}
+
+/// A lock request that shares its keys with the others of its message, and its records with the log.
+pub(super) struct Outgoing {
+    header: LockRequest<'static>,
+    keys: Arc<[AskedKey]>,
+    records: DueRecords,
+}
+
+impl Outgoing {
+    fn request(&self, node: NodeNumber) -> LockRequest<'_> {
+        let (mut keys, mut limits) = (Vec::with_capacity(self.keys.len()), Vec::with_capacity(self.keys.len()));
+        for key in self.keys.iter().filter(|key| key.replicas.contains(&node)) {
+            keys.push(KeyRequest { cell: &key.cell.0, is_leader: key.leader == Some(node), promise: key.promise });
+            limits.push(key.limits);
+        }
+        LockRequest { records: self.records.to_vec(), keys, limits, ..self.header }
+    }
 }
 
 /// A replica's response, if it has sent one.
@@ -349,7 +386,7 @@ impl ExecutorTask {
         if self.state.dirty.is_empty() {
             return BTreeSet::new();
         }
-        self.send(&self.cluster.view(), None, (BTreeMap::new(), DatabaseSet::default())).1
+        self.send(&self.cluster.view(), None, LockRound::default()).1
     }
 
     /// Sends the state of the running `batch` to the replicas that have asked about the locks of an earlier one.
@@ -358,10 +395,9 @@ impl ExecutorTask {
         // A greater ballot is left for the next term.
         let stale: Vec<_> = queue.inquiries.stale.extract_if(.., |_, held| held.ballot <= batch.ballot).collect();
         drop(queue);
-        let nodes: BTreeMap<_, _> =
-            stale.iter().filter(|(_, held)| *held != batch).map(|(node, _)| (*node, NodeKeys::default())).collect();
+        let nodes = BTreeSet::from_iter(stale.iter().filter(|(_, held)| *held != batch).map(|(node, _)| *node));
         if !nodes.is_empty() {
-            self.send(&self.cluster.view(), Some(batch.number), (nodes, DatabaseSet::default()));
+            self.send(&self.cluster.view(), Some(batch.number), LockRound { nodes, ..LockRound::default() });
         }
     }
 
@@ -370,7 +406,7 @@ impl ExecutorTask {
         &mut self,
         view: &ClusterView,
         batch: Option<u64>,
-        (mut keys, databases): (BTreeMap<NodeNumber, NodeKeys>, DatabaseSet),
+        LockRound { mut nodes, keys, databases }: LockRound,
     ) -> (u64, BTreeSet<NodeNumber>) {
         let cluster = Arc::clone(&self.cluster);
         self.give_up(|node| is_away(&cluster, node) || node != cluster.me() && cluster.has_slow_disk(node));
@@ -385,8 +421,7 @@ impl ExecutorTask {
                 .deliveries
                 .retain_replicas(|cell, node| view.placement(replica.partition_of_cell(cell)).includes(node));
         }
-        let mut nodes = std::mem::take(&mut self.state.dirty);
-        nodes.extend(keys.keys());
+        nodes.append(&mut self.state.dirty);
         let is_too_costly = |node| {
             term.log.deliveries.held_bytes(node) > Threshold::RepeatedReleaseBytes.get() && is_away(&cluster, node)
         };
@@ -394,8 +429,8 @@ impl ExecutorTask {
         let (log, sequence) = (self.executor.log, Sequence { ballot: term.ballot, number: message });
         // This node comes last, so that the others work while it does.
         for node in nodes.iter().filter(|node| **node != cluster.me()).chain(nodes.get(&cluster.me())).copied() {
-            let (keys, limits) = keys.remove(&node).unwrap_or_default();
-            let request = LockRequest { log, sequence, records: Vec::new(), batch, keys, databases, limits };
+            let header = LockRequest { batch, databases, ..LockRequest::new(log, sequence) };
+            let request = Outgoing { header, keys: Arc::clone(&keys), records: DueRecords::default() };
             self.dispatch(node, request, view.topology.epoch());
         }
         (message, nodes)
@@ -423,9 +458,9 @@ impl ExecutorTask {
 
     /// Sends `request` with the records that `node` is due, or defers it until the rest of them fit. It replaces a deferred one,
     /// which is then as good as lost.
-    fn dispatch(&mut self, node: NodeNumber, mut request: LockRequest, epoch: Epoch) {
+    fn dispatch(&mut self, node: NodeNumber, mut request: Outgoing, epoch: Epoch) {
         let Some(term) = self.state.term.as_mut() else { return };
-        let message = request.sequence.number;
+        let message = request.header.sequence.number;
         match term.log.deliveries.next_step(node) {
             NextStep::Send => {
                 term.deferred.remove(&node);
@@ -434,7 +469,7 @@ impl ExecutorTask {
             }
             NextStep::SendPage => {
                 self.state.counter += 1;
-                let page = page_request(request.log, term.log.deliveries.take_page(node, self.state.counter));
+                let page = page_request(request.header.log, term.log.deliveries.take_page(node, self.state.counter));
                 term.deferred.insert(node, (request, epoch));
                 self.start_call(node, self.state.counter, page, epoch);
             }
@@ -442,7 +477,7 @@ impl ExecutorTask {
         }
     }
 
-    fn start_call(&mut self, node: NodeNumber, message: u64, request: LockRequest, epoch: Epoch) {
+    fn start_call(&mut self, node: NodeNumber, message: u64, request: Outgoing, epoch: Epoch) {
         let may_use_older_epoch = self.cluster.topology_is_recent(Instant::now())
             && self.state.failed_epoch != Some(epoch)
             && self.cluster.level() >= ProtocolLevel::VOTER_LOGS;
@@ -477,7 +512,7 @@ impl ExecutorTask {
         term.log.deliveries.on_result(node, answer.message, result);
         if let Some((request, epoch)) = term.deferred.remove(&node) {
             if is_page && (result == DeliveryResult::Failed || self.cluster.background().is_closed()) {
-                return Some(Answer { node, message: request.sequence.number, response: None });
+                return Some(Answer { node, message: request.header.sequence.number, response: None });
             }
             if term.log.flushes.is_empty() {
                 self.dispatch(node, request, epoch);
@@ -491,11 +526,15 @@ impl ExecutorTask {
     /// Stores hints for the replicas without a lock that are away.
     pub(super) fn give_up(&mut self, is_away: impl Fn(NodeNumber) -> bool) {
         let Some(term) = &mut self.state.term else { return };
-        term.log.deliveries.give_up(is_away, |node, LoggedRecord { cell, record, .. }| {
-            let Some(key) = decode_key(&cell.0).filter(|_| node != self.cluster.me()) else { return };
+        term.log.deliveries.give_up(is_away, |node, KeyRecord { cell, record }| {
+            let Some(key) = decode_key(cell).filter(|_| node != self.cluster.me()) else { return };
             ClusterStats::add(&self.cluster.stats().hinted, 1);
-            let short = without_elements(&record.0);
-            self.cluster.hints().keep(node, key.database, key.key, short.as_deref().unwrap_or(&record.0));
+            self.cluster.hints().keep(
+                node,
+                key.database,
+                key.key,
+                without_elements(record).as_deref().unwrap_or(record),
+            );
         });
     }
 }
@@ -506,14 +545,13 @@ pub(super) fn is_away(cluster: &Cluster, node: NodeNumber) -> bool {
 }
 
 /// A request that only delivers `records`. It is older than any other, so a replica of any release leaves its locks as they are.
-fn page_request(log: PartitionId, records: Vec<(Blob, Blob)>) -> LockRequest {
+fn page_request(log: PartitionId, records: DueRecords) -> Outgoing {
     let sequence = Sequence { ballot: Ballot::initial(Epoch(1)).expect("the epoch is not zero"), number: 0 };
-    let (keys, limits) = NodeKeys::default();
-    LockRequest { log, sequence, records, batch: None, keys, databases: DatabaseSet::default(), limits }
+    Outgoing { header: LockRequest::new(log, sequence), keys: Arc::default(), records }
 }
 
 /// Records whose request timed out would be sent again. Grants still count only within one timeout, which `locker.rs` measures.
-fn to_message(request: LockRequest) -> PeerMessage {
+fn to_message(request: LockRequest<'_>) -> PeerMessage {
     let has_records = !request.records.is_empty();
     let message = TxnRequest::Lock(request).to_message();
     if has_records { message.timed_by_progress() } else { message }
@@ -526,14 +564,15 @@ fn call(
     queue: Option<&Arc<CommitQueue>>,
     epoch: Epoch,
     node: NodeNumber,
-    request: LockRequest,
+    outgoing: Outgoing,
     may_use_older_epoch: bool,
 ) -> BoxFuture<'static, Option<LockResponse>> {
     // A quarantined replica gets all its records at once.
-    let limit = cluster.options().timeout * (1 + request.records.len() / Threshold::LockedKeysPerMessage.get()) as u32;
+    let limit = cluster.options().timeout * (1 + outgoing.records.len() / Threshold::LockedKeysPerMessage.get()) as u32;
     let is_local = node == cluster.me();
     if !is_local
-        && request.records.iter().map(|(_, record)| record.0.len()).sum::<usize>() <= Threshold::LargeBodyBytes.get()
+        && let request = outgoing.request(node)
+        && request.records.iter().map(|it| it.record.len()).sum::<usize>() <= Threshold::LargeBodyBytes.get()
     {
         let message = to_message(request);
         let epoch = if may_use_older_epoch { cluster.epoch_to_send(&message, epoch) } else { epoch };
@@ -544,11 +583,12 @@ fn call(
     let deadline = Instant::now() + limit;
     let task = cluster.background().spawn(async move {
         if is_local {
+            let request = outgoing.request(node);
             let response = coordinator.apply_lock_request(&owned, &request, queue.as_ref(), epoch, deadline).await;
             return response.ok().map(Bytes::from);
         }
         // Later messages may overtake it meanwhile, as they may on the connection.
-        let message = coordinator.on_pool(move || Ok(to_message(request))).await.ok()?;
+        let message = coordinator.on_pool(move || Ok(to_message(outgoing.request(node)))).await.ok()?;
         let answer = coordinator.call_txn(&owned, (node, epoch, limit), &message);
         drop(message);
         answer.await.ok()

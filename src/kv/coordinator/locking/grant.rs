@@ -7,7 +7,7 @@ use annulus_model::causality::{Ballot, RecordView};
 use tokio::time::{Instant, timeout_at};
 
 use crate::coordinator::large_copy::CopyPacer;
-use crate::coordinator::locking::message::{Blob, Grant, KeyRequest, KeyResponse, LockRequest, ReadLimits, append};
+use crate::coordinator::locking::message::{Grant, KeyRequest, KeyResponse, LockRequest, ReadLimits, append};
 use crate::coordinator::member_service::CellLoader;
 use crate::coordinator::{Cluster, Coordinator, FETCH_KEYS};
 use crate::replica::{Failure, LOOK_AHEAD, MAX_TXN_BYTES, ReadResult, put_omitting};
@@ -20,7 +20,7 @@ const GRANT_OVERHEAD: usize = 64;
 
 /// Reads the keys of one request.
 struct GrantReader<'a> {
-    request: &'a LockRequest,
+    request: &'a LockRequest<'a>,
     loader: CellLoader<'a>,
     /// When the wait for keys that may be deferred ends.
     deadline: Option<Instant>,
@@ -39,7 +39,7 @@ impl GrantReader<'_> {
     /// Replaces `record` with that of the key at `index`. Returns `false` if the key is deferred.
     async fn read(&mut self, index: usize, record: &mut Vec<u8>) -> Result<bool, Failure> {
         let (request, limits) = (self.request, self.limits(index));
-        let (Blob(cell), mut bytes) = (&request.keys[index].cell, 0);
+        let (cell, mut bytes) = (request.keys[index].cell, 0);
         // An executor of release 0.3.0 sends no limits, and would not ask again.
         let has_read_too_much = !request.limits.is_empty()
             && (self.read_bytes > Threshold::MaxGrantReadBytes.get() || self.loader.is_out_of_time(cell));
@@ -58,7 +58,7 @@ impl GrantReader<'_> {
             let has_same_limit =
                 |at: &usize| request.limits.get(*at).is_some_and(|it| it.may_defer) == limits.may_defer;
             let later = (index + 1..request.keys.len()).take(FETCH_KEYS).filter(has_same_limit);
-            later.map(|at| request.keys[at].cell.0.to_vec()).collect()
+            later.map(|at| request.keys[at].cell.to_vec()).collect()
         };
         if !limits.may_defer {
             self.loader.read(cell, &upcoming, visit).await?;
@@ -83,7 +83,7 @@ impl Coordinator {
     pub(super) async fn read_locked_keys(
         &self,
         cluster: &Cluster,
-        request: &LockRequest,
+        request: &LockRequest<'_>,
         granted: &[bool],
         out: &mut Vec<u8>,
     ) {
@@ -98,9 +98,9 @@ impl Coordinator {
         };
         let (mut record, mut bytes) = (Vec::new(), 0);
         out.reserve(keys.len() * GRANT_OVERHEAD);
-        for (index, (KeyRequest { cell: Blob(cell), .. }, is_granted)) in keys.iter().zip(granted).enumerate() {
+        for (index, (&KeyRequest { cell, .. }, is_granted)) in keys.iter().zip(granted).enumerate() {
             if index.is_multiple_of(LOOK_AHEAD) {
-                replica.prefetch_cells(keys[index..].iter().map(|key| &*key.cell.0));
+                replica.prefetch_cells(keys[index..].iter().map(|key| key.cell));
             }
             if !is_granted || bytes > MAX_TXN_BYTES {
                 append(out, &if *is_granted { KeyResponse::TooLarge } else { KeyResponse::Conflict });

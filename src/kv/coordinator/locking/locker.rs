@@ -20,9 +20,9 @@ use crate::coordinator::large_copy::pause_after_keys;
 use crate::coordinator::leader::owned_key;
 use crate::coordinator::locking::batch::{Refusal, TurnRequest};
 use crate::coordinator::locking::delivery::Nodes;
-use crate::coordinator::locking::executor::{Answer, ExecutorTask, is_away};
+use crate::coordinator::locking::executor::{Answer, AskedKey, ExecutorTask, LockRound, is_away};
 use crate::coordinator::locking::lagging::LaggingKey;
-use crate::coordinator::locking::message::{Blob, Grants, KeyRequest, KeyResponse, LockResponse, NodeKeys, ReadLimits};
+use crate::coordinator::locking::message::{Blob, Grants, KeyResponse, LockResponse, ReadLimits};
 use crate::coordinator::locking::quorum::{NotLocked, Vote, count_votes, full_holders};
 use crate::coordinator::locking::time::BatchTime;
 use crate::coordinator::replicated::add_majority_hint;
@@ -249,31 +249,31 @@ impl BatchKeys {
         }
     }
 
-    /// The keys to ask each node for.
-    fn requests(&self, cluster: &Cluster, view: &ClusterView) -> BTreeMap<NodeNumber, NodeKeys> {
-        let mut requests = BTreeMap::<_, NodeKeys>::new();
+    /// What to ask the replicas for.
+    fn requests(&self, cluster: &Cluster, view: &ClusterView) -> LockRound {
+        let mut nodes = BTreeSet::new();
         if !self.wanted_databases.is_empty() {
-            requests.extend(view.topology.members().iter().map(|member| (member.number, NodeKeys::default())));
+            nodes.extend(view.topology.members().iter().map(|member| member.number));
         }
         let coordinates_all = cluster.coordinates_all(view);
         // Whether this node coordinates is all that can differ between partitions with the same list.
         let mut candidates = BTreeMap::new();
         let share = Threshold::GrantBytes.get() / self.wanted.len().max(1);
-        for key @ WantedKey { cell, partition, declined, result, .. } in &self.wanted {
+        let ask = |key @ WantedKey { cell, partition, declined, result, .. }: &WantedKey| {
             let placement = view.placement(*partition);
-            let list: Nodes = placement.nodes().filter(|node| !placement.is_pending(*node)).collect();
-            let ranked = candidates.entry((list, coordinates_all || cluster.coordinates(placement)));
-            let ranked = ranked.or_insert_with(|| cluster.leader_candidates(placement));
+            let replicas: Nodes = placement.nodes().collect();
+            let list = (replicas.clone(), placement.replicas.len(), coordinates_all || cluster.coordinates(placement));
+            let ranked = candidates.entry(list).or_insert_with(|| {
+                nodes.extend(&replicas);
+                cluster.leader_candidates(placement)
+            });
             let leader = ranked.iter().copied().find(|node| !declined.contains(node));
             let greatest = if let Err(NotLocked::NoQuorum(greatest)) = result { *greatest } else { None };
             let promise = greatest.filter(|ballot: &Ballot| ballot.epoch() == placement.changed);
-            for node in placement.nodes() {
-                let (keys, limits) = requests.entry(node).or_default();
-                keys.push(KeyRequest { cell: cell.clone(), is_leader: Some(node) == leader, promise });
-                limits.push(key.limits(share));
-            }
-        }
-        requests
+            AskedKey { cell: cell.clone(), replicas, leader, promise, limits: key.limits(share) }
+        };
+        let keys = self.wanted.iter().map(ask).collect();
+        LockRound { nodes, keys, databases: self.wanted_databases }
     }
 
     /// Counts the last of the `answers` to the requests that were made under `view`.
@@ -436,12 +436,12 @@ impl ExecutorTask {
             if keys.is_decided() {
                 break;
             }
-            let requests = (keys.requests(&self.cluster, &view), keys.wanted_databases);
-            keys.asked.extend(requests.0.keys());
+            let requests = keys.requests(&self.cluster, &view);
+            keys.asked.extend(&requests.nodes);
             keys.required = RequiredNodes::default();
             if keys.coverage == ReadCoverage::All && delayed_rounds < PAUSES_MS.len() && Instant::now() < required_until
             {
-                keys.required.nodes.extend(requests.0.keys().filter(|node| !is_away(&self.cluster, **node)));
+                keys.required.nodes.extend(requests.nodes.iter().filter(|node| !is_away(&self.cluster, **node)));
             }
             let round_end = if keys.required.nodes.is_empty() { deadline } else { required_until };
             let sent = self.send(&view, Some(keys.batch.number), requests);

@@ -22,8 +22,8 @@ use annulus_model::membership::ProtocolLevel;
 use serde::{Deserialize, Serialize};
 
 use crate::coordinator::locking::completions::{AttemptId, Completions, OriginBounds};
-use crate::coordinator::locking::delivery::{Deliveries, Delivery, LoggedRecord};
-use crate::coordinator::locking::message::Blob;
+use crate::coordinator::locking::delivery::{Deliveries, Delivery, Nodes};
+use crate::coordinator::locking::message::{Blob, KeyRecord, encode_after};
 use crate::coordinator::locking::store::LogImage;
 use crate::replica::{TxnHistory, decode_key};
 use crate::thresholds::Threshold;
@@ -34,7 +34,38 @@ const VERSION_WITHOUT_PIECES: u8 = 2;
 /// The most bytes of sections that a head repeats from its predecessor, and from earlier heads. Nearly all are acknowledged by then.
 const REPEATED_BYTES: [usize; 2] = [64 << 10, 8 << 10];
 
-/// A part of the log that never changes.
+/// A committed record, and the replicas whose locks counted for it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct LoggedRecord<'a> {
+    pub(super) key: KeyRecord<'a>,
+    pub(super) holders: Nodes,
+}
+
+impl<'a> LoggedRecord<'a> {
+    fn put(&self, out: &mut Vec<u8>) {
+        put_bytes(out, self.key.cell);
+        put_bytes(out, self.key.record);
+        put_varint(out, self.holders.len() as u64);
+        self.holders.iter().for_each(|node| put_varint(out, node.0.into()));
+    }
+
+    fn take(reader: &mut Reader<'a>) -> Option<LoggedRecord<'a>> {
+        let key = KeyRecord { cell: reader.prefixed().ok()?, record: reader.prefixed().ok()? };
+        let holders = (0..reader.varint().ok()?).map(|_| Some(NodeNumber(reader.varint().ok()?.try_into().ok()?)));
+        Some(LoggedRecord { key, holders: holders.collect::<Option<_>>()? })
+    }
+}
+
+impl<'a> KeyRecord<'a> {
+    /// The one at an offset that [`Section::records`] has returned for these `bytes`.
+    pub(super) fn at(bytes: &'a [u8], offset: usize) -> KeyRecord<'a> {
+        let mut reader = Reader::new(&bytes[offset..]);
+        let mut next = || reader.prefixed().expect("it has been decoded before");
+        KeyRecord { cell: next(), record: next() }
+    }
+}
+
+/// A part of the log that never changes. Lock requests take their records from it.
 pub(super) struct Section {
     bytes: Blob,
     piece: Option<u64>,
@@ -47,10 +78,40 @@ impl Section {
         Section { bytes: bytes.into(), piece: None, writes: 0 }
     }
 
-    pub(super) fn of_records(records: &[LoggedRecord]) -> Section {
-        let mut bytes = Vec::with_capacity(records.iter().map(|record| record.bytes() + 16).sum());
-        records.iter().for_each(|record| put_record(record, &mut bytes));
+    pub(super) fn of_records(records: &[LoggedRecord<'_>]) -> Section {
+        let mut bytes = Vec::with_capacity(records.iter().map(|it| it.key.cell.len() + it.key.record.len() + 16).sum());
+        records.iter().for_each(|record| record.put(&mut bytes));
         Section::new(&bytes)
+    }
+
+    /// Returns itself if it consists of well-formed records.
+    fn with_valid_records(self) -> Option<Section> {
+        let mut reader = Reader::new(self.bytes());
+        while !reader.is_empty() {
+            let KeyRecord { cell, record } = LoggedRecord::take(&mut reader)?.key;
+            decode_key(cell).and(RecordView::decode(record).ok())?;
+        }
+        Some(self)
+    }
+
+    /// Its records with their offsets. If given, only the `waiting` lock holders count, and records without one are left out.
+    pub(super) fn records(&self, waiting: Option<Nodes>) -> impl Iterator<Item = (usize, LoggedRecord<'_>)> {
+        let mut reader = Reader::new(self.bytes());
+        let next = move || Some((self.bytes().len() - reader.remaining(), LoggedRecord::take(&mut reader)?));
+        std::iter::from_fn(next).filter_map(move |(offset, mut record)| {
+            if let Some(waiting) = &waiting {
+                record.holders.retain(|node| waiting.contains(node));
+            }
+            (waiting.is_none() || !record.holders.is_empty()).then_some((offset, record))
+        })
+    }
+
+    pub(super) fn record(&self, offset: usize) -> KeyRecord<'_> {
+        KeyRecord::at(self.bytes(), offset)
+    }
+
+    pub(super) fn blob(&self) -> Blob {
+        self.bytes.clone()
     }
 
     pub(super) fn bytes(&self) -> &[u8] {
@@ -86,11 +147,8 @@ pub(super) struct LogContents {
     last_piece: u64,
 }
 
-/// The records of one batch that a recovery has found.
-pub(super) struct RecoveredBatch {
-    pub(super) records: Vec<LoggedRecord>,
-    pub(super) section: Section,
-}
+/// The records of one batch that a recovery has found, with the lock holders that may lack them if the head lists those.
+pub(super) type RecoveredBatch = (Section, Option<Nodes>);
 
 impl LogContents {
     /// Whether the stored log has something that has been acknowledged since.
@@ -128,7 +186,7 @@ impl LogContents {
             bounds: self.completions.bounds.clone(),
             replies: self.completions.sections().map(|(last, section)| (last, place(section))).collect(),
         };
-        LogImage { head: postcard::to_extend(&head, vec![VERSION]).expect("encoding into memory cannot fail"), pieces }
+        LogImage { head: encode_after(vec![VERSION], &head), pieces }
     }
 
     fn encode_without_pieces(&self, new: Option<&Delivery>) -> Vec<u8> {
@@ -140,7 +198,7 @@ impl LogContents {
             put_u64(&mut out, time.0);
         }
         let records = self.deliveries.iter().chain(new).flat_map(Delivery::unacknowledged);
-        records.for_each(|record| put_record(&record, &mut out));
+        records.for_each(|record| record.put(&mut out));
         out
     }
 
@@ -168,11 +226,7 @@ impl LogContents {
         for (last, stored) in head.replies {
             log.completions.restore(last, load(stored)?)?;
         }
-        let batch = |(holders, stored): (Vec<NodeNumber>, _)| {
-            let section = load(stored)?;
-            let records = take_records(section.bytes())?.iter().filter_map(|record| record.held_by(&holders)).collect();
-            Some(RecoveredBatch { records, section })
-        };
+        let batch = |(holders, stored): (Vec<_>, _)| Some((load(stored)?.with_valid_records()?, Some(holders.into())));
         Some((log, head.batches.into_iter().map(batch).collect::<Option<_>>()?))
     }
 
@@ -182,33 +236,8 @@ impl LogContents {
         for _ in 0..reader.varint().ok()? {
             log.flushes.insert(Database(reader.u8().ok()?), Time(reader.u64().ok()?));
         }
-        let section = Section::new(reader.rest());
-        Some((log, vec![RecoveredBatch { records: take_records(section.bytes())?, section }]))
+        Some((log, vec![(Section::new(reader.rest()).with_valid_records()?, None)]))
     }
-}
-
-fn put_record(LoggedRecord { cell, record, holders }: &LoggedRecord, out: &mut Vec<u8>) {
-    put_bytes(out, &cell.0);
-    put_bytes(out, &record.0);
-    put_varint(out, holders.len() as u64);
-    holders.iter().for_each(|node| put_varint(out, node.0.into()));
-}
-
-fn take_records(bytes: &[u8]) -> Option<Vec<LoggedRecord>> {
-    let mut reader = Reader::new(bytes);
-    let mut records = Vec::new();
-    while !reader.is_empty() {
-        let (cell, record) = (reader.prefixed().ok()?, reader.prefixed().ok()?);
-        decode_key(cell).and(RecordView::decode(record).ok())?;
-        let count = reader.varint().ok()?;
-        let holders = (0..count).map(|_| Some(NodeNumber(reader.varint().ok()?.try_into().ok()?)));
-        records.push(LoggedRecord {
-            cell: cell.into(),
-            record: record.into(),
-            holders: holders.collect::<Option<_>>()?,
-        });
-    }
-    Some(records)
 }
 
 #[cfg(test)]
@@ -217,32 +246,37 @@ mod tests {
     use annulus_model::causality::{Ballot, RecordView, Time};
     use annulus_model::membership::ProtocolLevel;
 
-    use super::{LogContents, Section};
+    use super::{KeyRecord, LogContents, LoggedRecord, RecoveredBatch, Section};
     use crate::coordinator::locking::completions::{AttemptId, Completion, Lookup, Serial};
-    use crate::coordinator::locking::delivery::{Delivery, DeliveryResult, LoggedRecord, Nodes};
+    use crate::coordinator::locking::delivery::{Delivery, DeliveryResult, Nodes};
     use crate::replica::{Replica, put_record};
     use crate::thresholds::Threshold;
 
     const HOLDERS: [NodeNumber; 2] = [NodeNumber(1), NodeNumber(300)];
 
-    fn record() -> LoggedRecord {
-        let mut record = Vec::new();
-        put_record(&RecordView::default(), &mut record);
-        let cell = Replica::cell(Database(0), b"k");
-        LoggedRecord { cell: cell[..].into(), record: record[..].into(), holders: HOLDERS[..].into() }
-    }
-
     fn log_with(records: usize) -> LogContents {
-        let mut log = LogContents::default();
-        let records = vec![record(); records];
+        let (mut log, section) = (LogContents::default(), Section::new(&record_bytes().repeat(records)));
         log.flushes.insert(Database(4), Time(5));
-        log.deliveries.push(Delivery::new(Section::of_records(&records), records, |_| Nodes::new()));
+        let section = Section::of_records(&Vec::from_iter(section.records(None).map(|(_, record)| record)));
+        log.deliveries.push(Delivery::new(section, None, |_| Nodes::new()));
         log
     }
 
+    fn cell_and_record() -> (Vec<u8>, Vec<u8>) {
+        let mut record = Vec::new();
+        put_record(&RecordView::default(), &mut record);
+        (Replica::cell(Database(0), b"k"), record)
+    }
+
     fn record_bytes() -> Vec<u8> {
-        let LoggedRecord { cell, record, .. } = record();
-        [&b"\x09"[..], &cell.0, &[record.0.len() as u8], &record.0, b"\x02\x01\xac\x02"].concat()
+        let (cell, record) = cell_and_record();
+        [&b"\x09"[..], &cell, &[record.len() as u8], &record, b"\x02\x01\xac\x02"].concat()
+    }
+
+    fn assert_records((section, waiting): &RecoveredBatch, count: usize, holders: &[NodeNumber]) {
+        let (cell, record) = cell_and_record();
+        let expected = LoggedRecord { key: KeyRecord { cell: &cell, record: &record }, holders: holders.into() };
+        assert_eq!(Vec::from_iter(section.records(waiting.clone()).map(|(_, record)| record)), vec![expected; count]);
     }
 
     #[test]
@@ -253,7 +287,8 @@ mod tests {
         let mut image = log.encode(None, ProtocolLevel(1));
         assert_eq!(image.head, [&head[..], &record_bytes()].concat());
         let (read, batches) = LogContents::decode(&image).expect("a log");
-        assert_eq!((read.history, read.flushes, &batches[0].records[..]), (log.history, log.flushes, &[record()][..]));
+        assert_eq!((read.history, read.flushes), (log.history, log.flushes));
+        assert_records(&batches[0], 1, &HOLDERS);
         image.head.pop();
         assert!(LogContents::decode(&image).is_none());
     }
@@ -269,7 +304,7 @@ mod tests {
         let replies = b"\x01\x02\x06\x08\0\0\x01\x02\x06\x07\0\x08\x01\x02\x06\x07\x02OK\0";
         assert_eq!(image.head, [&b"\x03\0\x01\x04\x05"[..], &batches, replies].concat());
         let (mut read, batches) = LogContents::decode(&image).expect("a log");
-        assert_eq!(batches[0].records, [record()]);
+        assert_records(&batches[0], 1, &HOLDERS);
         assert!(read.completions.is_fenced(id(8)) && matches!(read.completions.look_up(id(7)), Lookup::Committed(_)));
     }
 
@@ -295,6 +330,6 @@ mod tests {
         log.deliveries.take_for(HOLDERS[0], 1);
         log.deliveries.on_result(HOLDERS[0], 1, DeliveryResult::Stored);
         let (_, batches) = LogContents::decode(&log.encode(None, ProtocolLevel::LATEST)).expect("a log");
-        assert_eq!((batches[0].records.len(), &batches[0].records[0].holders[..]), (1000, &HOLDERS[1..]));
+        assert_records(&batches[0], 1000, &HOLDERS[1..]);
     }
 }

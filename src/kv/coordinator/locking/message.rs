@@ -64,9 +64,9 @@ pub(super) fn encode_after(mut out: Vec<u8>, value: &impl Serialize) -> Vec<u8> 
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) enum TxnRequest {
+pub(super) enum TxnRequest<'a> {
     /// From an executor to a replica. The answer is a [`LockResponse`].
-    Lock(LockRequest),
+    Lock(#[serde(borrow)] LockRequest<'a>),
     /// From a replica whose locks of `batch` have lasted long: send a [`LockRequest`] to `node`. The answer says what that
     /// batch runs, if known. Release 0.2.0 neither sends nor reads that.
     Resolve { log: PartitionId, node: NodeNumber, batch: Sequence },
@@ -124,7 +124,7 @@ enum TxnRequestKind {
     Stage,
 }
 
-impl TxnRequest {
+impl TxnRequest<'_> {
     pub(super) fn to_message(&self) -> PeerMessage {
         let message = PeerMessage::cold_with(topic::TXN, |body| encode_after(body, self)).unordered();
         let is_large = matches!(
@@ -176,20 +176,39 @@ pub(in crate::coordinator) fn txn_request_class(request: &[u8]) -> RequestClass 
 
 /// The state of a log as it concerns one replica. It may be repeated.
 #[derive(Serialize, Deserialize)]
-pub(super) struct LockRequest {
+pub(super) struct LockRequest<'a> {
     pub(super) log: PartitionId,
     /// A replica ignores the locks of a message that is older than one it has applied.
     pub(super) sequence: Sequence,
-    /// Committed records with their engine keys, in order. They are merged before anything is unlocked.
-    pub(super) records: Vec<(Blob, Blob)>,
+    /// Committed records, in order. They are merged before anything is unlocked.
+    #[serde(borrow)]
+    pub(super) records: Vec<KeyRecord<'a>>,
     /// The number of the running batch. The locks of all others are released.
     pub(super) batch: Option<u64>,
     /// Keys to lock and read, in addition to those that the batch has locked.
-    pub(super) keys: Vec<KeyRequest>,
+    #[serde(borrow)]
+    pub(super) keys: Vec<KeyRequest<'a>>,
     pub(super) databases: DatabaseSet,
     /// One for each of `keys`. Release 0.3.0 neither sends nor reads this last field.
     #[serde(deserialize_with = "default_if_absent")]
     pub(super) limits: Vec<ReadLimits>,
+}
+
+impl LockRequest<'_> {
+    /// A request that names no key.
+    pub(super) fn new(log: PartitionId, sequence: Sequence) -> Self {
+        let (records, keys, databases, limits) = Default::default();
+        LockRequest { log, sequence, records, batch: None, keys, databases, limits }
+    }
+}
+
+/// A record with its engine key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct KeyRecord<'a> {
+    #[serde(serialize_with = "put_slice")]
+    pub(super) cell: &'a [u8],
+    #[serde(serialize_with = "put_slice")]
+    pub(super) record: &'a [u8],
 }
 
 /// What a replica may leave out of its answer for a key.
@@ -205,12 +224,10 @@ impl ReadLimits {
     pub(super) const NONE: ReadLimits = ReadLimits { max_string_bytes: u32::MAX, may_defer: false };
 }
 
-/// The keys that one node is asked for, each with its limits.
-pub(super) type NodeKeys = (Vec<KeyRequest>, Vec<ReadLimits>);
-
-#[derive(Clone, Serialize, Deserialize)]
-pub(super) struct KeyRequest {
-    pub(super) cell: Blob,
+#[derive(Serialize, Deserialize)]
+pub(super) struct KeyRequest<'a> {
+    #[serde(serialize_with = "put_slice")]
+    pub(super) cell: &'a [u8],
     /// Whether the receiver should take over the key's partition if it does not lead it.
     pub(super) is_leader: bool,
     /// A ballot to promise first, because the replicas' promises differed.
@@ -341,7 +358,7 @@ impl Coordinator {
         &self,
         cluster: &Cluster,
         (node, limit): (NodeNumber, Duration),
-        request: &TxnRequest,
+        request: &TxnRequest<'_>,
     ) -> Result<T, NoAnswer> {
         let (coordinator, cluster) = cluster.owned().ok_or(NoAnswer::Refused)?;
         let epoch = cluster.view().topology.epoch();
@@ -354,7 +371,7 @@ impl Coordinator {
         &self,
         cluster: &Cluster,
         (log, limit): (PartitionId, Duration),
-        request: &TxnRequest,
+        request: &TxnRequest<'_>,
     ) -> Option<Result<T, NoAnswer>> {
         let (candidates, epoch) = (self.log_leaders(log), self.epoch());
         for node in candidates {

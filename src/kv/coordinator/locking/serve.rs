@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::coordinator::large_copy::{CopyPacer, pause_after_keys, yield_after_copy};
 use crate::coordinator::leader::encode;
-use crate::coordinator::locking::message::{Blob, KeyRequest, LockRequest, TxnRequest, append};
+use crate::coordinator::locking::message::{KeyRecord, KeyRequest, LockRequest, TxnRequest, append};
 use crate::coordinator::member_service::{CellLoader, refusal_for, refusal_message};
 use crate::coordinator::{Cluster, CommitQueue, Coordinator, FETCH_KEYS, StallTimer};
 use crate::replica::{
@@ -34,10 +34,10 @@ const RECOVERY_WAIT: Duration = Duration::from_millis(100);
 const RELEASE_DELAY: Duration = Duration::from_millis(5);
 
 /// Whether all keys are well-formed, and the log may lock what it asks for.
-fn is_valid(request: &LockRequest) -> bool {
+fn is_valid(request: &LockRequest<'_>) -> bool {
     (request.databases.is_empty() || is_global_log(request.log))
-        && request.records.iter().all(|(cell, _)| is_valid_key(&cell.0))
-        && request.keys.iter().all(|key| is_valid_key(&key.cell.0))
+        && request.records.iter().all(|it| is_valid_key(it.cell))
+        && request.keys.iter().all(|key| is_valid_key(key.cell))
 }
 
 impl Coordinator {
@@ -50,7 +50,7 @@ impl Coordinator {
         epoch: Epoch,
         deadline: Instant,
     ) -> PeerMessage {
-        let request = postcard::from_bytes::<TxnRequest>(bytes);
+        let request = postcard::from_bytes::<TxnRequest<'_>>(bytes);
         if request.as_ref().ok().and_then(|it| it.led_log(self)).is_some_and(|log| !self.may_lead_log(log)) {
             return refusal_message(RefusalReason::NotMember, "this node cannot lead the transaction log now");
         }
@@ -112,7 +112,7 @@ impl Coordinator {
     pub(super) async fn apply_lock_request(
         &self,
         cluster: &Cluster,
-        request: &LockRequest,
+        request: &LockRequest<'_>,
         queue: Option<&Arc<CommitQueue>>,
         epoch: Epoch,
         deadline: Instant,
@@ -126,8 +126,7 @@ impl Coordinator {
         let counted_before = self.counts_for_request(cluster, request);
         let is_delayed = request.batch.is_none()
             && !self.replica.locks().has_databases(request.log)
-            && request.records.iter().map(|(_, record)| record.0.len()).sum::<usize>()
-                <= Threshold::DelayedReleaseBytes.get();
+            && request.records.iter().map(|it| it.record.len()).sum::<usize>() <= Threshold::DelayedReleaseBytes.get();
         pause_after_keys(request.records.len()).await;
         self.merge_committed(request).await?;
         let mut acquired = None;
@@ -168,29 +167,28 @@ impl Coordinator {
     }
 
     /// The latest time of a purge round that has begun for one of `keys`. Call it once they are locked: later rounds wait for that.
-    fn closed_until(&self, keys: &[KeyRequest]) -> Time {
+    fn closed_until(&self, keys: &[KeyRequest<'_>]) -> Time {
         let gc = self.replica.gc();
-        let partitions = keys.iter().map(|key| self.replica.partition_of_cell(&key.cell.0));
+        let partitions = keys.iter().map(|key| self.replica.partition_of_cell(key.cell));
         partitions.map(|partition| gc.closed_until(partition).max(gc.fence(partition))).max().unwrap_or_default()
     }
 
     /// Whether this replica counts towards the quorums of everything that `request` stores or locks.
-    fn counts_for_request(&self, cluster: &Cluster, request: &LockRequest) -> bool {
+    fn counts_for_request(&self, cluster: &Cluster, request: &LockRequest<'_>) -> bool {
         if !request.databases.is_empty() {
             return cluster.counts_for((0..self.replica.layout().partitions()).map(PartitionId));
         }
-        let cells = request.records.iter().map(|(cell, _)| cell).chain(request.keys.iter().map(|key| &key.cell));
-        cluster.counts_for(cells.map(|cell| self.replica.partition_of_cell(&cell.0)))
+        let cells = request.records.iter().map(|it| it.cell).chain(request.keys.iter().map(|key| key.cell));
+        cluster.counts_for(cells.map(|cell| self.replica.partition_of_cell(cell)))
     }
 
-    async fn merge_committed(&self, request: &LockRequest) -> Result<(), Failure> {
+    async fn merge_committed(&self, request: &LockRequest<'_>) -> Result<(), Failure> {
         let (mut loader, mut pacer) = (CellLoader::new(self), CopyPacer::default());
         // Only the log's own requests change its locks, and they are applied one at a time.
-        let are_locked =
-            self.replica.locks().are_locked_by(request.log, request.records.iter().map(|(cell, _)| &*cell.0));
-        for (index, (Blob(cell), Blob(record))) in request.records.iter().enumerate() {
+        let are_locked = self.replica.locks().are_locked_by(request.log, request.records.iter().map(|it| it.cell));
+        for (index, &KeyRecord { cell, record }) in request.records.iter().enumerate() {
             if index.is_multiple_of(LOOK_AHEAD) {
-                self.replica.prefetch_cells(request.records[index..].iter().map(|(cell, _)| &*cell.0));
+                self.replica.prefetch_cells(request.records[index..].iter().map(|it| it.cell));
             }
             pacer.after_record(record.len() + OmittedString::bytes_in(record)).await;
             let record = RecordView::decode(record).map_err(|error| Failure::Refused(error.to_string().into()))?;
@@ -204,8 +202,7 @@ impl Coordinator {
                 bootstrap_source: None,
                 commit: Some(Committed { is_locked }),
             };
-            let upcoming =
-                || request.records[index + 1..].iter().take(FETCH_KEYS).map(|(cell, _)| cell.0.to_vec()).collect();
+            let upcoming = || request.records[index + 1..].iter().take(FETCH_KEYS).map(|it| it.cell.to_vec()).collect();
             match loader.merge(cell, &upcoming, (&record, origin)).await {
                 Ok(MergeResult::Busy | MergeResult::Cold | MergeResult::TooFarAhead) => {
                     return Err(Failure::Busy { waited_ms: 0 });
@@ -224,14 +221,14 @@ impl Coordinator {
     }
 
     /// Releases the locks of the log's earlier batches, adds those of `request`, and stores the result.
-    async fn replace_locks(&self, request: &LockRequest) -> Result<Acquired, Failure> {
+    async fn replace_locks(&self, request: &LockRequest<'_>) -> Result<Acquired, Failure> {
         let (locks, log) = (self.replica.locks(), request.log);
         let batch = request.batch.map(|number| Sequence { number, ..request.sequence });
         let released = locks.release(log, batch);
         if let Some(released) = released.as_ref().filter(|_| batch.is_some()) {
             drop(timeout(WAITERS_TIMEOUT, released.await_waiters()).await);
         }
-        let cells = request.keys.iter().map(|key| Arc::clone(&key.cell.0));
+        let cells = request.keys.iter().map(|key| key.cell);
         let acquired = locks.acquire(log, batch.unwrap_or(request.sequence), cells, request.databases);
         if !locks.is_stored(log) || released.is_some() {
             self.store_locks(log, request.sequence).await?;
@@ -256,10 +253,10 @@ impl Coordinator {
     async fn prepare_ballots(
         &self,
         cluster: &Cluster,
-        keys: &[KeyRequest],
+        keys: &[KeyRequest<'_>],
         (queue, deadline): (Option<&Arc<CommitQueue>>, Instant),
     ) -> Result<(), Failure> {
-        let partition_of = |key: &KeyRequest| self.replica.partition_of_cell(&key.cell.0);
+        let partition_of = |key: &KeyRequest<'_>| self.replica.partition_of_cell(key.cell);
         let promises: Vec<_> = keys.iter().filter_map(|key| Some((partition_of(key), key.promise?))).collect();
         if !promises.is_empty() {
             self.promise(cluster, promises).await?;

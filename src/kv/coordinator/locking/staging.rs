@@ -147,7 +147,7 @@ impl Coordinator {
         &self,
         cluster: &Cluster,
         node: NodeNumber,
-        request: &TxnRequest,
+        request: &TxnRequest<'_>,
     ) -> Option<T> {
         let mut asking = pin!(async {
             // Requests are refused while the two nodes are in different epochs.

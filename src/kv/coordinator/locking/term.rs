@@ -16,10 +16,9 @@ use tokio::time::Instant;
 use crate::coordinator::cluster::ClusterStats;
 use crate::coordinator::large_copy::yield_after_copy;
 use crate::coordinator::locking::completions::{AttemptId, Lookup};
-use crate::coordinator::locking::delivery::{Delivery, LoggedRecord};
-use crate::coordinator::locking::executor::{ExecutorTask, RESEND_PAUSE};
-use crate::coordinator::locking::log::{LogContents, RecoveredBatch, Section};
-use crate::coordinator::locking::message::LockRequest;
+use crate::coordinator::locking::delivery::{Delivery, Nodes};
+use crate::coordinator::locking::executor::{ExecutorTask, Outgoing, RESEND_PAUSE};
+use crate::coordinator::locking::log::{LogContents, Section};
 use crate::coordinator::locking::store::{LogAccess, WriteError};
 use crate::planted::Bug;
 use crate::replica::{Failure, is_voter_log};
@@ -30,7 +29,7 @@ pub(super) struct Term {
     /// The topology in which all recipients of records are known to be replicas.
     pub(super) checked_epoch: Option<Epoch>,
     /// For each node, the latest lock request if it waits for records that are in flight, with its epoch.
-    pub(super) deferred: BTreeMap<NodeNumber, (LockRequest, Epoch)>,
+    pub(super) deferred: BTreeMap<NodeNumber, (Outgoing, Epoch)>,
 }
 
 impl ExecutorTask {
@@ -70,10 +69,10 @@ impl ExecutorTask {
                 .ok_or_else(|| Failure::Storage("the transaction log cannot be decoded".into()))?;
             *self.executor.recovered.lock() = Some((ballot, log.history.clone()));
             self.state.term = Some(Term { ballot, log, checked_epoch: None, deferred: BTreeMap::new() });
-            for RecoveredBatch { records, section } in batches {
-                ClusterStats::add(&self.cluster.stats().txn_recovered, records.len() as u64);
+            for (section, waiting) in batches {
+                ClusterStats::add(&self.cluster.stats().txn_recovered, section.records(waiting.clone()).count() as u64);
                 if !Bug::RecoveryDropsRecords.is_planted() {
-                    self.deliver(self.address(section, records));
+                    self.deliver(self.address(section, waiting));
                 }
             }
         }
@@ -115,10 +114,10 @@ impl ExecutorTask {
         self.state.term.as_ref().is_some_and(|term| term.deferred.keys().any(|node| self.is_catching_up(*node)))
     }
 
-    /// Addresses `records` to their replicas.
-    pub(super) fn address(&self, section: Section, records: Vec<LoggedRecord>) -> Delivery {
+    /// Addresses the records of `section` to their replicas.
+    pub(super) fn address(&self, section: Section, waiting: Option<Nodes>) -> Delivery {
         let view = self.cluster.view();
-        Delivery::new(section, records, |cell| {
+        Delivery::new(section, waiting, |cell| {
             view.placement(self.coordinator.replica.partition_of_cell(cell)).nodes().collect()
         })
     }

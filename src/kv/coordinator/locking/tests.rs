@@ -1,33 +1,33 @@
-//! Tests of lock requests across epochs.
+//! Tests of lock requests: their format, and their way across epochs.
 
 use std::sync::Arc;
 
-use annulus_base::types::{Database, Epoch, NodeNumber, PartitionId};
+use annulus_base::types::{Database, NodeNumber, PartitionId};
 use annulus_model::causality::{Ballot, Time};
 use annulus_model::ring::{Topology, TopologyChange};
 use tokio::time::Instant;
 
-use crate::coordinator::locking::message::{KeyRequest, LockRequest, TxnRequest};
+use crate::coordinator::leader::encode;
+use crate::coordinator::locking::message::{KeyRecord, KeyRequest, LockRequest, TxnRequest};
 use crate::coordinator::replicated::tests::TestCluster;
-use crate::replica::{DatabaseSet, GLOBAL_LOG, Replica, Sequence};
+use crate::replica::{GLOBAL_LOG, Replica, Sequence};
 use crate::wire::{Frame, FrameHeader};
 
 const OWN_LOG: PartitionId = PartitionId(3);
 const FLUSH: TopologyChange = TopologyChange::Flush(Database(0), 1);
 
-/// A request that names no key.
-fn release(log: PartitionId, number: u64) -> LockRequest {
-    let ballot = Ballot::after(None, Epoch(1), NodeNumber(1)).expect("a first ballot");
-    let sequence = Sequence { ballot, number };
-    LockRequest {
-        log,
-        sequence,
-        records: Vec::new(),
-        batch: None,
-        keys: Vec::new(),
-        databases: DatabaseSet::default(),
-        limits: Vec::new(),
-    }
+fn release(log: PartitionId, number: u64) -> LockRequest<'static> {
+    LockRequest::new(log, Sequence { ballot: Ballot::from_words([2, 3]).expect("a ballot"), number })
+}
+
+#[test]
+fn lock_request_has_the_format_of_earlier_releases() {
+    let records = vec![KeyRecord { cell: b"a", record: b"bc" }];
+    let keys = vec![KeyRequest { cell: b"d", is_leader: true, promise: None }];
+    let bytes = encode(&TxnRequest::Lock(LockRequest { records, keys, ..release(OWN_LOG, 9) }));
+    assert_eq!(bytes, b"\0\x03\x02\x03\x09\x01\x01a\x02bc\0\x01\x01d\x01\0\0\0");
+    let without_limits = postcard::from_bytes(&bytes[..bytes.len() - 1]);
+    assert!(matches!(without_limits, Ok(TxnRequest::Lock(it)) if it.records[0].record == b"bc" && it.keys.len() == 1));
 }
 
 #[test]
@@ -61,7 +61,8 @@ fn flushed_replica_grants_no_lock_of_an_earlier_epoch() {
     let next = cluster.view().topology.apply(&FLUSH).expect("a valid change");
     coordinator.replica().adopt_flushes(&next).expect("a sound disk");
     for (number, epoch) in [(1, coordinator.epoch()), (2, next.epoch())] {
-        let key = KeyRequest { cell: Replica::cell(Database(0), b"k")[..].into(), is_leader: false, promise: None };
+        let cell = Replica::cell(Database(0), b"k");
+        let key = KeyRequest { cell: &cell, is_leader: false, promise: None };
         let request = LockRequest { batch: Some(1), keys: vec![key], ..release(OWN_LOG, number) };
         let response = trio.run(async {
             let deadline = Instant::now() + cluster.options().timeout;

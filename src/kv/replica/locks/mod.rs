@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use annulus_base::codec::{Reader, put_bytes};
 use annulus_base::types::{Database, PartitionId, ScriptKind};
 use annulus_model::causality::Ballot;
 use foldhash::fast::RandomState;
@@ -203,18 +204,28 @@ pub(crate) type Blockers = SmallVec<[Arc<BatchLocks>; 2]>;
 /// What one log has locked.
 struct Held {
     locks: Arc<BatchLocks>,
-    /// Engine keys.
-    cells: Vec<Arc<[u8]>>,
+    /// Engine keys, each prefixed.
+    cells: Vec<u8>,
     databases: DatabaseSet,
     /// Whether all of this is in the WAL.
     is_stored: bool,
 }
 
+impl Held {
+    fn cells(&self) -> impl Iterator<Item = &[u8]> {
+        let mut reader = Reader::new(&self.cells);
+        std::iter::from_fn(move || reader.prefixed().ok())
+    }
+}
+
+/// An engine key that needs no allocation unless it is long.
+type InlineCell = SmallVec<[u8; 48]>;
+
 /// What a long batch had locked. A command that has waited for it may have too little time left.
 struct Released {
     log: PartitionId,
     at: Instant,
-    cells: HashSet<Arc<[u8]>, RandomState>,
+    cells: HashSet<Box<[u8]>, RandomState>,
     databases: DatabaseSet,
 }
 
@@ -230,7 +241,7 @@ pub(crate) struct Acquired {
 struct LockTable {
     held: BTreeMap<PartitionId, Held>,
     /// The logs that have locked, or queue for, each engine key.
-    logs_by_cell: HashMap<Arc<[u8]>, Logs, RandomState>,
+    logs_by_cell: HashMap<InlineCell, Logs, RandomState>,
     /// The batches that this node's executors are running.
     executing: BTreeMap<PartitionId, Sequence>,
     /// Oldest first.
@@ -311,7 +322,8 @@ impl KeyLocks {
     pub(crate) fn are_locked_by<'a>(&self, log: PartitionId, cells: impl Iterator<Item = &'a [u8]>) -> Vec<bool> {
         let table = self.table.lock();
         let has_locks = table.held.contains_key(&log);
-        cells.map(|cell| has_locks && table.logs_at(cell).contains(&log)).collect()
+        let has_key_lock = |cell: &[u8]| table.logs_by_cell.get(cell).is_some_and(|logs| logs.contains(&log));
+        cells.map(|cell| has_locks && (has_key_lock(cell) || table.logs_at(cell).contains(&log))).collect()
     }
 
     /// Whether `batch` of `log` has locked `cell`.
@@ -364,11 +376,11 @@ impl KeyLocks {
         table.held.get(&log).filter(|held| Some(held.locks.batch) != keep)?;
         let held = table.held.remove(&log)?;
         if held.locks.progress.lock().is_some() {
-            let cells = held.cells.iter().cloned().collect();
+            let cells = held.cells().map(Box::from).collect();
             table.released.push(Released { log, at: Instant::now(), cells, databases: held.databases });
         }
-        for cell in held.cells {
-            if let Some(mut logs) = table.logs_by_cell.remove(&cell).filter(|logs| logs.len() > 1) {
+        for cell in held.cells() {
+            if let Some((cell, mut logs)) = table.logs_by_cell.remove_entry(cell).filter(|(_, logs)| logs.len() > 1) {
                 logs.retain(|other| *other != log);
                 table.logs_by_cell.insert(cell, logs);
             }
@@ -381,11 +393,11 @@ impl KeyLocks {
     }
 
     /// Adds locks for `batch`. Those of the log's earlier batches must have been released.
-    pub(crate) fn acquire(
+    pub(crate) fn acquire<'a>(
         &self,
         log: PartitionId,
         batch: Sequence,
-        cells: impl Iterator<Item = Arc<[u8]>>,
+        cells: impl Iterator<Item = &'a [u8]>,
         databases: DatabaseSet,
     ) -> Acquired {
         let table = &mut *self.table.lock();
@@ -393,17 +405,17 @@ impl KeyLocks {
         let mut own = table.held.remove(&log).unwrap_or_else(new);
         own.is_stored &= own.databases.includes(databases);
         let taken = table.held.values().fold(DatabaseSet::default(), |taken, held| taken.union(held.databases));
-        let mut grant = |cell: Arc<[u8]>| {
-            let logs = table.logs_by_cell.get(&cell).map_or(&[][..], Logs::as_slice);
+        let mut grant = |cell: &[u8]| {
+            let logs = table.logs_by_cell.get(cell).map_or(&[][..], Logs::as_slice);
             let is_free = logs.iter().all(|other| *other == log)
-                && (!taken.has_cell(&cell) || Bug::FlushLocksNothing.is_planted());
+                && (!taken.has_cell(cell) || Bug::FlushLocksNothing.is_planted());
             let is_free = is_free || Bug::LockGrantedTwice.is_planted();
             if logs.contains(&log) {
                 return is_free || !is_global_log(log);
             }
             if is_free || is_global_log(log) {
-                table.logs_by_cell.entry(Arc::clone(&cell)).or_default().push(log);
-                own.cells.push(cell);
+                table.logs_by_cell.entry(InlineCell::from_slice(cell)).or_default().push(log);
+                put_bytes(&mut own.cells, cell);
                 own.is_stored = false;
             }
             is_free
@@ -411,9 +423,9 @@ impl KeyLocks {
         let cells = cells.map(&mut grant).collect();
         own.databases = own.databases.union(databases);
         own.locks.has_databases.store(!own.databases.is_empty(), Ordering::Release);
-        let mut others = table.held.values().flat_map(|held| &held.cells);
+        let others = || table.held.values().flat_map(Held::cells);
         let databases =
-            !databases.is_empty() && taken.0 & databases.0 == 0 && !others.any(|cell| databases.has_cell(cell));
+            !databases.is_empty() && taken.0 & databases.0 == 0 && !others().any(|cell| databases.has_cell(cell));
         if !own.cells.is_empty() || !own.databases.is_empty() {
             table.held.insert(log, own);
         }
@@ -438,7 +450,7 @@ impl Replica {
             return Blockers::new();
         }
         let has_keys = |held: &&Held| {
-            !held.databases.is_empty() || held.cells.iter().any(|cell| self.partition_of_cell(cell) == partition)
+            !held.databases.is_empty() || held.cells().any(|cell| self.partition_of_cell(cell) == partition)
         };
         self.locks.table.lock().held.values().filter(has_keys).map(|held| Arc::clone(&held.locks)).collect()
     }
@@ -466,7 +478,7 @@ mod tests {
     }
 
     fn acquire(locks: &KeyLocks, log: PartitionId, cell: &[u8]) -> bool {
-        locks.acquire(log, batch(1), [cell.into()].into_iter(), DatabaseSet(0)).cells == [true]
+        locks.acquire(log, batch(1), [cell].into_iter(), DatabaseSet(0)).cells == [true]
     }
 
     #[test]

@@ -11,7 +11,6 @@
 //!         | to the end: engine keys, each prefixed
 //! ```
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -22,7 +21,7 @@ use annulus_model::collection::chunks::CHUNK_TAG;
 use annulus_storage::{Fetched, ScanLimit, ScanRange, Update, Verdict};
 
 use crate::replica::large::staged::StoredVersion;
-use crate::replica::locks::{BatchLocks, DatabaseSet, GLOBAL_LOG, Held, Sequence};
+use crate::replica::locks::{BatchLocks, DatabaseSet, GLOBAL_LOG, Held, InlineCell, Sequence};
 use crate::replica::{Failure, Replica};
 
 const PREFIX: [u8; 2] = [CHUNK_TAG, 1];
@@ -85,7 +84,7 @@ impl Replica {
     ) -> Result<Update, Failure> {
         let (key, mut value) = (Replica::lock_cell(log), PREFIX.to_vec());
         if let Some(held) = self.locks.table.lock().held.get(&log) {
-            let (batch, cells) = (held.locks.batch.number, held.cells.iter().map(|cell| &**cell).collect());
+            let (batch, cells) = (held.locks.batch.number, held.cells().collect());
             let staged = self.large_store.staged.stored(log, held.locks.batch);
             value = StoredLocks { message, batch, databases: held.databases, staged, cells }.encode();
         }
@@ -144,10 +143,13 @@ impl Replica {
         *self.locks.applied(log)?.try_lock().ok()? = Some(message);
         let locks = BatchLocks::new(log, Sequence { number: batch, ..message });
         locks.has_databases.store(!databases.is_empty(), Ordering::Release);
-        let cells: Vec<Arc<[u8]>> = cells.into_iter().map(Arc::from).collect();
+        let mut held = Held { locks, cells: Vec::new(), databases, is_stored: false };
         let mut table = self.locks.table.lock();
-        cells.iter().for_each(|cell| table.logs_by_cell.entry(Arc::clone(cell)).or_default().push(log));
-        table.held.insert(log, Held { locks, cells, databases, is_stored: false });
+        for cell in cells {
+            put_bytes(&mut held.cells, cell);
+            table.logs_by_cell.entry(InlineCell::from_slice(cell)).or_default().push(log);
+        }
+        table.held.insert(log, held);
         self.locks.holders.store(table.held.len(), Ordering::Release);
         Some(())
     }

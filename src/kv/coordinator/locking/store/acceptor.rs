@@ -11,7 +11,7 @@ use annulus_model::causality::Ballot;
 use tokio::sync::MutexGuard;
 
 use crate::coordinator::leader::encode;
-use crate::coordinator::locking::message::Blob;
+use crate::coordinator::locking::message::{Blob, encode_after};
 use crate::coordinator::locking::store::cells::{Cell, StoredCells};
 use crate::coordinator::locking::store::message::{Entry, PartId, StoreResponse};
 use crate::coordinator::locking::store::{LogAccess, PART_BYTES};
@@ -122,7 +122,7 @@ impl<'a> LogAccess<'a> {
             if !missing.is_empty() {
                 return Ok(StoreResponse::Missing(missing));
             }
-            acceptor.position = self.write_cell(Cell::Entry, Some(&encode(entry))).await?;
+            acceptor.position = self.write_cell(Cell::Entry, Some(&encode_after(Vec::new(), entry))).await?;
             acceptor.accepted = Some(entry.clone());
             acceptor.promised = Some(sequence.ballot);
         }
