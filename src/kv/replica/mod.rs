@@ -116,8 +116,8 @@ pub use operation::{
 };
 pub(crate) use outline::put_limited;
 pub(crate) use overlay::{
-    Attempt, BatchWrites, ChunkFetch, ChunkFetches, ChunkRequest, FirstMicro, KeyListing, LockedKey, MissingListing,
-    Overlay, ReadCoverage, ValueFetches, large_versions_hash,
+    Attempt, ChunkFetch, ChunkFetches, ChunkRequest, FirstMicro, KeyListing, LockedKey, MissingListing, Overlay,
+    ReadCoverage, ValueFetches, large_versions_hash,
 };
 pub(crate) use overlay::{BuiltVersion, ChunkSetKey, SourceRequest};
 pub use quarantine::RepairProgress;

@@ -30,7 +30,7 @@ use crate::coordinator::locking::message::{Blob, KeyRecord};
 use crate::coordinator::locking::turn::CHUNKS_IN_FLIGHT;
 use crate::coordinator::locking::txn::{FetchPermit, FetchQueue};
 use crate::planted::Bug;
-use crate::replica::{BatchWrites, DatabaseSet, Failure, FeedTopics, Moment, Overlay, Replica, Sequence};
+use crate::replica::{DatabaseSet, Failure, FeedTopics, LockedKey, Moment, Overlay, Replica, Sequence};
 use crate::thresholds::Threshold;
 
 /// Rounds of locking after which finished transactions no longer wait for those that keep finding keys.
@@ -207,12 +207,12 @@ struct SealedBatch {
 
 /// Encodes the results of a batch, and frees its overlay.
 fn seal(replica: &Replica, mut overlay: Overlay) -> Result<SealedBatch, Failure> {
-    let BatchWrites { records, flushes } = replica.seal_overlay(&mut overlay)?;
-    let to_logged = |(cell, record)| {
-        let holders = overlay.key(cell).map(|key| key.holders.clone()).unwrap_or_default();
+    let flushes = replica.seal_overlay(&mut overlay)?;
+    let to_logged = |(cell, record, key): (_, _, Option<&LockedKey>)| {
+        let holders = key.map(|key| key.holders.clone()).unwrap_or_default();
         LoggedRecord { key: KeyRecord { cell, record }, holders }
     };
-    let mut records = Vec::from_iter(records.iter().map(to_logged));
+    let mut records = Vec::from_iter(overlay.records().map(to_logged));
     if replica.changes().active().has(FeedTopics::KEYS) {
         records = in_order_of_writes(&records);
     }

@@ -1,5 +1,6 @@
 //! A transaction's turn on the overlay: runs its operations, and fetches what they found missing.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -231,7 +232,9 @@ impl Coordinator {
         level: ConsistencyLevel,
     ) {
         let Some(receipt) = batch.receipt() else { return };
-        for (cell, key) in attempt.cells.keys().filter_map(|cell| Some((cell, overlay.key(cell)?))) {
+        for (cell, key) in
+            BTreeSet::from_iter(attempt.cells()).into_iter().filter_map(|cell| Some((cell, overlay.key(cell)?)))
+        {
             let entry = owned_key(cell).and_then(|(database, key)| receipt.begin_key((database, &key), level));
             let Some(entry) = entry else { return };
             let record = RecordView::decode_or_empty(overlay.finished_record(cell)).unwrap_or_default();

@@ -79,8 +79,8 @@ impl Overlay {
     /// The versions that have to be staged before the attempt commits.
     pub(crate) fn built_versions(&self) -> Vec<BuiltVersion> {
         let mut versions = Vec::new();
-        for cell in self.attempt.built.keys().filter(|cell| self.attempt.written.contains_key(*cell)) {
-            let Some((record, key)) = self.attempt.layer.cells.get(cell).zip(self.key(cell)) else { continue };
+        for cell in self.attempt.built.keys().filter(|cell| self.is_written(cell)) {
+            let Some((record, key)) = self.staged(cell).zip(self.key(cell)) else { continue };
             for version in RecordView::decode(record).unwrap_or_default().versions() {
                 versions.extend(self.built_set(cell, &version).map(|set| BuiltVersion {
                     cell: cell.clone(),

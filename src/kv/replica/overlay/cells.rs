@@ -55,19 +55,20 @@ impl Overlay {
         if is_chunk_key(cell) {
             return self.batch.cells.get(cell).map(Vec::as_slice);
         }
-        self.changed.get(cell).map(Vec::as_slice).or_else(|| self.keys.get(cell).map(|key| &*key.record))
+        let row = self.keys.row(cell)?;
+        row.written().or(row.key.as_ref().map(|key| &*key.record))
     }
 
     /// The contents of `cell` as the attempt sees them, or `None` if the overlay does not have it.
+    pub(super) fn visible(&self, cell: &[u8]) -> Option<&[u8]> {
+        let guessed = || self.speculative.cells.get(cell).map(Vec::as_slice);
+        self.staged(cell).or_else(guessed).or_else(|| self.finished_cell(cell))
+    }
+
+    /// Like [`Overlay::visible`], and makes the attempt speculative if that is a guess of another.
     fn lookup(&mut self, cell: &[u8]) -> Option<&[u8]> {
-        if let Some(own) = self.attempt.layer.cells.get(cell) {
-            return Some(own);
-        }
-        if let Some(guessed) = self.speculative.cells.get(cell) {
-            self.attempt.is_speculative = true;
-            return Some(guessed);
-        }
-        self.finished_cell(cell)
+        self.attempt.is_speculative |= self.speculative.cells.contains_key(cell) && self.staged(cell).is_none();
+        self.visible(cell)
     }
 
     /// Like [`Overlay::lookup`] for a record, without the versions that the batch has flushed.
@@ -84,7 +85,7 @@ impl Overlay {
 
     /// Records that the attempt needs `chunks` of the collection at `cell`, if that is locked.
     pub(super) fn request_chunks(&mut self, cell: &[u8], mut chunks: Vec<Vec<u8>>) {
-        if self.keys.contains_key(cell) {
+        if self.keys.is_locked(cell) {
             chunks.retain(|chunk| is_chunk_key(chunk) && !self.batch.cells.contains_key(chunk));
             self.attempt.missing_chunks.extend(chunks);
         }
@@ -118,9 +119,9 @@ pub(super) struct OverlayCells<'a> {
 }
 
 impl OverlayCells<'_> {
-    fn stage(&mut self, cell: Vec<u8>, value: &[u8]) {
+    fn stage(&mut self, cell: impl AsRef<[u8]> + Into<Vec<u8>>, value: &[u8]) {
         if self.has_room() {
-            self.overlay.attempt.layer.put(cell, value.to_vec());
+            self.overlay.stage(cell, value.to_vec());
         }
     }
 
@@ -156,7 +157,7 @@ impl Cells for OverlayCells<'_> {
 
     fn edit_staged(&mut self, key: &[u8], edit: EditStaged<'_>) {
         let overlay = &mut *self.overlay;
-        let before = overlay.attempt.layer.cells.get(key).map_or(0, Vec::len);
+        let before = overlay.staged(key).map_or(0, <[u8]>::len);
         if before < Threshold::InPlaceBytes.get() || overlay.keys.get(key).is_some_and(|key| key.disk_full.is_some()) {
             return;
         }
@@ -164,10 +165,10 @@ impl Cells for OverlayCells<'_> {
         if is_flushed || overlay.check_size(self.replica.max_pair_bytes()).is_err() {
             return;
         }
-        let layer = &mut overlay.attempt.layer;
-        if let Some(record) = layer.cells.get_mut(key) {
+        if let Some(record) = &mut overlay.attempt.entry(&mut overlay.keys, key).staged {
             edit(record, 0);
-            layer.bytes = layer.bytes + record.len() - before;
+            let after = record.len();
+            overlay.attempt.layer.bytes = overlay.attempt.layer.bytes + after - before;
         }
     }
 
@@ -186,7 +187,7 @@ impl Cells for OverlayCells<'_> {
             self.overlay.attempt.refusal.get_or_insert(Failure::Storage(error));
         }
         if verdict != Verdict::Keep {
-            self.stage(key.to_vec(), draft.record());
+            self.stage(key, draft.record());
         }
         Ok(Update::Done(Lsn(0)))
     }

@@ -91,16 +91,15 @@ impl Overlay {
 
     /// The engine keys of `database` that the overlay has.
     fn own_cells(&self, database: Database) -> BTreeSet<Vec<u8>> {
-        let layers = self.speculative.cells.keys().chain(self.attempt.layer.cells.keys()).map(Vec::as_slice);
-        let cells = self.keys.keys().map(|cell| &**cell).chain(layers);
-        cells.filter(|cell| cell.get(2) == Some(&database.0)).map(<[u8]>::to_vec).collect()
+        let cells = self.keys.rows.iter().map(|row| &*row.cell).filter(|cell| cell.get(2) == Some(&database.0));
+        cells.filter(|cell| self.visible(cell).is_some()).map(<[u8]>::to_vec).collect()
     }
 
     /// Whether the key at `cell` has a value, or `None` if the overlay does not have the key.
     fn exists(&mut self, cell: &[u8], at_ms: u64) -> Option<bool> {
         if self.keys.get(cell).is_some_and(|key| !key.is_in_sync) {
             // It has to be written back, even if the transaction that locked it is rolled back.
-            self.attempt.use_cell(cell);
+            self.attempt.use_cell(&mut self.keys, cell);
         }
         Some(RecordView::decode(&self.record(cell)?).is_ok_and(|record| record.winner(at_ms).is_some()))
     }
@@ -133,24 +132,18 @@ impl Overlay {
             end = last.map_or(listing.cursors.end, |last| cursor_of(last) + 1);
             cells.extend(listing.cells.range(start.clone()..).take_while(|cell| cursor_of(cell) < end).cloned());
             for cell in listing.disputed.intersection(&cells) {
-                self.attempt.is_speculative |= !self.keys.contains_key(&cell[..]);
-                self.attempt.use_cell(cell);
+                self.attempt.is_speculative |= !self.keys.is_locked(cell);
+                self.attempt.use_cell(&mut self.keys, cell);
             }
         }
         let matches = |cell: &&Vec<u8>| {
             let key = decode_key(cell).filter(|key| key.database == database);
             key.is_some_and(|key| pattern.is_none_or(|pattern| glob_match(pattern, key.key)))
         };
-        let in_page = |cell: &&Vec<u8>| cursor_of(cell) < end || cell.get(2) != Some(&database.0);
+        self.sorted_keys.extend(self.keys.rows[self.sorted_keys.len()..].iter().map(|row| row.cell.to_vec()));
         let end_slot = ((end >> 32) as u16 + 1).to_be_bytes().to_vec();
-        let layers = [&self.speculative.cells, &self.attempt.layer.cells];
-        let own =
-            layers.into_iter().flat_map(|cells| cells.range(start.clone()..end_slot.clone()).map(|(cell, _)| cell));
-        if self.sorted_keys.len() < self.keys.len() {
-            self.sorted_keys = self.keys.keys().map(|cell| cell.to_vec()).collect();
-        }
-        let own = own.chain(self.sorted_keys.range(start.clone()..end_slot.clone()));
-        cells.extend(own.filter(in_page).filter(matches).cloned());
+        let own = self.sorted_keys.range(start..end_slot).filter(matches);
+        cells.extend(own.filter(|cell| cursor_of(cell) < end && self.visible(cell).is_some()).cloned());
         cells.retain(|cell| self.exists(cell, at_ms).unwrap_or(true));
         if let PageLimit::All(limit) = limit
             && cells.len() > limit
@@ -217,8 +210,8 @@ impl Overlay {
             });
             return None;
         };
-        self.attempt.is_speculative |= listing.disputed.iter().any(|cell| !self.keys.contains_key(&cell[..]));
-        listing.disputed.iter().for_each(|cell| _ = self.attempt.use_cell(cell));
+        self.attempt.is_speculative |= listing.disputed.iter().any(|cell| !self.keys.is_locked(cell));
+        listing.disputed.iter().for_each(|cell| _ = self.attempt.use_cell(&mut self.keys, cell));
         let own = self.own_cells(database);
         let others = listing.cells.len() - own.intersection(&listing.cells).count();
         Some((others + own.iter().filter(|cell| self.exists(cell, at_ms) == Some(true)).count()) as u64)

@@ -9,6 +9,8 @@
 //! | speculative | the writes of earlier attempts that used keys which are not locked yet |
 //! | batch | the locked keys, with the writes of the finished transactions |
 //!
+//! The records of the attempt and of the batch are in one table of keys (`table.rs`).
+//!
 //! An attempt that uses an unlocked key goes on with a guess: the local copy, or nothing. It is then *speculative*, as is
 //! every attempt that reads its writes. Speculative attempts only find out which keys to lock, and are run again. Fifty
 //! scripts that each take a new job id from a counter thus find their fifty keys in one round.
@@ -20,6 +22,7 @@ mod cells;
 mod fetch;
 mod listing;
 mod micros;
+mod table;
 mod unit;
 mod values;
 
@@ -30,19 +33,18 @@ pub(crate) use listing::{KeyListing, MissingListing};
 pub(crate) use micros::FirstMicro;
 pub(crate) use values::ValueFetches;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use annulus_base::types::{Database, Lsn, NodeNumber};
-use annulus_model::causality::{Ballot, RecordView, Time};
-use foldhash::fast::RandomState;
+use annulus_model::causality::{Ballot, RecordView, Time, has_kinds};
 use smallvec::SmallVec;
 use tokio_util::sync::CancellationToken;
 
 use crate::planted::Bug;
 use crate::replica::apply::{Applied, Workspace, needs_chunks, operand_bytes};
 use crate::replica::cell_op::{CellOp, raw_view};
-use crate::replica::key::{is_chunk_key, key_head};
+use crate::replica::key::key_head;
 use crate::replica::large::LargeError;
 use crate::replica::large::delta::{DeltaChain, ElementChange, put_replicated};
 use crate::replica::large::omitted::OmittedString;
@@ -50,12 +52,13 @@ use crate::replica::large::replicate::key_state;
 use crate::replica::leader::has_unconfirmed_expiry;
 use crate::replica::overlay::cells::OverlayCells;
 use crate::replica::overlay::micros::BatchMicros;
+use crate::replica::overlay::table::{KeyTable, KeyUse};
 use crate::replica::overlay::unit::{ExecutionUnit, base_of};
-use crate::replica::txn_log::delta_bases;
+use crate::replica::txn_log::{delta_bases, push_record};
 use crate::replica::{Action, Retry, SparedSet};
 use crate::replica::{
     BaseRule, DatabaseSet, Existed, Failure, GRACE_MS, LeaderContext, Moment, Operation, Outcome, Replica, Repropose,
-    TxnRecords, WatchedKey,
+    WatchedKey,
 };
 use crate::thresholds::Threshold;
 
@@ -103,8 +106,8 @@ impl Layer {
 /// What an attempt has used, and what it still needs.
 #[derive(Default)]
 pub(crate) struct Attempt {
-    /// The engine keys of all keys that it has used, each with the number of the last execution unit that has.
-    pub cells: BTreeMap<Vec<u8>, u32>,
+    /// In the order of their first use.
+    keys: Vec<KeyUse>,
     unit: ExecutionUnit,
     /// The databases that it has used as a whole.
     pub databases: DatabaseSet,
@@ -125,8 +128,7 @@ pub(crate) struct Attempt {
     pub missing_listing: Option<MissingListing>,
     /// Why it cannot commit.
     pub refusal: Option<Failure>,
-    /// The changes to each written key.
-    written: BTreeMap<Vec<u8>, DeltaChain>,
+    /// Its cells are chunks only, and its size includes the records in `keys`.
     layer: Layer,
 }
 
@@ -134,11 +136,6 @@ impl Attempt {
     /// Begins its next execution unit.
     pub(crate) fn begin_unit(&mut self) {
         self.unit = self.unit.next();
-    }
-
-    /// Records that it uses `cell`, and returns the number of the last execution unit that has.
-    fn use_cell(&mut self, cell: &[u8]) -> Option<u32> {
-        self.cells.insert(cell.to_vec(), self.unit.number)
     }
 
     /// Whether an operation could not run for lack of data.
@@ -151,7 +148,7 @@ impl Attempt {
     fn has_read(&self, database: Database) -> bool {
         !self.layer.flushes.contains_key(&database)
             && (self.databases.includes(DatabaseSet::of([database]))
-                || self.cells.keys().any(|cell| key_head(cell).is_some_and(|head| head.1 == database)))
+                || self.cells().any(|cell| key_head(cell).is_some_and(|head| head.1 == database)))
     }
 
     /// Bytes of the records and chunks that it has written.
@@ -161,12 +158,7 @@ impl Attempt {
 
     /// Whether it has changed a key or flushed a database.
     pub(crate) fn has_written(&self) -> bool {
-        self.has_flushed || !self.written.is_empty()
-    }
-
-    /// The engine keys of the keys that it has written.
-    pub(crate) fn written(&self) -> impl Iterator<Item = &[u8]> {
-        self.written.keys().map(Vec::as_slice)
+        self.has_flushed || self.written().next().is_some()
     }
 }
 
@@ -191,7 +183,7 @@ pub(crate) struct Overlay {
     pub(crate) coverage: ReadCoverage,
     /// The time up to which the replicas' fences may reject records.
     closed_until: Time,
-    keys: HashMap<Arc<[u8]>, LockedKey, RandomState>,
+    keys: KeyTable,
     /// How many of them omit a string.
     omitted_keys: usize,
     /// Bytes of omitted strings that were added, or are being fetched.
@@ -204,13 +196,11 @@ pub(crate) struct Overlay {
     copied_sources: BTreeMap<ChunkSetKey, Arc<SparedSet>>,
     /// Bytes of omitted strings that replicas store again for the finished transactions.
     finished_rewrites: usize,
-    /// The locked keys in order, as of the last listing.
+    /// The engine keys of all rows in order, as of the last listing.
     sorted_keys: BTreeSet<Vec<u8>>,
     databases: DatabaseSet,
-    /// Its cells are chunks only, and its size includes `keys` and `changed`.
+    /// Its cells are chunks only, and its size includes the records in `keys`.
     batch: Layer,
-    /// The records that the finished transactions have left. Unlike chunks, they are never needed in order.
-    changed: HashMap<Vec<u8>, Vec<u8>, RandomState>,
     speculative: Layer,
     pub(crate) attempt: Attempt,
     /// Bytes read of each large collection.
@@ -219,26 +209,20 @@ pub(crate) struct Overlay {
     requested_chunks: BTreeMap<Vec<u8>, CancellationToken>,
     listings: Vec<KeyListing>,
     counts: BTreeMap<Database, u64>,
-    /// The keys that finished transactions have only read.
-    used: BTreeSet<Vec<u8>>,
-    /// The records of the finished transactions, in the replication encoding.
-    records: TxnRecords,
+    /// Bytes of the records to commit.
+    record_bytes: usize,
+    /// A buffer for the engine key of an operation.
+    cell: Vec<u8>,
     /// The number of finished transactions.
     pub(crate) finished: usize,
     /// Whether the batch is ending. What the finished transactions still need is not refused for lack of room.
     is_sealed: bool,
 }
 
-/// What a batch commits.
-pub(crate) struct BatchWrites {
-    pub records: TxnRecords,
-    pub flushes: BTreeMap<Database, Time>,
-}
-
 impl Overlay {
     pub(crate) fn new(ballot: Ballot) -> Overlay {
         let (keys, databases, batch, speculative, attempt) = Default::default();
-        let (chunk_reads, listings, counts, used, records, finished) = Default::default();
+        let (chunk_reads, listings, counts, record_bytes, cell, finished) = Default::default();
         Overlay {
             ballot,
             time: Moment::default(),
@@ -255,15 +239,14 @@ impl Overlay {
             sorted_keys: BTreeSet::new(),
             databases,
             batch,
-            changed: HashMap::default(),
             speculative,
             attempt,
             chunk_reads,
             requested_chunks: BTreeMap::new(),
             listings,
             counts,
-            used,
-            records,
+            record_bytes,
+            cell,
             finished,
             is_sealed: false,
         }
@@ -272,25 +255,32 @@ impl Overlay {
     /// Adds keys that are now locked.
     pub(crate) fn add_keys(&mut self, keys: impl ExactSizeIterator<Item = (Arc<[u8]>, LockedKey)>) {
         self.keys.reserve(keys.len());
-        self.changed.reserve(keys.len());
         for (cell, key) in keys {
             self.batch.bytes += key.record.len();
             self.omitted_keys += usize::from(!key.omitted.is_empty());
-            self.keys.insert(cell, key);
+            self.keys.add_locked(cell, key);
         }
     }
 
-    /// Makes the writes of a finished attempt part of the batch.
-    fn add_writes(&mut self, layer: Layer) {
-        for (cell, value) in layer.cells {
-            if is_chunk_key(&cell) {
-                self.batch.put(cell, value);
-            } else {
-                self.batch.bytes += value.len();
-                self.batch.bytes -= self.changed.insert(cell, value).map_or(0, |old| old.len());
+    /// Makes the writes of a finished attempt part of the batch. `encoded` has, by row, the records that are not replicated as staged.
+    fn add_writes(&mut self, attempt: &mut Attempt, mut encoded: BTreeMap<usize, Vec<u8>>) {
+        for entry in &mut attempt.keys {
+            let row = &mut self.keys.rows[entry.row];
+            row.was_read |= entry.unit.is_some() && entry.chain.is_none();
+            let Some(staged) = entry.staged.take() else { continue };
+            self.batch.bytes = self.batch.bytes + staged.len() - row.written().map_or(0, <[u8]>::len);
+            row.changed = Some(staged);
+            if entry.chain.is_some()
+                && let Some(record) = encoded.remove(&entry.row).or_else(|| row.changed.take())
+            {
+                debug_assert!(
+                    RecordView::decode(&record).is_ok_and(|record| record.newest_time() > self.closed_until),
+                    "no fence may reject a committed record"
+                );
+                push_record(&mut row.records, record, &mut self.record_bytes);
             }
         }
-        self.batch.flushes.extend(layer.flushes);
+        self.batch.absorb(std::mem::take(&mut attempt.layer));
     }
 
     /// Adds databases that are now locked.
@@ -310,12 +300,12 @@ impl Overlay {
     /// Whether it takes milliseconds to process or to free, and its records to apply.
     pub(crate) fn is_large(&self) -> bool {
         self.bytes() + self.finished_rewrites > Threshold::LargeOverlayBytes.get()
-            || self.keys.len() > Threshold::ShortTxnKeys.get()
+            || self.keys.locked > Threshold::ShortTxnKeys.get()
     }
 
     /// Bytes of the records to commit.
     pub(crate) fn record_bytes(&self) -> usize {
-        self.records.bytes()
+        self.record_bytes
     }
 
     /// Forgets the speculative attempts, before they run again.
@@ -327,9 +317,12 @@ impl Overlay {
     pub(crate) fn abandon(&mut self) -> Attempt {
         let mut attempt = std::mem::take(&mut self.attempt);
         if attempt.is_speculative {
-            let mut layer = std::mem::take(&mut attempt.layer);
-            layer.cells.retain(|cell, _| is_chunk_key(cell) || attempt.written.contains_key(cell));
-            self.speculative.absorb(layer);
+            for entry in attempt.keys.iter_mut().filter(|entry| entry.chain.is_some()) {
+                if let Some(record) = entry.staged.take() {
+                    self.speculative.put(entry.cell.to_vec(), record);
+                }
+            }
+            self.speculative.absorb(std::mem::take(&mut attempt.layer));
         }
         attempt
     }
@@ -375,7 +368,8 @@ impl Replica {
             now.is_fixed() && now == overlay.time || Bug::keeps_arrival_time(),
             "an attempt has one time, taken after its locks"
         );
-        let cell = Replica::cell(operation.database, operand_bytes(operation.key, input, arena));
+        let mut cell = std::mem::take(&mut overlay.cell);
+        Replica::encode_cell((operation.database, operand_bytes(operation.key, input, arena)), &mut cell);
         let limit = &mut scratch.work_limit;
         if !limit.may_build && overlay.attempt.built.contains_key(&cell) {
             // Its chunks may be on disk, and another attempt would build them again.
@@ -384,7 +378,7 @@ impl Replica {
         }
         if let Action::Build(recipe, params) = operation.action {
             // The key has to be locked, but nothing is learned about it.
-            overlay.attempt.cells.entry(cell.clone()).or_insert(u32::MAX);
+            overlay.attempt.entry(&mut overlay.keys, &cell).unit.get_or_insert(u32::MAX);
             overlay.attempt.is_speculative |= overlay.key(&cell).is_none();
             let work = Workspace { input, arena, scratch, fetched: &[], now, replication: None, leader: None };
             return self.apply_build(&mut OverlayCells { overlay, replica: self }, (operation, recipe, params), work);
@@ -419,21 +413,23 @@ impl Replica {
             && let after = key_state(cells, &cell)
             && after != before
         {
-            overlay.attempt.written.entry(cell).or_default().extend(before, after, std::mem::take(&mut scratch.delta));
+            let chain = overlay.attempt.entry(&mut overlay.keys, &cell).chain.get_or_insert_default();
+            chain.extend(before, after, std::mem::take(&mut scratch.delta));
         }
+        overlay.cell = cell;
         applied
     }
 
     /// Records that the attempt uses `cell`. Returns the authority to compute from it, and the last execution unit that has used it.
     fn use_key(&self, overlay: &mut Overlay, cell: &[u8]) -> (LeaderContext<'static>, Option<u32>) {
         let flushed = overlay.flush_time(key_head(cell).unwrap_or_default().1);
+        let last_user = overlay.attempt.use_cell(&mut overlay.keys, cell);
         let locked = overlay.keys.get(cell).map(|key| (key.ballot, key.floor));
         let (ballot, floor) = locked.unwrap_or((overlay.ballot, Time::ZERO));
-        let last_user = overlay.attempt.use_cell(cell);
         if locked.is_none() {
             overlay.attempt.is_speculative |= !Bug::UndeclaredKeyNotLocked.is_planted();
-            if !overlay.attempt.layer.cells.contains_key(cell) && !overlay.speculative.cells.contains_key(cell) {
-                overlay.attempt.layer.put(cell.to_vec(), self.read_warm(cell).unwrap_or_default());
+            if overlay.staged(cell).is_none() && !overlay.speculative.cells.contains_key(cell) {
+                overlay.stage(cell, self.read_warm(cell).unwrap_or_default());
             }
         }
         (LeaderContext { floor: floor.max(flushed), ..LeaderContext::without_quorum(ballot) }, last_user)
@@ -475,23 +471,23 @@ impl Replica {
             return Ok(None);
         }
         let rewritten = overlay.rewritten_bytes();
-        let written = std::mem::take(&mut overlay.attempt.written);
-        let mut records = Vec::with_capacity(written.len());
-        for (cell, chain) in &written {
+        let mut encoded = BTreeMap::new();
+        for position in 0..overlay.attempt.keys.len() {
+            let KeyUse { cell, staged: Some(staged), chain: Some(_), .. } = &overlay.attempt.keys[position] else {
+                continue;
+            };
             overlay.check_changeable(cell)?;
-            let Some(record) = self.encode_result(overlay, cell, chain)? else { return Ok(None) };
-            debug_assert!(
-                RecordView::decode(&record).is_ok_and(|record| record.newest_time() > overlay.closed_until),
-                "no fence may reject a committed record"
-            );
-            records.push((cell.clone(), record));
+            // Only large collections are replicated in another encoding than they are stored in.
+            if has_kinds(staged) && large_versions_hash(&raw_view(Some(staged))?).is_some() {
+                let entry = &mut overlay.attempt.keys[position];
+                let (row, cell) = (entry.row, Arc::clone(&entry.cell));
+                let chain = std::mem::take(entry.chain.get_or_insert_default());
+                let Some(record) = self.encode_result(overlay, &cell, &chain)? else { return Ok(None) };
+                encoded.insert(row, record);
+            }
         }
-        records.into_iter().for_each(|(cell, record)| overlay.records.push(cell, record));
-        let mut attempt = Attempt { written, ..std::mem::take(&mut overlay.attempt) };
-        overlay.add_writes(std::mem::take(&mut attempt.layer));
-        if attempt.cells.len() > attempt.written.len() {
-            overlay.used.extend(attempt.cells.keys().filter(|cell| !attempt.written.contains_key(*cell)).cloned());
-        }
+        let mut attempt = std::mem::take(&mut overlay.attempt);
+        overlay.add_writes(&mut attempt, encoded);
         debug_assert!(
             !attempt.flushes_after_read || overlay.coverage != ReadCoverage::Majority,
             "a flush removes no acknowledged write that its transaction has missed"
@@ -501,20 +497,15 @@ impl Replica {
         Ok(Some(attempt))
     }
 
-    /// Encodes the attempt's record of `cell`: as a delta if that starts from a version that the replicas will have,
-    /// else with all elements.
+    /// Encodes the attempt's record of the large collection at `cell`: as a delta if that starts from a version that the replicas
+    /// will have, else with all elements.
     fn encode_result(
         &self,
         overlay: &mut Overlay,
         cell: &[u8],
         chain: &DeltaChain,
     ) -> Result<Option<Vec<u8>>, Failure> {
-        let staged = overlay.attempt.layer.cells.get(cell).map(Vec::as_slice);
-        let view = raw_view(staged)?;
-        if let Some(staged) = staged.filter(|_| large_versions_hash(&view).is_none()) {
-            // Only large collections are replicated in another encoding than they are stored in.
-            return Ok(Some(staged.to_vec()));
-        }
+        let view = raw_view(overlay.staged(cell))?;
         let (mut record, mut missing) = (Vec::new(), Vec::new());
         // The lock holders have staged these, with all later changes.
         let built = Vec::from_iter(view.versions().filter(|it| overlay.built_set(cell, it).is_some()).map(|it| it.dot));
@@ -536,14 +527,14 @@ impl Replica {
         }
     }
 
-    /// Ends the batch and returns what it has to commit.
+    /// Ends the batch and returns the flushes that it commits with [`Overlay::records`].
     ///
     /// A key that was only read is written again unless its lock holders are in sync. *Breaks otherwise:* a transaction
     /// sees a value that only one replica has, and that value later disappears. One that has just expired gets a delete marker.
     ///
     /// # Errors
     /// Fails if such a key cannot be written.
-    pub(crate) fn seal_overlay(&self, overlay: &mut Overlay) -> Result<BatchWrites, Failure> {
+    pub(crate) fn seal_overlay(&self, overlay: &mut Overlay) -> Result<BTreeMap<Database, Time>, Failure> {
         (overlay.attempt, overlay.is_sealed) = (Attempt::default(), true);
         overlay.clear_speculation();
         let now = self.clock.txn_time();
@@ -551,10 +542,12 @@ impl Replica {
             let greatest = RecordView::decode(&key.record).unwrap_or_default().greatest();
             key.is_in_sync && !greatest.is_some_and(|version| has_unconfirmed_expiry(&version, now.own_ms(), GRACE_MS))
         };
-        for cell in std::mem::take(&mut overlay.used) {
-            if !overlay.records.get(&cell).is_empty() || overlay.keys.get(&cell[..]).is_none_or(is_settled) {
+        for index in 0..overlay.keys.rows.len() {
+            let row = &overlay.keys.rows[index];
+            if !row.was_read || !row.records.is_empty() || row.key.as_ref().is_none_or(is_settled) {
                 continue;
             }
+            let cell = Arc::clone(&row.cell);
             let leader = LeaderContext { repropose: Repropose::ForTxnLog, ..self.use_key(overlay, &cell).0 };
             let cells = &mut OverlayCells { overlay, replica: self };
             let mut op = CellOp::new(self, cells, &cell, now).with_leader(Some(leader));
@@ -562,12 +555,11 @@ impl Replica {
                 return Err(failure);
             }
             // Large collections are always in sync, so the replicas have the elements of any that remain.
-            let stored = overlay.attempt.layer.cells.remove(&cell).ok_or(Failure::ReadTooLarge)?;
+            let stored = overlay.attempt.entry(&mut overlay.keys, &cell).staged.take().ok_or(Failure::ReadTooLarge)?;
             let mut record = Vec::new();
             put_replicated(&raw_view(Some(&stored))?, None, &mut record);
-            overlay.records.push(cell, record);
+            push_record(&mut overlay.keys.rows[index].records, record, &mut overlay.record_bytes);
         }
-        let (records, flushes) = (std::mem::take(&mut overlay.records), std::mem::take(&mut overlay.batch.flushes));
-        Ok(BatchWrites { records, flushes })
+        Ok(std::mem::take(&mut overlay.batch.flushes))
     }
 }

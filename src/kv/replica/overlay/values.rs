@@ -42,13 +42,13 @@ impl Overlay {
     /// The attempt's record of `cell`, if its grant has omitted strings that are still missing.
     fn partial_record(&self, cell: &[u8]) -> Option<&[u8]> {
         self.keys.get(cell).filter(|key| !key.omitted.is_empty())?;
-        let staged = [&self.attempt.layer, &self.speculative].into_iter().find_map(|layer| layer.cells.get(cell));
-        staged.map(Vec::as_slice).or_else(|| self.finished_record(cell))
+        self.visible(cell)
     }
 
     /// Puts an omitted string of `cell` into all its records.
     pub(crate) fn add_value(&mut self, cell: &[u8], omitted: OmittedString, value: &[u8]) {
-        let Some(key) = self.keys.get_mut(cell) else { return };
+        let Some(row) = self.keys.row_mut(cell) else { return };
+        let Some(key) = &mut row.key else { return };
         let Some(index) = key.omitted.iter().position(|(missing, _)| *missing == omitted) else { return };
         key.omitted.remove(index);
         self.omitted_keys -= usize::from(key.omitted.is_empty());
@@ -56,16 +56,17 @@ impl Overlay {
             self.batch.bytes = self.batch.bytes + record.len() - key.record.len();
             key.record = record.into();
         }
-        if let Some(changed) = self.changed.get_mut(cell)
-            && let Some(record) = with_value(changed, omitted, value)
+        if let Some(written) = row.written()
+            && let Some(record) = with_value(written, omitted, value)
         {
-            self.batch.bytes = self.batch.bytes + record.len() - changed.len();
-            *changed = record;
+            self.batch.bytes = self.batch.bytes + record.len() - written.len();
+            row.changed = Some(record);
         }
-        for layer in [&mut self.speculative, &mut self.attempt.layer] {
-            if let Some(record) = layer.cells.get(cell).and_then(|staged| with_value(staged, omitted, value)) {
-                layer.put(cell.to_vec(), record);
-            }
+        if let Some(record) = self.speculative.cells.get(cell).and_then(|guess| with_value(guess, omitted, value)) {
+            self.speculative.put(cell.to_vec(), record);
+        }
+        if let Some(record) = self.staged(cell).and_then(|staged| with_value(staged, omitted, value)) {
+            self.stage(cell, record);
         }
     }
 
@@ -83,14 +84,14 @@ impl Overlay {
             return false;
         }
         // A key that was only read is written too if its lock holders are not in sync, or if it has just expired.
-        let is_needed = |cell: &&Vec<u8>| {
+        let is_needed = |cell: &&[u8]| {
             let Some(record) = self.partial_record(cell) else { return false };
-            let may_omit = self.keys.get(&cell[..]).is_some_and(|key| key.is_in_sync)
-                && (self.may_commit_omitted || !self.attempt.written.contains_key(*cell))
+            let may_omit = self.keys.get(cell).is_some_and(|key| key.is_in_sync)
+                && (self.may_commit_omitted || !self.is_written(cell))
                 && RecordView::decode(record).is_ok_and(|record| record.versions().count() == 1);
             !may_omit && !OmittedString::in_record(record).is_empty()
         };
-        let needed: Vec<Vec<u8>> = self.attempt.cells.keys().filter(is_needed).cloned().collect();
+        let needed: Vec<Vec<u8>> = self.attempt.cells().filter(is_needed).map(<[u8]>::to_vec).collect();
         self.attempt.missing_values.extend(needed);
         !self.attempt.missing_values.is_empty()
     }
@@ -111,9 +112,9 @@ impl Overlay {
         };
         missing.for_each(|cell| _ = want(cell, usize::MAX));
         if read_ahead > 0 {
-            // The order of a hash table would make simulations differ between runs.
-            let others = self.keys.iter().filter(|(_, key)| !key.omitted.is_empty());
-            let mut others = Vec::from_iter(others.map(|(cell, _)| cell));
+            let others =
+                self.keys.rows.iter().filter(|row| row.key.as_ref().is_some_and(|key| !key.omitted.is_empty()));
+            let mut others = Vec::from_iter(others.map(|row| &row.cell));
             others.sort_unstable();
             let room = (MAX_TXN_BYTES / 2).saturating_sub(self.value_bytes);
             others.into_iter().filter(|cell| want(cell, room)).take(read_ahead).for_each(drop);
@@ -153,7 +154,7 @@ impl Replica {
             }
         }
         if let Some(guess) = overlay.record(cell).and_then(|record| with_value(&record, omitted, &[])) {
-            overlay.attempt.layer.put(cell.to_vec(), guess);
+            overlay.stage(cell, guess);
             overlay.attempt.missing_values.insert(cell.to_vec());
         }
     }

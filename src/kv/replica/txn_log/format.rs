@@ -30,10 +30,26 @@ pub(crate) struct TxnLogCell {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TxnHistory(BTreeMap<Ballot, u64>);
 
-/// Records by engine key. A key has several only if each is a delta on top of the previous one.
+/// The records of one key. It has several only if each is a delta on top of the previous one.
+pub(in crate::replica) type KeyRecords = SmallVec<[Vec<u8>; 1]>;
+
+/// Adds the next record of a key, replacing the previous one if the two can be merged. `bytes` follows their size.
+pub(in crate::replica) fn push_record(records: &mut KeyRecords, mut record: Vec<u8>, bytes: &mut usize) {
+    let next = records.last().filter(|_| has_kinds(&record)).map_or(Coalesced::Replace, |last| coalesce(last, &record));
+    if next != Coalesced::Append {
+        *bytes -= records.pop().map_or(0, |last| last.len());
+    }
+    if let Coalesced::Merged(both) = next {
+        record = both;
+    }
+    *bytes += record.len();
+    records.push(record);
+}
+
+/// Records by engine key.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct TxnRecords {
-    records: BTreeMap<Vec<u8>, SmallVec<[Vec<u8>; 1]>>,
+    records: BTreeMap<Vec<u8>, KeyRecords>,
     bytes: usize,
 }
 
@@ -109,19 +125,9 @@ impl TxnHistory {
 }
 
 impl TxnRecords {
-    /// Adds the next record of `cell`, replacing the previous one if the two can be merged.
-    pub(crate) fn push(&mut self, cell: Vec<u8>, mut record: Vec<u8>) {
-        let records = self.records.entry(cell).or_default();
-        let next =
-            records.last().filter(|_| has_kinds(&record)).map_or(Coalesced::Replace, |last| coalesce(last, &record));
-        if next != Coalesced::Append {
-            self.bytes -= records.pop().map_or(0, |last| last.len());
-        }
-        if let Coalesced::Merged(both) = next {
-            record = both;
-        }
-        self.bytes += record.len();
-        records.push(record);
+    /// Adds the next record of `cell`.
+    pub(crate) fn push(&mut self, cell: Vec<u8>, record: Vec<u8>) {
+        push_record(self.records.entry(cell).or_default(), record, &mut self.bytes);
     }
 
     /// Returns the records of `cell`, in order.

@@ -13,6 +13,7 @@ mod apply;
 mod format;
 
 pub(super) use apply::delta_bases;
+pub(super) use format::{KeyRecords, push_record};
 pub(crate) use format::{TxnHistory, TxnLogCell, TxnRecords};
 
 use std::sync::atomic::{AtomicBool, Ordering};

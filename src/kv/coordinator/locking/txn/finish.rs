@@ -66,7 +66,7 @@ impl LockingTxn {
         AttemptResult {
             completion: id.map(|id| Completion { id, reply: reply[..].into(), unconfirmed: self.unconfirmed(attempt) }),
             messages: self.messages.take(),
-            has_undeclared_keys: self.has_scripts && !attempt.cells.keys().all(|cell| self.is_declared(cell)),
+            has_undeclared_keys: self.has_scripts && !attempt.cells().all(|cell| self.is_declared(cell)),
             used_us,
         }
     }
@@ -235,9 +235,10 @@ impl Coordinator {
         txn.shared_fetches += usize::from(!chunks.awaited.is_empty());
         let values = txn.plan_value_fetches(&mut overlay, &attempt.missing_values)?;
         drop(overlay);
-        txn.has_replaced_keys = !txn.used.iter().all(|cell| attempt.cells.contains_key(cell));
+        let used = BTreeSet::from_iter(attempt.cells().map(<[u8]>::to_vec));
+        txn.has_replaced_keys = !txn.used.is_subset(&used);
         txn.replacements += usize::from(txn.has_replaced_keys);
-        (txn.used, txn.databases) = (attempt.cells.into_keys().collect(), txn.databases.union(attempt.databases));
+        (txn.used, txn.databases) = (used, txn.databases.union(attempt.databases));
         if attempt.flushes_after_read && !txn.reads_all_replicas {
             // This batch has read only majorities, so the transaction leaves it.
             txn.reads_all_replicas = true;

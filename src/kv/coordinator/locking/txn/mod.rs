@@ -139,8 +139,11 @@ impl LockingTxn {
         level: ConsistencyLevel,
         keys: impl IntoIterator<Item = (Database, &'a [u8])>,
     ) -> LockingTxn {
-        let mut declared: Vec<Blob> =
-            keys.into_iter().map(|(database, key)| Replica::cell(database, key)[..].into()).collect();
+        let mut cell = Vec::new();
+        let mut declared = Vec::from_iter(keys.into_iter().map(|key| {
+            Replica::encode_cell(key, &mut cell);
+            Blob::from(&cell[..])
+        }));
         declared.sort_unstable();
         declared.dedup();
         let begun = Instant::now();
