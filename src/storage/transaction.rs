@@ -266,6 +266,18 @@ impl<'a> Transaction<'a> {
         self.expected().and_then(|index| self.keys.get(index)).map(|key| key.probe.key())
     }
 
+    /// Moves past [`Transaction::next_key`] if its record, including staged updates, satisfies `is_skipped`. Returns the
+    /// LSN of that record then.
+    #[inline]
+    pub fn skip_if(&mut self, is_skipped: impl FnOnce(Option<&[u8]>) -> bool) -> Option<Lsn> {
+        let (record, lsn) = self.current(self.keys.get(self.expected()?)?);
+        if !is_skipped(record) {
+            return None;
+        }
+        self.next += 1;
+        Some(lsn)
+    }
+
     fn expected(&self) -> Option<usize> {
         self.caller_order.get(self.next).or(self.caller_order.last()).copied()
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use annulus_base::codec::MAX_VARINT_LEN;
 use annulus_base::types::{Database, Lsn};
-use annulus_model::causality::RecordView;
+use annulus_model::causality::{RecordView, has_no_versions};
 use annulus_storage::{Access, Begin, Fetched, MultiGet, Read, Transaction};
 use smallvec::SmallVec;
 
@@ -15,7 +15,7 @@ use crate::replica::large::LargeError;
 use crate::replica::large::delta::{DeltaChain, ElementChange};
 use crate::replica::large::replicate::key_state;
 use crate::replica::leader::LeaderContext;
-use crate::replica::operation::{Fingerprint, Operation, Outcome};
+use crate::replica::operation::{Action, Existed, Fingerprint, Operation, Outcome};
 use crate::replica::read::read_outcome;
 use crate::replica::{Failure, Moment, Replica, Retry};
 
@@ -235,6 +235,15 @@ impl Replica {
         let key = operand_bytes(operation.key, input, arena);
         // Usually this is the next locked key, which need not be encoded again.
         let next = transaction.next_key().filter(|next| is_key_of(next, operation.database, key));
+        // A delete that finds nothing needs no update, unless the change feed traces it.
+        if matches!(operation.action, Action::Delete)
+            && next.is_some()
+            && replication.is_none()
+            && !self.changes.is_active()
+            && let Some(position) = transaction.skip_if(|record| record.is_none_or(has_no_versions))
+        {
+            return Applied::Done { outcome: Outcome::Deleted(Existed::No), position };
+        }
         let work = Workspace { input, arena: &mut *arena, scratch: &mut *scratch, fetched, now, replication, leader };
         let applied = match next {
             Some(next) => self.apply_at_key((&mut *transaction, next), operation, work),

@@ -54,7 +54,7 @@ pub use format::{FormatError, MAX_VERSIONS};
 pub use hlc::Hlc;
 pub use merge::{MergeResult, PurgeBounds, merge, unless_purgeable};
 pub use presence::{EarliestExpiry, Presence, PresenceChange};
-pub use record::{Record, RecordView, Version, has_kinds};
+pub use record::{Record, RecordView, Version, has_kinds, has_no_versions};
 
 pub use record_hash::{HashBounds, record_hash};
 pub use single_version::SingleVersion;

@@ -112,6 +112,14 @@ pub fn has_kinds(bytes: &[u8]) -> bool {
     bytes.first().is_some_and(|flags| flags & KINDS != 0)
 }
 
+/// Returns whether `bytes` are a valid record without versions, such as a standalone node's delete leaves.
+#[inline]
+#[must_use]
+pub fn has_no_versions(bytes: &[u8]) -> bool {
+    bytes.first().is_some_and(|flags| flags & SINGLE == 0)
+        && RecordView::decode(bytes).is_ok_and(|record| record.versions.listed.is_empty())
+}
+
 impl<'a> RecordView<'a> {
     /// Validates `bytes` and returns a view of them.
     ///

@@ -4,8 +4,8 @@ use annulus_base::types::{Database, Lsn, slot_of};
 
 use crate::replica::tests::harness::{APPEND, PAIR_BYTES, TestReplica, key_set};
 use crate::replica::{
-    Action, Answer, Change, Effect, Examine, Failure, Fingerprint, LockedKeys, Operand, Outcome, Params, WatchState,
-    WatchedKey,
+    Action, Answer, Change, Effect, Examine, Existed, Failure, Fingerprint, LockedKeys, Operand, Outcome, Params,
+    WatchState, WatchedKey,
 };
 
 #[test]
@@ -267,4 +267,30 @@ fn locked_group_commits_atomically() {
     assert!(matches!(node.apply_locked(&mut locked, ("b", Action::Delete), b""), Outcome::Deleted(_)));
     locked.commit().expect("a sound store");
     assert_eq!((node.get(0, "b"), node.get(0, "c"), node.count(0)), (None, Some((b"3".into(), None)), 2));
+}
+
+#[test]
+fn locked_deletes_write_only_keys_that_exist() {
+    let node = TestReplica::fresh(1);
+    node.set(0, "old", b"v");
+    node.set(0, "gone", b"v");
+    assert!(node.delete(0, "gone"));
+    let deletes = |locked: &mut LockedKeys<'_>, key: &str| {
+        let outcome = node.apply_locked(locked, (key, Action::Delete), b"");
+        matches!(outcome, Outcome::Deleted(Existed::Yes))
+    };
+    let (before, names) = (node.replica.visible_lsn(), ["never", "gone"]);
+    let keys = key_set(&names);
+    let mut locked = node.lock(&keys);
+    assert_eq!(names.map(|key| deletes(&mut locked, key)), [false, false]);
+    assert_eq!(locked.commit().expect("a sound store"), before, "the reply waits for the earlier delete");
+    assert_eq!(node.replica.visible_lsn(), before);
+
+    let keys = key_set(&["gone", "never", "old", "old", "gone", "gone"]);
+    let mut locked = node.lock(&keys);
+    write(&node, &mut locked, "gone", b"again");
+    let found = ["never", "old", "old", "gone", "gone"].map(|key| deletes(&mut locked, key));
+    assert_eq!(found, [false, true, false, true, false]);
+    locked.commit().expect("a sound store");
+    assert_eq!((node.get(0, "old"), node.get(0, "gone"), node.count(0)), (None, None, 0));
 }
