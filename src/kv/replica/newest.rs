@@ -7,16 +7,19 @@ use annulus_model::causality::Time;
 
 /// The bounds of one partition. Each database and the transaction log have their own, because they are written after the time of a flush is
 /// chosen, which must still find its database unchanged to drop that as ranges.
+///
+/// Each write raises two bounds. For the first databases they share a cache line, and no two partitions do.
+#[repr(C, align(64))]
 pub(super) struct NewestDots {
     /// The greatest of `databases`.
     keys: AtomicU64,
     txn_log: AtomicU64,
-    databases: Box<[AtomicU64]>,
+    databases: [AtomicU64; DATABASES as usize],
 }
 
 impl NewestDots {
     pub(super) fn new(time: Time) -> NewestDots {
-        let databases = (0..DATABASES).map(|_| time.0.into()).collect();
+        let databases = std::array::from_fn(|_| AtomicU64::new(time.0));
         NewestDots { keys: time.0.into(), txn_log: time.0.into(), databases }
     }
 
