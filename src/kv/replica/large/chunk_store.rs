@@ -1,13 +1,12 @@
 //! Reads the chunks of one chunk set from their cells, and buffers an operation's changes to them.
 
-use std::collections::BTreeMap;
-
 use annulus_base::types::ValueKind;
 use annulus_model::collection::Unreadable;
 use annulus_model::collection::chunks::{ChunkAccess, MissingChunk};
 use annulus_storage::{Fetched, Read};
 
 use crate::replica::key::{chunk_key, renumber};
+use crate::replica::large::chunk_changes::{ChunkChange, ChunkChanges};
 use crate::replica::large::number_ranges::NumberRanges;
 use crate::replica::large::{CHUNK_TOMBSTONE, ChunkReads, LargeError};
 use crate::replica::{Failure, Retry};
@@ -41,15 +40,13 @@ pub(super) struct ChunkStore<'a> {
     failure: Option<Failure>,
 }
 
-/// Changes by chunk number: whether the chunk existed, and its new contents.
-type ChunkChanges = BTreeMap<i64, (bool, Option<Vec<u8>>)>;
-
 /// The chunk changes to write for one collection.
 #[derive(Default)]
 pub(in crate::replica) struct ChunkWrites {
     pub(super) kind: ValueKind,
     pub(super) chunk_set: u64,
-    pub(super) changed: ChunkChanges,
+    /// In ascending order of chunk numbers.
+    pub(super) changed: Vec<(i64, ChunkChange)>,
 }
 
 impl<'a> ChunkStore<'a> {
@@ -59,7 +56,7 @@ impl<'a> ChunkStore<'a> {
         (key, chunk_set): (&'a [u8], u64),
         read_budget: usize,
     ) -> Self {
-        let (cell, cached, changed) = (chunk_key(key, chunk_set, 0), Vec::new(), ChunkChanges::new());
+        let (cell, cached, changed) = (chunk_key(key, chunk_set, 0), Vec::new(), ChunkChanges::default());
         ChunkStore {
             access,
             fetched,
@@ -78,7 +75,7 @@ impl<'a> ChunkStore<'a> {
 
     /// Switches to a new, empty chunk set.
     pub(super) fn start_chunk_set(&mut self, chunk_set: u64) {
-        self.changed.clear();
+        self.changed = ChunkChanges::default();
         self.removed = None;
         self.cache.clear();
         (self.cell, self.chunk_set) = (chunk_key(self.key, chunk_set, 0), chunk_set);
@@ -95,7 +92,7 @@ impl<'a> ChunkStore<'a> {
 
     /// Takes the buffered changes.
     pub(super) fn finish(&mut self, kind: ValueKind) -> ChunkWrites {
-        ChunkWrites { kind, chunk_set: self.chunk_set, changed: std::mem::take(&mut self.changed) }
+        ChunkWrites { kind, chunk_set: self.chunk_set, changed: std::mem::take(&mut self.changed).into_sorted() }
     }
 
     /// Returns the error behind a failed chunk access.
@@ -143,8 +140,8 @@ impl<'a> ChunkStore<'a> {
 
 impl ChunkAccess for ChunkStore<'_> {
     fn get(&mut self, number: i64) -> Result<Option<&[u8]>, MissingChunk> {
-        if !self.changed.is_empty() && self.changed.contains_key(&number) {
-            return Ok(self.changed.get(&number).and_then(|(_, cell)| cell.as_deref()));
+        if self.changed.get(number).is_some() {
+            return Ok(self.changed.get(number).flatten());
         }
         if let Some(index) = self.cache.iter().position(|(cached, _)| *cached == number) {
             return Ok(self.cache[index].1.as_deref());
@@ -156,8 +153,8 @@ impl ChunkAccess for ChunkStore<'_> {
     }
 
     fn get_owned(&mut self, number: i64) -> Result<Option<Vec<u8>>, MissingChunk> {
-        if let Some((_, cell)) = self.changed.get(&number) {
-            return Ok(cell.clone());
+        if let Some(cell) = self.changed.get(number) {
+            return Ok(cell.map(<[u8]>::to_vec));
         }
         match self.cache.iter().position(|(cached, _)| *cached == number) {
             Some(index) => Ok(self.cache.swap_remove(index).1),
@@ -187,21 +184,19 @@ impl ChunkAccess for ChunkStore<'_> {
     }
 
     fn write(&mut self, number: i64, cell: Vec<u8>) {
-        let was_there = self.changed.get(&number).is_some_and(|(was_there, _)| *was_there);
-        self.changed.insert(number, (was_there, Some(cell)));
+        self.changed.set(number, false, Some(cell));
     }
 
     fn remove(&mut self, number: i64) {
         if let Some(removed) = &mut self.removed {
-            self.changed.remove(&number);
+            self.changed.discard(number);
             self.cache.retain(|(cached, _)| *cached != number);
             return removed.insert(number);
         }
-        let was_there = self.changed.get(&number).is_none_or(|(was_there, _)| *was_there);
-        self.changed.insert(number, (was_there, None));
+        self.changed.set(number, true, None);
     }
 
     fn replace(&mut self, number: i64, cell: Vec<u8>) {
-        self.changed.entry(number).or_insert((true, None)).1 = Some(cell);
+        self.changed.set(number, true, Some(cell));
     }
 }

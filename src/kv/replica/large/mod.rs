@@ -14,6 +14,7 @@ pub(super) mod audit;
 pub(super) mod blocking;
 pub(super) mod build;
 pub(super) mod catch_up_requests;
+mod chunk_changes;
 mod chunk_store;
 mod coalesce;
 pub(super) mod copy_source;

@@ -49,11 +49,13 @@ impl LargeStore {
 
 /// Returns the cells of the changed chunks.
 pub(super) fn chunk_cells(key: &[u8], ChunkWrites { chunk_set, changed, .. }: ChunkWrites) -> Vec<ChunkCell> {
+    let mut cells = Vec::with_capacity(changed.len());
     let changed = changed.into_iter().filter(|(_, (was_there, cell))| *was_there || cell.is_some());
     let cell_of = |(number, (was_there, cell)): (i64, (bool, Option<Vec<u8>>))| {
         (chunk_key(key, chunk_set, number), i8::from(cell.is_some()) - i8::from(was_there), cell)
     };
-    changed.map(cell_of).collect()
+    cells.extend(changed.map(cell_of));
+    cells
 }
 
 /// A chunk's engine key, the change in the chunk count, and the new contents (`None` if it is deleted).

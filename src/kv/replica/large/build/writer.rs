@@ -128,7 +128,8 @@ impl<'a> SetWriter<'a> {
     ) -> Result<(), Failure> {
         for numbers in removed.unwrap_or_default().gaps() {
             source.for_each(&self.replica.engine, numbers, &mut |number, chunk| {
-                if changed.contains_key(&number) { Ok(()) } else { self.add(number, chunk) }
+                let is_changed = changed.binary_search_by_key(&number, |(other, _)| *other).is_ok();
+                if is_changed { Ok(()) } else { self.add(number, chunk) }
             })?;
         }
         let mut written = changed.into_iter().filter_map(|(number, (_, chunk))| Some((number, chunk?)));
