@@ -45,13 +45,9 @@ impl Companions {
         }
     }
 
-    /// The cells and their entries, in the order of [`Companions::into_entries`].
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&Vec<u8>, &StagedEntry)> {
-        self.ascending.iter().map(|(cell, staged)| (cell, staged)).chain(&self.others)
-    }
-
-    pub(crate) fn into_entries(self) -> impl Iterator<Item = (Vec<u8>, StagedEntry)> {
-        self.ascending.into_iter().chain(self.others)
+    /// The cells and their entries.
+    pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = (&Vec<u8>, &mut StagedEntry)> {
+        self.ascending.iter_mut().map(|(cell, staged)| (&*cell, staged)).chain(&mut self.others)
     }
 
     fn is_after_all(&self, cell: &[u8]) -> bool {

@@ -117,6 +117,18 @@ struct UpdatedKey {
     growth: MemtableGrowth,
 }
 
+/// A staged companion cell and the location of the entry that it replaces.
+struct LocatedCell<'c> {
+    probe: HashedKey<'c>,
+    staged: &'c mut StagedEntry,
+    /// Index into the locked shards.
+    shard: usize,
+    found: Option<EntryIndex>,
+    /// The [`Shard::layout`] in which `found` is valid.
+    layout: (u64, usize),
+    growth: MemtableGrowth,
+}
+
 impl Engine {
     /// Begins a transaction on `keys`, if all of them can be read without blocking. `fetched` must be sorted, as
     /// [`Engine::fetch`] returns it. At most `room` bytes of records are copied from tables.
@@ -504,17 +516,12 @@ impl<'a> Transaction<'a> {
     }
 
     fn commit_many(&mut self) -> Lsn {
-        let (staged, companions) = (std::mem::take(&mut self.staged), std::mem::take(&mut self.companions));
+        let (staged, mut companions) = (std::mem::take(&mut self.staged), std::mem::take(&mut self.companions));
         let mut appended = SmallVec::<[_; INLINE_KEYS]>::with_capacity(staged.len() + companions.len());
-        let growth_of = |(cell, staged): (&Vec<u8>, &StagedEntry)| {
-            let shard = self.shard_of(cell);
-            let found = shard.find(&HashedKey::new(cell));
-            MemtableGrowth { reusable_lsn: shard.lsn_at(found).0, ..growth(shard, found, staged.entry.len()) }
-        };
-        let growths: Vec<MemtableGrowth> = companions.iter().map(growth_of).collect();
+        let cells: Vec<LocatedCell<'_>> =
+            companions.iter_mut().map(|(cell, staged)| self.locate(cell, staged)).collect();
         let records = staged.iter().map(|UpdatedKey { staged, growth, .. }| (&staged.delta, &*staged.entry, *growth));
-        let others =
-            companions.iter().zip(&growths).map(|((_, staged), growth)| (&staged.delta, &*staged.entry, *growth));
+        let others = cells.iter().map(|cell| (&cell.staged.delta, &*cell.staged.entry, cell.growth));
         let records = records.chain(others);
         let rotated = self.shared.wal.append_all((&[], self.quota.bytes()), records, |each| appended.push(each));
         let (mut old, mut counts) =
@@ -531,17 +538,26 @@ impl<'a> Transaction<'a> {
             counts.add(insert.key_delta());
             old.extend(insert.into_shard(shard));
         }
-        for ((cell, StagedEntry { entry, delta }), appended) in companions.into_entries().zip(of_others) {
-            let (index, probe) = (self.locked_index(&cell), HashedKey::new(&cell));
-            let shard = &mut *self.shards[index].1;
-            let insert =
-                PendingInsert { probe, found: shard.find(&probe), bytes: entry.into(), delta, appended: *appended };
+        for (LocatedCell { probe, staged, shard, found, layout, .. }, appended) in cells.into_iter().zip(of_others) {
+            let shard = &mut *self.shards[shard].1;
+            let found = found.filter(|_| shard.layout() == layout).or_else(|| shard.find(&probe));
+            let (entry, delta) = (std::mem::take(&mut staged.entry), staged.delta);
+            let insert = PendingInsert { probe, found, bytes: entry.into(), delta, appended: *appended };
             counts.add(insert.key_delta());
             old.extend(insert.into_shard(shard));
         }
         self.shared.apply_deltas(&counts);
         self.unlock(old, rotated);
         Lsn(appended.iter().map(|each| each.lsn).max().unwrap_or(0))
+    }
+
+    #[inline]
+    fn locate<'c>(&self, cell: &'c [u8], staged: &'c mut StagedEntry) -> LocatedCell<'c> {
+        let (index, probe) = (self.locked_index(cell), HashedKey::new(cell));
+        let shard = &*self.shards[index].1;
+        let found = shard.find(&probe);
+        let growth = MemtableGrowth { reusable_lsn: shard.lsn_at(found).0, ..growth(shard, found, staged.entry.len()) };
+        LocatedCell { probe, staged, shard: index, found, layout: shard.layout(), growth }
     }
 
     /// Unlocks the shards, and only then frees the replaced entries.

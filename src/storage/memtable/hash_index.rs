@@ -38,7 +38,7 @@ impl HashTag {
     }
 }
 
-/// The bucket of an entry; valid until the next insertion.
+/// The bucket of an entry; valid until an insertion grows the table.
 pub(crate) type EntryIndex = u32;
 
 /// A hash table of memtable entries.
@@ -64,6 +64,10 @@ impl HashIndex {
 
     pub(crate) fn len(&self) -> usize {
         self.used
+    }
+
+    pub(crate) fn buckets(&self) -> usize {
+        self.tags.len()
     }
 
     /// Visits the addresses of the bucket where a search for `tag` starts.

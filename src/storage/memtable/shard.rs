@@ -200,6 +200,12 @@ impl Shard {
         self.generation
     }
 
+    /// A value that changes whenever [`Shard::put`] invalidates the positions of active entries.
+    #[inline]
+    pub(crate) fn layout(&self) -> (u64, usize) {
+        (self.generation, self.active.buckets())
+    }
+
     /// Memory used by the active entry at `found`.
     #[inline]
     pub(crate) fn footprint_at(&self, found: Option<EntryIndex>) -> u64 {

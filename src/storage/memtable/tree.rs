@@ -214,6 +214,11 @@ impl MemtableTree {
         self.entries.len()
     }
 
+    /// The size of the hash table. Insertions move other entries only if it changes.
+    pub(crate) fn buckets(&self) -> usize {
+        self.entries.buckets()
+    }
+
     /// Visits the addresses of the bucket where a search for `tag` starts.
     #[inline]
     pub(crate) fn index_addresses(&self, tag: HashTag, visit: impl FnMut(*const i8)) {
