@@ -329,19 +329,18 @@ fn companion_of_unchanged_length_is_logged_once_per_frame() {
 #[test]
 fn companions_replace_their_own_entries_while_the_memtable_grows_and_rotates() {
     let (machine, owner) = (SimMachine::new(1), key(1, 0, "owner"));
-    let options = Options::new("data".into(), Durability::None);
+    let mut options = Options::new("data".into(), Durability::None);
+    (options.memtable_bytes, options.segment_bytes) = (16 << 10, 64 << 10);
+    options.layout = PartitionLayout::new(256).unwrap();
     let engine = Engine::open(&machine.env(), options, Arc::new(KeepAll)).unwrap();
     let cell = |number: u8| key(1, 0, &format!("{number:03}"));
     for round in 0..40_u8 {
         // The new cells sort first, so they are inserted before the others are replaced.
-        let numbers = 200 - 5 * round..=200;
+        let (numbers, record) = (200 - 5 * round..=200, |number: u8| [number, round].repeat(50));
         let mut transaction = begin(&machine, &engine, &[owner.as_slice()]);
-        numbers.clone().for_each(|number| transaction.put_companion(cell(number), &[number, round], 0));
+        numbers.clone().for_each(|number| transaction.put_companion(cell(number), &record(number), 0));
         transaction.commit().unwrap();
-        numbers.for_each(|number| assert_eq!(get(&engine, &cell(number)), Some(vec![number, round])));
-        if round == 20 {
-            engine.freeze().unwrap();
-        }
+        numbers.for_each(|number| assert_eq!(get(&engine, &cell(number)), Some(record(number))));
     }
 }
 
