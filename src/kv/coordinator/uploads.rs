@@ -8,8 +8,8 @@ use annulus_model::collection::string::chunks_of;
 use annulus_model::quorum::ConsistencyLevel;
 
 use crate::coordinator::Coordinator;
-use crate::coordinator::locking::Blob;
 use crate::replica::{Failure, Upload, upload_lost};
+use crate::wire::Blob;
 
 impl Coordinator {
     /// Whether an upload is now as likely to succeed as a whole value that is written at `level`. It needs this node's disk, a

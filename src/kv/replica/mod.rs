@@ -124,7 +124,7 @@ pub use quarantine::RepairProgress;
 pub(crate) use read::chunked_string_len;
 pub use recount::recount;
 pub use replication::{Committed, MergeResult, ReadResult, RecordOrigin};
-pub(crate) use replication::{Replication, put_record};
+pub(crate) use replication::{Replication, merge_records, put_record, unreadable_record};
 pub(crate) use scan::{Page, PageConsumer, PageQuery};
 pub use snapshot::write_snapshot;
 pub(crate) use txn_log::{TxnHistory, TxnLog, TxnLogCell, TxnRecords};

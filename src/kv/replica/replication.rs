@@ -20,7 +20,9 @@
 use std::time::Duration;
 
 use annulus_base::types::{Database, Epoch, Lsn, NodeNumber, PartitionId, slot_of};
-use annulus_model::causality::{Context, PurgeBounds, RecordDraft, RecordView, Time, Version, merge, unless_purgeable};
+use annulus_model::causality::{
+    Context, FormatError, PurgeBounds, Record, RecordDraft, RecordView, Time, Version, merge, unless_purgeable,
+};
 use annulus_model::quorum::CellDigest;
 use annulus_storage::{Fetched, Read, Verdict, prefetch_all};
 use smallvec::SmallVec;
@@ -446,6 +448,27 @@ impl Replica {
         });
         is_quick && matches!(read, Ok(ReadResult::Done(_)))
     }
+}
+
+/// Merges replicas' records of one key. An empty one stands for none.
+pub(crate) fn merge_records<'a>(records: impl Iterator<Item = &'a [u8]>) -> Result<Option<Record>, Failure> {
+    let mut merged: Option<Record> = None;
+    for record in records.filter(|record| !record.is_empty()) {
+        merged = Some(match merged {
+            Some(merged) if merged.as_bytes() == record => merged,
+            Some(merged) => {
+                let record = RecordView::decode(record).map_err(unreadable_record)?;
+                merge(&merged.view(), &record, PurgeBounds::default())?.plan.to_record()
+            }
+            None => Record::decode(record.to_vec()).map_err(unreadable_record)?,
+        });
+    }
+    Ok(merged)
+}
+
+/// The failure for a record that a replica has sent.
+pub(crate) fn unreadable_record(error: FormatError) -> Failure {
+    Failure::Storage(format!("a record cannot be read: {error}").into())
 }
 
 /// Whether `plan` lacks some of the versions of `mine`, and has no others.

@@ -15,6 +15,7 @@
 //! Invariant: each message has exactly one encoding; decoding rejects anything that encoding would not produce.
 
 mod batch;
+mod blob;
 mod body;
 mod error;
 mod error_reply;
@@ -33,6 +34,7 @@ mod write;
 
 pub use batch::MessageBuilder;
 pub(crate) use batch::{DecodeItem, EncodeItem, MessageItems, is_shared_body};
+pub(crate) use blob::{Blob, append, encode_after, put_slice};
 pub(crate) use error::WireError;
 pub use error_reply::{ErrorClass, ErrorEffect, ErrorKind, ErrorReply};
 pub use format::MessageKind;

@@ -4,8 +4,7 @@ use annulus_storage::ScanRange;
 use serde::{Deserialize, Serialize};
 
 use crate::coordinator::Rpc;
-use crate::coordinator::locking::Blob;
-use crate::wire::topic;
+use crate::wire::{Blob, topic};
 
 pub(super) const BACKUP: Rpc<BackupRequest, BackupResponse> = Rpc::new(topic::BACKUP);
 

@@ -24,8 +24,8 @@ use crate::coordinator::backup::changes::{unchanged_parts, union};
 use crate::coordinator::backup::message::{BACKUP, BackupRequest, BackupResponse, KeyRange};
 use crate::coordinator::backup::{BackupSibling, BackupToken, Backups, EncodePiece};
 use crate::coordinator::leader::encode;
-use crate::coordinator::locking::{Blob, merge_records};
-use crate::replica::{Failure, Moment, decode_key};
+use crate::replica::{Failure, Moment, decode_key, merge_records};
+use crate::wire::Blob;
 
 /// A page ends at this size.
 const PAGE_BYTES: usize = 256 << 10;

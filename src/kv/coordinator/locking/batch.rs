@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use annulus_base::types::{Database, PartitionId};
-use annulus_model::causality::{RecordView, Time};
+use annulus_model::causality::Time;
 use annulus_model::membership::ProtocolLevel;
 use futures_util::future::{BoxFuture, FutureExt as _};
 use parking_lot::Mutex;
@@ -26,12 +26,13 @@ use crate::coordinator::locking::executor::{BatchStage, Executor, ExecutorTask, 
 use crate::coordinator::locking::lagging::LaggingKey;
 use crate::coordinator::locking::locker::{BatchKeys, StringNeed};
 use crate::coordinator::locking::log::{LoggedRecord, Section};
-use crate::coordinator::locking::message::{Blob, KeyRecord};
+use crate::coordinator::locking::message::KeyRecord;
 use crate::coordinator::locking::turn::CHUNKS_IN_FLIGHT;
 use crate::coordinator::locking::txn::{FetchPermit, FetchQueue};
 use crate::planted::Bug;
-use crate::replica::{DatabaseSet, Failure, FeedTopics, LockedKey, Moment, Overlay, Replica, Sequence};
+use crate::replica::{DatabaseSet, Failure, FeedTopics, Moment, Overlay, Replica, Sequence};
 use crate::thresholds::Threshold;
+use crate::wire::Blob;
 
 /// Rounds of locking after which finished transactions no longer wait for those that keep finding keys.
 const MAX_SHARED_ROUNDS: usize = 4;
@@ -122,6 +123,7 @@ pub(super) enum BatchOutcome {
 pub(super) struct OpenBatch {
     pub(super) executor: Arc<Executor>,
     pub(super) sequence: Sequence,
+    begun: Instant,
     pub(super) overlay: Arc<tokio::sync::Mutex<Overlay>>,
     /// One for each chunk that may be requested from a replica now.
     pub(super) chunk_permits: Semaphore,
@@ -197,34 +199,16 @@ impl Admission {
     }
 }
 
-/// What a batch adds to its log.
-struct SealedBatch {
-    section: Section,
-    /// The number of records in that.
-    count: usize,
-    flushes: BTreeMap<Database, Time>,
-}
+/// What a batch adds to its log: its records, their number, and its flushes.
+type SealedBatch = (Section, usize, BTreeMap<Database, Time>);
 
 /// Encodes the results of a batch, and frees its overlay.
 fn seal(replica: &Replica, mut overlay: Overlay) -> Result<SealedBatch, Failure> {
     let flushes = replica.seal_overlay(&mut overlay)?;
-    let to_logged = |(cell, record, key): (_, _, Option<&LockedKey>)| {
-        let holders = key.map(|key| key.holders.clone()).unwrap_or_default();
-        LoggedRecord { key: KeyRecord { cell, record }, holders }
-    };
-    let mut records = Vec::from_iter(overlay.records().map(to_logged));
-    if replica.changes().active().has(FeedTopics::KEYS) {
-        records = in_order_of_writes(&records);
-    }
-    Ok(SealedBatch { section: Section::of_records(&records), count: records.len(), flushes })
-}
-
-/// Replicas store records, and report them to tracking clients, in this order. Those of one key stay together and in order.
-#[cold]
-fn in_order_of_writes<'a>(records: &[LoggedRecord<'a>]) -> Vec<LoggedRecord<'a>> {
-    let mut keys = Vec::from_iter(records.chunk_by(|one, next| one.key.cell == next.key.cell));
-    keys.sort_by_cached_key(|all| RecordView::decode(all[0].key.record).map_or(Time::ZERO, |it| it.newest_time()));
-    keys.concat()
+    let to_logged = |(cell, record, holders)| LoggedRecord { key: KeyRecord { cell, record }, holders };
+    // Replicas store records, and report them to tracking clients, in the order of the log.
+    let records = Vec::from_iter(overlay.records(replica.changes().active().has(FeedTopics::KEYS)).map(to_logged));
+    Ok((Section::of_records(&records), records.len(), flushes))
 }
 
 impl ExecutorTask {
@@ -235,6 +219,7 @@ impl ExecutorTask {
         Arc::new(OpenBatch {
             executor: Arc::clone(&self.executor),
             sequence,
+            begun: Instant::now(),
             overlay: Arc::new(overlay.into()),
             chunk_permits: Semaphore::new(CHUNKS_IN_FLIGHT),
             fetch_queue: FetchQueue::default(),
@@ -258,13 +243,13 @@ impl ExecutorTask {
         let epoch = self.cluster.view().topology.epoch();
         // A leader that steps down waits briefly for this guard.
         let batch_guard = self.cluster.batch_guard();
-        let mut keys = BatchKeys::new(sequence);
+        let mut keys = BatchKeys::default();
         self.coordinator.replica.locks().set_executing(log, Some(sequence));
         *self.executor.stage.lock() = Some(BatchStage::Open(sequence));
         self.run_rounds(&batch, &mut keys).await;
         if batch.overlay.lock().await.finished > 0 {
-            self.await_planned_time(&keys).await;
-            self.await_unseen_writes(&keys).await;
+            self.await_planned_time(sequence, &keys).await;
+            self.await_unseen_writes(sequence, &keys).await;
         }
         let is_large = batch.overlay.lock().await.is_large();
         // Queued transactions wait for a large commit without a timeout, as they do for a long turn.
@@ -320,7 +305,7 @@ impl ExecutorTask {
                 self.admit(&mut requests, keys);
             }
             let begun = Instant::now();
-            let locked = self.lock(keys).await;
+            let locked = self.lock(batch.sequence, keys).await;
             let mut overlay = batch.overlay.lock().await;
             overlay.add_keys(locked.into_iter().map(|(cell, key)| (cell.0, key)));
             overlay.add_databases(keys.databases);
@@ -394,7 +379,7 @@ impl ExecutorTask {
                 Some(Refusal::TooLarge) if is_shared && index > 0 => Err(Refusal::Later),
                 Some(refusal) => Err(refusal),
             };
-            drop(request.reply.send(answer.map_err(|cause| Refused { cause, batch_begun: Some(keys.begun) })));
+            drop(request.reply.send(answer.map_err(|cause| Refused { cause, batch_begun: Some(batch.begun) })));
         }
         self.executor.is_running_turns.store(true, Ordering::Relaxed);
         while batch.tickets.load(Ordering::Acquire) > 0 {
@@ -439,8 +424,7 @@ impl ExecutorTask {
     }
 
     /// Writes a batch to the log and queues its records, or only confirms the ballot if it has no effect.
-    async fn log_batch(&mut self, batch: &OpenBatch, sealed: SealedBatch) -> BatchOutcome {
-        let SealedBatch { section, count, flushes } = sealed;
+    async fn log_batch(&mut self, batch: &OpenBatch, (section, count, flushes): SealedBatch) -> BatchOutcome {
         let Sequence { ballot, number } = batch.sequence;
         let completions = std::mem::take(&mut *batch.completions.lock());
         self.drop_replies();

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::coordinator::leader::encode;
 use crate::coordinator::locking::log::Section;
-use crate::coordinator::locking::message::Blob;
+use crate::wire::Blob;
 
 /// Limits on the replies that no origin has acknowledged.
 const MAX_AGE: Duration = Duration::from_secs(60);

@@ -15,7 +15,7 @@ use annulus_base::types::NodeNumber;
 use smallvec::SmallVec;
 
 use crate::coordinator::locking::log::{LoggedRecord, Section};
-use crate::coordinator::locking::message::{Blob, KeyRecord};
+use crate::coordinator::locking::message::KeyRecord;
 use crate::replica::{MAX_TXN_BYTES, OmittedString};
 use crate::thresholds::Threshold;
 
@@ -31,30 +31,26 @@ fn cost_of(KeyRecord { cell, record }: KeyRecord<'_>) -> usize {
     cell.len() + record.len() + RECORD_OVERHEAD + OmittedString::bytes_in(record)
 }
 
-/// The records for one message, as offsets into the bytes of sections.
+/// The records for one message, as offsets into sections.
 #[derive(Default)]
-pub(super) struct DueRecords(Vec<(Blob, Vec<usize>)>);
+pub(super) struct DueRecords(Vec<(Section, Vec<usize>)>);
 
 impl DueRecords {
-    fn new(mut sections: Vec<(Blob, Vec<usize>)>) -> DueRecords {
-        sections.retain(|(_, offsets)| !offsets.is_empty());
-        DueRecords(sections)
-    }
-
     pub(super) fn len(&self) -> usize {
         self.0.iter().map(|(_, offsets)| offsets.len()).sum()
     }
 
     pub(super) fn to_vec(&self) -> Vec<KeyRecord<'_>> {
         let mut records = Vec::with_capacity(self.len());
-        for (Blob(bytes), offsets) in &self.0 {
-            records.extend(offsets.iter().map(|offset| KeyRecord::at(bytes, *offset)));
+        for (section, offsets) in &self.0 {
+            records.extend(offsets.iter().map(|offset| section.record(*offset)));
         }
         records
     }
 }
 
 /// A node with the records of one batch for which its lock counted, or with its other ones.
+#[derive(Default)]
 struct Recipient {
     node: NodeNumber,
     is_holder: bool,
@@ -72,11 +68,6 @@ struct Recipient {
 }
 
 impl Recipient {
-    fn new(node: NodeNumber, is_holder: bool) -> Recipient {
-        let records = Vec::new();
-        Recipient { node, is_holder, records, cost: 0, first_message: None, in_flight: None, page_end: 0, sends: 0 }
-    }
-
     /// Whether the next lock request to `node` has to carry the records.
     fn is_due(&self, node: NodeNumber) -> bool {
         self.node == node && (self.is_holder || self.in_flight.is_none())
@@ -133,7 +124,7 @@ impl Delivery {
                 let is_holder = holders.contains(&node);
                 let position = recipients.iter().position(|it| it.node == node && it.is_holder == is_holder);
                 let position = position.unwrap_or_else(|| {
-                    recipients.push(Recipient::new(node, is_holder));
+                    recipients.push(Recipient { node, is_holder, ..Recipient::default() });
                     recipients.len() - 1
                 });
                 recipients[position].records.push(offset);
@@ -166,7 +157,7 @@ impl Delivery {
 /// The batches that some replica has not acknowledged, in commit order.
 #[derive(Default)]
 pub(super) struct Deliveries {
-    batches: Vec<Delivery>,
+    pub(super) batches: Vec<Delivery>,
     nodes: BTreeMap<NodeNumber, NodeState>,
     /// Whether lock holders were removed since the log was written.
     pub(super) has_shrunk: bool,
@@ -177,17 +168,9 @@ impl Deliveries {
         self.batches.extend(Some(batch).filter(|batch| !batch.recipients.is_empty()));
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = &Delivery> {
-        self.batches.iter()
-    }
-
-    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Delivery> {
-        self.batches.iter_mut()
-    }
-
     /// The nodes that are due a record.
     pub(super) fn recipients(&self) -> BTreeSet<NodeNumber> {
-        self.iter().flat_map(|batch| &batch.recipients).map(|recipient| recipient.node).collect()
+        self.batches.iter().flat_map(|batch| &batch.recipients).map(|recipient| recipient.node).collect()
     }
 
     /// The size of the records that every lock request to `node` has to carry.
@@ -196,7 +179,7 @@ impl Deliveries {
     }
 
     fn total_cost(&self, is_counted: impl Fn(&Recipient) -> bool) -> usize {
-        self.iter().flat_map(|batch| &batch.recipients).filter(|it| is_counted(it)).map(|it| it.cost).sum()
+        self.batches.iter().flat_map(|batch| &batch.recipients).filter(|it| is_counted(it)).map(|it| it.cost).sum()
     }
 
     /// Whether the last message to `node` that has ended got no answer.
@@ -225,14 +208,14 @@ impl Deliveries {
     pub(super) fn take_for(&mut self, node: NodeNumber, message: u64) -> DueRecords {
         let mut due = Vec::new();
         for batch in &mut self.batches {
-            due.push((batch.section.blob(), batch.due_to(node)));
+            due.extend(Some(batch.due_to(node)).filter(|it| !it.is_empty()).map(|it| (batch.section.clone(), it)));
             for recipient in batch.recipients.iter_mut().filter(|it| it.is_due(node)) {
                 recipient.first_message.get_or_insert(message);
                 recipient.in_flight = Some(message);
                 recipient.sends = recipient.sends.saturating_add(1);
             }
         }
-        DueRecords::new(due)
+        DueRecords(due)
     }
 
     /// The first records that are due to `node`, for the page `message`.
@@ -248,9 +231,9 @@ impl Deliveries {
             let offsets = Vec::from_iter(batch.due_to(node).into_iter().take_while(fits));
             let end = offsets.last().map_or(0, |last| last + 1);
             batch.recipients.iter_mut().filter(|it| it.is_due(node)).for_each(|it| it.page_end = end);
-            page.push((batch.section.blob(), offsets));
+            page.extend((end > 0).then(|| (batch.section.clone(), offsets)));
         }
-        DueRecords::new(page)
+        DueRecords(page)
     }
 
     /// Records how `node` has answered `message`, which is a lock request or a page.
@@ -269,7 +252,7 @@ impl Deliveries {
                 recipient.node == node && was_carried
             });
         }
-        for recipient in self.iter_mut().flat_map(|batch| &mut batch.recipients).filter(|it| it.node == node) {
+        for recipient in self.batches.iter_mut().flat_map(|batch| &mut batch.recipients).filter(|it| it.node == node) {
             recipient.in_flight.take_if(|last| *last == message);
         }
     }
@@ -359,7 +342,7 @@ mod tests {
         deliveries.on_result(c, 5, Stored);
         deliveries.on_result(b, 4, Stored);
         deliveries.give_up(|_| true, |_, _| panic!("a lock holder gets no hint"));
-        assert!(deliveries.iter().flat_map(Delivery::unacknowledged).flat_map(|record| record.holders).eq([b]));
+        assert!(deliveries.batches.iter().flat_map(Delivery::unacknowledged).flat_map(|record| record.holders).eq([b]));
         assert_eq!(deliveries.take_for(b, 6).len(), 1, "a later message may overtake the first");
         deliveries.on_result(b, 6, Stored);
         assert!(deliveries.recipients().is_empty());
@@ -375,7 +358,7 @@ mod tests {
         deliveries.give_up(|node| node == c, |_, _| hints.set(hints.get() + 1));
         assert_eq!((hints.get(), deliveries.recipients().len()), (1, 2));
         deliveries.retain_replicas(|_, node| node == c);
-        assert_eq!(deliveries.iter().count(), 0);
+        assert_eq!(deliveries.batches.len(), 0);
     }
 
     /// Two batches of three records. Two records fit into a message.
@@ -417,6 +400,6 @@ mod tests {
         assert_eq!(deliveries.next_step(NODES[0]), NextStep::Send);
         assert_eq!(cells(deliveries.take_for(NODES[0], 2)), b"abcdef");
         deliveries.on_result(NODES[0], 2, NotCounted);
-        assert_eq!(deliveries.iter().flat_map(Delivery::unacknowledged).count(), 6);
+        assert_eq!(deliveries.batches.iter().flat_map(Delivery::unacknowledged).count(), 6);
     }
 }

@@ -22,15 +22,13 @@ use crate::coordinator::locking::completions::{Acknowledgement, AttemptId, Looku
 use crate::coordinator::locking::delivery::{DeliveryResult, DueRecords, NextStep, Nodes};
 use crate::coordinator::locking::fairness::KeyPause;
 use crate::coordinator::locking::holder::LastTurn;
-use crate::coordinator::locking::message::{
-    Blob, KeyRecord, KeyRequest, LockRequest, LockResponse, ReadLimits, TxnRequest,
-};
+use crate::coordinator::locking::message::{KeyRecord, KeyRequest, LockRequest, LockResponse, ReadLimits, TxnRequest};
 use crate::coordinator::locking::outcome::extend_for_recovery;
 use crate::coordinator::locking::term::Term;
 use crate::coordinator::{Cluster, ClusterView, CommitQueue, Coordinator};
 use crate::replica::{DatabaseSet, Failure, Sequence, TxnHistory, decode_key, without_elements};
 use crate::thresholds::Threshold;
-use crate::wire::PeerMessage;
+use crate::wire::{Blob, PeerMessage};
 
 /// How long the task stays after its last batch. It then removes the delivered records from the log.
 const LINGER: Duration = Duration::from_millis(200);
@@ -38,6 +36,7 @@ const LINGER: Duration = Duration::from_millis(200);
 pub(super) const RESEND_PAUSE: Duration = Duration::from_millis(3);
 
 /// The entry point for the transactions of one log.
+#[derive(Default)]
 pub(super) struct Executor {
     pub(super) log: PartitionId,
     pub(super) queue: Mutex<Queue>,
@@ -167,15 +166,7 @@ pub(super) struct ExecutorTask {
 
 impl Executor {
     pub(super) fn new(log: PartitionId) -> Arc<Executor> {
-        Arc::new(Executor {
-            log,
-            queue: Mutex::default(),
-            wake: Notify::new(),
-            is_running_turns: false.into(),
-            last_turn: Mutex::default(),
-            stage: Mutex::default(),
-            recovered: Mutex::default(),
-        })
+        Arc::new(Executor { log, ..Executor::default() })
     }
 
     /// Whether the transactions that wait for it should not time out. A commit may be waiting for a transfer or a stall, and fails

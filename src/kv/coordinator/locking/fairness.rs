@@ -15,9 +15,10 @@ use tokio::time::Instant;
 
 use crate::coordinator::locking::batch::TurnRequest;
 use crate::coordinator::locking::executor::Queue;
-use crate::coordinator::locking::message::{Blob, TxnRequest};
+use crate::coordinator::locking::message::TxnRequest;
 use crate::coordinator::{Cluster, Coordinator};
 use crate::replica::BatchLocks;
+use crate::wire::Blob;
 
 /// A command asks for a pause if it meets a lock after this part of the request timeout.
 const STARVATION_DIVISOR: u32 = 16;

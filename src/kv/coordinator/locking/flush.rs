@@ -20,7 +20,7 @@ use crate::coordinator::locking::locker::BatchKeys;
 use crate::coordinator::locking::message::{FlushResponse, NoAnswer, TxnRequest};
 use crate::coordinator::locking::{AttemptId, AttemptOutcome, LockError, LockingTxn, TurnResult};
 use crate::coordinator::{Batch, Cluster, CommitQueue, Coordinator};
-use crate::replica::{DatabaseSet, Failure, GLOBAL_LOG, ReadCoverage};
+use crate::replica::{DatabaseSet, Failure, GLOBAL_LOG, ReadCoverage, Sequence};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
 /// Errors do not name the client of a flush.
@@ -146,9 +146,9 @@ impl Coordinator {
 
 impl ExecutorTask {
     /// Keeps the locks until no replica that the batch could not read can acknowledge a write that began before them.
-    pub(super) async fn await_unseen_writes(&mut self, keys: &BatchKeys) {
+    pub(super) async fn await_unseen_writes(&mut self, batch: Sequence, keys: &BatchKeys) {
         if keys.coverage == ReadCoverage::Incomplete {
-            self.hold_locks(keys, Instant::now() + UNSEEN_WRITE_WAIT).await;
+            self.hold_locks(batch, Instant::now() + UNSEEN_WRITE_WAIT).await;
         }
     }
 

@@ -7,11 +7,12 @@ use annulus_model::causality::{Ballot, RecordView};
 use tokio::time::{Instant, timeout_at};
 
 use crate::coordinator::large_copy::CopyPacer;
-use crate::coordinator::locking::message::{Grant, KeyRequest, KeyResponse, LockRequest, ReadLimits, append};
+use crate::coordinator::locking::message::{Grant, KeyRequest, KeyResponse, LockRequest, ReadLimits};
 use crate::coordinator::member_service::CellLoader;
 use crate::coordinator::{Cluster, Coordinator, FETCH_KEYS};
 use crate::replica::{Failure, LOOK_AHEAD, MAX_TXN_BYTES, ReadResult, put_omitting};
 use crate::thresholds::Threshold;
+use crate::wire::append;
 
 /// How long a request waits for the disk before it defers keys. The fsync of its locks runs meanwhile.
 const DISK_WAIT: Duration = Duration::from_millis(2);

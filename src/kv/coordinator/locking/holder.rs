@@ -20,10 +20,10 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::coordinator::cluster::ClusterStats;
 use crate::coordinator::locking::executor::{BatchStage, Executor, is_away};
-use crate::coordinator::locking::message::{Blob, TxnRequest};
+use crate::coordinator::locking::message::TxnRequest;
 use crate::coordinator::{Batch, Cluster, Coordinator};
 use crate::replica::{BatchLocks, Blockers, Failure, LockHolder, Replica, Sequence, Timeout, split_cause};
-use crate::wire::ErrorEffect;
+use crate::wire::{Blob, ErrorEffect};
 
 /// How long an error waits for the replicas. It has to fit into the margin of a forwarded command's timeout.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(100);

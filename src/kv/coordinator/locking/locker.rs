@@ -22,13 +22,14 @@ use crate::coordinator::locking::batch::{Refusal, TurnRequest};
 use crate::coordinator::locking::delivery::Nodes;
 use crate::coordinator::locking::executor::{Answer, AskedKey, ExecutorTask, LockRound, is_away};
 use crate::coordinator::locking::lagging::LaggingKey;
-use crate::coordinator::locking::message::{Blob, Grants, KeyResponse, LockResponse, ReadLimits};
+use crate::coordinator::locking::message::{Grants, KeyResponse, LockResponse, ReadLimits};
 use crate::coordinator::locking::quorum::{NotLocked, Vote, count_votes, full_holders};
 use crate::coordinator::locking::time::BatchTime;
 use crate::coordinator::replicated::add_majority_hint;
 use crate::coordinator::{Cluster, ClusterView};
 use crate::replica::{DatabaseSet, Failure, GLOBAL_LOG, LockedKey, MAX_TXN_BYTES, ReadCoverage, Sequence};
 use crate::thresholds::Threshold;
+use crate::wire::Blob;
 
 /// The pause in milliseconds before each further request for keys that are not locked yet.
 const PAUSES_MS: [u64; 7] = [0, 1, 2, 4, 8, 16, 32];
@@ -92,9 +93,8 @@ impl WantedKey {
 }
 
 /// What a batch has locked or failed to lock.
+#[derive(Default)]
 pub(super) struct BatchKeys {
-    pub(super) batch: Sequence,
-    pub(super) begun: Instant,
     /// Whether it takes any transaction, and not one that runs alone.
     pub(super) is_shared: bool,
     /// All that are wanted, locked or refused.
@@ -128,30 +128,6 @@ struct RequiredNodes {
 }
 
 impl BatchKeys {
-    pub(super) fn new(batch: Sequence) -> BatchKeys {
-        let (keys, wanted, wanted_databases, databases, database_refusal, database_grants, asked) = Default::default();
-        let (refusals, outpaced) = Default::default();
-        BatchKeys {
-            batch,
-            begun: Instant::now(),
-            is_shared: false,
-            keys,
-            refusals,
-            wanted,
-            wanted_databases,
-            databases,
-            database_refusal,
-            database_grants,
-            asked,
-            outpaced,
-            closed_until: Time::ZERO,
-            time: BatchTime::default(),
-            coverage: ReadCoverage::Majority,
-            required: RequiredNodes::default(),
-            has_quarantined_replica: false,
-        }
-    }
-
     /// The number of keys so far.
     pub(super) fn len(&self) -> usize {
         self.keys.len()
@@ -337,30 +313,28 @@ impl BatchKeys {
         if is_last && !std::mem::take(&mut self.wanted_databases).is_empty() {
             self.database_refusal = Some(Refusal::Later);
         }
-        for WantedKey { cell, partition, strings, may_defer, declined, result, .. } in std::mem::take(&mut self.wanted)
-        {
-            let refusal = match result {
-                Ok(key) => {
-                    locked.push((cell, key));
+        for key in std::mem::take(&mut self.wanted) {
+            let refusal = match key.result {
+                Ok(result) => {
+                    locked.push((key.cell, result));
                     continue;
                 }
                 Err(NotLocked::Conflict) if !is_global => Refusal::Conflict,
-                Err(NotLocked::Deferred) if may_defer => Refusal::Deferred,
+                Err(NotLocked::Deferred) if key.may_defer => Refusal::Deferred,
                 Err(NotLocked::TooLarge) => Refusal::TooLarge,
                 Err(NotLocked::Failed(failure)) => Refusal::Failed(failure),
                 Err(NotLocked::Lagging) if round >= LAGGING_AFTER || is_last => {
-                    Refusal::Lagging(owned_key(&cell.0).map(LaggingKey::new).into_iter().collect())
+                    Refusal::Lagging(owned_key(&key.cell.0).map(LaggingKey::new).into_iter().collect())
                 }
                 Err(_) if is_last => Refusal::Later,
-                result @ Err(_) => {
+                Err(_) => {
                     // A replica that is slow to answer would otherwise send the string once for each round.
-                    let strings = if strings == StringNeed::Certain { strings } else { StringNeed::OnDemand };
-                    let votes = KeyVotes::default();
-                    self.wanted.push(WantedKey { cell, partition, strings, may_defer, votes, declined, result });
+                    let strings = if key.strings == StringNeed::Certain { key.strings } else { StringNeed::OnDemand };
+                    self.wanted.push(WantedKey { strings, votes: KeyVotes::default(), ..key });
                     continue;
                 }
             };
-            self.refusals.insert(cell, refusal);
+            self.refusals.insert(key.cell, refusal);
         }
     }
 }
@@ -393,13 +367,13 @@ pub(super) fn check_reachable(
 
 impl ExecutorTask {
     /// Locks the wanted keys and databases, and returns the keys that are newly locked.
-    pub(super) async fn lock(&mut self, keys: &mut BatchKeys) -> Vec<(Blob, LockedKey)> {
+    pub(super) async fn lock(&mut self, batch: Sequence, keys: &mut BatchKeys) -> Vec<(Blob, LockedKey)> {
         pause_after_keys(keys.wanted.len()).await;
         let count = keys.wanted.len();
         let mut rest = keys.wanted.split_off(count.min(Threshold::LockedKeysPerMessage.get())).into_iter();
         let mut locked = Vec::new();
         loop {
-            self.lock_wanted(keys, &mut locked).await;
+            self.lock_wanted(batch, keys, &mut locked).await;
             if keys.wanted.is_empty() && rest.as_slice().is_empty() {
                 return locked;
             }
@@ -419,7 +393,7 @@ impl ExecutorTask {
 
     /// Locks at most [`Threshold::LockedKeysPerMessage`] keys within one request timeout, and appends them to `locked`. Keys stay
     /// wanted only if others were locked before the replicas had read too much.
-    async fn lock_wanted(&mut self, keys: &mut BatchKeys, locked: &mut Vec<(Blob, LockedKey)>) {
+    async fn lock_wanted(&mut self, batch: Sequence, keys: &mut BatchKeys, locked: &mut Vec<(Blob, LockedKey)>) {
         // A restored replica waits only for the highest request timeout before it syncs.
         let limit = self.cluster.options().timeout;
         let begun = Instant::now();
@@ -444,7 +418,7 @@ impl ExecutorTask {
                 keys.required.nodes.extend(requests.nodes.iter().filter(|node| !is_away(&self.cluster, **node)));
             }
             let round_end = if keys.required.nodes.is_empty() { deadline } else { required_until };
-            let sent = self.send(&view, Some(keys.batch.number), requests);
+            let sent = self.send(&view, Some(batch.number), requests);
             self.await_grants(keys, &view, sent, round_end).await;
             drop(view);
             let is_leader = self.is_leading();

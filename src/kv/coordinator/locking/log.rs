@@ -23,10 +23,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::coordinator::locking::completions::{AttemptId, Completions, OriginBounds};
 use crate::coordinator::locking::delivery::{Deliveries, Delivery, Nodes};
-use crate::coordinator::locking::message::{Blob, KeyRecord, encode_after};
+use crate::coordinator::locking::message::KeyRecord;
 use crate::coordinator::locking::store::LogImage;
 use crate::replica::{TxnHistory, decode_key};
 use crate::thresholds::Threshold;
+use crate::wire::{Blob, encode_after};
 
 const VERSION: u8 = 3;
 const VERSION_WITHOUT_PIECES: u8 = 2;
@@ -56,16 +57,8 @@ impl<'a> LoggedRecord<'a> {
     }
 }
 
-impl<'a> KeyRecord<'a> {
-    /// The one at an offset that [`Section::records`] has returned for these `bytes`.
-    pub(super) fn at(bytes: &'a [u8], offset: usize) -> KeyRecord<'a> {
-        let mut reader = Reader::new(&bytes[offset..]);
-        let mut next = || reader.prefixed().expect("it has been decoded before");
-        KeyRecord { cell: next(), record: next() }
-    }
-}
-
 /// A part of the log that never changes. Lock requests take their records from it.
+#[derive(Clone)]
 pub(super) struct Section {
     bytes: Blob,
     piece: Option<u64>,
@@ -106,12 +99,11 @@ impl Section {
         })
     }
 
+    /// The one at an offset that [`Section::records`] has returned.
     pub(super) fn record(&self, offset: usize) -> KeyRecord<'_> {
-        KeyRecord::at(self.bytes(), offset)
-    }
-
-    pub(super) fn blob(&self) -> Blob {
-        self.bytes.clone()
+        let mut reader = Reader::new(&self.bytes()[offset..]);
+        let mut next = || reader.prefixed().expect("it has been decoded before");
+        KeyRecord { cell: next(), record: next() }
     }
 
     pub(super) fn bytes(&self) -> &[u8] {
@@ -178,7 +170,7 @@ impl LogContents {
             pieces.insert(id, section.bytes.clone());
             StoredSection::Piece(id)
         };
-        let batches = self.deliveries.iter_mut().chain(new).filter(|batch| batch.holders().next().is_some());
+        let batches = self.deliveries.batches.iter_mut().chain(new).filter(|batch| batch.holders().next().is_some());
         let head = Head {
             history: self.history.clone(),
             flushes: self.flushes.iter().map(|(database, time)| (*database, time.0)).collect(),
@@ -197,7 +189,7 @@ impl LogContents {
             out.push(database.0);
             put_u64(&mut out, time.0);
         }
-        let records = self.deliveries.iter().chain(new).flat_map(Delivery::unacknowledged);
+        let records = self.deliveries.batches.iter().chain(new).flat_map(Delivery::unacknowledged);
         records.for_each(|record| record.put(&mut out));
         out
     }

@@ -15,7 +15,7 @@ use foldhash::fast::RandomState;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use crate::coordinator::locking::message::Blob;
+use crate::wire::Blob;
 
 /// What an attempt does on its log if it is long. The numbers are part of the wire format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -6,9 +6,8 @@ use std::time::Duration;
 use annulus_base::types::{Database, Epoch, NodeNumber, PartitionId, ScriptKind};
 use annulus_model::causality::{Ballot, Time};
 use bytes::Bytes;
-use postcard::ser_flavors::Size;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{Deserialize, Deserializer, Serialize};
 use tokio::time::Instant;
 
 use crate::coordinator::forward::probe_liveness;
@@ -23,45 +22,7 @@ use crate::coordinator::{Cluster, Coordinator};
 use crate::peer::{CallContext, RequestClass};
 use crate::replica::SourceRequest;
 use crate::replica::{ChunkRequest, DatabaseSet, GLOBAL_LOG, Sequence, is_global_log};
-use crate::wire::{PeerMessage, PeerResponse, RefusalReason, topic};
-
-/// Bytes that are copied as a whole, where serde would encode them one by one.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(in crate::coordinator) struct Blob(pub(in crate::coordinator) Arc<[u8]>);
-
-impl From<&[u8]> for Blob {
-    fn from(bytes: &[u8]) -> Blob {
-        Blob(bytes.into())
-    }
-}
-
-impl Serialize for Blob {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        put_slice(&self.0, serializer)
-    }
-}
-
-impl<'de> Deserialize<'de> for Blob {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Blob, D::Error> {
-        <&[u8]>::deserialize(deserializer).map(Blob::from)
-    }
-}
-
-fn put_slice<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.serialize_bytes(bytes)
-}
-
-/// Appends the encoding of `value`.
-pub(super) fn append(out: &mut Vec<u8>, value: &impl Serialize) {
-    *out = postcard::to_extend(value, std::mem::take(out)).expect("encoding into memory cannot fail");
-}
-
-/// Returns `out` with the encoding of `value`. It measures that first, so that a long one is not moved as it grows.
-pub(super) fn encode_after(mut out: Vec<u8>, value: &impl Serialize) -> Vec<u8> {
-    out.reserve_exact(postcard::serialize_with_flavor(value, Size::default()).unwrap_or_default());
-    append(&mut out, value);
-    out
-}
+use crate::wire::{Blob, PeerMessage, PeerResponse, RefusalReason, encode_after, put_slice, topic};
 
 #[derive(Serialize, Deserialize)]
 pub(super) enum TxnRequest<'a> {

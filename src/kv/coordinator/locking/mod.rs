@@ -59,9 +59,8 @@ pub use completions::AttemptId;
 pub(super) use holder::HolderQuery;
 pub use holder::TxnLabel;
 pub use long::LogRole;
-pub(super) use message::{Blob, is_partition_lock_request, txn_request_class};
+pub(super) use message::{is_partition_lock_request, txn_request_class};
 pub use origin::{AcceptedAttempt, AttemptOutcome, ForwardedAttempt};
-pub(super) use quorum::merge_records;
 pub use spread::SpreadTxn;
 pub(super) use store::is_lock_log;
 pub use turn::TxnTurn;
@@ -83,6 +82,7 @@ use crate::coordinator::locking::store::LogStores;
 use crate::replica::{VOTER_LOGS, log_index};
 
 /// This node's executors.
+#[derive(Default)]
 pub(super) struct Executors {
     /// Runs the executors' tasks.
     coordinator: OnceLock<Weak<Coordinator>>,
@@ -96,15 +96,7 @@ pub(super) struct Executors {
 
 impl Executors {
     pub(super) fn new(partitions: u16) -> Executors {
-        Executors {
-            coordinator: OnceLock::new(),
-            logs: (0..partitions + VOTER_LOGS).map(|_| OnceLock::new()).collect(),
-            stores: LogStores::default(),
-            choice: LogChoice::default(),
-            spreading: Spreading::default(),
-            reservations: Arc::default(),
-            attempts: OwnAttempts::default(),
-        }
+        Executors { logs: (0..partitions + VOTER_LOGS).map(|_| OnceLock::new()).collect(), ..Executors::default() }
     }
 
     /// Sets the coordinator that runs the executors.

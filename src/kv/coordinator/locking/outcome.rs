@@ -11,9 +11,10 @@ use crate::coordinator::cluster::ClusterStats;
 use crate::coordinator::leader::owned_key;
 use crate::coordinator::locking::batch::{OpenBatch, TxnOutcome};
 use crate::coordinator::locking::executor::is_away;
-use crate::coordinator::locking::message::{Blob, TxnRequest};
+use crate::coordinator::locking::message::TxnRequest;
 use crate::coordinator::{Batch, Cluster, CommandProgress, ConsistencyLevels, Coordinator};
 use crate::replica::{Action, Failure, Sequence, TxnHistory, is_voter_log};
+use crate::wire::Blob;
 
 const UNCONFIRMED: &str =
     "the transaction is committed, but fewer replicas than its level requires confirmed it in time";

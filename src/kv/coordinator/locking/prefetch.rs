@@ -12,11 +12,12 @@ use tokio::time::{Instant, timeout_at};
 use crate::coordinator::cluster::ClusterStats;
 use crate::coordinator::large_copy::CopyPacer;
 use crate::coordinator::locking::executor::is_away;
-use crate::coordinator::locking::message::{Blob, NoAnswer, TxnRequest};
+use crate::coordinator::locking::message::{NoAnswer, TxnRequest};
 use crate::coordinator::member_service::CellLoader;
 use crate::coordinator::{Cluster, Coordinator, FETCH_KEYS};
 use crate::replica::Failure;
 use crate::thresholds::Threshold;
+use crate::wire::Blob;
 
 /// The least time that the last replica gets after the others have answered.
 const MIN_LAST_WAIT: Duration = Duration::from_millis(100);

@@ -8,12 +8,12 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use annulus_base::types::NodeNumber;
-use annulus_model::causality::{Ballot, FormatError, PurgeBounds, Record, RecordView, Time, merge};
+use annulus_model::causality::{Ballot, Record, RecordView, Time};
 use annulus_model::quorum::{QuorumOp, QuorumRequirement};
 
 use crate::coordinator::locking::delivery::Nodes;
 use crate::coordinator::locking::message::{Grant, KeyResponse};
-use crate::replica::{Failure, LockedKey, OmittedString, large_versions_hash};
+use crate::replica::{Failure, LockedKey, OmittedString, large_versions_hash, merge_records, unreadable_record};
 
 /// One replica's response about one key.
 pub(super) struct Vote<'a> {
@@ -71,7 +71,7 @@ pub(super) fn count_votes(
         None => merge_records(records()).map_err(NotLocked::Failed)?.map(Record::into_bytes).unwrap_or_default().into(),
     };
     let newest = RecordView::decode_or_empty(Some(&*merged).filter(|record| !record.is_empty()));
-    let newest = newest.map_err(|error| NotLocked::Failed(unreadable(error)))?;
+    let newest = newest.map_err(|error| NotLocked::Failed(unreadable_record(error)))?;
     if let Some(source) = newest.greatest().and_then(|greatest| greatest.derivation).filter(|it| it.ballot > ballot) {
         return Err(NotLocked::NoQuorum(Some(source.ballot)));
     }
@@ -121,28 +121,6 @@ pub(super) fn full_holders<'a>(votes: &'a [Vote<'a>], holders: &'a [NodeNumber])
 fn without_full(votes: &[Vote<'_>], holders: &[NodeNumber]) -> Option<Nodes> {
     let is_full = |node: &NodeNumber| full_holders(votes, holders).any(|vote| vote.node == *node);
     full_holders(votes, holders).next().map(|_| holders.iter().copied().filter(|node| !is_full(node)).collect())
-}
-
-/// Merges replicas' records of one key. An empty one stands for none.
-pub(in crate::coordinator) fn merge_records<'a>(
-    records: impl Iterator<Item = &'a [u8]>,
-) -> Result<Option<Record>, Failure> {
-    let mut merged: Option<Record> = None;
-    for record in records.filter(|record| !record.is_empty()) {
-        merged = Some(match merged {
-            Some(merged) if merged.as_bytes() == record => merged,
-            Some(merged) => {
-                let record = RecordView::decode(record).map_err(unreadable)?;
-                merge(&merged.view(), &record, PurgeBounds::default())?.plan.to_record()
-            }
-            None => Record::decode(record.to_vec()).map_err(unreadable)?,
-        });
-    }
-    Ok(merged)
-}
-
-fn unreadable(error: FormatError) -> Failure {
-    Failure::Storage(format!("a record cannot be read: {error}").into())
 }
 
 fn explain(votes: &[Vote<'_>]) -> NotLocked {

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::coordinator::large_copy::{CopyPacer, pause_after_keys, yield_after_copy};
 use crate::coordinator::leader::encode;
-use crate::coordinator::locking::message::{KeyRecord, KeyRequest, LockRequest, TxnRequest, append};
+use crate::coordinator::locking::message::{KeyRecord, KeyRequest, LockRequest, TxnRequest};
 use crate::coordinator::member_service::{CellLoader, refusal_for, refusal_message};
 use crate::coordinator::{Cluster, CommitQueue, Coordinator, FETCH_KEYS, StallTimer};
 use crate::replica::{
@@ -21,7 +21,7 @@ use crate::replica::{
     is_global_log, is_valid_key,
 };
 use crate::thresholds::Threshold;
-use crate::wire::{PeerMessage, RefusalReason, topic};
+use crate::wire::{PeerMessage, RefusalReason, append, topic};
 
 /// How long the next batch waits for the commands that waited for the last one.
 const WAITERS_TIMEOUT: Duration = Duration::from_millis(10);

@@ -18,7 +18,7 @@ use crate::coordinator::large_transfer::{PAGE_TIMEOUT, RETRY_PAUSE};
 use crate::coordinator::locking::batch::OpenBatch;
 use crate::coordinator::locking::delivery::Nodes;
 use crate::coordinator::locking::executor::is_away;
-use crate::coordinator::locking::message::{Blob, TxnRequest};
+use crate::coordinator::locking::message::TxnRequest;
 use crate::coordinator::stall::MAX_PACE_PAUSE;
 use crate::coordinator::{Cluster, Coordinator, StallTimer};
 use crate::planted::Bug;
@@ -27,6 +27,7 @@ use crate::replica::{
     is_valid_key,
 };
 use crate::thresholds::Threshold;
+use crate::wire::Blob;
 
 /// Chunks with their numbers.
 type Chunks = Arc<Vec<(i64, Blob)>>;

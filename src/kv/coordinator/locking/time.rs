@@ -17,8 +17,8 @@ use tokio::time::Instant;
 use crate::coordinator::locking::batch::{OpenBatch, TurnRequest};
 use crate::coordinator::locking::executor::ExecutorTask;
 use crate::coordinator::locking::locker::BatchKeys;
-use crate::coordinator::locking::message::Blob;
-use crate::replica::Moment;
+use crate::replica::{Moment, Sequence};
+use crate::wire::Blob;
 
 /// From this round on, keys may depend on the time even if each attempt only adds to them.
 const MANY_ROUNDS: usize = 8;
@@ -74,18 +74,18 @@ impl ExecutorTask {
     }
 
     /// Waits until the time at which transactions have run has come.
-    pub(super) async fn await_planned_time(&mut self, keys: &BatchKeys) {
+    pub(super) async fn await_planned_time(&mut self, batch: Sequence, keys: &BatchKeys) {
         let Some((time, due)) = keys.time.planned else { return };
-        self.hold_locks(keys, due).await;
+        self.hold_locks(batch, due).await;
         self.coordinator.replica.clock().observe(Time::from_ms(time.own_ms()), self.cluster.options().max_skew);
     }
 
     /// Delays the commit until `due`. Queued transactions do not time out meanwhile.
-    pub(super) async fn hold_locks(&mut self, keys: &BatchKeys, due: Instant) {
+    pub(super) async fn hold_locks(&mut self, batch: Sequence, due: Instant) {
         self.executor.is_running_turns.store(true, Ordering::Relaxed);
         while Instant::now() < due {
             self.next_event(due).await;
-            self.resolve_stale(keys.batch);
+            self.resolve_stale(batch);
         }
     }
 }

@@ -14,7 +14,7 @@ use crate::coordinator::batch::NextRequest;
 use crate::coordinator::leader::owned_key;
 use crate::coordinator::locking::batch::{OpenBatch, Ticket};
 use crate::coordinator::locking::flush::flushed_databases;
-use crate::coordinator::locking::message::{Blob, TxnRequest};
+use crate::coordinator::locking::message::TxnRequest;
 use crate::coordinator::receipt::{ReplicaAnswer, newest_dot};
 use crate::coordinator::request::BatchRequest;
 use crate::coordinator::{Batch, Cluster, Coordinator, GlobalRequest, TxnView};
@@ -22,6 +22,7 @@ use crate::replica::{
     Attempt, ChunkFetch, ChunkFetches, ChunkRequest, Failure, MissingListing, Moment, Outcome, Overlay, PageLimit,
     PageRequest, ReadCoverage, Replica, WatchState, WatchedKey,
 };
+use crate::wire::Blob;
 
 /// How many chunks a batch asks for at a time. Replicas buffer their answers.
 pub(super) const CHUNKS_IN_FLIGHT: usize = 4096;

@@ -7,11 +7,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::coordinator::large_copy::CopyPacer;
 use crate::coordinator::locking::batch::OpenBatch;
-use crate::coordinator::locking::message::{Blob, TxnRequest};
+use crate::coordinator::locking::message::TxnRequest;
 use crate::coordinator::member_service::CellLoader;
 use crate::coordinator::{Cluster, Coordinator, FETCH_KEYS};
 use crate::replica::{Failure, OmittedString, ValueFetches};
 use crate::thresholds::Threshold;
+use crate::wire::Blob;
 
 /// Asks for the string of one version.
 #[derive(Serialize, Deserialize)]

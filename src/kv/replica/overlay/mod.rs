@@ -163,9 +163,10 @@ impl Attempt {
 }
 
 /// The replicas that a batch reads.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum ReadCoverage {
     /// A write that the batch misses is ordered after it, so it must not flush what it has read.
+    #[default]
     Majority,
     /// It sees every write that a coordinator has stored.
     All,

@@ -5,7 +5,10 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use annulus_base::types::NodeNumber;
+use annulus_model::causality::{RecordView, Time};
 use foldhash::fast::RandomState;
+use smallvec::SmallVec;
 
 use crate::replica::key::is_chunk_key;
 use crate::replica::large::delta::DeltaChain;
@@ -166,13 +169,22 @@ impl Overlay {
         self.attempt.layer.bytes -= old.map_or(0, |old| old.len());
     }
 
-    /// The records to commit, in the order of their engine keys, each with that key and its lock.
-    pub(crate) fn records(&self) -> impl Iterator<Item = (&[u8], &[u8], Option<&LockedKey>)> {
+    /// The records to commit, each with its engine key and lock holders. They are in the order of the keys or of their writes, and
+    /// those of one key stay together and in order.
+    pub(crate) fn records(&self, by_time: bool) -> impl Iterator<Item = (&[u8], &[u8], SmallVec<[NodeNumber; 4]>)> {
         // The head of an engine key nearly always decides, and is compared without following a pointer.
         let head = |row: &Row| row.cell.first_chunk().map_or(0, |head| u64::from_be_bytes(*head));
         let written = self.keys.rows.iter().filter(|row| !row.records.is_empty());
         let mut rows = Vec::from_iter(written.map(|row| (head(row), row)));
         rows.sort_unstable_by(|one, other| one.0.cmp(&other.0).then_with(|| one.1.cell.cmp(&other.1.cell)));
-        rows.into_iter().flat_map(|(_, row)| row.records.iter().map(move |it| (&*row.cell, &it[..], row.key.as_ref())))
+        if by_time {
+            rows.sort_by_cached_key(|(_, row)| {
+                RecordView::decode(&row.records[0]).map_or(Time::ZERO, |it| it.newest_time())
+            });
+        }
+        rows.into_iter().flat_map(|(_, row)| {
+            let holders = move || row.key.as_ref().map(|key| key.holders.clone()).unwrap_or_default();
+            row.records.iter().map(move |record| (&*row.cell, &record[..], holders()))
+        })
     }
 }

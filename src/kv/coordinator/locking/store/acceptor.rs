@@ -11,12 +11,12 @@ use annulus_model::causality::Ballot;
 use tokio::sync::MutexGuard;
 
 use crate::coordinator::leader::encode;
-use crate::coordinator::locking::message::{Blob, encode_after};
 use crate::coordinator::locking::store::cells::{Cell, StoredCells};
 use crate::coordinator::locking::store::message::{Entry, PartId, StoreResponse};
 use crate::coordinator::locking::store::{LogAccess, PART_BYTES};
 use crate::ledger::SuspectData;
 use crate::replica::{Failure, Sequence, voter_logs};
+use crate::wire::{Blob, encode_after};
 
 /// Mirrors the cells, which are read on first use.
 #[derive(Default)]

@@ -16,10 +16,10 @@ use annulus_storage::{Engine, Fetched, Read, ScanLimit, ScanRange, Update, Verdi
 use serde::{Deserialize, Serialize};
 
 use crate::coordinator::StallTimer;
-use crate::coordinator::locking::message::Blob;
 use crate::coordinator::locking::store::message::{Entry, PartId};
 use crate::coordinator::locking::store::{LogAccess, PART_BYTES};
 use crate::replica::{Failure, voter_log_index};
+use crate::wire::Blob;
 
 const KEY_PREFIX_BYTES: usize = 3;
 const VALUE_PREFIX: &[u8] = &[CHUNK_TAG, 1];

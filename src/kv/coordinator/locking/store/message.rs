@@ -6,9 +6,9 @@ use annulus_base::types::{Epoch, NodeNumber};
 use annulus_model::causality::Ballot;
 use serde::{Deserialize, Serialize};
 
-use crate::coordinator::locking::message::Blob;
 use crate::coordinator::locking::store::PART_BYTES;
 use crate::replica::Sequence;
+use crate::wire::Blob;
 
 /// All but `Confirm` concern only the voters' logs.
 #[derive(Clone, Serialize, Deserialize)]

@@ -35,13 +35,13 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 
 use crate::coordinator::leader::encode;
-use crate::coordinator::locking::message::Blob;
 use crate::coordinator::locking::store::acceptor::Acceptor;
 use crate::coordinator::locking::store::message::StoreResponse;
 use crate::coordinator::locking::store::partition::PartCells;
 use crate::coordinator::locking::store::proposer::Proposer;
 use crate::coordinator::{Cluster, CommitQueue, Coordinator};
 use crate::replica::{Failure, VOTER_LOGS, is_voter_log, voter_log_index};
+use crate::wire::Blob;
 
 /// A piece is sent and stored in parts of this size. It belongs to the format of the global log.
 const PART_BYTES: usize = 1 << 20;

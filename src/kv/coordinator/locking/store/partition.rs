@@ -21,13 +21,13 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::coordinator::large_copy::yield_after_copy;
 use crate::coordinator::leader::encode;
 use crate::coordinator::locking::TxnLogWriter;
-use crate::coordinator::locking::message::Blob;
 use crate::coordinator::locking::store::message::StoreResponse;
 use crate::coordinator::locking::store::votes::{NodeList, Quorum};
 use crate::coordinator::locking::store::{LogAccess, LogImage, PARALLEL_PARTS, PART_BYTES, WriteError};
 use crate::coordinator::replicated::LeaderRead;
 use crate::planted::Bug;
 use crate::replica::{Failure, LeaderContext, Replica};
+use crate::wire::Blob;
 
 const HEAD_KEY_BYTES: usize = 3;
 const INDEX_TAG: u8 = 0;

@@ -12,13 +12,13 @@ use annulus_model::ring::{Topology, TopologyChange};
 use futures_util::future::try_join_all;
 use tokio::time::{Instant, sleep_until};
 
-use crate::coordinator::locking::message::Blob;
 use crate::coordinator::locking::store::message::{Entry, PartId, PieceInfo, StoreRequest, StoreResponse};
 use crate::coordinator::locking::store::round::Call;
 use crate::coordinator::locking::store::votes::{NodeList, Quorum, Votes};
 use crate::coordinator::locking::store::{LogAccess, LogImage, PARALLEL_PARTS, PART_BYTES, WriteError};
 use crate::planted::Bug;
 use crate::replica::{Failure, Sequence};
+use crate::wire::Blob;
 
 /// How many ballots a recovery tries. A node that has just started learns the current one from refusals.
 const BALLOT_ATTEMPTS: usize = 3;

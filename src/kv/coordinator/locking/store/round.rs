@@ -11,13 +11,13 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::coordinator::cluster::ClusterStats;
-use crate::coordinator::locking::message::{Blob, NoAnswer, TxnRequest};
+use crate::coordinator::locking::message::{NoAnswer, TxnRequest};
 use crate::coordinator::locking::store::message::{PartId, StoreRequest, StoreResponse};
 use crate::coordinator::locking::store::votes::{NodeList, Quorum, Votes};
 use crate::coordinator::locking::store::{LogAccess, PARALLEL_PARTS};
 use crate::coordinator::replicated::add_majority_hint;
 use crate::replica::{Failure, Sequence, is_voter_log};
-use crate::wire::PeerMessage;
+use crate::wire::{Blob, PeerMessage};
 
 /// The first pause before a request is sent again, usually because the two nodes were at different epochs.
 const RESEND_PAUSE: Duration = Duration::from_millis(2);

@@ -14,7 +14,6 @@ use crate::coordinator::locking::TxnTurn;
 use crate::coordinator::locking::batch::{Admission, BatchOutcome, OpenBatch, Ticket, TurnRequest, TxnOutcome};
 use crate::coordinator::locking::completions::Completion;
 use crate::coordinator::locking::long::LogRole;
-use crate::coordinator::locking::message::Blob;
 use crate::coordinator::locking::outcome::timed_out;
 use crate::coordinator::locking::txn::{FetchPermit, LockError, LockingTxn, Position, TurnResult};
 use crate::coordinator::locking::values::FetchedValues;
@@ -23,6 +22,7 @@ use crate::coordinator::{Batch, Cluster, Coordinator, TxnMessages};
 use crate::planted::Bug;
 use crate::replica::{Attempt, Failure, MAX_TXN_BYTES, Overlay, Replica, ValueFetches};
 use crate::thresholds::Threshold;
+use crate::wire::Blob;
 
 const UNDECIDED: &str = "too few replicas of the transaction log answered in time; the command may still take effect, entirely or not at all";
 /// How many changes of executor a transaction goes through before it returns to its origin.
@@ -235,10 +235,9 @@ impl Coordinator {
         txn.shared_fetches += usize::from(!chunks.awaited.is_empty());
         let values = txn.plan_value_fetches(&mut overlay, &attempt.missing_values)?;
         drop(overlay);
-        let used = BTreeSet::from_iter(attempt.cells().map(<[u8]>::to_vec));
-        txn.has_replaced_keys = !txn.used.is_subset(&used);
+        let last = std::mem::replace(&mut txn.used, attempt.cells().map(<[u8]>::to_vec).collect());
+        (txn.has_replaced_keys, txn.databases) = (!last.is_subset(&txn.used), txn.databases.union(attempt.databases));
         txn.replacements += usize::from(txn.has_replaced_keys);
-        (txn.used, txn.databases) = (used, txn.databases.union(attempt.databases));
         if attempt.flushes_after_read && !txn.reads_all_replicas {
             // This batch has read only majorities, so the transaction leaves it.
             txn.reads_all_replicas = true;

@@ -25,11 +25,11 @@ use crate::coordinator::locking::completions::AttemptId;
 use crate::coordinator::locking::holder::{HolderQuery, TxnLabel};
 use crate::coordinator::locking::locker::{StringNeed, check_reachable};
 use crate::coordinator::locking::long::{KeyReservation, LockedSet, LogRole};
-use crate::coordinator::locking::message::Blob;
 use crate::coordinator::{Cluster, Coordinator, TxnMessages};
 use crate::replica::{
     DatabaseSet, Failure, FirstMicro, GLOBAL_LOG, LEVEL_1_GLOBAL_LOG, Replica, Sequence, is_voter_log,
 };
+use crate::wire::Blob;
 
 /// After this many attempts that replaced keys, the next batch of a transaction is its own. A shared one may end before it has
 /// all its keys, and other transactions may change what those depend on.
