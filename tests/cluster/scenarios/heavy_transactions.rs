@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use allocation_counter::measure;
 use annulus_env::sim::Cached;
 
 use crate::scenarios::key_locks_cluster::{KEY_IN_FIRST_SLOT, MS, SECOND, find_key, incr_both, preference_list};
@@ -276,4 +277,24 @@ fn long_script_on_a_hot_key_delays_no_other_key() {
     assert!(cluster.await_reply(&script.unwrap()).unwrap().starts_with(':'));
     assert!(updates.iter().all(|update| !cluster.await_reply(update).unwrap().contains('-')));
     assert_eq!(cluster.ask(0, "GET hot"), "$3\r\n201\r\n");
+}
+
+/// The executor allocates the key, the locked record, a draft and the new record. Each replica allocates its entry.
+#[test]
+fn overwritten_key_costs_few_allocations_on_all_nodes_together() {
+    let (mut cluster, executor) = found(3, &[]);
+    // The first run creates the keys, and has the leaders take over their partitions.
+    let [_, few, many] = [1200, 200, 1200].map(|keys| {
+        let pairs = Vec::from_iter((0..keys).map(|key| format!("key{key} value")));
+        let pending = cluster.send_long(executor, &format!("MSET {}", pairs.join(" ")));
+        let commit_and_release = || {
+            assert_eq!(cluster.await_reply(&pending).unwrap(), "+OK\r\n");
+            cluster.world.advance(20 * MS);
+        };
+        let allocations = measure(commit_and_release).count_total;
+        cluster.world.advance(SECOND);
+        allocations
+    });
+    let per_key = many.saturating_sub(few) / 1000;
+    assert!((3..=12).contains(&per_key), "{few} allocations for 200 keys, and {many} for 1,200");
 }
