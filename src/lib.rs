@@ -50,6 +50,9 @@
 //! rounds, which concurrent commands share, and `kv/coordinator/member_service.rs` serves the other side. `server/txn` has the one
 //! runner for `EXEC`, scripts, multi-key commands and ordered pipelines. In a cluster it uses `kv/coordinator/locking`.
 //!
+//! `Coordinator` runs batches. It is built on three types, each of which owns its state and uses those before it: `ReplicaIo` waits
+//! for the disk, `Leader` holds this node's ballots, and `Transactions` has its executors and logs. Only members have the last two.
+//!
 //! # Invariants
 //!
 //! - No reply is sent before what it shows is durable.

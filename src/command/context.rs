@@ -95,7 +95,7 @@ impl Services {
             cluster: self.coordinator.cluster().map(|cluster| cluster.stats()),
             wakeup_registrations: self.coordinator.replica().waiting().registration_count(),
             client_wakeups: self.coordinator.replica().waiting().wakeup_count(),
-            lock_holders: self.coordinator.lock_holders(),
+            lock_holders: self.coordinator.transactions().map_or(0, |txns| txns.lock_holders()),
             long_commands: self.long_commands.load(Ordering::Relaxed),
             built_bytes: self.coordinator.replica().large_store().built_bytes(),
             uploaded_bytes: self.coordinator.replica().large_store().uploaded_bytes(),

@@ -81,7 +81,9 @@ async fn run_checks(
         }
         admin.record_moves();
         services.coordinator.repropose_refused();
-        services.coordinator.resolve_old_locks();
+        if let Some(txns) = services.coordinator.transactions() {
+            txns.resolve_old_locks();
+        }
         if tick.is_multiple_of(SLOW_TICKS) {
             if preflight::is_refused_as_duplicate(&admin.peers) {
                 return Some(Ending::Twin);

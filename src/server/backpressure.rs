@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use annulus_kv::coordinator::{Batch, Coordinator, Reservation};
+use annulus_kv::coordinator::{Batch, Coordinator, Leader, Reservation};
 use tokio::time::{Instant, sleep};
 
 /// The longest that a batch of a client's writes waits for eviction or a replica, or for a store that makes no progress.
@@ -41,17 +41,21 @@ impl PacedWrite {
 
 #[inline]
 pub(super) fn is_needed(coordinator: &Coordinator) -> bool {
-    coordinator.replica().is_eviction_behind() || coordinator.has_replicas_behind()
+    coordinator.replica().is_eviction_behind() || coordinator.leader().is_some_and(Leader::has_replicas_behind)
 }
 
 pub(super) async fn delay_client(coordinator: &Coordinator) {
     coordinator.replica().eviction().throttle(MAX_CLIENT_DELAY).await;
-    coordinator.await_replicas_behind(MAX_CLIENT_DELAY).await;
+    if let Some(leader) = coordinator.leader() {
+        leader.await_replicas_behind(MAX_CLIENT_DELAY).await;
+    }
 }
 
 /// Leaves the response time to arrive before its sender gives up at `deadline`.
 pub(super) async fn delay_forwarded(coordinator: &Coordinator, deadline: Instant) {
     let spare_time = || deadline.saturating_duration_since(Instant::now()) / 4;
     coordinator.replica().eviction().throttle(MAX_FORWARDED_DELAY.min(spare_time())).await;
-    coordinator.await_replicas_behind(spare_time()).await;
+    if let Some(leader) = coordinator.leader() {
+        leader.await_replicas_behind(spare_time()).await;
+    }
 }

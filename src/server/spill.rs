@@ -55,7 +55,7 @@ pub(super) fn spill_job<T: Send + 'static>(
     job: impl FnOnce() -> Result<T, SpillError> + Send + 'static,
 ) -> SpillJob<T> {
     let coordinator = Arc::clone(coordinator);
-    Box::pin(async move { coordinator.on_pool(move || Ok(job())).await? })
+    Box::pin(async move { coordinator.io().on_pool(move || Ok(job())).await? })
 }
 
 /// A node's spill file, which is created when it is first needed.

@@ -132,7 +132,7 @@ pub(super) fn plan_load(planning: &mut PlanContext<'_>, _: Args<'_>) -> Result<(
     let (coordinator, admin) = (Arc::clone(&planning.services.coordinator), Arc::clone(&planning.services.admin));
     planning.batch.wait_for(Box::pin(async move {
         let (disk, context) = (Arc::clone(&users.disk), users.rule_context());
-        let read = coordinator.run_on_own_thread("acl-load", move || file::read(&*disk, &path, context)).await?;
+        let read = coordinator.io().run_on_own_thread("acl-load", move || file::read(&*disk, &path, context)).await?;
         let loaded = read.map_err(|error| Failure::Refused(format!("{error}. No user was changed").into()))?;
         let replace = move |users: &mut Descriptions| {
             users.clone_from(&loaded);
@@ -149,7 +149,7 @@ pub(super) fn plan_save(planning: &mut PlanContext<'_>, _: Args<'_>) -> Result<(
     let coordinator = Arc::clone(&planning.services.coordinator);
     planning.batch.wait_for(Box::pin(async move {
         let save = move || file::write(&*users.disk, &path, &users.descriptions(), users.random.next_u64());
-        let saved = coordinator.run_on_own_thread("acl-save", save).await?;
+        let saved = coordinator.io().run_on_own_thread("acl-save", save).await?;
         saved.map_err(|error| Failure::Refused(format!("cannot save the users: {error}").into()))
     }));
     Ok(())

@@ -195,7 +195,7 @@ impl Editor {
         };
         let _turn = self.libraries.checking.acquire().await;
         let job = move || sources()?.into_iter().map(check).collect::<std::result::Result<Vec<_>, SourceError>>();
-        self.coordinator.run_on_own_thread("function-load", job).await?.map_err(refusal)
+        self.coordinator.io().run_on_own_thread("function-load", job).await?.map_err(refusal)
     }
 
     /// Stores `added`. `exists` returns the error for a name that is taken.

@@ -121,7 +121,7 @@ impl StreamedReply {
             }
             Ok((page, has_more.then_some(self)))
         };
-        coordinator.on_pool(write).await
+        coordinator.io().on_pool(write).await
     }
 
     fn step(&mut self, replica: &Replica, page: &mut Vec<u8>) -> Result<bool, Failure> {

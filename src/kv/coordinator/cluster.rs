@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use annulus_base::types::{Database, Epoch, Incarnation, NodeNumber, PartitionId};
@@ -19,15 +19,14 @@ use smallvec::SmallVec;
 use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
+use crate::coordinator::Coordinator;
 use crate::coordinator::catch_up::CatchUps;
 use crate::coordinator::epochs::EpochHistory;
 use crate::coordinator::forward::coordinates;
 use crate::coordinator::large_transfer::Transfers;
-use crate::coordinator::leader::LeaderState;
 use crate::coordinator::leader::handover::{LeaderHandover, OrderAge};
-use crate::coordinator::locking::Executors;
+use crate::coordinator::leader::health::ClusterHealth;
 use crate::coordinator::quarantine::{Quarantine, SharedQuarantine};
-use crate::coordinator::replicated::TxnLogStates;
 use crate::coordinator::scan::ScanPermits;
 use crate::hints::HintStore;
 use crate::peer::{CallContext, CallError, Responsiveness};
@@ -219,13 +218,12 @@ pub struct ClusterParts {
 pub struct Cluster {
     // Gives background tasks an owned reference.
     weak_self: Weak<Cluster>,
+    coordinator: OnceLock<Weak<Coordinator>>,
     me: NodeNumber,
     dc: String,
     view: ArcSwap<ClusterView>,
     handover: LeaderHandover,
-    leader_state: LeaderState,
-    txn_logs: TxnLogStates,
-    executors: Executors,
+    pub(super) health: ClusterHealth,
     transfers: Transfers,
     catch_ups: CatchUps,
     scan_permits: ScanPermits,
@@ -257,18 +255,15 @@ impl Cluster {
     pub fn new(parts: ClusterParts) -> Arc<Self> {
         let ClusterParts { me, dc, topology, members, hints, options } = parts;
         let quorum_topology = QuorumTopology::new(topology.members(), &dc);
-        let (leadership, txn_logs) =
-            (LeaderState::new(topology.layout().partitions()), TxnLogStates::new(topology.layout().partitions()));
         let quarantine = Arc::<SharedQuarantine>::default();
         Arc::new_cyclic(|itself| Cluster {
             weak_self: Weak::clone(itself),
+            coordinator: OnceLock::new(),
             me,
             dc,
-            executors: Executors::new(topology.layout().partitions()),
             view: ArcSwap::from_pointee(ClusterView::new(me, topology, quorum_topology, Arc::clone(&quarantine))),
             handover: LeaderHandover::default(),
-            leader_state: leadership,
-            txn_logs,
+            health: ClusterHealth::default(),
             transfers: Transfers::default(),
             catch_ups: CatchUps::default(),
             scan_permits: ScanPermits::default(),
@@ -304,16 +299,14 @@ impl Cluster {
         self.has_recent_topology.store(true, Ordering::Relaxed);
     }
 
-    pub(super) fn leader_state(&self) -> &LeaderState {
-        &self.leader_state
+    pub(super) fn attach(&self, coordinator: &Arc<Coordinator>) {
+        self.coordinator.get_or_init(|| Arc::downgrade(coordinator));
     }
 
-    pub(super) fn txn_logs(&self) -> &TxnLogStates {
-        &self.txn_logs
-    }
-
-    pub(super) fn executors(&self) -> &Executors {
-        &self.executors
+    /// This node's coordinator, from when it serves other members until it is dropped.
+    #[must_use]
+    pub fn coordinator(&self) -> Option<Arc<Coordinator>> {
+        self.coordinator.get().and_then(Weak::upgrade)
     }
 
     pub(super) fn transfers(&self) -> &Transfers {
@@ -342,6 +335,10 @@ impl Cluster {
     #[must_use]
     pub fn view(&self) -> Arc<ClusterView> {
         self.view.load_full()
+    }
+
+    pub(super) fn epoch(&self) -> Epoch {
+        self.borrow_view().topology.epoch()
     }
 
     /// The current view for a brief look, which is cheaper. Do not keep it across an await.
@@ -475,7 +472,7 @@ impl Cluster {
         self.set_flag(STOPPING, true);
     }
 
-    /// Whether [`Cluster::stop_leading`] has been called.
+    /// Whether [`Leader::stop_leading`](super::Leader::stop_leading) has been called.
     #[must_use]
     pub fn is_stopping(&self) -> bool {
         self.unready_flags.load(Ordering::Relaxed) & STOPPING != 0

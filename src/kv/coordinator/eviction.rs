@@ -154,7 +154,7 @@ impl Evictor<'_> {
             eviction.wait_for_limit().await;
             let (replica, begun) = (Arc::clone(self.replica), Instant::now());
             if eviction.stats().is_measuring
-                && let Err(failure) = self.coordinator.on_pool(move || replica.measure_data()).await
+                && let Err(failure) = self.coordinator.io.on_pool(move || replica.measure_data()).await
             {
                 tracing::debug!(%failure, "cannot measure the stored data now");
                 sleep(RETRY_PAUSE).await;
@@ -213,7 +213,7 @@ impl Evictor<'_> {
         let count = count.clamp(MIN_SAMPLE_KEYS, MAX_SAMPLE_KEYS);
         let (replica, cursors) = (Arc::clone(self.replica), Arc::clone(&rounds.cursors));
         let sample =
-            self.coordinator.on_pool(move || replica.sample(&mut cursors.lock(), count, limit.is_volatile)).await?;
+            self.coordinator.io.on_pool(move || replica.sample(&mut cursors.lock(), count, limit.is_volatile)).await?;
         if sample.keys.is_empty() {
             return Ok(if sample.candidates == 0 { Progress::NoCandidates } else { Progress::None });
         }
@@ -336,7 +336,7 @@ impl Evictor<'_> {
                 batch.push(*database, key, Action::Change(evict_if_unchanged, params));
             }
             self.coordinator.execute(ExecMode::Each, &mut batch, &[], victims.len()).await;
-            if self.coordinator.await_durable(batch.position(), None).await.is_err() {
+            if self.coordinator.io.await_durable(batch.position(), None).await.is_err() {
                 break;
             }
             for (index, victim) in victims.iter().enumerate() {
@@ -381,7 +381,7 @@ impl Evictor<'_> {
 async fn evict_for_peer(cluster: &Cluster, victims: &[Victim]) -> usize {
     let mut handled = 0;
     for victims in victims.chunks(BATCH_KEYS).map(<[Victim]>::to_vec) {
-        let Some(coordinator) = cluster.transfers().coordinator() else { break };
+        let Some(coordinator) = cluster.coordinator() else { break };
         let task = cluster.background().spawn(async move { coordinator.evictor().evict_here(&victims).await });
         handled += task.await.unwrap_or(0);
     }

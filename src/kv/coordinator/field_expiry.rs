@@ -71,7 +71,7 @@ impl Coordinator {
     /// Searches this node's replica. Even an update that finds nothing reads a majority, and may rewrite a watched key.
     async fn find_expired_fields(&self, mut hashes: Vec<(HashKey, Params)>) -> Vec<(HashKey, Params)> {
         let replica = Arc::clone(&self.replica);
-        let search = self.on_pool(move || {
+        let search = self.io.on_pool(move || {
             hashes.retain(|(hash, params)| replica.may_have_expired_fields(&Replica::cell(hash.0, &hash.1), *params));
             Ok(hashes)
         });
@@ -91,7 +91,7 @@ impl Coordinator {
             batch.push(*database, key, Action::Change(remove_expired, *params));
         }
         self.execute(ExecMode::Each, &mut batch, &[], hashes.len()).await;
-        if self.await_durable(batch.position(), None).await.is_err() {
+        if self.io.await_durable(batch.position(), None).await.is_err() {
             return;
         }
         for (index, ((database, key), _)) in hashes.iter().enumerate() {

@@ -77,14 +77,14 @@ impl Coordinator {
     ) -> Result<Outcome, Failure> {
         let order = page_order(batch, input, (database, request));
         let (replica, held) = (Arc::clone(&self.replica), batch.exclusive.clone());
-        let page = self.on_pool(move || replica.page_in(&order, held.as_deref())).await?;
+        let page = self.io.on_pool(move || replica.page_in(&order, held.as_deref())).await?;
         Ok(batch.store_page(&page))
     }
 
     async fn random_key(&self, batch: &mut Batch, database: Database) -> Result<Outcome, Failure> {
         let (replica, held) = (Arc::clone(&self.replica), batch.exclusive.clone());
         let now = batch.now();
-        let page = self.on_pool(move || replica.random_key(database, now, held.as_deref())).await?;
+        let page = self.io.on_pool(move || replica.random_key(database, now, held.as_deref())).await?;
         Ok(batch.store_page(&page))
     }
 
@@ -103,7 +103,7 @@ impl Coordinator {
             drop(guard);
             drop(sender.send(copied));
         };
-        let begun = self.pool.run_apart("snapshot", Priority::Low, Box::new(copy));
+        let begun = self.io.pool.run_apart("snapshot", Priority::Low, Box::new(copy));
         begun.map_err(|_| Failure::Refused("cannot start a thread for the snapshot".into()))?;
         receiver.await.unwrap_or(Err(Failure::Stopping))?;
         Ok(Outcome::Written)
@@ -128,19 +128,21 @@ impl Coordinator {
         let databases: Vec<Database> = database.map_or_else(|| (0..DATABASES).map(Database).collect(), |one| vec![one]);
         let replica = Arc::clone(&self.replica);
         if let Some(held) = batch.exclusive.clone() {
-            self.on_pool(move || {
-                replica.flush_exclusive(&held, &databases);
-                Ok(())
-            })
-            .await?;
+            self.io
+                .on_pool(move || {
+                    replica.flush_exclusive(&held, &databases);
+                    Ok(())
+                })
+                .await?;
             return Ok(Outcome::Written);
         }
         let held = self.acquire_exclusive().await?;
-        self.on_pool(move || {
-            replica.flush_exclusive(&held, &databases);
-            replica.commit_exclusive(&held)
-        })
-        .await?;
+        self.io
+            .on_pool(move || {
+                replica.flush_exclusive(&held, &databases);
+                replica.commit_exclusive(&held)
+            })
+            .await?;
         Ok(Outcome::Written)
     }
 }
@@ -188,7 +190,7 @@ impl Coordinator {
             false => self.replica.clock().hlc_now().successor(),
         };
         drop(view);
-        self.flush_under_locks(cluster, database, time, queue).await?;
+        self.roles().txns.flush_under_locks(database, time, queue).await?;
         let outcome = self.await_adoption(cluster).await?;
         if has_future_values && let Err(failure) = self.delete_future_values(cluster, database, time).await {
             // `BUSY` or `UNAVAILABLE` would tell the client that nothing has changed.

@@ -20,8 +20,8 @@
 //! *Breaks otherwise:* with one pool, two nodes whose recoveries hold all permits wait for each other's fetches.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use annulus_base::types::NodeNumber;
@@ -133,8 +133,6 @@ struct Deltas {
 /// The transfers that this node takes part in.
 #[derive(Default)]
 pub(super) struct Transfers {
-    /// Runs the repair tasks.
-    coordinator: OnceLock<Weak<Coordinator>>,
     repairs: Mutex<BTreeMap<OwnedKey, CollectionRepair>>,
     /// The number of running repairs, which lets commands skip the lock.
     running: AtomicUsize,
@@ -146,15 +144,6 @@ pub(super) struct Transfers {
 }
 
 impl Transfers {
-    /// Sets the coordinator that runs repairs.
-    pub(super) fn attach(&self, coordinator: &Arc<Coordinator>) {
-        self.coordinator.get_or_init(|| Arc::downgrade(coordinator));
-    }
-
-    pub(super) fn coordinator(&self) -> Option<Arc<Coordinator>> {
-        self.coordinator.get().and_then(Weak::upgrade)
-    }
-
     /// Whether any repair is running.
     pub(super) fn has_repairs(&self) -> bool {
         self.running.load(Ordering::Relaxed) > 0
@@ -241,7 +230,7 @@ impl Cluster {
         }
         let done = CancellationToken::new();
         let repair = CollectionRepair { leader: done.child_token(), majority: done.child_token(), done, blocks };
-        let Some((coordinator, cluster)) = transfers.coordinator().zip(self.weak_self()) else {
+        let Some((coordinator, cluster)) = self.coordinator().zip(self.weak_self()) else {
             repair.done.cancel();
             return repair;
         };
@@ -318,13 +307,15 @@ impl Coordinator {
     /// Sends the header of `key` to the other replicas, and returns whether one that a majority needs is still fetching.
     async fn ask_followers(&self, cluster: &Cluster, key: &OwnedKey, majority: Option<&CancellationToken>) -> bool {
         let (cell, mut header) = (Replica::cell(key.0, &key.1), Vec::new());
-        let shown = CellLoader::new(self).read(&cell, &Vec::new, &mut |record| put_record(record, &mut header)).await;
+        let mut loader = CellLoader::new(&self.io, cluster);
+        let shown = loader.read(&cell, &Vec::new, &mut |record| put_record(record, &mut header)).await;
+        drop(loader);
         if shown.is_err() || !RecordView::decode(&header).is_ok_and(|header| has_delta(&header)) {
             return false;
         }
         let request = LeaderRequest::CatchUp { key: key.clone(), leader: cluster.me(), header };
         let asked = self.followers(cluster, key).0.into_iter();
-        let ask = |node| self.call_unless_hung(cluster, node, &request, FETCH_TIMEOUT).map(move |it| (node, it));
+        let ask = |node| self.roles().leader.call_unless_hung(node, &request, FETCH_TIMEOUT).map(move |it| (node, it));
         let mut answers: FuturesUnordered<_> = asked.map(ask).collect();
         // While the partition moves, this is a majority of both preference lists.
         let quorum = cluster.view().requirement(ConsistencyLevel::Quorum, self.replica.partition_of_cell(&cell));
@@ -344,6 +335,7 @@ impl Coordinator {
     /// they may also be prepared.
     pub(super) async fn missing_locally(
         &self,
+        cluster: &Cluster,
         cell: &[u8],
         theirs: &RecordView<'_>,
         accepts_prepared: bool,
@@ -353,7 +345,7 @@ impl Coordinator {
             let mut dots = missing_versions(mine, theirs).map(|version| version.dot);
             missing = dots.find(|dot| !(accepts_prepared && self.replica.large_store().is_prepared(cell, *dot, mine)));
         };
-        CellLoader::new(self).read(cell, &Vec::new, visit).await?;
+        CellLoader::new(&self.io, cluster).read(cell, &Vec::new, visit).await?;
         Ok(missing)
     }
 
@@ -368,7 +360,7 @@ impl Coordinator {
         let mut polls = 0;
         // The delta that produces this version may still be in flight.
         let wanted = loop {
-            match self.missing_locally(&cell, &header, false).await? {
+            match self.missing_locally(cluster, &cell, &header, false).await? {
                 None => return Ok(Vec::new()),
                 Some(wanted) if polls == POLLS_PER_KEY => break wanted,
                 Some(_) => polls += 1,
@@ -389,7 +381,7 @@ impl Coordinator {
         if timeout(PROGRESS_INTERVAL, done.cancelled()).await.is_err() {
             return Ok(STILL_FETCHING.to_vec());
         }
-        self.missing_locally(&cell, &header, false).await?.map_or(Ok(Vec::new()), |_| Err(Failure::Changed))
+        self.missing_locally(cluster, &cell, &header, false).await?.map_or(Ok(Vec::new()), |_| Err(Failure::Changed))
     }
 
     /// Merges a fetched record, and then the deltas that were refused meanwhile. With `is_for_sync`, the job of a sync
@@ -401,7 +393,7 @@ impl Coordinator {
         fetched: (Record, Time),
         is_for_sync: bool,
     ) -> Result<(), Failure> {
-        let (mut records, mut loader, mut merged) = (vec![fetched], CellLoader::new(self), 0_usize);
+        let (mut records, mut loader, mut merged) = (vec![fetched], CellLoader::new(&self.io, cluster), 0_usize);
         while !records.is_empty() {
             for (record, fence) in records {
                 if !cluster.view().placement(self.replica.partition_of_cell(cell)).includes(cluster.me()) {

@@ -22,8 +22,10 @@ use annulus_storage::Fetched;
 use smallvec::SmallVec;
 use tokio::time::{Instant, sleep};
 
+use crate::coordinator::large_transfer::WriteBlocking;
+use crate::coordinator::leader::{LeaderRequest, encode};
 use crate::coordinator::replicated::RelayedWrites;
-use crate::coordinator::{Cluster, CommitQueue, Coordinator, FETCH_KEYS, StallTimer};
+use crate::coordinator::{Cluster, CommitQueue, Coordinator, FETCH_KEYS, ReplicaIo, StallTimer};
 use crate::peer::CallContext;
 use crate::planted::Bug;
 use crate::replica::{Blockers, Failure, MergeResult, ReadResult, RecordOrigin, Replica, has_delta, put_limited};
@@ -73,8 +75,7 @@ impl MemberService {
     /// Creates a service whose answers wait in `commit`. It belongs to that queue's reactor.
     #[must_use]
     pub fn new(coordinator: Arc<Coordinator>, cluster: Arc<Cluster>, commit: Arc<CommitQueue>) -> Self {
-        cluster.transfers().attach(&coordinator);
-        cluster.executors().attach(&coordinator);
+        cluster.attach(&coordinator);
         MemberService { coordinator, cluster, commit }
     }
 
@@ -148,20 +149,63 @@ impl MemberService {
         self.cluster.stats().moved_requests.fetch_add(1, Ordering::Relaxed);
     }
 
+    /// Answers a message of [`topic::LEADER`] from a member.
+    async fn serve_leader_request(&self, bytes: &[u8]) -> PeerMessage {
+        let (coordinator, cluster) = (&*self.coordinator, &*self.cluster);
+        let leader = &coordinator.roles().leader;
+        let answer = match postcard::from_bytes(bytes) {
+            Ok(LeaderRequest::Promise(asked)) => leader.promise(asked).await.map(|greater| encode(&greater)),
+            Ok(LeaderRequest::StepDown(ballots)) => Ok(encode(&leader.serve_step_down(ballots).await)),
+            Ok(LeaderRequest::Pause(epoch, partitions)) => {
+                leader.pause_leading(epoch, &partitions).await;
+                Ok(Vec::new())
+            }
+            Ok(LeaderRequest::Probe(targets)) => Ok(encode(&cluster.serve_probe(targets).await)),
+            Ok(LeaderRequest::DrainWrites) => {
+                coordinator.io.stalled_writes.drain(cluster.options().timeout).await;
+                Ok(Vec::new())
+            }
+            Ok(LeaderRequest::Repropose(keys)) => {
+                coordinator.repropose_for_peer(cluster, &keys, WriteBlocking::Never).await.map(|()| Vec::new())
+            }
+            Ok(LeaderRequest::ReproposeUrgently(keys)) => {
+                coordinator.repropose_for_peer(cluster, &keys, WriteBlocking::UntilMajority).await.map(|()| Vec::new())
+            }
+            Ok(LeaderRequest::ConfirmExpiries(keys)) => {
+                coordinator.confirm_expiries(cluster, &keys).await.map(|()| Vec::new())
+            }
+            Ok(LeaderRequest::Page { .. }) => {
+                return refusal_message(RefusalReason::Failed, "collections are copied in chunks");
+            }
+            Ok(LeaderRequest::CatchUp { key, leader, header }) => {
+                coordinator.catch_up(cluster, (&key, leader), &header).await
+            }
+            Ok(LeaderRequest::Missed(key, request)) => request.serve(coordinator, cluster, &key).await,
+            Ok(LeaderRequest::SmallCollections(keys)) => coordinator.serve_small_collections(keys).await,
+            Ok(LeaderRequest::History(partition)) => {
+                Box::pin(coordinator.history(cluster, partition)).await.map(|history| encode(&history))
+            }
+            Err(_) => return refusal_message(RefusalReason::Malformed, "invalid leadership message"),
+        };
+        match answer {
+            Ok(bytes) => PeerMessage::cold_answer(topic::LEADER, &bytes),
+            Err(failure) => refusal_message(RefusalReason::Failed, &failure.to_string()),
+        }
+    }
+
     /// Answers a read, write, scan, count, leadership or transaction request. Returns `None` for any other kind.
     pub async fn serve(&self, frame: &Frame) -> Option<PeerMessage> {
         let kind = frame.header.kind;
         if kind == MessageKind::Cold
             && let Ok(PeerRequest::Cold { topic: topic::LEADER, bytes }) = PeerRequest::decode(frame)
         {
-            return Some(Box::pin(self.coordinator.serve_leader_request(&self.cluster, bytes)).await);
+            return Some(Box::pin(self.serve_leader_request(bytes)).await);
         }
         if kind == MessageKind::Cold
             && let Ok(PeerRequest::Cold { topic: topic::TXN, bytes }) = PeerRequest::decode(frame)
         {
             self.coordinator.replica().clock().observe(frame.header.time, self.cluster.options().max_skew);
-            let served = self.coordinator.serve_txn_request(
-                &self.cluster,
+            let served = self.coordinator.roles().txns.serve_txn_request(
                 &self.commit,
                 bytes,
                 frame.header.epoch,
@@ -231,12 +275,12 @@ impl MemberService {
         if fresh.is_empty() {
             return Ok(());
         }
-        Box::pin(self.coordinator.promise(&self.cluster, fresh)).await.map(|_| ())
+        Box::pin(self.coordinator.roles().leader.promise(fresh)).await.map(|_| ())
     }
 
     async fn read(&self, items: MessageItems<'_, ReadItem<'_>>, frame: &Frame) -> PeerMessage {
         let replica = self.coordinator.replica();
-        let mut loader = CellLoader::new(&self.coordinator);
+        let mut loader = CellLoader::new(&self.coordinator.io, &self.cluster);
         let mut batch = MessageBuilder::new(MessageKind::ReadAnswer);
         let (mut shown, mut has_promised) = (Lsn(0), false);
         let (mut cell, mut items) = (Vec::with_capacity(CELL_BYTES), items);
@@ -256,13 +300,15 @@ impl MemberService {
             }
             let mut waiter = None;
             let counts = self.counts_for(&cell);
-            if counts && self.coordinator.blockers(&cell).is_some() {
+            if counts && self.coordinator.roles().txns.blockers(&cell).is_some() {
                 if items.is_shared() {
                     batch.push(&LOCKED_READ);
                     continue;
                 }
                 loader.drop_large_fetch();
-                let Ok(waited) = Box::pin(self.coordinator.await_readable(&cell, deadline_of(frame))).await else {
+                let Ok(waited) =
+                    Box::pin(self.coordinator.roles().txns.await_readable(&cell, deadline_of(frame))).await
+                else {
                     batch.push(&ReadAnswer::Refused(Refusal::bare(RefusalReason::Busy)));
                     continue;
                 };
@@ -288,11 +334,13 @@ impl MemberService {
             }
             drop(waiter);
             // Before the next item, which may validate a read-only transaction and has to follow this read.
-            let Some(blockers) = self.coordinator.blockers(&cell) else { continue };
+            let Some(blockers) = self.coordinator.roles().txns.blockers(&cell) else { continue };
             if items.is_shared() {
                 batch.pop(start);
                 batch.push(&LOCKED_READ);
-            } else if let Err(failure) = Box::pin(self.coordinator.await_release(blockers, deadline_of(frame))).await {
+            } else if let Err(failure) =
+                Box::pin(self.coordinator.roles().txns.await_release(blockers, deadline_of(frame))).await
+            {
                 return refusal_message(RefusalReason::Busy, &failure.to_string());
             }
         }
@@ -320,14 +368,14 @@ impl MemberService {
 
     async fn write(&self, items: MessageItems<'_, WriteItem<'_>>, frame: &Frame) -> PeerMessage {
         let latest = self.coordinator.replica().clock().max_accepted_time(self.cluster.options().max_skew);
-        let mut loader = CellLoader::new(&self.coordinator);
+        let mut loader = CellLoader::new(&self.coordinator.io, &self.cluster);
         let mut batch = MessageBuilder::new(MessageKind::WriteAnswer);
         let (mut written, mut resolves, mut relayed) = (Lsn(0), ResolveBudget::default(), RelayedWrites::default());
         let (mut cell, mut items) = (Vec::with_capacity(CELL_BYTES), items);
         let (mut blockers, mut stalled_message) = (Blockers::new(), None);
         let refused = |reason| WriteAnswer::Refused(Refusal::bare(reason));
         while let Some(item) = items.next() {
-            self.coordinator.track_if_stalled(&mut stalled_message);
+            self.coordinator.io.track_if_stalled(&mut stalled_message);
             let origin = self.origin_of(&item, latest);
             let counts_for_quorum = origin.counts_for_quorum;
             Replica::encode_cell((item.database, item.key), &mut cell);
@@ -361,7 +409,7 @@ impl MemberService {
                     self.expedite_if_log(item.database, position);
                     // A quarantined replica may have forgotten a lock that would hold back its acknowledgement.
                     let counts = !counts_for_quorum || self.counts_for(&cell);
-                    let locks = self.coordinator.blockers(&cell).filter(|_| counts_for_quorum);
+                    let locks = self.coordinator.roles().txns.blockers(&cell).filter(|_| counts_for_quorum);
                     batch.push(&acknowledgement(counts, locks.is_some() && items.is_shared()));
                     blockers.extend(locks.filter(|_| !items.is_shared()).into_iter().flatten());
                     if matches!(item.origin, Relay | HintRelay) {
@@ -415,7 +463,8 @@ impl MemberService {
         frame: &Frame,
     ) -> PeerMessage {
         if !blockers.is_empty()
-            && let Err(failure) = Box::pin(self.coordinator.await_release(blockers, deadline_of(frame))).await
+            && let Err(failure) =
+                Box::pin(self.coordinator.roles().txns.await_release(blockers, deadline_of(frame))).await
         {
             return refusal_message(RefusalReason::Busy, &failure.to_string());
         }
@@ -470,7 +519,8 @@ type UpcomingCells<'a> = &'a (dyn Fn() -> Vec<Vec<u8>> + Sync);
 
 /// Reads and merges cells one at a time, fetching cold records from disk.
 pub(super) struct CellLoader<'a> {
-    coordinator: &'a Coordinator,
+    io: &'a ReplicaIo,
+    cluster: &'a Cluster,
     fetched: Vec<Fetched>,
     /// Remaining polls for overtaken deltas. Limited because other items wait for the same answer.
     polls_left: usize,
@@ -481,16 +531,15 @@ pub(super) struct CellLoader<'a> {
 }
 
 impl<'a> CellLoader<'a> {
-    pub(super) fn new(coordinator: &'a Coordinator) -> Self {
+    pub(super) fn new(io: &'a ReplicaIo, cluster: &'a Cluster) -> Self {
         let (fetched, outlined_bytes, disk_time, is_out_of_time) = Default::default();
-        CellLoader { coordinator, fetched, polls_left: POLLS_PER_MESSAGE, outlined_bytes, disk_time, is_out_of_time }
+        CellLoader { io, cluster, fetched, polls_left: POLLS_PER_MESSAGE, outlined_bytes, disk_time, is_out_of_time }
     }
 
     /// Whether the disk has taken so much of a round's time that it should be asked for nothing more.
     #[inline]
     pub(super) fn has_waited_long(&self) -> bool {
-        let is_long = |cluster: &Arc<Cluster>| self.disk_time >= cluster.options().timeout / DISK_TIME_DIVISOR;
-        !self.disk_time.is_zero() && self.coordinator.cluster().is_some_and(is_long)
+        !self.disk_time.is_zero() && self.disk_time >= self.cluster.options().timeout / DISK_TIME_DIVISOR
     }
 
     /// Whether `cell` and all after it are left to the next round, which has a timeout of its own.
@@ -529,7 +578,7 @@ impl<'a> CellLoader<'a> {
         visit: &mut (dyn FnMut(&RecordView<'_>) + Send),
     ) -> Result<Lsn, Failure> {
         loop {
-            match self.coordinator.replica().read_record(cell, &self.fetched, visit)? {
+            match self.io.replica.read_record(cell, &self.fetched, visit)? {
                 ReadResult::Done(position) => return Ok(position),
                 ReadResult::Cold => self.fetch(cell, upcoming).await?,
             }
@@ -538,7 +587,7 @@ impl<'a> CellLoader<'a> {
 
     /// Like [`CellLoader::read`], unless that would have to wait for the disk.
     pub(super) fn try_read(&self, cell: &[u8], visit: &mut dyn FnMut(&RecordView<'_>)) -> Result<ReadResult, Failure> {
-        self.coordinator.replica().read_record(cell, &self.fetched, visit)
+        self.io.replica.read_record(cell, &self.fetched, visit)
     }
 
     /// Appends the answer to a read of `cell`. Returns the position that must be durable before it is sent.
@@ -549,7 +598,7 @@ impl<'a> CellLoader<'a> {
         (extent, partition): (ReadExtent, PartitionId),
         batch: &mut MessageBuilder,
     ) -> Result<Lsn, Failure> {
-        let replica = self.coordinator.replica();
+        let replica = &self.io.replica;
         let (floor, mut record) = (replica.gc().floor(partition), Vec::new());
         let mut value_bytes = 0;
         let position;
@@ -582,7 +631,7 @@ impl<'a> CellLoader<'a> {
     ) -> Result<(Vec<u8>, Lsn), Failure> {
         let mut record = Vec::new();
         loop {
-            match self.coordinator.replica().read_full_record(cell, &self.fetched, &mut record)? {
+            match self.io.replica.read_full_record(cell, &self.fetched, &mut record)? {
                 ReadResult::Done(position) => return Ok((record, position)),
                 ReadResult::Cold => self.fetch(cell, upcoming).await?,
             }
@@ -604,32 +653,29 @@ impl<'a> CellLoader<'a> {
         let (mut stall_timer, mut polls, mut prepared) = (StallTimer::default(), 0, None);
         let mut fetches = 0;
         loop {
-            if prepared.is_none() && self.coordinator.replica().is_long_merge(cell, record, &self.fetched, fetches) {
-                let (replica, cell) = (Arc::clone(self.coordinator.replica()), cell.to_vec());
+            if prepared.is_none() && self.io.replica.is_long_merge(cell, record, &self.fetched, fetches) {
+                let (replica, cell) = (Arc::clone(&self.io.replica), cell.to_vec());
                 let record = RecordDraft::from_record(record).to_record();
                 let prepare = move || replica.prepare_merge(&cell, &record.view());
-                prepared =
-                    Some(Box::pin(self.coordinator.run_on_own_thread("long-merge", prepare)).await.unwrap_or_default());
+                prepared = Some(Box::pin(self.io.run_on_own_thread("long-merge", prepare)).await.unwrap_or_default());
             }
-            match self.coordinator.replica().merge_record(cell, (record, origin), &self.fetched)? {
+            match self.io.replica.merge_record(cell, (record, origin), &self.fetched)? {
                 MergeResult::Cold => {
                     fetches += 1;
                     self.fetch(cell, upcoming).await?;
                 }
-                MergeResult::Busy => self.coordinator.await_admission(&mut stall_timer).await?,
+                MergeResult::Busy => self.io.await_admission(&mut stall_timer).await?,
                 MergeResult::MissingBase if self.buffer_delta(cell, record, origin) => return Ok(MergeResult::Deposed),
                 MergeResult::MissingBase if self.await_earlier_delta(cell, origin, polls).await => polls += 1,
                 MergeResult::MissingBase => {
                     if origin.counts_for_quorum && origin.latest.is_none() {
-                        self.coordinator.replica().leadership().queue_reproposal(cell);
+                        self.io.replica.leadership().queue_reproposal(cell);
                     }
                     return Ok(MergeResult::Deposed);
                 }
                 taken => {
-                    if let (MergeResult::Stored(_) | MergeResult::Fenced(_), Some(cluster)) =
-                        (taken, self.coordinator.cluster())
-                    {
-                        self.coordinator.replica().clock().observe(record.newest_time(), cluster.options().max_skew);
+                    if matches!(taken, MergeResult::Stored(_) | MergeResult::Fenced(_)) {
+                        self.io.replica.clock().observe(record.newest_time(), self.cluster.options().max_skew);
                     }
                     return Ok(taken);
                 }
@@ -640,8 +686,8 @@ impl<'a> CellLoader<'a> {
     /// Buffers a delta if its collection is being fetched, and returns whether it is.
     fn buffer_delta(&self, cell: &[u8], record: &RecordView<'_>, origin: RecordOrigin) -> bool {
         // A quarantined replica gets fresh writes too, but they do not count towards a quorum.
-        let cluster = self.coordinator.cluster().filter(|_| origin.counts_for_quorum || origin.latest.is_some());
-        cluster.is_some_and(|cluster| cluster.transfers().keep_delta(cell, record, origin.fence))
+        (origin.counts_for_quorum || origin.latest.is_some())
+            && self.cluster.transfers().keep_delta(cell, record, origin.fence)
     }
 
     /// Pauses for an earlier delta that a record has overtaken, given the number of polls so far, and returns whether
@@ -670,16 +716,16 @@ impl<'a> CellLoader<'a> {
 
     /// Whether `cell` was written very recently, so that more writes are probably in flight.
     fn is_hot(&self, cell: &[u8]) -> bool {
-        let (replica, mut newest) = (self.coordinator.replica(), Time::ZERO);
+        let (replica, mut newest) = (&self.io.replica, Time::ZERO);
         let shown = replica.read_record(cell, &self.fetched, &mut |record| newest = record.newest_time());
         shown.is_ok() && replica.clock().now().own_ms() < newest.wall_ms() + HOT_KEY_MS
     }
 
     async fn fetch(&mut self, cell: &[u8], upcoming: UpcomingCells<'_>) -> Result<(), Failure> {
         let others = upcoming().into_iter().take(FETCH_KEYS);
-        let cold = self.coordinator.replica().cold_cells(cell, others);
+        let cold = self.io.replica.cold_cells(cell, others);
         let begun = Instant::now();
-        self.fetched = self.coordinator.fetch_first(cold).await?;
+        self.fetched = self.io.fetch_first(cold).await?;
         self.disk_time += begun.elapsed();
         Ok(())
     }

@@ -33,13 +33,14 @@ mod member_service;
 mod peer_calls;
 mod quarantine;
 mod receipt;
+mod replica_io;
 mod replicated;
+mod repropose;
 mod request;
 mod request_class;
 mod scan;
 mod scrub;
 mod snapshot_limit;
-mod stall;
 mod stats;
 mod txn_view;
 mod uploads;
@@ -66,10 +67,11 @@ pub use eviction::{EVICTED_EVENT, Evictor};
 pub use field_expiry::{DELETED_EVENT, FIELDS_EXPIRED_EVENT};
 pub use forward::progress::CommandProgress;
 pub use forward::{ForwardReplies, ForwardRetry, ForwardTarget, ForwardedReply, OutboundCommand, TIMEOUT_MARGIN};
+pub use leader::Leader;
 pub use local::ScriptView;
 pub use locking::{
     AcceptedAttempt, AttemptId, AttemptOutcome, ForwardedAttempt, LockError, LockingTxn, LogRole, SpreadTxn,
-    TurnResult, TxnLabel, TxnTurn,
+    Transactions, TurnResult, TxnLabel, TxnTurn,
 };
 pub use txn_view::TxnView;
 
@@ -77,20 +79,21 @@ pub use member_service::MemberService;
 pub use peer_calls::{PeerCalls, Rpc};
 pub use quarantine::Quarantine;
 pub use receipt::{KeyReceipt, Receipt, ReplicaReceipt};
+pub use replica_io::ReplicaIo;
 pub use replicated::{ReadSnapshot, ReadSnapshotError};
 pub use request::GlobalRequest;
 pub use scrub::ScrubStats;
 
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
 
-use annulus_base::types::{DATABASES, Database, Lsn};
+use annulus_base::types::{DATABASES, Database};
 use annulus_env::Pool;
-use annulus_storage::Fetched;
 use parking_lot::Mutex;
-use tokio::sync::{RwLock, oneshot};
+use tokio::sync::RwLock;
 
 use crate::coordinator::backup::Snapshots;
-use crate::coordinator::stall::StallTimer;
+use crate::coordinator::replica_io::StallTimer;
 use crate::replica::{Failure, Replica};
 
 /// How far a batch got.
@@ -123,11 +126,14 @@ const FETCH_KEYS: usize = 1024;
 /// Executes batches for all connections of a node.
 pub struct Coordinator {
     replica: Arc<Replica>,
-    pool: Arc<dyn Pool>,
+    io: Arc<ReplicaIo>,
     /// Has a strong reference while a snapshot is being written.
     snapshot_guard: Mutex<Weak<()>>,
     // `None` on a standalone node.
     cluster: Option<Arc<Cluster>>,
+    roles: Option<ClusterRoles>,
+    /// Whether keys are being reproposed in the background.
+    is_reproposing: AtomicBool,
     followed_watches: watches::FollowedWatches,
     /// The open snapshots of cluster backups.
     snapshots: Snapshots,
@@ -135,11 +141,15 @@ pub struct Coordinator {
     overdue_scripts: Mutex<[usize; 2]>,
     /// Queues long commands. One holds the write lock while its keys are locked; blocked writers wait for a read lock.
     long_commands: RwLock<()>,
-    /// Held by the one stalled write that polls the store.
-    stall_poller: tokio::sync::Mutex<()>,
     client_memory: Arc<ClientMemory>,
     /// Whether the node has started without keys.
     was_empty: bool,
+}
+
+/// What only a member of a cluster has.
+struct ClusterRoles {
+    leader: Arc<Leader>,
+    txns: Arc<Transactions>,
 }
 
 impl Coordinator {
@@ -167,17 +177,23 @@ impl Coordinator {
 
     fn from_parts(replica: Arc<Replica>, pool: Arc<dyn Pool>, cluster: Option<Arc<Cluster>>) -> Self {
         let (copying, snapshots, overdue_scripts) = Default::default();
+        let io = Arc::new(ReplicaIo::new(Arc::clone(&replica), pool));
+        let roles = cluster.as_ref().map(|cluster| {
+            let leader = Arc::new(Leader::new(Arc::clone(&io), Arc::clone(cluster)));
+            ClusterRoles { txns: Transactions::new(Arc::clone(&io), Arc::clone(cluster), Arc::clone(&leader)), leader }
+        });
         Coordinator {
             was_empty: (0..DATABASES).all(|database| replica.count(Database(database)) == 0),
             replica,
-            pool,
+            io,
             snapshot_guard: copying,
             cluster,
+            roles,
+            is_reproposing: AtomicBool::new(false),
             followed_watches: watches::FollowedWatches::default(),
             snapshots,
             overdue_scripts,
             long_commands: RwLock::new(()),
-            stall_poller: tokio::sync::Mutex::default(),
             client_memory: ClientMemory::new(usize::MAX),
         }
     }
@@ -198,6 +214,32 @@ impl Coordinator {
     #[must_use]
     pub fn cluster(&self) -> Option<&Arc<Cluster>> {
         self.cluster.as_ref()
+    }
+
+    /// This node as a leader of partitions, or `None` on a standalone node.
+    #[inline]
+    #[must_use]
+    pub fn leader(&self) -> Option<&Leader> {
+        Some(&self.roles.as_ref()?.leader)
+    }
+
+    /// This node's part in transactions that lock, or `None` on a standalone node.
+    #[inline]
+    #[must_use]
+    pub fn transactions(&self) -> Option<&Transactions> {
+        Some(&self.roles.as_ref()?.txns)
+    }
+
+    /// For code that has been given the [`Cluster`].
+    #[inline]
+    fn roles(&self) -> &ClusterRoles {
+        self.roles.as_ref().expect("a standalone node runs no quorum rounds and serves no members")
+    }
+
+    /// Runs work that blocks.
+    #[must_use]
+    pub fn io(&self) -> &ReplicaIo {
+        &self.io
     }
 
     /// This node's replica.
@@ -235,7 +277,7 @@ impl Coordinator {
             drop(self.long_commands.read().await);
             return Ok(());
         }
-        self.await_store(stall_timer).await.map_err(|failure| self.attribute_stall(failure))
+        self.io.await_store(stall_timer).await.map_err(|failure| self.attribute_stall(failure))
     }
 
     /// Reports a stall as [`Failure::StoreLocked`] if the exclusive lock, which also blocks writes, is the cause.
@@ -243,66 +285,6 @@ impl Coordinator {
         match failure {
             Failure::Busy { waited_ms } if self.replica.is_store_locked() => Failure::StoreLocked { waited_ms },
             failure => failure,
-        }
-    }
-
-    /// Fetches the first key of `cold`, and as many of the others as fit the size limit.
-    async fn fetch_first(&self, mut cold: Vec<Vec<u8>>) -> Result<Vec<Fetched>, Failure> {
-        if !self.replica.large_store().has_list_scan_for(&cold)
-            && let Some(fetched) = cold_reads::fetch_soon(self.replica.engine(), &cold).await
-        {
-            return Ok(fetched);
-        }
-        let fetched = self.fetch_some(cold.clone()).await;
-        if fetched.is_ok() || cold.len() == 1 {
-            return fetched;
-        }
-        // The corruption may affect another key, whose own operation will report it.
-        cold.truncate(1);
-        self.fetch_some(cold).await
-    }
-
-    /// Waits until `position` is durable, in a reactor's `queue` if one is given, otherwise by an fsync on the pool.
-    async fn await_durable(&self, position: Lsn, queue: Option<&Arc<CommitQueue>>) -> Result<(), Failure> {
-        if let Some(queue) = queue {
-            return queue.wait(position).await.map_err(|error| Failure::Storage(error.to_string().into()));
-        }
-        if self.replica.engine().durable() >= position {
-            return Ok(());
-        }
-        let engine = Arc::clone(self.replica.engine());
-        self.on_pool(move || Ok(engine.sync_to(position)?)).await
-    }
-
-    async fn fetch_some(&self, keys: Vec<Vec<u8>>) -> Result<Vec<Fetched>, Failure> {
-        let replica = Arc::clone(&self.replica);
-        self.on_pool(move || replica.fetch_batch(&keys)).await
-    }
-
-    /// Runs `job` on the blocking pool.
-    ///
-    /// # Errors
-    /// Fails if the job does, or if the pool stays full.
-    pub async fn on_pool<T: Send + 'static>(
-        &self,
-        job: impl FnOnce() -> Result<T, Failure> + Send + 'static,
-    ) -> Result<T, Failure> {
-        // The job is shared because a full queue drops the box that it was offered.
-        let job = Arc::new(Mutex::new(Some(job)));
-        let mut stall_timer = StallTimer::default();
-        loop {
-            let (sender, receiver) = oneshot::channel();
-            let offered = Arc::clone(&job);
-            let queued = self.pool.run(Box::new(move || {
-                let run = offered.lock().take();
-                if let Some(run) = run {
-                    drop(sender.send(run()));
-                }
-            }));
-            if queued.is_ok() {
-                return receiver.await.unwrap_or_else(|_| Err(Failure::Stopping));
-            }
-            stall_timer.wait().await?;
         }
     }
 }

@@ -35,7 +35,7 @@ impl Coordinator {
     pub async fn write_upload(&self, upload: &Upload, offset: usize, page: &[u8]) -> Result<(), Failure> {
         let chunks = chunks_of(offset, page).map(|(number, chunk)| (number, Blob(chunk.into()))).collect();
         self.replica.large_store().uploads.received_bytes.fetch_add(page.len() as u64, Ordering::Relaxed);
-        match self.write_copied((&upload.cell, &upload.set), Arc::new(chunks)).await {
+        match self.io.write_copied((&upload.cell, &upload.set), Arc::new(chunks)).await {
             Err(Failure::Moved) => Err(upload_lost()),
             written => written.map_err(|failure| self.attribute_stall(failure)),
         }

@@ -26,8 +26,12 @@ impl NodeAdopter {
 
 impl TopologyAdopter for NodeAdopter {
     fn prepare<'a>(&'a self, topology: &'a Topology) -> Option<BoxFuture<'a, ()>> {
-        let cluster = self.cluster()?;
-        Some(Box::pin(async move { cluster.prepare_adoption(topology).await }))
+        let coordinator = self.cluster()?.coordinator()?;
+        Some(Box::pin(async move {
+            if let Some(leader) = coordinator.leader() {
+                leader.prepare_adoption(topology).await;
+            }
+        }))
     }
 
     fn adopt(&self, topology: &Topology) -> Result<(), String> {

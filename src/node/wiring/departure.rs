@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_kv::coordinator::Cluster;
+use annulus_kv::coordinator::{Cluster, Leader};
 use annulus_kv::peer::{IncomingRequest, Peers};
 use annulus_kv::wire::{PeerMessage, topic};
 use tokio::time::{Instant, sleep};
@@ -19,8 +19,8 @@ const STALL_GRACE: Duration = Duration::from_millis(1500);
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Stops leading, sends the notice, and waits for the answers for at most the request timeout.
-pub(super) async fn announce(cluster: &Cluster) {
-    cluster.stop_leading().await;
+pub(super) async fn announce(cluster: &Cluster, leader: &Leader) {
+    leader.stop_leading().await;
     let (members, topology) = (cluster.members(), Arc::clone(&cluster.view().topology));
     let others = topology.members().iter().map(|member| member.number).filter(|node| *node != cluster.me());
     let reachable: Vec<_> = others.filter(|node| members.is_reachable(*node)).collect();

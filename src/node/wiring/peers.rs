@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use annulus_base::types::{Incarnation, NodeId};
 use annulus_env::{Env, LocalFuture};
-use annulus_kv::coordinator::{Cluster, ClusterOptions, ClusterParts, CommitQueue, MemberService, Members};
+use annulus_kv::coordinator::{Cluster, ClusterOptions, ClusterParts, CommitQueue, Leader, MemberService, Members};
 use annulus_kv::gossip::{self, Gossip, GossipContext, NodeAddresses};
 use annulus_kv::ledger::Ledger;
 use annulus_kv::peer::{AcceptorState, LocalIdentity, Options, PeerEvent, PeerParts, Peers};
@@ -16,6 +16,7 @@ use annulus_kv::topology::{Agreement, AgreementParts};
 use annulus_model::causality::Hlc;
 use annulus_model::membership::Key;
 use annulus_model::ring::Candidate;
+use futures_util::future::OptionFuture;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
@@ -377,7 +378,7 @@ impl PeerTasks {
                 () = discovery.run() => {}
                 () = controller.run() => {}
                 () = coordinator.run_wakeups() => {}
-                () = coordinator.run_health_checks() => {}
+                Some(()) = OptionFuture::from(coordinator.leader().map(Leader::run_health_checks)) => {}
             }
         };
         let monitoring = stopping.run_until_cancelled(self.monitor_member());
@@ -412,8 +413,8 @@ async fn run_until_departure(services: Arc<Services>, drained: CancellationToken
         () = drained.cancelled() => {}
         _ = async { tokio::join!(services.sentinel.run(&services), pause.run()) } => {}
     }
-    if let Some(cluster) = services.coordinator.cluster() {
-        departure::announce(cluster).await;
+    if let Some((cluster, leader)) = services.coordinator.cluster().zip(services.coordinator.leader()) {
+        departure::announce(cluster, leader).await;
         // Only now, because an executor runs for as long as it is sent transactions. Writes that some replicas have not
         // acknowledged become hints at the latest when they time out.
         cluster.drain_background().await;

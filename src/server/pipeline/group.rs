@@ -76,7 +76,8 @@ impl Connection {
         let Some(first) = self.peek_request(work, 0) else { return RequestGroup::Batch(1) };
         if !self.run_limits.are_supported {
             // At level 1, a forwarded transaction that has failed may still take effect, and so could not be split.
-            self.run_limits.are_supported = self.reactor.services.coordinator.global_log() == GLOBAL_LOG;
+            let txns = self.reactor.services.coordinator.transactions();
+            self.run_limits.are_supported = txns.is_some_and(|txns| txns.global_log() == GLOBAL_LOG);
         }
         let group = if first.is_multi() || touches_keys(&first.parsed(&work.input, &work.spans)) {
             // CONSISTENCY NEXT and CLIENT CACHING apply to one command.

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use annulus_base::types::{NodeNumber, PartitionId};
-use annulus_kv::coordinator::{AttemptOutcome, ForwardedAttempt, ForwardedReply};
+use annulus_kv::coordinator::{AttemptOutcome, ForwardedAttempt, ForwardedReply, Transactions};
 use annulus_kv::replica::{Failure, GLOBAL_LOG};
 use annulus_kv::wire::{CommandVerdict, ErrorKind};
 use annulus_model::membership::ProtocolLevel;
@@ -41,7 +41,7 @@ impl Reactor {
         route: &ForwardRoute,
         key: Option<&[u8]>,
     ) -> Option<TxnOutcome> {
-        let coordinator = &self.services.coordinator;
+        let txns = self.services.coordinator.transactions()?;
         let receipt = exec.batch.receipt().cloned();
         // The leader usually has the scripts too, and those of job queues have tens of kilobytes.
         let mut scripts = txn.commands.iter().filter(|command| command.is_script() && !command.is_function());
@@ -49,7 +49,7 @@ impl Reactor {
         let wants_script_keys =
             exec.session.script_keys.is_some() && !self.services.is_below_level(ProtocolLevel::SCRIPT_KEYS);
         let (attempt, mut replied) = loop {
-            let attempt = coordinator.begin_attempt(log, exec.session.client.id.0);
+            let attempt = txns.begin_attempt(log, exec.session.client.id.0);
             let numbered = attempt.as_ref().map(ForwardedAttempt::header);
             omits_sources &= attempt.is_some() || txn.kind == TxnKind::Command;
             let destination = Destination::new(numbered.as_deref(), log);
@@ -62,7 +62,7 @@ impl Reactor {
         };
         let is_lost = replied.as_ref().map_or_else(may_have_run, |reply| reply.verdict == CommandVerdict::Unknown);
         if let Some(attempt) = attempt.filter(|_| is_lost) {
-            match Box::pin(coordinator.look_up(&attempt, txn.levels.write)).await {
+            match Box::pin(txns.look_up(&attempt, txn.levels.write)).await {
                 AttemptOutcome::Committed { reply, executor } => replied = Ok(committed(reply, executor)),
                 AttemptOutcome::Unconfirmed(failure) => replied = Err(failure),
                 AttemptOutcome::NotExecuted => return None,
@@ -70,7 +70,7 @@ impl Reactor {
             }
         }
         Some(match replied {
-            Ok(reply) => exec.accept_replies(txn, log, reply),
+            Ok(reply) => exec.accept_replies(txns, txn, log, reply),
             Err(Failure::NotFirst) => TxnOutcome::NotLeader,
             Err(failure) if may_have_run(&failure) => {
                 exec.record_unanswered(txn);
@@ -109,12 +109,18 @@ fn committed(bytes: Vec<u8>, node: NodeNumber) -> ForwardedReply {
 
 impl ExecContext<'_> {
     /// Takes over the leader's answer to [`ExecContext::run_forwarded_txn`].
-    fn accept_replies(&mut self, txn: ClusterTxn<'_>, log: PartitionId, mut reply: ForwardedReply) -> TxnOutcome {
+    fn accept_replies(
+        &mut self,
+        txns: &Transactions,
+        txn: ClusterTxn<'_>,
+        log: PartitionId,
+        mut reply: ForwardedReply,
+    ) -> TxnOutcome {
         self.detach_script_keys(txn, &mut reply);
         self.detach_written_keys(&mut reply);
         let outcome = match reply.verdict {
             CommandVerdict::Changed => return TxnOutcome::WatchChanged,
-            CommandVerdict::NeedsGlobalLog => return TxnOutcome::Elsewhere(self.services.coordinator.global_log()),
+            CommandVerdict::NeedsGlobalLog => return TxnOutcome::Elsewhere(txns.global_log()),
             CommandVerdict::NeedsLongLog => return TxnOutcome::TooLongFor(log),
             CommandVerdict::NotLeader => return TxnOutcome::NotLeader,
             CommandVerdict::UnknownScript => return txn.refuse(self, &NO_SCRIPT, FailureCause::Refused),
@@ -169,17 +175,17 @@ impl ExecContext<'_> {
                 *command = resolve(args).map_or(*command, |resolved| ParsedCommand { resolved, args });
             }
         }
-        let coordinator = &services.coordinator;
+        let txns = services.coordinator.transactions()?;
         let (attempt, log) = match header.destination {
-            Destination::Attempt(bytes) => coordinator.accept_attempt(bytes).map(|it| (Some(it), Some(it.log)))?,
-            Destination::Global => (None, Some(coordinator.global_log())),
-            Destination::ByKeys => (None, coordinator.log_for(&txn_keys(self.session.database, &commands, &watched))),
+            Destination::Attempt(bytes) => txns.accept_attempt(bytes).map(|it| (Some(it), Some(it.log)))?,
+            Destination::Global => (None, Some(txns.global_log())),
+            Destination::ByKeys => (None, txns.log_for(&txn_keys(self.session.database, &commands, &watched))),
         };
         // The sender has not seen the protocol level rise, and has chosen this node for a partition's log.
         if header.destination == Destination::ByKeys && log == Some(GLOBAL_LOG) {
             return Some(CommandVerdict::NeedsGlobalLog);
         }
-        if log.is_some_and(|log| !coordinator.may_lead_log(log)) {
+        if log.is_some_and(|log| !txns.may_lead_log(log)) {
             return None;
         }
         let txn = ClusterTxn {

@@ -2,7 +2,7 @@
 //! commits the writes through that log. The keys may be in any partitions, and scripts may run for any time.
 
 use annulus_base::types::PartitionId;
-use annulus_kv::coordinator::{LockError, LockingTxn, LogRole, TurnResult, TxnTurn, TxnView as _};
+use annulus_kv::coordinator::{LockError, LockingTxn, LogRole, Transactions, TurnResult, TxnTurn, TxnView as _};
 use annulus_kv::replica::Failure;
 use annulus_kv::thresholds::Threshold;
 use futures_util::FutureExt as _;
@@ -26,19 +26,20 @@ pub(super) async fn attempt(
     log: Option<PartitionId>,
     channels: &mut ChannelLookup,
 ) -> Result<TxnOutcome, Abort> {
-    let (coordinator, database) = (&stage.services.coordinator, stage.session.database);
+    let txns = stage.services.coordinator.transactions().ok_or(Abort::Failure(Failure::Stopping))?;
+    let database = stage.session.database;
     let locks_first = txn.locking.is_none() && channels.is_due();
     let mut state = match txn.locking.take() {
         Some(state) => state,
         None => {
             let mut keys = txn_keys(database, txn.commands, txn.watched);
             keys.extend(txn.discovered.iter().map(|(database, key)| (*database, &key[..])));
-            let chosen = log.or_else(|| coordinator.log_for(&keys)).unwrap_or_else(|| coordinator.global_log());
-            if log.is_none() && !coordinator.is_log_leader(chosen) {
+            let chosen = log.or_else(|| txns.log_for(&keys)).unwrap_or_else(|| txns.global_log());
+            if log.is_none() && !txns.is_log_leader(chosen) {
                 return Ok(TxnOutcome::Elsewhere(chosen));
             }
             txn.is_long |= txn.commands.len() == 1 && keys.len() > Threshold::ShortTxnKeys.get();
-            let mut state = Box::new(LockingTxn::new(coordinator, chosen, txn.levels.write, keys));
+            let mut state = Box::new(LockingTxn::new(txns, chosen, txn.levels.write, keys));
             state.id = txn.id;
             state.role = txn.role;
             state.label = txn.label.clone();
@@ -54,9 +55,9 @@ pub(super) async fn attempt(
     if state.runs_alone() && state.label.script.is_none() {
         state.label.script = txn.commands.iter().find_map(describe_script);
     }
-    let requested = if locks_first { request_locks(stage, &mut state) } else { Ok(()) };
+    let requested = if locks_first { request_locks(txns, stage, &mut state) } else { Ok(()) };
     let result = match requested {
-        Ok(()) => take_turn(stage, txn, &mut state, channels).await,
+        Ok(()) => take_turn(txns, stage, txn, &mut state, channels).await,
         Err(error) => Err(error),
     };
     // The client's node repeats each SELECT for the connection.
@@ -69,13 +70,13 @@ pub(super) async fn attempt(
             if txn.id.is_none()
                 && !state.is_spread()
                 && txn.role != LogRole::Long
-                && coordinator.is_log_leader(coordinator.global_log()) =>
+                && txns.is_log_leader(txns.global_log()) =>
         {
-            coordinator.prefer_global_log(&txn_keys(database, txn.commands, txn.watched));
-            state.move_to(coordinator.global_log());
+            txns.prefer_global_log(&txn_keys(database, txn.commands, txn.watched));
+            state.move_to(txns.global_log());
             Err(Abort::Restart)
         }
-        Err(LockError::NeedsGlobalLog) => Ok(TxnOutcome::Elsewhere(coordinator.global_log())),
+        Err(LockError::NeedsGlobalLog) => Ok(TxnOutcome::Elsewhere(txns.global_log())),
         Err(LockError::NeedsLongLog) => Ok(TxnOutcome::TooLongFor(state.log())),
         Err(LockError::TooLarge) => Err(Abort::TooLarge),
         Err(LockError::Failed(Failure::NotFirst | Failure::Deposed | Failure::Moved)) => Ok(TxnOutcome::NotLeader),
@@ -87,12 +88,13 @@ pub(super) async fn attempt(
 }
 
 /// Queues the first request for locks without waiting, so that the lookup of the channels takes place during that round.
-fn request_locks(exec: &ExecContext<'_>, state: &mut LockingTxn) -> Result<(), LockError> {
+fn request_locks(txns: &Transactions, exec: &ExecContext<'_>, state: &mut LockingTxn) -> Result<(), LockError> {
     // A turn that comes at once is taken again after the lookup. Until then it would keep the others from theirs.
-    exec.services.coordinator.await_turn(state, exec.batch).now_or_never().transpose().map(drop)
+    txns.await_turn(state, exec.batch).now_or_never().transpose().map(drop)
 }
 
 async fn take_turn(
+    txns: &Transactions,
     stage: &mut ExecContext<'_>,
     txn: &Txn<'_>,
     state: &mut LockingTxn,
@@ -101,8 +103,7 @@ async fn take_turn(
     channels.run(stage).await;
     let ExecContext { session, services, batch, output, is_counted, .. } = stage;
     let stage = &mut ExecContext { session, services, batch, output, is_isolated: true, is_counted: *is_counted };
-    let coordinator = &stage.services.coordinator;
-    let mut turn = coordinator.await_turn(state, stage.batch).await?;
+    let mut turn = txns.await_turn(state, stage.batch).await?;
     let first = stage.batch.len();
     turn.set_time_of(stage.batch);
     let result = if watch::has_changed(stage, &mut turn, txn.watched) {
@@ -129,7 +130,7 @@ async fn take_turn(
         state.reply = stage.written_keys();
         state.reply.extend_from_slice(stage.output);
     }
-    Ok(match coordinator.end_turn(state, (turn, commits), stage.batch).await? {
+    Ok(match txns.end_turn(state, (turn, commits), stage.batch).await? {
         TurnResult::Committed | TurnResult::RolledBack if matches!(result, Ok(_) | Err(Abort::Refused(_))) => result,
         _ => {
             stage.batch.discard_from(first);

@@ -1,7 +1,7 @@
 //! The logs that the attempts of one transaction go to, as its client's node chooses them.
 
 use annulus_base::types::{Database, PartitionId};
-use annulus_kv::coordinator::{Coordinator, LogRole, SpreadTxn};
+use annulus_kv::coordinator::{LogRole, SpreadTxn, Transactions};
 use annulus_kv::thresholds::Threshold;
 use annulus_model::membership::ProtocolLevel;
 
@@ -9,7 +9,7 @@ use crate::server::pipeline::command::ParsedCommand;
 use crate::server::txn::keys::uses_databases;
 
 pub(super) struct LogRoute<'a> {
-    coordinator: &'a Coordinator,
+    txns: &'a Transactions,
     keys: &'a [(Database, &'a [u8])],
     /// The log that an attempt has turned out to need.
     needed: Option<PartitionId>,
@@ -21,22 +21,22 @@ pub(super) struct LogRoute<'a> {
 
 impl<'a> LogRoute<'a> {
     pub(super) fn new(
-        coordinator: &'a Coordinator,
+        txns: &'a Transactions,
+        level: ProtocolLevel,
         commands: &[ParsedCommand<'_>],
         keys: &'a [(Database, &'a [u8])],
     ) -> LogRoute<'a> {
-        let mut route =
-            LogRoute { coordinator, keys, needed: None, spread: None, is_spread: false, role: LogRole::Only };
+        let mut route = LogRoute { txns, keys, needed: None, spread: None, is_spread: false, role: LogRole::Only };
         if commands.iter().any(uses_databases) {
-            route.needed = Some(coordinator.global_log());
+            route.needed = Some(txns.global_log());
             return route;
         }
-        route.spread = coordinator.begin_spread(keys);
-        if coordinator.cluster().is_some_and(|cluster| cluster.level() >= ProtocolLevel::LONG_LOGS) {
+        route.spread = txns.begin_spread(keys);
+        if level >= ProtocolLevel::LONG_LOGS {
             route.role = LogRole::Ordinary;
             let bytes: usize = commands.iter().flat_map(|command| command.args.iter()).map(<[u8]>::len).sum();
             let is_large = bytes > Threshold::ShortTxnBytes.get() || keys.len() > Threshold::ShortTxnKeys.get();
-            if let Some(log) = is_large.then(|| coordinator.log_for(keys)).flatten() {
+            if let Some(log) = is_large.then(|| txns.log_for(keys)).flatten() {
                 route.move_to_long_log(log);
             }
         }
@@ -47,7 +47,7 @@ impl<'a> LogRoute<'a> {
     pub(super) fn next_log(&mut self) -> Option<PartitionId> {
         let spread_log = self.spread.as_ref().filter(|_| self.needed.is_none()).and_then(SpreadTxn::next_log);
         self.is_spread = spread_log.is_some();
-        self.needed.or(spread_log).or_else(|| self.coordinator.log_for(self.keys))
+        self.needed.or(spread_log).or_else(|| self.txns.log_for(self.keys))
     }
 
     pub(super) fn role(&self) -> LogRole {
@@ -70,17 +70,17 @@ impl<'a> LogRoute<'a> {
         }
         if self.role == LogRole::Long {
             // It would otherwise move back and forth for ever.
-            let has_been_there = self.needed == self.coordinator.long_log_for(log);
+            let has_been_there = self.needed == self.txns.long_log_for(log);
             self.role = if has_been_there { LogRole::Only } else { LogRole::Ordinary };
         } else {
-            self.coordinator.prefer_global_log(self.keys);
+            self.txns.prefer_global_log(self.keys);
         }
         self.needed = Some(log);
     }
 
     /// Follows an attempt that is too long for `log`.
     pub(super) fn move_to_long_log(&mut self, log: PartitionId) {
-        let long_log = self.coordinator.long_log_for(log);
+        let long_log = self.txns.long_log_for(log);
         self.needed = long_log.or(self.needed);
         self.role = if long_log.is_some() { LogRole::Long } else { LogRole::Only };
     }

@@ -205,17 +205,18 @@ impl Reactor {
         let coordinator = &self.services.coordinator;
         let database = exec.session.database;
         let keys = txn_keys(database, txn.commands, txn.watched);
-        let mut logs = LogRoute::new(coordinator, txn.commands, &keys);
+        let Some(txns) = coordinator.transactions() else { return TxnOutcome::NotLeader };
+        let mut logs = LogRoute::new(txns, cluster.level(), txn.commands, &keys);
         let mut lost_attempts = 0;
         let attempt = async || {
             let (epoch, begun) = (coordinator.epoch(), Instant::now());
             let log = logs.next_log();
             let txn = ClusterTxn { role: logs.role(), ..txn };
-            let remote = log.map(|log| (log, coordinator.log_leaders(log)));
+            let remote = log.map(|log| (log, txns.log_leaders(log)));
             let outcome = match remote.filter(|(_, members)| members.first() != Some(&cluster.me())) {
                 None => Some(txn.run_here(exec, &self.scripting, log, TxnSource::OwnClient).await),
                 Some((log, members)) => {
-                    let global = coordinator.global_log();
+                    let global = txns.global_log();
                     let hang_timeout = (global == GLOBAL_LOG).then(|| HANG_TIMEOUT * 2_u32.pow(lost_attempts));
                     let repeat = ForwardRetry::IfUnsentWhileAlive { hang_timeout };
                     let route = ForwardRoute { members, epoch, levels: txn.levels, repeat, database };

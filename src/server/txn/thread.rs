@@ -79,7 +79,7 @@ impl ExecContext<'_> {
             exec.batch.allow_builds(false);
             result
         };
-        let ran = scripts.supervise(self.services.coordinator.run_on_own_thread(name, job)).await;
+        let ran = scripts.supervise(self.services.coordinator.io().run_on_own_thread(name, job)).await;
         (*self.session, *self.batch, *self.output, *turn) =
             state.lock().take().expect("only this task takes the state");
         self.batch.limit_txn_work(was_limited);

@@ -70,7 +70,7 @@ fn record_entry(trio: &mut Trio, key: &str, command: &str) -> Vec<u8> {
     let pending = trio.send(0, command);
     let key = key.to_owned();
     let entry = trio.world.with_coordinator(node_name(0), |coordinator| async move {
-        let log = coordinator.log_for(&[(Database(0), key.as_bytes())]).unwrap();
+        let log = coordinator.transactions().unwrap().log_for(&[(Database(0), key.as_bytes())]).unwrap();
         let [high, low] = older_log_key(&coordinator, log);
         loop {
             match access_log(&coordinator, &[0, high, low], None).await.as_deref().and_then(to_older_log) {

@@ -215,7 +215,7 @@ fn log_on_a_hung_disk_times_out_although_its_link_is_busy() {
         let [first, second] = test.tags.clone();
         let (executor, holder) = (test.executor, test.holder);
         test.cluster.world.with_coordinator(node_name(holder), |coordinator| async move {
-            coordinator.cluster().unwrap().suppress_health_report();
+            coordinator.leader().unwrap().suppress_health_report();
         });
         // The locks are granted before the disk hangs.
         test.cluster.world.machine(node_name(executor)).cpu().set_script_time(SECOND);

@@ -283,7 +283,7 @@ impl Cluster {
     pub(crate) fn suppress_health_reports(&mut self) {
         for node in self.nodes() {
             self.world.with_coordinator(node_name(node), |coordinator| async move {
-                coordinator.cluster().unwrap().suppress_health_report();
+                coordinator.leader().unwrap().suppress_health_report();
             });
         }
     }

@@ -114,10 +114,10 @@ async fn add_peer_reports(cluster: &Cluster, reports: &mut Reports) {
 /// Has the members that have reported test their links. Quorums cannot rely on one that fails to.
 async fn test_links(coordinator: &Coordinator, cluster: &Cluster, reports: &mut Reports) -> Links {
     let mut links = Links::default();
-    if cluster.level() < ProtocolLevel::LEADER_REQUESTS {
+    let Some(leader) = coordinator.leader().filter(|_| cluster.level() >= ProtocolLevel::LEADER_REQUESTS) else {
         return links;
-    }
-    let results = join_all(reports.keys().map(|node| coordinator.test_links_of(cluster, *node))).await;
+    };
+    let results = join_all(reports.keys().map(|node| leader.test_links_of(*node))).await;
     for ((node, report), silent) in reports.iter_mut().zip(results) {
         if let Some(silent) = silent {
             links.silent.insert(*node, silent);

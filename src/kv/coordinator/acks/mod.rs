@@ -74,7 +74,7 @@ impl Coordinator {
     /// Returns storage errors.
     pub async fn sync_to_disk(&self) -> Result<(), Failure> {
         let replica = Arc::clone(&self.replica);
-        self.on_pool(move || replica.sync_to_disk().map(drop)).await
+        self.io.on_pool(move || replica.sync_to_disk().map(drop)).await
     }
 }
 

@@ -60,9 +60,10 @@ impl AckCounter<'_> {
         }
         // A transaction is acknowledged before its records reach the replicas that have locked their keys.
         let blockers = partitions.into_iter().flat_map(|partition| self.replica.partition_blockers(partition));
-        self.coordinator.await_key_locks(blockers.collect()).await?;
+        self.coordinator.roles().txns.await_key_locks(blockers.collect()).await?;
         let replica = Arc::clone(self.replica);
         self.coordinator
+            .io
             .on_pool(move || {
                 let page = replica.context_page(&request.ranges, Time(request.since))?;
                 let is_synced = request.wants_sync || replica.engine().durability() == Durability::Sync;

@@ -100,8 +100,8 @@ impl Backups<'_> {
     /// # Errors
     /// Too few nodes are available, or too many snapshots are open.
     pub async fn start(self) -> Result<BackupStart, Failure> {
-        let start = match self.coordinator.cluster() {
-            Some(cluster) => Box::pin(self.coordinator.snapshot_under_locks(cluster)).await?,
+        let start = match self.coordinator.transactions() {
+            Some(txns) => Box::pin(txns.snapshot_under_locks()).await?,
             None => {
                 let (id, now) = (self.replica.next_random(), self.replica.clock().now());
                 let keys = self.open_snapshot(id, now.own_ms(), None).await?;

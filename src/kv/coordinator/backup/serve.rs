@@ -62,7 +62,7 @@ impl Backups<'_> {
     ) -> Result<T, Failure> {
         let (sender, receiver) = oneshot::channel();
         let job = move || drop(sender.send(job()));
-        let started = self.coordinator.pool.run_apart("backup", Priority::Low, Box::new(job));
+        let started = self.coordinator.io.pool.run_apart("backup", Priority::Low, Box::new(job));
         started.map_err(|_| Failure::Unavailable("cannot start a thread".into()))?;
         receiver.await.map_err(|_| Failure::Stopping)?
     }
@@ -118,7 +118,7 @@ impl Backups<'_> {
         let limit = Threshold::ChangedRanges.get();
         // Not at low priority, because it takes the locks of the memtable.
         let changed =
-            self.coordinator.on_pool(move || Ok(snapshot.baseline.changes(earlier, &replica, range, limit))).await?;
+            self.coordinator.io.on_pool(move || Ok(snapshot.baseline.changes(earlier, &replica, range, limit))).await?;
         Ok(BackupResponse::Changes(changed.ranges.iter().map(KeyRange::from).collect(), changed.end[..].into()))
     }
 }

@@ -81,7 +81,7 @@ impl Backups<'_> {
     ) -> Result<u64, Failure> {
         self.snapshots.check_room()?;
         let replica = Arc::clone(self.replica);
-        let view = self.coordinator.on_pool(move || replica.open_view()).await?;
+        let view = self.coordinator.io.on_pool(move || replica.open_view()).await?;
         let baseline = Baseline::new(id, &view, topology.as_deref(), self.replica.clock().now().slew);
         self.snapshots.baselines.add(baseline.clone());
         self.snapshots.insert(id, Arc::new(Snapshot { view, own_ms, topology, baseline }))?;
@@ -92,7 +92,7 @@ impl Backups<'_> {
         let closed = self.snapshots.open.lock().remove(&id);
         if let Some(snapshot) = closed {
             // Freeing its memtables takes too long for a reactor.
-            drop(self.coordinator.pool.run(Box::new(move || drop(snapshot))));
+            drop(self.coordinator.io.pool.run(Box::new(move || drop(snapshot))));
         }
     }
 

@@ -192,7 +192,7 @@ impl Cluster {
         sources: Vec<NodeNumber>,
         sync: Option<Weak<SyncCatchUp>>,
     ) -> Result<CancellationToken, Failure> {
-        let (coordinator, cluster) = self.transfers().coordinator().zip(self.weak_self()).ok_or(Failure::Stopping)?;
+        let (coordinator, cluster) = self.coordinator().zip(self.weak_self()).ok_or(Failure::Stopping)?;
         let (cell, done) = (Replica::cell(key.0, &key.1), CancellationToken::new());
         let partition = coordinator.replica.partition_of_cell(&cell);
         let mut running = self.catch_ups().running.lock();
@@ -263,8 +263,8 @@ impl CatchUpRequest {
                     put_edits(&mut answer, fence, &page);
                     Ok((answer, position))
                 };
-                let (answer, position) = coordinator.on_pool(read).await?;
-                coordinator.await_durable(position, None).await?;
+                let (answer, position) = coordinator.io.on_pool(read).await?;
+                coordinator.io.await_durable(position, None).await?;
                 Ok(answer)
             }
             CatchUpRequest::Chunks { id, chunk_set, page } => {
@@ -277,7 +277,7 @@ impl CatchUpRequest {
                     put_chunks(&mut answer, &page);
                     Ok(answer)
                 };
-                coordinator.on_pool(read).await
+                coordinator.io.on_pool(read).await
             }
         }
     }

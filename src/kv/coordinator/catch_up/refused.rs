@@ -88,7 +88,7 @@ impl Coordinator {
     }
 
     async fn find_remedies(&self, cluster: &Cluster, items: &[WriteItem<'_>]) -> Remedies {
-        let (mut remedies, mut loader) = (Remedies::default(), CellLoader::new(self));
+        let (mut remedies, mut loader) = (Remedies::default(), CellLoader::new(&self.io, cluster));
         let can_batch = cluster.level() >= ProtocolLevel::BATCHED_CATCH_UPS;
         let hot_since_ms = self.replica.clock().now().own_ms().saturating_sub(HOT_KEY_MS);
         for (index, item) in items.iter().enumerate() {
@@ -143,7 +143,7 @@ impl Coordinator {
         let mut left = Vec::new();
         while !wanted.is_empty() && Instant::now() < until {
             let request = LeaderRequest::SmallCollections(wanted.iter().map(|it| it.key.clone()).collect());
-            let Some(answer) = self.call_with_timeout(cluster, (node, cluster.options().timeout), &request).await
+            let Some(answer) = self.roles().leader.call_with_timeout((node, cluster.options().timeout), &request).await
             else {
                 break;
             };
@@ -182,7 +182,7 @@ impl Coordinator {
         }
         let replica = Arc::clone(&self.replica);
         let keys: Vec<OwnedKey> = outdated.iter().map(|wanted| wanted.key.clone()).collect();
-        let prepared = self.on_pool(move || replica.prepare_whole(&records)).await;
+        let prepared = self.io.on_pool(move || replica.prepare_whole(&records)).await;
         if prepared.is_err() || self.repropose_fetched(cluster, &keys).await.is_err() {
             left.extend(outdated);
         }
@@ -208,8 +208,8 @@ impl Coordinator {
             }
             Ok((answer, position))
         };
-        let (answer, position) = self.on_pool(read).await?;
-        self.await_durable(position, None).await?;
+        let (answer, position) = self.io.on_pool(read).await?;
+        self.io.await_durable(position, None).await?;
         Ok(answer)
     }
 }

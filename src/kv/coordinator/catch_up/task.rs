@@ -15,7 +15,7 @@ use crate::coordinator::cluster::ClusterStats;
 use crate::coordinator::large_transfer::{PAGE_TIMEOUT, RETRY_PAUSE};
 use crate::coordinator::leader::{LeaderRequest, OwnedKey};
 use crate::coordinator::member_service::CellLoader;
-use crate::coordinator::stall::MAX_PACE_PAUSE;
+use crate::coordinator::replica_io::MAX_PACE_PAUSE;
 use crate::coordinator::{Cluster, Coordinator, StallTimer};
 use crate::replica::{EditStep, Failure, Preparation, SyncCatchUp};
 use crate::thresholds::Threshold;
@@ -155,7 +155,7 @@ impl CatchUpTask {
             };
             let (replica, cell, theirs) =
                 (Arc::clone(&self.coordinator.replica), self.cell.clone(), Arc::clone(&record));
-            let prepared = self.coordinator.on_pool(move || replica.prepare_versions(&cell, &theirs.view(), &steps));
+            let prepared = self.coordinator.io.on_pool(move || replica.prepare_versions(&cell, &theirs.view(), &steps));
             let (dot, is_final) = match prepared.await? {
                 Preparation::Done(versions) => {
                     self.store(node, Arc::unwrap_or_clone(record), fence).await?;
@@ -196,7 +196,7 @@ impl CatchUpTask {
 
     async fn fetch_offer(&self, node: NodeNumber, goal: Goal) -> Result<Offer, Failure> {
         let (replica, mut known) = (&self.coordinator.replica, Vec::new());
-        let mut loader = CellLoader::new(&self.coordinator);
+        let mut loader = CellLoader::new(&self.coordinator.io, &self.cluster);
         loader
             .read(&self.cell, &Vec::new, &mut |mine| known = replica.large_store().base_versions(&self.cell, mine))
             .await?;
@@ -234,16 +234,16 @@ impl CatchUpTask {
             let mut stall_timer = StallTimer::default();
             let position = loop {
                 let (replica, copy, page) = (Arc::clone(replica), Arc::clone(&copy), Arc::clone(&page));
-                match self.coordinator.on_pool(move || replica.write_chunk_page(&copy, &page)).await? {
+                match self.coordinator.io.on_pool(move || replica.write_chunk_page(&copy, &page)).await? {
                     Some(position) => break position,
-                    None => self.coordinator.await_store(&mut stall_timer).await?,
+                    None => self.coordinator.io.await_store(&mut stall_timer).await?,
                 }
             };
             if page.end.is_some() {
                 break;
             }
             // Keeps the fsyncs that clients wait for short.
-            self.coordinator.await_durable(position, None).await?;
+            self.coordinator.io.await_durable(position, None).await?;
             // If the sender is busy, this node does not yield, and its clients may be waiting.
             if !state.is_urgent && !state.is_busy {
                 self.pause_after(answer.len()).await;
@@ -262,7 +262,7 @@ impl CatchUpTask {
         } else {
             sleep_until(self.cluster.catch_ups().pace(bytes, self.cluster.options().copy_bandwidth).min(latest)).await;
         }
-        self.coordinator.pace_transfer(bytes, latest).await;
+        self.coordinator.io.pace_transfer(bytes, latest).await;
     }
 
     /// Sends a request, and repeats it for up to `retry_time` if it fails.
@@ -278,8 +278,8 @@ impl CatchUpTask {
         let mut give_up_at = None;
         loop {
             let answer = match has_other_source {
-                true => self.coordinator.call_unless_hung(cluster, node, &request, PAGE_TIMEOUT).await,
-                false => self.coordinator.call_with_timeout(cluster, (node, PAGE_TIMEOUT), &request).await,
+                true => self.coordinator.roles().leader.call_unless_hung(node, &request, PAGE_TIMEOUT).await,
+                false => self.coordinator.roles().leader.call_with_timeout((node, PAGE_TIMEOUT), &request).await,
             };
             if let Some((state, rest)) = answer.as_deref().and_then(SenderState::decode) {
                 self.update(|it| (it.substitute, it.bytes) = ((!state.is_busy).then_some(node), it.bytes + rest.len()));

@@ -14,7 +14,7 @@ use std::borrow::Cow;
 use std::ops::Range;
 use std::time::Duration;
 
-use annulus_base::types::{Args, Database, Epoch, NodeNumber, PartitionId, slot_of};
+use annulus_base::types::{Args, Database, Epoch, NodeNumber, slot_of};
 use annulus_model::causality::{Ballot, Time};
 use annulus_model::membership::ProtocolLevel;
 use annulus_model::quorum::ConsistencyLevel;
@@ -275,17 +275,10 @@ impl Coordinator {
         })
     }
 
-    /// Like [`Coordinator::leader_candidates`], for a partition.
-    #[must_use]
-    pub fn partition_leaders(&self, partition: PartitionId) -> Vec<NodeNumber> {
-        self.cluster()
-            .map_or_else(Vec::new, |cluster| cluster.leader_candidates(cluster.view().placement(partition)).into_vec())
-    }
-
     /// The epoch of the current topology.
     #[must_use]
     pub fn epoch(&self) -> Epoch {
-        self.cluster().map_or(Epoch(0), |cluster| cluster.borrow_view().topology.epoch())
+        self.cluster().map_or(Epoch(0), |cluster| cluster.epoch())
     }
 
     /// Whether this node is a replica of, and may coordinate for, the key of the operations from `first` on.

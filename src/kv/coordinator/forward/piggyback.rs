@@ -56,7 +56,7 @@ impl Coordinator {
         let (before, promised) = (bytes.len(), replica.leadership().promised(partition)?);
         let floor = replica.gc().floor(partition);
         let (answer, cell) = (&mut *bytes, Replica::cell(database, key));
-        let is_unlocked = || self.blockers(&cell).is_none();
+        let is_unlocked = || self.roles().txns.blockers(&cell).is_none();
         is_unlocked().then_some(())?;
         let shown = replica.read_record(&cell, &[], &mut |record| {
             DigestEncoder { record: *record, floor, extent: ReadExtent::RecordDigest }.put(answer);

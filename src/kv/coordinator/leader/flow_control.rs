@@ -23,10 +23,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
 use crate::coordinator::cluster::{Cluster, ClusterStats};
-use crate::coordinator::leader::LeaderRequest;
-use crate::coordinator::leader::in_flight::InFlightWork;
-use crate::coordinator::{Coordinator, StallTimer};
-use crate::replica::Failure;
+use crate::coordinator::leader::{Leader, LeaderRequest};
 use crate::thresholds::Threshold;
 
 /// A stall makes a disk count as slow for about this long after its end.
@@ -40,34 +37,13 @@ pub(super) struct FlowControl {
     /// Whether there are any windows.
     is_active: AtomicBool,
     windows: Mutex<BTreeMap<NodeNumber, Window>>,
-    /// The writes that wait for this node's store.
-    stalled_writes: InFlightWork,
-    stall_progress: Mutex<Option<Instant>>,
 }
 
 impl Cluster {
-    fn flow_control(&self) -> &FlowControl {
-        &self.leader_state().flow_control
-    }
-
-    /// Replaces the set of members that are behind.
-    pub(super) fn set_members_behind(&self, members: impl Iterator<Item = NodeNumber>) {
-        let view = self.view();
-        let is_local = |node| view.quorum_topology.dc_of(node) == Some(view.quorum_topology.local());
-        let awaited = members.filter(|node| *node != self.me() && is_local(*node));
-        let mut windows = self.flow_control().windows.lock();
-        *windows = awaited.map(|node| (node, windows.remove(&node).unwrap_or_default())).collect();
-        self.flow_control().is_active.store(!windows.is_empty(), Ordering::Relaxed);
-    }
-
-    pub(super) fn record_stall_progress(&self, now: Instant) {
-        *self.flow_control().stall_progress.lock() = Some(now);
-    }
-
     /// When flushes or compaction last made progress while writes were stalled.
     #[must_use]
     pub fn stall_progress(&self) -> Option<Instant> {
-        *self.flow_control().stall_progress.lock()
+        *self.health.stall_progress.lock()
     }
 
     /// Whether this node's disk is bad for another reason than a stall that makes progress.
@@ -82,30 +58,35 @@ impl Cluster {
         let of_peers = paces.filter_map(|pace| pace.since_progress).min().and_then(|it| Instant::now().checked_sub(it));
         of_peers.max(self.stall_progress()).filter(|_| !self.may_have_hung_disk())
     }
-
-    /// Waits for the writes that are stalled here now.
-    pub(super) async fn drain_stalled_writes(&self) {
-        self.flow_control().stalled_writes.drain(self.options().timeout).await;
-    }
 }
 
-impl Coordinator {
-    /// Whether replies to writes have to wait for [`Coordinator::await_replicas_behind`].
+impl Leader {
+    /// Replaces the set of members that are behind.
+    pub(super) fn set_members_behind(&self, members: impl Iterator<Item = NodeNumber>) {
+        let view = self.cluster.view();
+        let is_local = |node| view.quorum_topology.dc_of(node) == Some(view.quorum_topology.local());
+        let awaited = members.filter(|node| *node != self.cluster.me() && is_local(*node));
+        let mut windows = self.flow_control.windows.lock();
+        *windows = awaited.map(|node| (node, windows.remove(&node).unwrap_or_default())).collect();
+        self.flow_control.is_active.store(!windows.is_empty(), Ordering::Relaxed);
+    }
+
+    /// Whether replies to writes have to wait for [`Leader::await_replicas_behind`].
     #[inline]
     #[must_use]
     pub fn has_replicas_behind(&self) -> bool {
-        self.cluster().is_some_and(|cluster| cluster.flow_control().is_active.load(Ordering::Relaxed))
+        self.flow_control.is_active.load(Ordering::Relaxed)
     }
 
     /// Waits, for at most `limit`, for the replicas that are behind and have been sent too much.
     pub async fn await_replicas_behind(&self, limit: Duration) {
-        let Some(cluster) = self.cluster() else { return };
-        let windows = cluster.flow_control().windows.lock().clone();
-        let waits = windows.iter().map(|(node, window)| self.await_window(cluster, *node, window));
+        let windows = self.flow_control.windows.lock().clone();
+        let waits = windows.iter().map(|(node, window)| self.await_window(*node, window));
         drop(timeout(limit, join_all(waits)).await);
     }
 
-    async fn await_window(&self, cluster: &Cluster, node: NodeNumber, window: &Window) {
+    async fn await_window(&self, node: NodeNumber, window: &Window) {
+        let cluster = &self.cluster;
         let position = cluster.members().sent_bytes(node);
         let mut drained = window.lock().await;
         let sent = cluster.members().sent_bytes(node);
@@ -115,21 +96,7 @@ impl Coordinator {
             return;
         }
         ClusterStats::add(&cluster.stats().flow_control_waits, 1);
-        self.call_unless_hung(cluster, node, &LeaderRequest::DrainWrites, cluster.options().timeout).await;
+        self.call_unless_hung(node, &LeaderRequest::DrainWrites, cluster.options().timeout).await;
         *drained = sent;
-    }
-
-    /// If the store is stalled, makes flow control wait until `guard` is dropped.
-    #[inline]
-    pub(in crate::coordinator) fn track_if_stalled(&self, guard: &mut Option<Arc<()>>) {
-        if guard.is_none() && self.replica.engine().is_stalled() {
-            *guard = self.cluster().map(|cluster| cluster.flow_control().stalled_writes.begin());
-        }
-    }
-
-    /// Pauses before a write that the store has not admitted is retried. It counts as stalled until `timer` is dropped.
-    pub(in crate::coordinator) async fn await_admission(&self, timer: &mut StallTimer) -> Result<(), Failure> {
-        self.track_if_stalled(&mut timer.stalled_write);
-        self.await_store(timer).await
     }
 }

@@ -22,11 +22,10 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
-use crate::coordinator::Coordinator;
 use crate::coordinator::cluster::{Cluster, NodeOrder};
 use crate::coordinator::leader::disk_check::{DiskCheck, DiskState, write_refusal};
-use crate::coordinator::leader::encode;
 use crate::coordinator::leader::link_check::{LinkCheck, PROBE_INTERVAL};
+use crate::coordinator::leader::{Leader, encode, other_members};
 
 /// How often the disk is checked and, in a small cluster, the reports of the others are read.
 const TICK: Duration = Duration::from_millis(100);
@@ -103,10 +102,17 @@ impl UnfitNodes {
     }
 }
 
+/// The results of the checks, which [`Leader`] publishes for all users of the cluster.
 #[derive(Default)]
-pub(super) struct HealthState {
+pub(in crate::coordinator) struct ClusterHealth {
     has_unfit: AtomicBool,
     unfit: ArcSwap<UnfitNodes>,
+    /// See [`Cluster::stall_progress`].
+    pub(super) stall_progress: Mutex<Option<Instant>>,
+}
+
+#[derive(Default)]
+pub(super) struct HealthState {
     /// Only those that report a problem, including this node's.
     reports: Mutex<Reports>,
     /// Why a write was refused since the last check of the disk, if one was.
@@ -126,7 +132,7 @@ impl Cluster {
     /// Returns `None` if all members are fit.
     #[inline]
     pub(in crate::coordinator) fn unfit_nodes(&self) -> Option<Arc<UnfitNodes>> {
-        let state = &self.leader_state().health;
+        let state = &self.health;
         state.has_unfit.load(Ordering::Acquire).then(|| state.unfit.load_full())
     }
 
@@ -156,21 +162,22 @@ impl Cluster {
     pub(in crate::coordinator) fn avoids_own_disk_among(&self, nodes: &[NodeNumber]) -> bool {
         self.has_bad_disk(self.me()) && is_majority(nodes, |node| !self.has_bad_disk(node) && self.is_responsive(node))
     }
+}
 
+impl Leader {
     /// Keeps this process from reporting problems, so that tests can have two leaders compete.
     #[doc(hidden)]
     pub fn suppress_health_report(&self) {
-        self.leader_state().health.is_suppressed.store(true, Ordering::Relaxed);
+        self.health.is_suppressed.store(true, Ordering::Relaxed);
     }
 
     fn may_report_health(&self) -> bool {
-        !self.leader_state().health.is_suppressed.load(Ordering::Relaxed)
-            && self.level() >= ProtocolLevel::LEADER_REQUESTS
+        !self.health.is_suppressed.load(Ordering::Relaxed) && self.cluster.level() >= ProtocolLevel::LEADER_REQUESTS
     }
 
     fn update_own_report(&self, change: impl FnOnce(&mut HealthReport)) {
-        let mut reports = self.leader_state().health.reports.lock();
-        let before = reports.get(&self.me()).cloned().unwrap_or_default();
+        let mut reports = self.health.reports.lock();
+        let before = reports.get(&self.cluster.me()).cloned().unwrap_or_default();
         let mut report = before.clone();
         change(&mut report);
         if report == before || !self.may_report_health() {
@@ -178,11 +185,11 @@ impl Cluster {
         }
         self.log_changes(&before, &report);
         if report == HealthReport::default() {
-            self.members().publish_health(&[]);
-            reports.remove(&self.me());
+            self.cluster.members().publish_health(&[]);
+            reports.remove(&self.cluster.me());
         } else {
-            self.members().publish_health(&encode(&report));
-            reports.insert(self.me(), report);
+            self.cluster.members().publish_health(&encode(&report));
+            reports.insert(self.cluster.me(), report);
         }
         self.apply_reports(&reports);
     }
@@ -195,24 +202,24 @@ impl Cluster {
         }
         for node in report.unreachable.difference(&before.unreachable) {
             tracing::warn!(
-                name = self.node_name(*node),
+                name = self.cluster.node_name(*node),
                 "cannot reach a node that others can reach; they lead instead"
             );
         }
         for node in before.unreachable.difference(&report.unreachable) {
-            tracing::info!(name = self.node_name(*node), "the link to a node no longer counts as cut");
+            tracing::info!(name = self.cluster.node_name(*node), "the link to a node no longer counts as cut");
         }
     }
 
     fn read_reports(&self) {
-        let view = self.view();
-        let mut reports = self.leader_state().health.reports.lock();
-        reports.retain(|node, _| *node == self.me());
-        for node in view.topology.members().iter().map(|member| member.number).filter(|node| *node != self.me()) {
+        let view = self.cluster.view();
+        let mut reports = self.health.reports.lock();
+        reports.retain(|node, _| *node == self.cluster.me());
+        for node in other_members(&view, self.cluster.me()) {
             // A node that is down cannot retract its report.
-            if let Some(bytes) = self.members().health_report(node)
+            if let Some(bytes) = self.cluster.members().health_report(node)
                 && let Ok((report, _)) = postcard::take_from_bytes::<HealthReport>(&bytes)
-                && !self.members().is_down(node)
+                && !self.cluster.members().is_down(node)
             {
                 reports.insert(node, report);
             }
@@ -221,7 +228,7 @@ impl Cluster {
     }
 
     fn apply_reports(&self, reports: &Reports) {
-        let state = &self.leader_state().health;
+        let state = &self.cluster.health;
         self.set_members_behind(reports.iter().filter(|(_, report)| report.is_behind).map(|(node, _)| *node));
         let has_unfit = reports.values().any(HealthReport::is_unfit);
         if !has_unfit && !state.has_unfit.load(Ordering::Acquire) {
@@ -229,20 +236,20 @@ impl Cluster {
         }
         let mut unfit = UnfitNodes::from_reports(reports);
         unfit.dispensable = self.dispensable_nodes(&unfit);
-        *self.stats().health.lock() = unfit.health(self.me());
+        *self.cluster.stats().health.lock() = unfit.health(self.cluster.me());
         state.unfit.store(Arc::new(unfit));
         state.has_unfit.store(has_unfit, Ordering::Release);
-        if self.has_bad_disk(self.me()) {
+        if self.cluster.has_bad_disk(self.cluster.me()) {
             self.drop_avoided_ballots();
         }
     }
 
     /// With its ballots, this node would go on granting locks as the leader until another one has taken over.
     fn drop_avoided_ballots(&self) {
-        let view = self.view();
+        let view = self.cluster.view();
         for partition in (0..view.topology.layout().partitions()).map(PartitionId) {
-            if self.leader_state().ballot(partition).is_some() && self.avoids_own_disk(view.placement(partition)) {
-                self.leader_state().set(partition, None);
+            if self.last_ballot(partition).is_some() && self.cluster.avoids_own_disk(view.placement(partition)) {
+                self.set_ballot(partition, None);
             }
         }
     }
@@ -253,9 +260,9 @@ impl Cluster {
         if slow.is_empty() {
             return slow;
         }
-        let live = self.responsive_peers().into_iter().chain([self.me()]);
+        let live = self.cluster.responsive_peers().into_iter().chain([self.cluster.me()]);
         let healthy: BTreeSet<_> = live.filter(|node| !unfit.has_bad_disk(*node)).collect();
-        let view = self.view();
+        let view = self.cluster.view();
         let lists = view.topology.partitions().iter().flat_map(|it| std::iter::once(&it.replicas).chain(&it.next));
         for nodes in lists.map(nodes_of).chain([NodeOrder::from_slice(view.topology.voters())]) {
             if !is_majority(&nodes, |node| healthy.contains(&node)) {
@@ -264,54 +271,51 @@ impl Cluster {
         }
         slow
     }
-}
 
-impl Coordinator {
     /// Keeps this node's report, and its view of the others', up to date. Never returns.
     pub fn run_health_checks(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            let Some(cluster) = self.cluster() else { return std::future::pending().await };
-            join(self.keep_checking_disk(cluster), self.keep_checking_links(cluster)).await;
+            join(self.keep_checking_disk(), self.keep_checking_links()).await;
         })
     }
 
     /// Reports at once if the store refuses writes, so that no command fails until the next periodic check.
-    pub(in crate::coordinator) fn report_write_refusal(&self, cluster: &Cluster) {
+    pub(in crate::coordinator) fn report_write_refusal(&self) {
         if let Some(disk) = write_refusal(&self.replica) {
-            cluster.update_own_report(|report| {
-                *cluster.leader_state().health.refusal.lock() = Some(disk);
+            self.update_own_report(|report| {
+                *self.health.refusal.lock() = Some(disk);
                 report.disk = disk;
             });
         }
     }
 
-    async fn keep_checking_disk(&self, cluster: &Cluster) {
+    async fn keep_checking_disk(&self) {
         let mut check = DiskCheck::default();
         loop {
-            let members = cluster.view().topology.members().len();
+            let members = self.cluster.view().topology.members().len();
             for _ in 0..members.div_ceil(SMALL_CLUSTER_MEMBERS).clamp(1, MAX_READ_TICKS) {
                 sleep(TICK).await;
-                let disk = check.run(&self.replica, cluster.leader_state().is_promising.load(Ordering::Acquire));
+                let disk = check.run(&self.replica, self.is_promising.load(Ordering::Acquire));
                 if check.take_stall_with_progress(&self.replica) >= TICK / 2 {
-                    cluster.record_stall_progress(Instant::now());
+                    *self.cluster.health.stall_progress.lock() = Some(Instant::now());
                 }
-                cluster.update_own_report(|report| {
-                    let refusal = cluster.leader_state().health.refusal.lock().take();
+                self.update_own_report(|report| {
+                    let refusal = self.health.refusal.lock().take();
                     report.disk = refusal.map_or(disk, |state| check.record_refusal(state));
                     report.is_behind = check.was_recently_behind();
                 });
             }
-            cluster.read_reports();
+            self.read_reports();
         }
     }
 
-    async fn keep_checking_links(&self, cluster: &Cluster) {
+    async fn keep_checking_links(&self) {
         let mut check = LinkCheck::default();
         loop {
             sleep(PROBE_INTERVAL).await;
-            if cluster.may_report_health() {
-                let unreachable = check.run(self, cluster).await;
-                cluster.update_own_report(|report| report.unreachable = unreachable);
+            if self.may_report_health() {
+                let unreachable = check.run(self).await;
+                self.update_own_report(|report| report.unreachable = unreachable);
             }
         }
     }

@@ -12,9 +12,8 @@ use annulus_model::causality::Time;
 use futures_util::future::{BoxFuture, join_all};
 use tokio::time::{Instant, sleep};
 
-use crate::coordinator::Coordinator;
 use crate::coordinator::cluster::Cluster;
-use crate::coordinator::leader::LeaderRequest;
+use crate::coordinator::leader::{Leader, LeaderRequest};
 use crate::peer::CallContext;
 use crate::wire::PeerMessage;
 
@@ -41,12 +40,13 @@ pub(super) struct LinkCheck {
 
 impl LinkCheck {
     /// Runs one round, and returns the members to which the link is cut.
-    pub(super) async fn run(&mut self, coordinator: &Coordinator, cluster: &Cluster) -> BTreeSet<NodeNumber> {
+    pub(super) async fn run(&mut self, leader: &Leader) -> BTreeSet<NodeNumber> {
+        let cluster = &leader.cluster;
         let targets = cluster.silent_members();
         let witnesses = if targets.is_empty() { Vec::new() } else { self.next_witnesses(cluster) };
         let request = LeaderRequest::Probe(targets.clone());
         let limit = cluster.options().timeout;
-        let calls = witnesses.into_iter().map(|node| coordinator.call_unless_hung(cluster, node, &request, limit));
+        let calls = witnesses.into_iter().map(|node| leader.call_unless_hung(node, &request, limit));
         let answers = join_all(calls).await;
         let now = Instant::now();
         for answer in answers.into_iter().flatten() {
@@ -71,35 +71,27 @@ impl LinkCheck {
     }
 }
 
-impl Coordinator {
+impl Leader {
     /// Has `node`, which may be this one, ping all other members now. Returns those that do not answer it, or `None` if
     /// it does not run the test.
-    pub fn test_links_of<'a>(
-        &'a self,
-        cluster: &'a Cluster,
-        node: NodeNumber,
-    ) -> BoxFuture<'a, Option<BTreeSet<NodeNumber>>> {
+    pub fn test_links_of(&self, node: NodeNumber) -> BoxFuture<'_, Option<BTreeSet<NodeNumber>>> {
         Box::pin(async move {
-            let mut targets: Vec<_> = cluster.view().topology.members().iter().map(|member| member.number).collect();
+            let mut targets: Vec<_> =
+                self.cluster.view().topology.members().iter().map(|member| member.number).collect();
             targets.retain(|target| *target != node);
-            if let Some(silent) = self.silent_towards(cluster, node, &targets).await {
+            if let Some(silent) = self.silent_towards(node, &targets).await {
                 targets = silent;
             }
             if !targets.is_empty() {
                 sleep(RETEST_DELAY).await;
             }
-            Some(self.silent_towards(cluster, node, &targets).await?.into_iter().collect())
+            Some(self.silent_towards(node, &targets).await?.into_iter().collect())
         })
     }
 
     /// Returns those of `targets` that do not answer a ping from `node`.
-    async fn silent_towards(
-        &self,
-        cluster: &Cluster,
-        node: NodeNumber,
-        targets: &[NodeNumber],
-    ) -> Option<Vec<NodeNumber>> {
-        let probes = targets.chunks(MAX_TARGETS).map(|part| self.probe_from(cluster, node, part.to_vec()));
+    async fn silent_towards(&self, node: NodeNumber, targets: &[NodeNumber]) -> Option<Vec<NodeNumber>> {
+        let probes = targets.chunks(MAX_TARGETS).map(|part| self.probe_from(node, part.to_vec()));
         let mut reached = BTreeSet::new();
         for answer in join_all(probes).await {
             reached.extend(answer?);
@@ -107,16 +99,11 @@ impl Coordinator {
         Some(targets.iter().copied().filter(|target| !reached.contains(target)).collect())
     }
 
-    async fn probe_from(
-        &self,
-        cluster: &Cluster,
-        node: NodeNumber,
-        targets: Vec<NodeNumber>,
-    ) -> Option<Vec<NodeNumber>> {
-        if node == cluster.me() {
-            return Some(cluster.serve_probe(targets).await);
+    async fn probe_from(&self, node: NodeNumber, targets: Vec<NodeNumber>) -> Option<Vec<NodeNumber>> {
+        if node == self.cluster.me() {
+            return Some(self.cluster.serve_probe(targets).await);
         }
-        let answer = self.call_with_timeout(cluster, (node, TEST_TIMEOUT), &LeaderRequest::Probe(targets)).await?;
+        let answer = self.call_with_timeout((node, TEST_TIMEOUT), &LeaderRequest::Probe(targets)).await?;
         postcard::from_bytes(&answer).ok()
     }
 }
@@ -130,7 +117,7 @@ impl Cluster {
     }
 
     /// Returns those of `targets` that answer a ping.
-    pub(super) async fn serve_probe(&self, targets: Vec<NodeNumber>) -> Vec<NodeNumber> {
+    pub(in crate::coordinator) async fn serve_probe(&self, targets: Vec<NodeNumber>) -> Vec<NodeNumber> {
         let pings = targets.into_iter().take(MAX_TARGETS).map(|node| self.ping_for_peer(node));
         join_all(pings).await.into_iter().flatten().collect()
     }

@@ -22,9 +22,7 @@ use futures_util::future::{BoxFuture, join, join_all};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use crate::coordinator::Coordinator;
-use crate::coordinator::cluster::Cluster;
-use crate::coordinator::leader::{LeaderRequest, TAKEOVER_TIMEOUT};
+use crate::coordinator::leader::{Leader, LeaderRequest, TAKEOVER_TIMEOUT};
 
 /// How long a successor waits for the results in flight. Those that take longer are normally stored already, and wait for a
 /// lock whose transaction waits for the successor.
@@ -50,7 +48,7 @@ pub(super) struct TakeoverDelays {
     next_epoch: Mutex<Option<(Epoch, Instant)>>,
 }
 
-impl Cluster {
+impl Leader {
     /// Whether `partition` is just getting a new leader or new lists, so that commands may arrive by an outdated route.
     pub(in crate::coordinator) fn is_changing_leader(&self, partition: PartitionId) -> bool {
         self.has_new_successor(partition) || self.announced_epoch().is_some()
@@ -58,56 +56,56 @@ impl Cluster {
 
     /// Whether a takeover of `partition` has to wait.
     pub(super) fn delays_takeover(&self, partition: PartitionId) -> bool {
-        self.has_new_successor(partition) || self.announced_epoch() > Some(self.view().topology.epoch())
+        self.has_new_successor(partition) || self.announced_epoch() > Some(self.cluster.view().topology.epoch())
     }
 
     fn has_new_successor(&self, partition: PartitionId) -> bool {
-        let successor = self.leader_state().delays.successors.lock().get(&partition).copied();
+        let successor = self.delays.successors.lock().get(&partition).copied();
         successor.is_some_and(|(node, until)| Instant::now() < until && self.is_live_peer(node))
     }
 
     fn announced_epoch(&self) -> Option<Epoch> {
-        let (epoch, until) = (*self.leader_state().delays.next_epoch.lock())?;
+        let (epoch, until) = (*self.delays.next_epoch.lock())?;
         (Instant::now() < until).then_some(epoch)
     }
 
     /// Leaves the partitions to the owners of `ballots`, which can start after `delay` at the latest.
     pub(super) fn record_successors(&self, ballots: &[(PartitionId, Ballot)], delay: Duration) {
-        for (partition, ballot) in ballots.iter().filter(|(_, ballot)| ballot.node() != self.me()) {
-            let round_trip = self.members().pace(ballot.node()).median.unwrap_or_default();
+        for (partition, ballot) in ballots.iter().filter(|(_, ballot)| ballot.node() != self.cluster.me()) {
+            let round_trip = self.cluster.members().pace(ballot.node()).median.unwrap_or_default();
             let until = Instant::now() + (delay + SUCCESSOR_GRACE + 4 * round_trip).min(self.step_down_timeout());
-            self.leader_state().delays.successors.lock().insert(*partition, (ballot.node(), until));
+            self.delays.successors.lock().insert(*partition, (ballot.node(), until));
         }
     }
 
     /// Leaves the commands that wait for a change of leader enough time to run.
     fn step_down_timeout(&self) -> Duration {
-        self.options().timeout / 2
+        self.cluster.options().timeout / 2
     }
 
     fn is_live_peer(&self, node: NodeNumber) -> bool {
-        self.is_responsive(node) || self.members().is_connecting_back(node)
+        self.cluster.is_responsive(node) || self.cluster.members().is_connecting_back(node)
     }
 
     /// Whether `ballot` belongs to another member that cannot be asked to step down.
     fn is_of_absent_leader(&self, ballot: Ballot) -> bool {
         let node = ballot.node();
-        node != self.me() && self.view().topology.member(node).is_some() && !self.is_live_peer(node)
+        node != self.cluster.me() && self.cluster.view().topology.member(node).is_some() && !self.is_live_peer(node)
     }
 
     /// The other replicas of `partitions` that may be leading.
     fn live_replicas(&self, partitions: &[PartitionId]) -> Vec<NodeNumber> {
-        let view = self.view();
+        let view = self.cluster.view();
         let nodes: BTreeSet<_> = partitions.iter().flat_map(|partition| view.placement(*partition).nodes()).collect();
-        nodes.into_iter().filter(|node| *node != self.me() && self.is_live_peer(*node)).collect()
+        nodes.into_iter().filter(|node| *node != self.cluster.me() && self.is_live_peer(*node)).collect()
     }
 
     /// This node's partitions whose ballots end with `next`.
     fn changing_partitions(&self, next: &Topology) -> Vec<PartitionId> {
-        let view = self.view();
+        let view = self.cluster.view();
         let is_changing = |partition: &PartitionId| {
             let placement = view.placement(*partition);
-            placement.changed != next.partition(*partition).changed && placement.includes(self.me())
+            placement.changed != next.partition(*partition).changed && placement.includes(self.cluster.me())
         };
         (0..next.layout().partitions()).map(PartitionId).filter(is_changing).collect()
     }
@@ -115,48 +113,43 @@ impl Cluster {
     /// Has the leaders finish the updates that this node would refuse once it has adopted `next`.
     pub fn prepare_adoption<'a>(&'a self, next: &'a Topology) -> BoxFuture<'a, ()> {
         Box::pin(async move {
-            let Some(coordinator) = self.transfers().coordinator() else { return };
             let partitions = self.changing_partitions(next);
-            if partitions.is_empty() || self.level() < ProtocolLevel::LEADER_REQUESTS {
+            if partitions.is_empty() || self.cluster.level() < ProtocolLevel::LEADER_REQUESTS {
                 return;
             }
             // A member that refuses has normally adopted the topology already.
             let request = LeaderRequest::Pause(next.epoch(), partitions.clone());
             let nodes = self.live_replicas(&partitions).into_iter();
-            let calls = nodes.map(|node| coordinator.call_unless_hung(self, node, &request, self.step_down_timeout()));
-            join(join_all(calls), coordinator.pause_leading(self, next.epoch(), &partitions)).await;
+            let calls = nodes.map(|node| self.call_unless_hung(node, &request, self.step_down_timeout()));
+            join(join_all(calls), self.pause_leading(next.epoch(), &partitions)).await;
         })
     }
 
     /// Stops coordinating for good, and waits for the batches and updates that this node runs as a leader.
     pub fn stop_leading(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            self.stop_coordinating();
-            let Some(coordinator) = self.transfers().coordinator() else { return };
-            self.leader_state().batches.drain(RESIGN_TIMEOUT).await;
-            let partitions: Vec<_> = (0..coordinator.replica.layout().partitions()).map(PartitionId).collect();
-            coordinator.resign_and_drain(self, &partitions).await;
+            self.cluster.stop_coordinating();
+            self.batches.drain(RESIGN_TIMEOUT).await;
+            let partitions: Vec<_> = (0..self.replica.layout().partitions()).map(PartitionId).collect();
+            self.resign_and_drain(&partitions).await;
         })
     }
-}
 
-impl Coordinator {
     /// Picks the next ballots and has the current leaders step down. Returns those that no known ballot exceeds.
-    pub(super) async fn announce_ballots(&self, cluster: &Cluster, partition: PartitionId) -> Ballots {
+    pub(super) async fn announce_ballots(&self, partition: PartitionId) -> Ballots {
         let leadership = self.replica.leadership();
-        let until = Instant::now() + cluster.step_down_timeout();
+        let until = Instant::now() + self.step_down_timeout();
         let mut ballots = Ballots::new();
         for _ in 0..ANNOUNCEMENTS {
-            ballots = self.next_ballots(cluster, &cluster.view(), partition);
-            ballots.retain(|(partition, _)| !cluster.delays_takeover(*partition));
+            ballots = self.next_ballots(&self.cluster.view(), partition);
+            ballots.retain(|(partition, _)| !self.delays_takeover(*partition));
             let mut contested: Vec<_> = ballots.iter().map(|(partition, _)| *partition).collect();
-            contested
-                .retain(|it| !leadership.highest_ballot(*it).is_some_and(|last| cluster.is_of_absent_leader(last)));
+            contested.retain(|it| !leadership.highest_ballot(*it).is_some_and(|last| self.is_of_absent_leader(last)));
             // Of two nodes that take over at once, the one with the lesser ballot thus gives way.
             self.observe_ballots(&ballots);
             let request = LeaderRequest::StepDown(ballots.clone());
-            let nodes = cluster.live_replicas(&contested).into_iter();
-            join_all(nodes.map(|node| self.request_step_down(cluster, node, &request, until))).await;
+            let nodes = self.live_replicas(&contested).into_iter();
+            join_all(nodes.map(|node| self.request_step_down(node, &request, until))).await;
             let announced = ballots.len();
             ballots.retain(|(partition, ballot)| leadership.highest_ballot(*partition) == Some(*ballot));
             if ballots.len() == announced {
@@ -166,10 +159,11 @@ impl Coordinator {
         ballots
     }
 
-    async fn request_step_down(&self, cluster: &Cluster, node: NodeNumber, request: &LeaderRequest, until: Instant) {
+    async fn request_step_down(&self, node: NodeNumber, request: &LeaderRequest, until: Instant) {
+        let cluster = &self.cluster;
         let begun = Instant::now();
         while Instant::now() < until {
-            if let Some(answer) = self.call_unless_hung(cluster, node, request, until - Instant::now()).await {
+            if let Some(answer) = self.call_unless_hung(node, request, until - Instant::now()).await {
                 return self.observe_ballots(&postcard::from_bytes::<Ballots>(&answer).unwrap_or_default());
             }
             let may_answer = match cluster.is_reachable(node) {
@@ -184,7 +178,7 @@ impl Coordinator {
     }
 
     /// Steps down for the `announced` ballots. Where a greater one is known, returns that instead.
-    pub(super) async fn serve_step_down(&self, cluster: &Cluster, announced: Ballots) -> Ballots {
+    pub(in crate::coordinator) async fn serve_step_down(&self, announced: Ballots) -> Ballots {
         let mut accepted = Ballots::new();
         let mut greater = Ballots::new();
         for (partition, ballot) in announced {
@@ -193,47 +187,46 @@ impl Coordinator {
                 _ => accepted.push((partition, ballot)),
             }
         }
-        cluster.record_successors(&accepted, TAKEOVER_TIMEOUT + DRAIN_TIMEOUT);
-        self.stop_computing(cluster, &accepted).await;
-        if accepted.iter().any(|(partition, _)| self.has_own_promise(cluster, *partition)) {
-            cluster.leader_state().updates.drain(DRAIN_TIMEOUT).await;
+        self.record_successors(&accepted, TAKEOVER_TIMEOUT + DRAIN_TIMEOUT);
+        self.stop_computing(&accepted).await;
+        if accepted.iter().any(|(partition, _)| self.has_own_promise(*partition)) {
+            self.updates.drain(DRAIN_TIMEOUT).await;
         }
-        cluster.record_successors(&accepted, Duration::ZERO);
+        self.record_successors(&accepted, Duration::ZERO);
         greater
     }
 
     /// Finishes the updates of `partitions`, and starts no more until this node has adopted `epoch`.
-    pub(super) async fn pause_leading(&self, cluster: &Cluster, epoch: Epoch, partitions: &[PartitionId]) {
-        *cluster.leader_state().delays.next_epoch.lock() = Some((epoch, Instant::now() + cluster.step_down_timeout()));
-        self.resign_and_drain(cluster, partitions).await;
+    pub(in crate::coordinator) async fn pause_leading(&self, epoch: Epoch, partitions: &[PartitionId]) {
+        *self.delays.next_epoch.lock() = Some((epoch, Instant::now() + self.step_down_timeout()));
+        self.resign_and_drain(partitions).await;
     }
 
-    async fn resign_and_drain(&self, cluster: &Cluster, partitions: &[PartitionId]) {
+    async fn resign_and_drain(&self, partitions: &[PartitionId]) {
         let mut next = Ballots::new();
         for partition in partitions.iter().copied() {
             if let Some(last) = self.replica.leadership().highest_ballot(partition)
-                && last.node() == cluster.me()
+                && last.node() == self.cluster.me()
             {
                 next.extend(Ballot::after(Some(last), last.epoch(), last.node()).map(|ballot| (partition, ballot)));
             }
         }
-        self.stop_computing(cluster, &next).await;
-        if partitions.iter().any(|partition| self.has_own_promise(cluster, *partition)) {
-            cluster.leader_state().updates.drain(RESIGN_TIMEOUT).await;
+        self.stop_computing(&next).await;
+        if partitions.iter().any(|partition| self.has_own_promise(*partition)) {
+            self.updates.drain(RESIGN_TIMEOUT).await;
         }
     }
 
     /// From the return on, nothing is computed under a lesser ballot than `next`. Returns whether this node was leading.
-    pub(super) async fn stop_computing(&self, cluster: &Cluster, next: &[(PartitionId, Ballot)]) -> bool {
-        let state = cluster.leader_state();
+    pub(super) async fn stop_computing(&self, next: &[(PartitionId, Ballot)]) -> bool {
         let mut was_leading = false;
         for (partition, _) in next {
-            was_leading |= state.ballot(*partition).is_some();
-            state.set(*partition, None);
+            was_leading |= self.last_ballot(*partition).is_some();
+            self.set_ballot(*partition, None);
         }
         if was_leading {
             // Only briefly, because a batch may be waiting for the successor's grant. It can be run again.
-            state.batches.drain(TAKEOVER_TIMEOUT).await;
+            self.batches.drain(TAKEOVER_TIMEOUT).await;
         }
         self.observe_ballots(next);
         was_leading
@@ -245,7 +238,7 @@ impl Coordinator {
         }
     }
 
-    fn has_own_promise(&self, cluster: &Cluster, partition: PartitionId) -> bool {
-        self.replica.leadership().promised(partition).is_some_and(|ballot| ballot.node() == cluster.me())
+    fn has_own_promise(&self, partition: PartitionId) -> bool {
+        self.replica.leadership().promised(partition).is_some_and(|ballot| ballot.node() == self.cluster.me())
     }
 }

@@ -112,7 +112,7 @@ impl Coordinator {
         for _ in 0..MAX_FETCHES {
             let cold = batch.cold_keys(&self.replica, input, batch.done()..until);
             let count = cold.len();
-            match self.fetch_some(cold).await {
+            match self.io.fetch_some(cold).await {
                 Ok(fetched) if fetched.len() == count => batch.fetched = fetched,
                 _ => return false,
             }

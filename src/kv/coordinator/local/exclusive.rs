@@ -6,8 +6,7 @@
 use std::sync::Arc;
 
 use annulus_base::types::{DATABASES, Database, ScriptKind};
-use annulus_env::Priority;
-use tokio::sync::{RwLockWriteGuard, oneshot};
+use tokio::sync::RwLockWriteGuard;
 
 use crate::coordinator::global::page_order;
 use crate::coordinator::{Batch, Coordinator, FETCH_KEYS, GlobalRequest, StallTimer, WaitReason};
@@ -70,7 +69,7 @@ impl Coordinator {
     pub async fn commit_exclusive(&self, batch: &mut Batch) -> Result<(), Failure> {
         let Some(held) = batch.exclusive.take() else { return Ok(()) };
         let replica = Arc::clone(&self.replica);
-        let position = self.on_pool(move || replica.commit_exclusive(&held)).await?;
+        let position = self.io.on_pool(move || replica.commit_exclusive(&held)).await?;
         batch.raise_position(position);
         Ok(())
     }
@@ -84,23 +83,6 @@ impl Coordinator {
     pub(in crate::coordinator) fn overdue_script(&self) -> Option<ScriptKind> {
         let counts = *self.overdue_scripts.lock();
         [ScriptKind::Eval, ScriptKind::Function].into_iter().find(|kind| counts[*kind as usize] > 0)
-    }
-
-    /// Runs `job` on a dedicated thread.
-    ///
-    /// # Errors
-    /// Fails if the thread cannot be started, or exits without a result.
-    pub async fn run_on_own_thread<T: Send + 'static>(
-        &self,
-        name: &'static str,
-        job: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<T, Failure> {
-        let (sender, receiver) = oneshot::channel();
-        // The caller may be gone.
-        let job = move || drop(sender.send(job()));
-        let spawned = self.pool.run_apart(name, Priority::Normal, Box::new(job));
-        spawned.map_err(|_| Failure::Refused("cannot start a thread".into()))?;
-        receiver.await.map_err(|_| Failure::Stopping)
     }
 
     /// Applies the operations before `until` under the batch's exclusive lock, blocking on disk reads.

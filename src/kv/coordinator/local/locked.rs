@@ -55,7 +55,7 @@ impl Coordinator {
                 continue;
             };
             let (replica, count) = (Arc::clone(&self.replica), cold.len());
-            fetched = self.on_pool(move || replica.fetch_within(&cold, MAX_TXN_BYTES)).await?;
+            fetched = self.io.on_pool(move || replica.fetch_within(&cold, MAX_TXN_BYTES)).await?;
             if fetched.len() < count {
                 return Ok(None);
             }
@@ -120,7 +120,7 @@ impl Coordinator {
             batch.roll_back(first, kept);
             cold.sort_unstable();
             cold.dedup();
-            let Ok(fetched) = self.fetch_some(cold.clone()).await else { return false };
+            let Ok(fetched) = self.io.fetch_some(cold.clone()).await else { return false };
             batch.fetched = fetched;
         }
         false

@@ -121,7 +121,7 @@ impl Coordinator {
     /// Reads the next operation's record from disk, together with those of later operations that are cold too.
     async fn fetch_cold(&self, batch: &mut Batch, input: &[u8]) {
         let cold = batch.cold_keys(&self.replica, input, batch.done()..batch.done() + FETCH_KEYS);
-        match self.fetch_first(cold).await {
+        match self.io.fetch_first(cold).await {
             Ok(fetched) => batch.fetched = fetched,
             Err(failure) => batch.fail_operation(failure),
         }

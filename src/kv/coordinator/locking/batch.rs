@@ -242,9 +242,9 @@ impl ExecutorTask {
         let batch = self.open_batch(sequence);
         let epoch = self.cluster.view().topology.epoch();
         // A leader that steps down waits briefly for this guard.
-        let batch_guard = self.cluster.batch_guard();
+        let batch_guard = self.txns.leader.batch_guard();
         let mut keys = BatchKeys::default();
-        self.coordinator.replica.locks().set_executing(log, Some(sequence));
+        self.txns.replica.locks().set_executing(log, Some(sequence));
         *self.executor.stage.lock() = Some(BatchStage::Open(sequence));
         self.run_rounds(&batch, &mut keys).await;
         if batch.overlay.lock().await.finished > 0 {
@@ -261,7 +261,7 @@ impl ExecutorTask {
         *self.executor.stage.lock() = Some(BatchStage::Committing);
         let mut outcome = self.commit(&batch).await;
         *self.executor.stage.lock() = None;
-        self.coordinator.replica.locks().set_executing(log, None);
+        self.txns.replica.locks().set_executing(log, None);
         drop(batch_guard);
         if let Some(term) = self.state.term.as_mut().filter(|term| term.checked_epoch != Some(epoch)) {
             // Some of the batch's lock holders may be those of an earlier topology.
@@ -281,9 +281,8 @@ impl ExecutorTask {
         self.executor.is_running_turns.store(false, Ordering::Relaxed);
         if matches!(outcome, BatchOutcome::Undecided) && !batch.messages.lock().is_empty() {
             // The tasks of its transactions may be gone, while their origins learn of the commit by a lookup.
-            let (coordinator, cluster, batch) =
-                (Arc::clone(&self.coordinator), Arc::clone(&self.cluster), Arc::clone(&batch));
-            drop(self.cluster.background().spawn(async move { coordinator.decide_batch(&cluster, &batch).await }));
+            let (txns, batch) = (Arc::clone(&self.txns), Arc::clone(&batch));
+            drop(self.cluster.background().spawn(async move { txns.decide_batch(&batch).await }));
         }
         drop(batch.outcome.set(outcome));
     }
@@ -310,7 +309,7 @@ impl ExecutorTask {
             overlay.add_keys(locked.into_iter().map(|(cell, key)| (cell.0, key)));
             overlay.add_databases(keys.databases);
             overlay.coverage = keys.coverage;
-            self.coordinator.replica.write_overlay_after(&mut overlay, keys.closed_until);
+            self.txns.replica.write_overlay_after(&mut overlay, keys.closed_until);
             drop(overlay);
             pause_after_keys(keys.len()).await;
             if is_shared && round <= MAX_SHARED_ROUNDS {
@@ -336,7 +335,7 @@ impl ExecutorTask {
         if has_current_copies {
             self.admit(&mut requests, keys);
             let scripts = requests.extract_if(.., |request| request.may_find_keys).collect();
-            let now = self.coordinator.replica.clock().txn_time();
+            let now = self.txns.replica.clock().txn_time();
             requests.extend(self.run_turns(batch, keys, scripts, now).await);
         }
         requests
@@ -366,7 +365,7 @@ impl ExecutorTask {
         let mut overlay = batch.overlay.lock().await;
         overlay.clear_speculation();
         overlay.time = time;
-        overlay.micros.begin_round(time, self.coordinator.replica.clock().earliest_us(time));
+        overlay.micros.begin_round(time, self.txns.replica.clock().earliest_us(time));
         drop(overlay);
         let is_shared = requests.len() > 1;
         for (index, request) in requests.into_iter().enumerate() {
@@ -398,16 +397,16 @@ impl ExecutorTask {
             return BatchOutcome::Aborted;
         }
         if let Some(last_us) = overlay.micros.last_us() {
-            self.coordinator.replica.clock().observe_us(last_us, self.cluster.options().max_skew);
+            self.txns.replica.clock().observe_us(last_us, self.cluster.options().max_skew);
         }
         let spent = std::mem::replace(&mut *overlay, Overlay::new(batch.sequence.ballot));
         drop(overlay);
         let finished = spent.finished;
         let sealed = if spent.is_large() {
-            let replica = Arc::clone(&self.coordinator.replica);
-            Box::pin(self.coordinator.on_pool(move || seal(&replica, spent))).await
+            let replica = Arc::clone(&self.txns.replica);
+            Box::pin(self.txns.io.on_pool(move || seal(&replica, spent))).await
         } else {
-            seal(&self.coordinator.replica, spent)
+            seal(&self.txns.replica, spent)
         };
         let outcome = match sealed {
             Ok(sealed) => self.log_batch(batch, sealed).await,
@@ -448,7 +447,7 @@ impl ExecutorTask {
         match error.failure {
             _ if error.may_be_written && !is_read => BatchOutcome::Undecided,
             Failure::Deposed | Failure::Moved | Failure::TimedOut(_) => BatchOutcome::Aborted,
-            _ if !self.coordinator.is_log_leader(self.executor.log) => BatchOutcome::Aborted,
+            _ if !self.txns.is_log_leader(self.executor.log) => BatchOutcome::Aborted,
             failure => BatchOutcome::Failed(failure),
         }
     }

@@ -9,9 +9,9 @@ use annulus_model::ring::{PartitionPlacement, PreferenceList, Topology};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::coordinator::Transactions;
 use crate::coordinator::locking::delivery::Nodes;
 use crate::coordinator::locking::store::{rotated_logs, voter_log_candidates};
-use crate::coordinator::{Cluster, Coordinator};
 use crate::replica::{GLOBAL_LOG, LEVEL_1_GLOBAL_LOG, is_voter_log, voter_logs};
 
 /// How long a partition's transactions go straight to the global log after one of them has needed it.
@@ -58,12 +58,11 @@ fn shared_logs(topology: &Topology) -> Vec<PartitionId> {
     (0..).map(PartitionId).zip(topology.partitions()).map(log).collect()
 }
 
-impl Coordinator {
+impl Transactions {
     /// The log for keys of several partitions, and for whole databases.
     #[must_use]
     pub fn global_log(&self) -> PartitionId {
-        let has_voter_logs = self.cluster().is_some_and(|cluster| cluster.level() >= ProtocolLevel::VOTER_LOGS);
-        if has_voter_logs { GLOBAL_LOG } else { LEVEL_1_GLOBAL_LOG }
+        if self.cluster.level() >= ProtocolLevel::VOTER_LOGS { GLOBAL_LOG } else { LEVEL_1_GLOBAL_LOG }
     }
 
     /// The log for a transaction on `keys`, or `None` if there are none.
@@ -74,11 +73,11 @@ impl Coordinator {
         if partitions.any(|other| other != partition) {
             return Some(self.global_log());
         }
-        let Some(cluster) = self.cluster().filter(|it| it.level() >= ProtocolLevel::VOTER_LOGS) else {
+        if self.cluster.level() < ProtocolLevel::VOTER_LOGS {
             return Some(partition);
-        };
-        let view = cluster.view();
-        let mut choices = cluster.executors().choice.0.lock();
+        }
+        let view = self.cluster.view();
+        let mut choices = self.choice.0.lock();
         if choices.global_until.get(&partition).is_some_and(|until| Instant::now() < *until) {
             return Some(GLOBAL_LOG);
         }
@@ -89,35 +88,33 @@ impl Coordinator {
     /// same nodes, or else it is that of the global log. Returns `None` below protocol level 3.
     #[must_use]
     pub fn long_log_for(&self, log: PartitionId) -> Option<PartitionId> {
-        let cluster = self.cluster().filter(|cluster| cluster.level() >= ProtocolLevel::LONG_LOGS)?;
-        let view = cluster.view();
-        let last =
-            cluster.executors().choice.0.lock().logs_in(&view.topology).iter().rposition(|shared| *shared == log);
+        let view = (self.cluster.level() >= ProtocolLevel::LONG_LOGS).then(|| self.cluster.view())?;
+        let last = self.choice.0.lock().logs_in(&view.topology).iter().rposition(|shared| *shared == log);
         let spare = last.map(|last| PartitionId(last as u16)).filter(|last| *last != log);
         spare.or_else(|| voter_logs().nth(rotated_logs(&voter_log_candidates(&view.topology))))
     }
 
-    /// The inverse of [`Coordinator::long_log_for`].
-    pub(super) fn ordinary_log_for(&self, cluster: &Cluster, long_log: PartitionId) -> PartitionId {
+    /// The inverse of [`Transactions::long_log_for`].
+    pub(super) fn ordinary_log_for(&self, long_log: PartitionId) -> PartitionId {
         if is_voter_log(long_log) {
             return GLOBAL_LOG;
         }
-        let view = cluster.view();
-        let mut choices = cluster.executors().choice.0.lock();
+        let view = self.cluster.view();
+        let mut choices = self.choice.0.lock();
         choices.logs_in(&view.topology).get(usize::from(long_log.0)).copied().unwrap_or(long_log)
     }
 
     /// Records that a transaction on `keys` has had to move to the global log. The next ones probably would too.
     pub fn prefer_global_log(&self, keys: &[(Database, &[u8])]) {
-        if let Some((cluster, (database, key))) = self.cluster().zip(keys.first()) {
+        if let Some((database, key)) = keys.first() {
             let partition = self.replica.partition_of(*database, key);
-            cluster.executors().choice.0.lock().global_until.insert(partition, Instant::now() + GLOBAL_PERIOD);
+            self.choice.0.lock().global_until.insert(partition, Instant::now() + GLOBAL_PERIOD);
         }
     }
 
     /// Whether this node is the first leader candidate of `log`.
     #[must_use]
     pub fn is_log_leader(&self, log: PartitionId) -> bool {
-        self.cluster().is_some_and(|cluster| self.log_leaders(log).first() == Some(&cluster.me()))
+        self.log_leaders(log).first() == Some(&self.cluster.me())
     }
 }

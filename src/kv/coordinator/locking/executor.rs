@@ -25,7 +25,7 @@ use crate::coordinator::locking::holder::LastTurn;
 use crate::coordinator::locking::message::{KeyRecord, KeyRequest, LockRequest, LockResponse, ReadLimits, TxnRequest};
 use crate::coordinator::locking::outcome::extend_for_recovery;
 use crate::coordinator::locking::term::Term;
-use crate::coordinator::{Cluster, ClusterView, CommitQueue, Coordinator};
+use crate::coordinator::{Cluster, ClusterView, CommitQueue, Coordinator, Transactions};
 use crate::replica::{DatabaseSet, Failure, Sequence, TxnHistory, decode_key, without_elements};
 use crate::thresholds::Threshold;
 use crate::wire::{Blob, PeerMessage};
@@ -156,6 +156,7 @@ pub(super) struct Answer {
 
 /// The task of an executor.
 pub(super) struct ExecutorTask {
+    pub(super) txns: Arc<Transactions>,
     pub(super) coordinator: Arc<Coordinator>,
     pub(super) cluster: Arc<Cluster>,
     pub(super) executor: Arc<Executor>,
@@ -181,11 +182,11 @@ impl Executor {
     /// Adds work to the queue, and starts the task unless it is running.
     pub(super) fn submit(
         self: &Arc<Self>,
-        cluster: &Cluster,
+        txns: &Transactions,
         commit: Option<&Arc<CommitQueue>>,
         add: impl FnOnce(&mut Queue),
     ) {
-        let Some((coordinator, cluster)) = cluster.owned() else { return };
+        let Ok(coordinator) = txns.coordinator() else { return };
         let mut queue = self.queue.lock();
         add(&mut queue);
         if queue.reactor.is_none() || !queue.is_running {
@@ -197,57 +198,55 @@ impl Executor {
         let (state, executor, in_flight) =
             (queue.state.take().unwrap_or_default(), Arc::clone(self), FuturesUnordered::new());
         drop(queue);
-        let background = cluster.background().clone();
-        background
-            .spawn(ExecutorTask { coordinator, cluster, executor, queue: commit.cloned(), state, in_flight }.run());
+        let (owned, cluster, queue) = (txns.owned(), Arc::clone(&txns.cluster), commit.cloned());
+        let task = ExecutorTask { txns: owned, coordinator, cluster, executor, queue, state, in_flight };
+        txns.cluster.background().spawn(task.run());
     }
 }
 
-impl Coordinator {
+impl Transactions {
     /// Has the executor of `log` send its state to `node`, which holds the locks of `batch`.
     pub(super) fn resend_state(
         &self,
-        cluster: &Cluster,
         log: PartitionId,
         (node, batch): (NodeNumber, Sequence),
         commit: Option<&Arc<CommitQueue>>,
     ) {
-        let Some(executor) = cluster.executors().get(log) else { return };
-        self.observe_log_ballot(cluster, log, batch.ballot);
-        executor.submit(cluster, commit, |queue| _ = queue.inquiries.stale.insert(node, batch));
+        let Some(executor) = self.executor(log) else { return };
+        self.observe_log_ballot(log, batch.ballot);
+        executor.submit(self, commit, |queue| _ = queue.inquiries.stale.insert(node, batch));
     }
 
     /// Returns which batches of `log` are committed, once it is recovered under a ballot greater than `after`.
     pub(super) async fn log_history(
         &self,
-        cluster: &Cluster,
         (log, after): (PartitionId, Ballot),
         commit: Option<&Arc<CommitQueue>>,
     ) -> Result<TxnHistory, Failure> {
-        let (executor, (sender, receiver)) = (cluster.executors().get(log).ok_or(Failure::Moved)?, oneshot::channel());
+        let (executor, (sender, receiver)) = (self.executor(log).ok_or(Failure::Moved)?, oneshot::channel());
         // The running batch may take longer than the asker waits.
         if let Some((_, history)) = executor.recovered.lock().as_ref().filter(|(ballot, _)| *ballot > after) {
             return Ok(history.clone());
         }
-        if after.node() == cluster.me() {
-            self.resign_log(cluster, log, after);
+        if after.node() == self.cluster.me() {
+            self.resign_log(log, after);
         }
-        self.observe_log_ballot(cluster, log, after);
-        executor.submit(cluster, commit, |queue| queue.inquiries.histories.push(sender));
+        self.observe_log_ballot(log, after);
+        executor.submit(self, commit, |queue| queue.inquiries.histories.push(sender));
         receiver.await.map_err(|_| Failure::Deposed)
     }
 
     /// Has the executor of `log` find the reply to an attempt, or fence it.
     pub(super) async fn serve_lookup(
         &self,
-        cluster: &Cluster,
         log: PartitionId,
         id: AttemptId,
         commit: Option<&Arc<CommitQueue>>,
     ) -> Result<Lookup, Failure> {
-        let executor = cluster.executors().get(log).ok_or(Failure::Moved)?;
+        let cluster = &self.cluster;
+        let executor = self.executor(log).ok_or(Failure::Moved)?;
         let (sender, receiver) = oneshot::channel();
-        executor.submit(cluster, commit, |queue| {
+        executor.submit(self, commit, |queue| {
             queue.inquiries.lookups.retain(|(_, earlier)| !earlier.is_closed());
             queue.inquiries.lookups.push((id, sender));
         });
@@ -263,17 +262,15 @@ impl Coordinator {
     }
 
     /// Has the executor of `log` recover it, unless it has a current ballot.
-    pub(super) fn wake_executor(&self, cluster: &Cluster, log: PartitionId) {
-        if let Some(executor) = cluster.executors().get(log) {
-            executor.submit(cluster, None, |queue| queue.inquiries.wants_recovery = true);
+    pub(super) fn wake_executor(&self, log: PartitionId) {
+        if let Some(executor) = self.executor(log) {
+            executor.submit(self, None, |queue| queue.inquiries.wants_recovery = true);
         }
     }
-}
 
-impl Cluster {
     /// Starts the idle executors that can remove replies from their logs.
     pub(super) fn clean_up_logs(&self) {
-        for executor in self.executors().logs.iter().filter_map(OnceLock::get) {
+        for executor in self.executors.iter().filter_map(OnceLock::get) {
             if executor.queue.lock().needs_clean_up() {
                 executor.submit(self, None, |_| ());
             }
@@ -337,7 +334,7 @@ impl ExecutorTask {
     async fn serve_queue(&mut self) {
         // Taken before the ballot is checked, which must be greater than the ones that they ask about.
         let inquiries = std::mem::take(&mut self.executor.queue.lock().inquiries);
-        if !self.coordinator.may_lead_log(self.executor.log) {
+        if !self.txns.may_lead_log(self.executor.log) {
             return self.fail_waiting(&Failure::NotFirst);
         }
         self.end_term_if_deposed();
@@ -407,7 +404,7 @@ impl ExecutorTask {
             return (message, BTreeSet::new());
         };
         if term.checked_epoch.replace(view.topology.epoch()) != Some(view.topology.epoch()) {
-            let replica = &self.coordinator.replica;
+            let replica = &self.txns.replica;
             term.log
                 .deliveries
                 .retain_replicas(|cell, node| view.placement(replica.partition_of_cell(cell)).includes(node));
@@ -472,8 +469,7 @@ impl ExecutorTask {
         let may_use_older_epoch = self.cluster.topology_is_recent(Instant::now())
             && self.state.failed_epoch != Some(epoch)
             && self.cluster.level() >= ProtocolLevel::VOTER_LOGS;
-        let response =
-            call(&self.coordinator, &self.cluster, self.queue.as_ref(), epoch, node, request, may_use_older_epoch);
+        let response = call(&self.txns, self.queue.as_ref(), epoch, node, request, may_use_older_epoch);
         self.in_flight.push(Box::pin(async move { Answer { node, message, response: response.await } }));
     }
 
@@ -490,12 +486,12 @@ impl ExecutorTask {
         let node = answer.node;
         let result = match &answer.response {
             Some(response) => {
-                self.coordinator.observe_log_ballot(&self.cluster, self.executor.log, response.ballot);
+                self.txns.observe_log_ballot(self.executor.log, response.ballot);
                 if response.counts { DeliveryResult::Stored } else { DeliveryResult::NotCounted }
             }
             None => {
                 self.state.dirty.insert(node);
-                self.state.failed_epoch = Some(self.coordinator.epoch());
+                self.state.failed_epoch = Some(self.cluster.epoch());
                 DeliveryResult::Failed
             }
         };
@@ -550,8 +546,7 @@ fn to_message(request: LockRequest<'_>) -> PeerMessage {
 
 /// Starts a lock request, on this node or on another.
 fn call(
-    coordinator: &Arc<Coordinator>,
-    cluster: &Arc<Cluster>,
+    txns: &Arc<Transactions>,
     queue: Option<&Arc<CommitQueue>>,
     epoch: Epoch,
     node: NodeNumber,
@@ -559,6 +554,7 @@ fn call(
     may_use_older_epoch: bool,
 ) -> BoxFuture<'static, Option<LockResponse>> {
     // A quarantined replica gets all its records at once.
+    let cluster = &txns.cluster;
     let limit = cluster.options().timeout * (1 + outgoing.records.len() / Threshold::LockedKeysPerMessage.get()) as u32;
     let is_local = node == cluster.me();
     if !is_local
@@ -567,20 +563,20 @@ fn call(
     {
         let message = to_message(request);
         let epoch = if may_use_older_epoch { cluster.epoch_to_send(&message, epoch) } else { epoch };
-        let answer = coordinator.call_txn(cluster, (node, epoch, limit), &message);
+        let answer = txns.call_txn((node, epoch, limit), &message);
         return Box::pin(async move { LockResponse::decode(&answer.await.ok()?) });
     }
-    let (coordinator, owned, queue) = (Arc::clone(coordinator), Arc::clone(cluster), queue.cloned());
+    let (txns, queue) = (Arc::clone(txns), queue.cloned());
     let deadline = Instant::now() + limit;
     let task = cluster.background().spawn(async move {
         if is_local {
             let request = outgoing.request(node);
-            let response = coordinator.apply_lock_request(&owned, &request, queue.as_ref(), epoch, deadline).await;
+            let response = txns.apply_lock_request(&request, queue.as_ref(), epoch, deadline).await;
             return response.ok().map(Bytes::from);
         }
         // Later messages may overtake it meanwhile, as they may on the connection.
-        let message = coordinator.on_pool(move || Ok(to_message(outgoing.request(node)))).await.ok()?;
-        let answer = coordinator.call_txn(&owned, (node, epoch, limit), &message);
+        let message = txns.io.on_pool(move || Ok(to_message(outgoing.request(node)))).await.ok()?;
+        let answer = txns.call_txn((node, epoch, limit), &message);
         drop(message);
         answer.await.ok()
     });

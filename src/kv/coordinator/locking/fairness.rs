@@ -13,10 +13,10 @@ use annulus_model::membership::ProtocolLevel;
 use foldhash::fast::RandomState;
 use tokio::time::Instant;
 
+use crate::coordinator::Transactions;
 use crate::coordinator::locking::batch::TurnRequest;
 use crate::coordinator::locking::executor::Queue;
 use crate::coordinator::locking::message::TxnRequest;
-use crate::coordinator::{Cluster, Coordinator};
 use crate::replica::BatchLocks;
 use crate::wire::Blob;
 
@@ -86,30 +86,23 @@ impl Queue {
     }
 }
 
-impl Cluster {
+impl Transactions {
     /// Has this node's executor of `log` leave `cell` unlocked for `length` after its running batch.
     pub(super) fn pause_key(&self, log: PartitionId, cell: Blob, length: Duration) {
-        let Some(executor) = self.executors().get(log) else { return };
+        let Some(executor) = self.executor(log) else { return };
         let queue = &mut *executor.queue.lock();
         if queue.is_running {
             queue.pause.next_cells.insert(cell);
             queue.pause.next_length =
-                queue.pause.next_length.max(length.min(self.options().timeout / MAX_PAUSE_DIVISOR));
+                queue.pause.next_length.max(length.min(self.cluster.options().timeout / MAX_PAUSE_DIVISOR));
             executor.wake.notify_one();
         }
     }
-}
 
-impl Coordinator {
     /// Asks for a pause of `cell` if the command that has met `locks` there is short of time. The pause grows with the time that
     /// the command has used, so that it soon suffices for all its rounds.
-    pub(super) fn request_pause_if_starved(
-        &self,
-        cluster: &Cluster,
-        locks: &BatchLocks,
-        cell: &[u8],
-        deadline: Instant,
-    ) {
+    pub(super) fn request_pause_if_starved(&self, locks: &BatchLocks, cell: &[u8], deadline: Instant) {
+        let cluster = &self.cluster;
         let timeout = cluster.options().timeout;
         let used = timeout.saturating_sub(deadline.saturating_duration_since(Instant::now()));
         let (log, executor, length) = (locks.log, locks.batch.ballot.node(), used / 2);
@@ -117,16 +110,12 @@ impl Coordinator {
             return;
         }
         if executor == cluster.me() {
-            return cluster.pause_key(log, cell.into(), length);
+            return self.pause_key(log, cell.into(), length);
         }
-        let Some((coordinator, owned)) = cluster.owned().filter(|_| cluster.level() >= ProtocolLevel::KEY_PAUSES)
-        else {
-            return;
-        };
-        let request = TxnRequest::Pause { log, cell: cell.into(), length };
-        // If it is lost, the command asks again at the next batch.
-        cluster
-            .background()
-            .spawn(async move { coordinator.ask_txn::<()>(&owned, (executor, timeout), &request).await.ok() });
+        if cluster.level() >= ProtocolLevel::KEY_PAUSES {
+            let (txns, request) = (self.owned(), TxnRequest::Pause { log, cell: cell.into(), length });
+            // If it is lost, the command asks again at the next batch.
+            cluster.background().spawn(async move { txns.ask_txn::<()>((executor, timeout), &request).await.ok() });
+        }
     }
 }

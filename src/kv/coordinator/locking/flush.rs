@@ -19,7 +19,7 @@ use crate::coordinator::locking::executor::ExecutorTask;
 use crate::coordinator::locking::locker::BatchKeys;
 use crate::coordinator::locking::message::{FlushResponse, NoAnswer, TxnRequest};
 use crate::coordinator::locking::{AttemptId, AttemptOutcome, LockError, LockingTxn, TurnResult};
-use crate::coordinator::{Batch, Cluster, CommitQueue, Coordinator};
+use crate::coordinator::{Batch, CommitQueue, Transactions};
 use crate::replica::{DatabaseSet, Failure, GLOBAL_LOG, ReadCoverage, Sequence};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
@@ -33,18 +33,17 @@ pub(super) fn flushed_databases(database: Option<Database>) -> Vec<Database> {
     database.map_or_else(|| (0..DATABASES).map(Database).collect(), |one| vec![one])
 }
 
-impl Coordinator {
+impl Transactions {
     /// Has the leader of the global log flush `database`, or all databases, at `time` or later.
     pub(in crate::coordinator) async fn flush_under_locks(
         &self,
-        cluster: &Cluster,
         database: Option<Database>,
         time: Time,
         queue: Option<&Arc<CommitQueue>>,
     ) -> Result<(), Failure> {
-        let deadline = Instant::now() + cluster.options().timeout;
+        let deadline = Instant::now() + self.cluster.options().timeout;
         loop {
-            let response = match Box::pin(self.forward_flush(cluster, database, time)).await {
+            let response = match Box::pin(self.forward_flush(database, time)).await {
                 Some(response) => response,
                 None => Ok(self.execute_flush(database, time, None, queue).await),
             };
@@ -57,7 +56,7 @@ impl Coordinator {
                     let text = "the leader of the transaction log did not answer; the flush may still take effect";
                     return Err(Failure::TimedOut(text.into()));
                 }
-                Err(NoAnswer::CannotLead) => return Err(cluster.no_coordinator_error()),
+                Err(NoAnswer::CannotLead) => return Err(self.cluster.no_coordinator_error()),
                 Ok(FlushResponse::NotLeader) | Err(NoAnswer::Refused) if Instant::now() < deadline => {
                     sleep(RETRY_PAUSE).await;
                 }
@@ -67,27 +66,22 @@ impl Coordinator {
     }
 
     /// Makes one attempt on the leader of the global log, and looks it up if that fails. Returns `None` if this node leads.
-    async fn forward_flush(
-        &self,
-        cluster: &Cluster,
-        database: Option<Database>,
-        time: Time,
-    ) -> Option<Result<FlushResponse, NoAnswer>> {
+    async fn forward_flush(&self, database: Option<Database>, time: Time) -> Option<Result<FlushResponse, NoAnswer>> {
         let log = self.global_log();
         let leader = || self.log_leaders(log).first().copied();
         let asked = leader();
-        if asked == Some(cluster.me()) {
+        if asked == Some(self.cluster.me()) {
             return None;
         }
         let attempt = if log == GLOBAL_LOG { self.begin_attempt(log, NO_CLIENT) } else { None };
         let Some(attempt) = attempt else {
             // The leader needs up to one timeout each to lock, to commit and to change the topology.
-            let target = (log, 3 * cluster.options().timeout);
-            return self.ask_leader(cluster, target, &TxnRequest::Flush(database, time.0)).await;
+            let target = (log, 3 * self.cluster.options().timeout);
+            return self.ask_leader(target, &TxnRequest::Flush(database, time.0)).await;
         };
         let request = TxnRequest::NumberedFlush { database, time: time.0, header: attempt.header() };
         // The leader times it out, unless it waits for a long transaction.
-        let mut answer = pin!(self.ask_leader::<FlushResponse>(cluster, (log, LONGEST_WAIT), &request));
+        let mut answer = pin!(self.ask_leader::<FlushResponse>((log, LONGEST_WAIT), &request));
         let response = loop {
             match timeout(LEADER_POLL, &mut answer).await {
                 Ok(response) => break response?,

@@ -2,14 +2,13 @@
 
 use std::time::Duration;
 
-use annulus_base::types::PartitionId;
-use annulus_model::causality::{Ballot, RecordView};
+use annulus_model::causality::RecordView;
 use tokio::time::{Instant, timeout_at};
 
 use crate::coordinator::large_copy::CopyPacer;
 use crate::coordinator::locking::message::{Grant, KeyRequest, KeyResponse, LockRequest, ReadLimits};
 use crate::coordinator::member_service::CellLoader;
-use crate::coordinator::{Cluster, Coordinator, FETCH_KEYS};
+use crate::coordinator::{FETCH_KEYS, Transactions};
 use crate::replica::{Failure, LOOK_AHEAD, MAX_TXN_BYTES, ReadResult, put_omitting};
 use crate::thresholds::Threshold;
 use crate::wire::append;
@@ -79,19 +78,13 @@ impl GrantReader<'_> {
     }
 }
 
-impl Coordinator {
+impl Transactions {
     /// Appends a [`KeyResponse`] for each key of `request`, given whether it is `granted`.
-    pub(super) async fn read_locked_keys(
-        &self,
-        cluster: &Cluster,
-        request: &LockRequest<'_>,
-        granted: &[bool],
-        out: &mut Vec<u8>,
-    ) {
+    pub(super) async fn read_locked_keys(&self, request: &LockRequest<'_>, granted: &[bool], out: &mut Vec<u8>) {
         let (replica, keys) = (&self.replica, &request.keys);
         let mut reader = GrantReader {
             request,
-            loader: CellLoader::new(self),
+            loader: self.loader(),
             deadline: None,
             deferrable_bytes: 0,
             read_bytes: 0,
@@ -113,8 +106,8 @@ impl Coordinator {
             match reader.read(index, &mut record).await {
                 Ok(true) => {
                     bytes += record.len();
-                    let is_leader = promised.is_some_and(|ballot| self.leads_under(cluster, partition, ballot));
-                    let may_lead = is_leader || self.may_lead(partition);
+                    let is_leader = promised.is_some_and(|ballot| self.leader.leads_under(partition, ballot));
+                    let may_lead = is_leader || self.leader.may_lead(partition);
                     let (is_copy_outpaced, record) = (replica.is_copy_outpaced(cell), &record[..]);
                     let grant = Grant { promised, is_leader, may_lead, is_copy_outpaced, floor, record };
                     out.reserve(record.len() + GRANT_OVERHEAD);
@@ -124,11 +117,5 @@ impl Coordinator {
                 Err(failure) => append(out, &KeyResponse::Failed(&failure.to_string())),
             }
         }
-    }
-
-    fn leads_under(&self, cluster: &Cluster, partition: PartitionId, ballot: Ballot) -> bool {
-        ballot.node() == cluster.me()
-            && self.ballot(cluster, partition) == Some(ballot)
-            && cluster.txn_logs().is_recovered(partition, ballot)
     }
 }

@@ -15,13 +15,13 @@ use annulus_base::types::{NodeNumber, PartitionId};
 use annulus_model::membership::ProtocolLevel;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout_at};
 
 use crate::coordinator::cluster::ClusterStats;
 use crate::coordinator::locking::executor::{BatchStage, Executor, is_away};
-use crate::coordinator::locking::message::TxnRequest;
-use crate::coordinator::{Batch, Cluster, Coordinator};
+use crate::coordinator::locking::message::{TxnRequest, default_if_absent};
+use crate::coordinator::{Batch, Cluster, Transactions};
 use crate::replica::{BatchLocks, Blockers, Failure, LockHolder, Replica, Sequence, Timeout, split_cause};
 use crate::wire::{Blob, ErrorEffect};
 
@@ -86,16 +86,13 @@ pub(super) struct HolderReport {
     pub(super) is_open: bool,
 }
 
-fn default_if_absent<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(deserializer: D) -> Result<T, D::Error> {
-    Ok(T::deserialize(deserializer).unwrap_or_default())
-}
-
-impl Coordinator {
+impl Transactions {
     /// Says what `batch` runs, if it is the last one of this node's executor of `log`, and whether that works on it.
-    pub(super) fn describe_batch(&self, cluster: &Cluster, log: PartitionId, batch: Sequence) -> HolderReport {
-        let Some(executor) = cluster.executors().get(log) else { return HolderReport::default() };
+    pub(super) fn describe_batch(&self, log: PartitionId, batch: Sequence) -> HolderReport {
+        let cluster = &self.cluster;
+        let Some(executor) = self.executor(log) else { return HolderReport::default() };
         let is_running = executor.is_running_turns.load(Ordering::Relaxed);
-        let overdue = self.overdue_script().filter(|_| is_running);
+        let overdue = self.coordinator().ok().filter(|_| is_running).and_then(|it| it.overdue_script());
         let has_good_disk = !cluster.may_have_hung_disk();
         let last = executor.last_turn.lock();
         // It may still be locking its keys, or be a recovered batch whose records are being delivered.
@@ -163,9 +160,10 @@ impl HolderReport {
     }
 }
 
-impl Coordinator {
+impl Transactions {
     /// Describes the oldest of the locks on this node, and says when a batch, a catch-up or a write stall has last made progress for the keys.
-    pub(super) fn local_holder(&self, cluster: &Cluster, query: &HolderQuery) -> HolderReport {
+    pub(super) fn local_holder(&self, query: &HolderQuery) -> HolderReport {
+        let cluster = &self.cluster;
         let locks = self.replica.locks();
         let mut blockers: Blockers = match &query.cells {
             Some(cells) => cells.iter().filter_map(|cell| locks.blockers(&cell.0, true)).flatten().collect(),
@@ -189,22 +187,18 @@ impl Coordinator {
     }
 
     /// Returns the first report that `is_wanted`, starting with this node's.
-    async fn find_report(
-        &self,
-        cluster: &Cluster,
-        query: HolderQuery,
-        is_wanted: impl Fn(&HolderReport) -> bool,
-    ) -> Option<HolderReport> {
-        let local = Some(self.local_holder(cluster, &query)).filter(&is_wanted);
+    async fn find_report(&self, query: HolderQuery, is_wanted: impl Fn(&HolderReport) -> bool) -> Option<HolderReport> {
+        let cluster = &self.cluster;
+        let local = Some(self.local_holder(&query)).filter(&is_wanted);
         if local.is_some() || cluster.level() < ProtocolLevel::DIAGNOSTICS {
             return local;
         }
-        let mut nodes = self.replicas_for(cluster, &query);
+        let mut nodes = self.replicas_for(&query);
         nodes.retain(|node| *node != cluster.me() && !is_away(cluster, *node));
         let (request, deadline) = (TxnRequest::Holder(query), Instant::now() + QUERY_TIMEOUT);
         let mut calls = FuturesUnordered::new();
         for node in nodes {
-            calls.push(self.ask_txn::<HolderReport>(cluster, (node, QUERY_TIMEOUT), &request));
+            calls.push(self.ask_txn::<HolderReport>((node, QUERY_TIMEOUT), &request));
         }
         loop {
             if let Some(report) = timeout_at(deadline, calls.next()).await.ok()??.ok().filter(&is_wanted) {
@@ -213,28 +207,27 @@ impl Coordinator {
         }
     }
 
-    async fn find_holder(&self, cluster: &Cluster, query: HolderQuery) -> Option<LockHolder> {
-        self.find_report(cluster, query, |report| report.holder.is_some()).await?.holder
+    async fn find_holder(&self, query: HolderQuery) -> Option<LockHolder> {
+        self.find_report(query, |report| report.holder.is_some()).await?.holder
     }
 
     /// When the work that `query` asks about has last made progress, if that was after `since`.
-    pub(in crate::coordinator) fn find_progress<'a>(
-        &'a self,
-        cluster: &'a Cluster,
+    pub(in crate::coordinator) fn find_progress(
+        &self,
         query: HolderQuery,
         since: Instant,
-    ) -> BoxFuture<'a, Option<Instant>> {
+    ) -> BoxFuture<'_, Option<Instant>> {
         Box::pin(async move {
             let is_wanted = |it: &HolderReport| {
                 it.holder.as_ref().is_some_and(|holder| holder.overdue.is_some())
-                    || it.progress_since(cluster, since).is_some()
+                    || it.progress_since(&self.cluster, since).is_some()
             };
-            self.find_report(cluster, query, is_wanted).await?.progress_since(cluster, since)
+            self.find_report(query, is_wanted).await?.progress_since(&self.cluster, since)
         })
     }
 
-    fn replicas_for(&self, cluster: &Cluster, query: &HolderQuery) -> BTreeSet<NodeNumber> {
-        let view = cluster.view();
+    fn replicas_for(&self, query: &HolderQuery) -> BTreeSet<NodeNumber> {
+        let view = self.cluster.view();
         let Some(cells) = &query.cells else {
             return view.topology.members().iter().map(|member| member.number).collect();
         };
@@ -246,35 +239,28 @@ impl Coordinator {
     ///
     /// # Errors
     /// The failure. If that is a timeout and `query` finds an old lock, it blames that transaction.
-    pub(in crate::coordinator) fn check_progress<'a>(
-        &'a self,
-        cluster: &'a Cluster,
+    pub(in crate::coordinator) fn check_progress(
+        &self,
         query: HolderQuery,
         begun: Instant,
         failure: Failure,
-    ) -> BoxFuture<'a, Result<Instant, Failure>> {
+    ) -> BoxFuture<'_, Result<Instant, Failure>> {
         Box::pin(async move {
             if !failure.is_timeout() {
                 return Err(failure);
             }
-            if let Some(progress) = self.find_progress(cluster, query.clone(), begun).await {
+            if let Some(progress) = self.find_progress(query.clone(), begun).await {
                 return Ok(progress);
             }
-            ClusterStats::add(&cluster.stats().timeouts, 1);
-            let holder = self.find_holder(cluster, query).await;
+            ClusterStats::add(&self.cluster.stats().timeouts, 1);
+            let holder = self.find_holder(query).await;
             Err(holder.map(|holder| blame(&holder, &failure, false)).unwrap_or(failure))
         })
     }
 
     /// Counts the timeouts of the executed operations from `first` on, and blames an old lock for them. They have shared their
     /// messages, so one lock has held up all.
-    pub(in crate::coordinator) async fn explain_timeouts(
-        &self,
-        cluster: &Cluster,
-        batch: &mut Batch,
-        input: &[u8],
-        first: usize,
-    ) {
+    pub(in crate::coordinator) async fn explain_timeouts(&self, batch: &mut Batch, input: &[u8], first: usize) {
         let (mut failures, mut cells) = (Vec::new(), Vec::new());
         for index in first..batch.done() {
             if let Some(failure) = batch.failure(index, index + 1).filter(|failure| failure.is_timeout())
@@ -284,8 +270,8 @@ impl Coordinator {
                 cells.push(Replica::cell(operation.database, batch.operand(operation.key, input)));
             }
         }
-        ClusterStats::add(&cluster.stats().timeouts, failures.len() as u64);
-        if let Some(holder) = self.find_holder(cluster, HolderQuery::of_cells(cells.into_iter())).await {
+        ClusterStats::add(&self.cluster.stats().timeouts, failures.len() as u64);
+        if let Some(holder) = self.find_holder(HolderQuery::of_cells(cells.into_iter())).await {
             for (index, failure, may_write) in failures {
                 batch.set_outcome(index, Err(blame(&holder, &failure, may_write)));
             }

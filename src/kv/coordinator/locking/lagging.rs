@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio_util::sync::CancellationToken;
 
+use crate::coordinator::Transactions;
 use crate::coordinator::leader::OwnedKey;
-use crate::coordinator::{Cluster, Coordinator};
 
 /// A large collection whose current version too few replicas have.
 #[derive(Debug)]
@@ -24,12 +24,14 @@ impl LaggingKey {
     }
 }
 
-impl Coordinator {
+impl Transactions {
     /// Asks the leaders to repair those of `keys` for which no other transaction has, and waits for all answers.
-    pub(super) async fn repair_lagging(&self, cluster: &Cluster, keys: &[Arc<LaggingKey>]) {
+    pub(super) async fn repair_lagging(&self, keys: &[Arc<LaggingKey>]) {
         let own = keys.iter().filter(|it| !it.is_requested.swap(true, Ordering::Relaxed));
         let (own, guards): (Vec<_>, Vec<_>) = own.map(|it| (it.key.clone(), it.answered.clone().drop_guard())).unzip();
-        if let Err(failure) = self.repropose_urgently(cluster, own).await {
+        if let Ok(coordinator) = self.coordinator()
+            && let Err(failure) = coordinator.repropose_urgently(&self.cluster, own).await
+        {
             tracing::debug!(%failure, "cannot reconcile keys that differ between replicas now");
         }
         drop(guards);

@@ -289,7 +289,7 @@ impl BatchKeys {
             key.votes.is_decided = key.result.as_ref().is_ok_and(|it| it.disk_full.is_some() || !has_full_holder(it));
         }
         if let Some(newest) = grants.databases {
-            task.coordinator.replica.clock().observe(Time(newest), task.cluster.options().max_skew);
+            task.txns.replica.clock().observe(Time(newest), task.cluster.options().max_skew);
             self.database_grants.push(node);
             let is_granted = |partition| {
                 let requirement = view.read_requirement(ConsistencyLevel::Quorum, PartitionId(partition));
@@ -426,7 +426,7 @@ impl ExecutorTask {
             let pause = PAUSES_MS.get(round - 1).or(PAUSES_MS.last().filter(|_| keys.required.have_delayed));
             let time = if keys.is_shared && round >= LAGGING_AFTER { limit / SHARED_TIME_DIVISOR } else { limit };
             let pause = pause.filter(|_| is_leader && begun.elapsed() < time);
-            let is_global = self.executor.log == GLOBAL_LOG || self.executor.log == self.coordinator.global_log();
+            let is_global = self.executor.log == GLOBAL_LOG || self.executor.log == self.txns.global_log();
             if is_leader && keys.is_partly_read() {
                 return keys.end_round(is_global, round, false, locked);
             }

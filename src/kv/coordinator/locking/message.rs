@@ -1,6 +1,5 @@
 //! The messages between executors and replicas, encoded with postcard.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_base::types::{Database, Epoch, NodeNumber, PartitionId, ScriptKind};
@@ -10,6 +9,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
 use tokio::time::Instant;
 
+use crate::coordinator::Transactions;
 use crate::coordinator::forward::probe_liveness;
 use crate::coordinator::large_copy::yield_after_copy;
 use crate::coordinator::locking::completions::{Acknowledgement, AttemptId};
@@ -18,7 +18,6 @@ use crate::coordinator::locking::snapshot::OpenRequest;
 use crate::coordinator::locking::staging::StageRequest;
 use crate::coordinator::locking::store::StoreRequest;
 use crate::coordinator::locking::values::ValueRequest;
-use crate::coordinator::{Cluster, Coordinator};
 use crate::peer::{CallContext, RequestClass};
 use crate::replica::SourceRequest;
 use crate::replica::{ChunkRequest, DatabaseSet, GLOBAL_LOG, Sequence, is_global_log};
@@ -96,14 +95,14 @@ impl TxnRequest<'_> {
     }
 
     /// The log whose leader has to serve it, if any.
-    pub(super) fn led_log(&self, coordinator: &Coordinator) -> Option<PartitionId> {
+    pub(super) fn led_log(&self, txns: &Transactions) -> Option<PartitionId> {
         match self {
             TxnRequest::Resolve { log, .. }
             | TxnRequest::History(log, _)
             | TxnRequest::LookUp(log, _)
             | TxnRequest::Acknowledge(log, _) => Some(*log),
             TxnRequest::NumberedFlush { .. } => Some(GLOBAL_LOG),
-            TxnRequest::Flush(..) | TxnRequest::Snapshot => Some(coordinator.global_log()),
+            TxnRequest::Flush(..) | TxnRequest::Snapshot => Some(txns.global_log()),
             TxnRequest::Lock(_)
             | TxnRequest::Chunks(_)
             | TxnRequest::OpenView(_)
@@ -227,7 +226,9 @@ pub(super) struct Grants<'a> {
     pub(super) closed_until: u64,
 }
 
-fn default_if_absent<'de, T: Deserialize<'de> + Default, D: Deserializer<'de>>(deserializer: D) -> Result<T, D::Error> {
+pub(super) fn default_if_absent<'de, T: Deserialize<'de> + Default, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<T, D::Error> {
     Ok(T::deserialize(deserializer).unwrap_or_default())
 }
 
@@ -280,23 +281,22 @@ pub(super) enum NoAnswer {
     Unknown,
 }
 
-impl Coordinator {
+impl Transactions {
     /// Sends `request` at once, under `epoch`, and returns a future for the encoded answer.
     pub(super) fn call_txn(
-        self: &Arc<Self>,
-        cluster: &Arc<Cluster>,
+        &self,
         (node, epoch, limit): (NodeNumber, Epoch, Duration),
         request: &PeerMessage,
     ) -> impl Future<Output = Result<Bytes, NoAnswer>> + use<> {
         let now = Instant::now();
         let terms = CallContext { epoch, time: self.replica.clock().hlc_now(), now, deadline: now + limit };
-        let sent = cluster.members().request(node, request, &terms);
-        let (coordinator, cluster) = (Arc::clone(self), Arc::clone(cluster));
+        let sent = self.cluster.members().request(node, request, &terms);
+        let txns = self.owned();
         async move {
             let answer = sent.map_err(|_| NoAnswer::Refused)?.await;
             let frame =
                 answer.map_err(|error| if error.maybe_sent() { NoAnswer::Unknown } else { NoAnswer::Refused })?;
-            coordinator.replica.clock().observe(frame.header.time, cluster.options().max_skew);
+            txns.replica.clock().observe(frame.header.time, txns.cluster.options().max_skew);
             match PeerResponse::decode(&frame) {
                 Ok(PeerResponse::Cold { topic: topic::TXN, bytes }) => {
                     yield_after_copy(bytes.len()).await;
@@ -304,7 +304,7 @@ impl Coordinator {
                 }
                 Ok(PeerResponse::Refused(refused)) => {
                     if refused.refusal.reason == RefusalReason::OtherEpoch {
-                        cluster.members().on_topology_mismatch(node, refused.payload);
+                        txns.cluster.members().on_topology_mismatch(node, refused.payload);
                     }
                     let cannot_lead = refused.refusal.reason == RefusalReason::NotMember;
                     Err(if cannot_lead { NoAnswer::CannotLead } else { NoAnswer::Refused })
@@ -317,24 +317,21 @@ impl Coordinator {
     /// Sends `request` under the current epoch and waits up to `limit` for the answer.
     pub(super) async fn ask_txn<T: DeserializeOwned>(
         &self,
-        cluster: &Cluster,
         (node, limit): (NodeNumber, Duration),
         request: &TxnRequest<'_>,
     ) -> Result<T, NoAnswer> {
-        let (coordinator, cluster) = cluster.owned().ok_or(NoAnswer::Refused)?;
-        let epoch = cluster.view().topology.epoch();
-        let answer = coordinator.call_txn(&cluster, (node, epoch, limit), &request.to_message()).await?;
+        let answer = self.call_txn((node, self.cluster.epoch(), limit), &request.to_message()).await?;
         postcard::from_bytes(&answer).map_err(|_| NoAnswer::Unknown)
     }
 
     /// Sends `request` to the first leader candidate of `log` that can lead it. Returns `None` if that is this node.
     pub(super) async fn ask_leader<T: DeserializeOwned>(
         &self,
-        cluster: &Cluster,
         (log, limit): (PartitionId, Duration),
         request: &TxnRequest<'_>,
     ) -> Option<Result<T, NoAnswer>> {
-        let (candidates, epoch) = (self.log_leaders(log), self.epoch());
+        let cluster = &self.cluster;
+        let (candidates, epoch) = (self.log_leaders(log), cluster.epoch());
         for node in candidates {
             let now = Instant::now();
             let terms = CallContext { epoch, time: Time::ZERO, now, deadline: now + limit };
@@ -344,19 +341,12 @@ impl Coordinator {
             if !probe_liveness(cluster, node, &terms).await {
                 return Some(Err(NoAnswer::Refused));
             }
-            match self.ask_txn(cluster, (node, limit), request).await {
+            match self.ask_txn((node, limit), request).await {
                 Err(NoAnswer::CannotLead) => {}
                 answer => return Some(answer),
             }
         }
         Some(Err(NoAnswer::CannotLead))
-    }
-}
-
-impl Cluster {
-    /// Owned references for a task, unless the node is shutting down.
-    pub(super) fn owned(&self) -> Option<(Arc<Coordinator>, Arc<Cluster>)> {
-        self.executors().coordinator.get()?.upgrade().zip(self.weak_self())
     }
 }
 

@@ -71,7 +71,6 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use annulus_base::types::PartitionId;
 
-use crate::coordinator::Coordinator;
 use crate::coordinator::locking::choice::LogChoice;
 use crate::coordinator::locking::completions::Acknowledgement;
 use crate::coordinator::locking::executor::Executor;
@@ -79,14 +78,19 @@ use crate::coordinator::locking::long::KeyReservations;
 use crate::coordinator::locking::origin::OwnAttempts;
 use crate::coordinator::locking::spread::Spreading;
 use crate::coordinator::locking::store::LogStores;
-use crate::replica::{VOTER_LOGS, log_index};
+use crate::coordinator::member_service::CellLoader;
+use crate::coordinator::{Cluster, Coordinator, Leader, ReplicaIo};
+use crate::replica::{Failure, Replica, VOTER_LOGS, log_index};
 
-/// This node's executors.
-#[derive(Default)]
-pub(super) struct Executors {
-    /// Runs the executors' tasks.
-    coordinator: OnceLock<Weak<Coordinator>>,
-    logs: Box<[OnceLock<Arc<Executor>>]>,
+/// This node's part in transactions that lock: its executors, its copies of the logs, and the attempts that it has forwarded.
+pub struct Transactions {
+    // Gives background tasks an owned reference.
+    weak_self: Weak<Transactions>,
+    replica: Arc<Replica>,
+    io: Arc<ReplicaIo>,
+    cluster: Arc<Cluster>,
+    leader: Arc<Leader>,
+    executors: Box<[OnceLock<Arc<Executor>>]>,
     stores: LogStores,
     choice: LogChoice,
     spreading: Spreading,
@@ -94,22 +98,43 @@ pub(super) struct Executors {
     attempts: OwnAttempts,
 }
 
-impl Executors {
-    pub(super) fn new(partitions: u16) -> Executors {
-        Executors { logs: (0..partitions + VOTER_LOGS).map(|_| OnceLock::new()).collect(), ..Executors::default() }
+impl Transactions {
+    pub(super) fn new(io: Arc<ReplicaIo>, cluster: Arc<Cluster>, leader: Arc<Leader>) -> Arc<Self> {
+        let logs = cluster.view().topology.layout().partitions() + VOTER_LOGS;
+        Arc::new_cyclic(|itself| Transactions {
+            weak_self: Weak::clone(itself),
+            replica: Arc::clone(&io.replica),
+            io,
+            cluster,
+            leader,
+            executors: (0..logs).map(|_| OnceLock::new()).collect(),
+            stores: LogStores::default(),
+            choice: LogChoice::default(),
+            spreading: Spreading::default(),
+            reservations: Arc::default(),
+            attempts: OwnAttempts::default(),
+        })
     }
 
-    /// Sets the coordinator that runs the executors.
-    pub(super) fn attach(&self, coordinator: &Arc<Coordinator>) {
-        self.coordinator.get_or_init(|| Arc::downgrade(coordinator));
+    fn owned(&self) -> Arc<Self> {
+        self.weak_self.upgrade().expect("`new` puts it into an `Arc`")
     }
 
-    fn get(&self, log: PartitionId) -> Option<&Arc<Executor>> {
-        Some(self.logs.get(log_index(log))?.get_or_init(|| Executor::new(log)))
+    /// For the work that is not part of locking: quorum reads, reproposals, listings, messages, scripts and backups.
+    fn coordinator(&self) -> Result<Arc<Coordinator>, Failure> {
+        self.cluster.coordinator().ok_or(Failure::Stopping)
+    }
+
+    fn loader(&self) -> CellLoader<'_> {
+        CellLoader::new(&self.io, &self.cluster)
+    }
+
+    fn executor(&self, log: PartitionId) -> Option<&Arc<Executor>> {
+        Some(self.executors.get(log_index(log))?.get_or_init(|| Executor::new(log)))
     }
 
     fn acknowledge(&self, log: PartitionId, acknowledgement: Acknowledgement) {
-        if let Some(executor) = self.get(log) {
+        if let Some(executor) = self.executor(log) {
             executor.queue.lock().acknowledgements.push(acknowledgement);
         }
     }

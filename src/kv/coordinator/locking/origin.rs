@@ -13,12 +13,12 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
+use crate::coordinator::Transactions;
 use crate::coordinator::cluster::ClusterStats;
 use crate::coordinator::leader::encode;
 use crate::coordinator::locking::completions::{Acknowledgement, AttemptId, Lookup, Serial};
 use crate::coordinator::locking::message::TxnRequest;
 use crate::coordinator::locking::outcome::extend_for_recovery;
-use crate::coordinator::{Cluster, Coordinator};
 use crate::planted::Bug;
 use crate::replica::Failure;
 
@@ -75,12 +75,12 @@ pub struct AcceptedAttempt {
 
 /// One forwarding of a transaction. The log keeps its reply until this is dropped.
 pub struct ForwardedAttempt<'a> {
-    cluster: &'a Cluster,
+    txns: &'a Transactions,
     header: AttemptHeader,
 }
 
 impl ForwardedAttempt<'_> {
-    /// The bytes for [`Coordinator::accept_attempt`].
+    /// The bytes for [`Transactions::accept_attempt`].
     #[must_use]
     pub fn header(&self) -> Vec<u8> {
         encode(&self.header)
@@ -89,7 +89,7 @@ impl ForwardedAttempt<'_> {
 
 impl Drop for ForwardedAttempt<'_> {
     fn drop(&mut self) {
-        if let Some(log) = self.cluster.executors().attempts.0.lock().logs.get_mut(&self.header.log) {
+        if let Some(log) = self.txns.attempts.0.lock().logs.get_mut(&self.header.log) {
             log.open.remove(&self.header.id.serial);
             log.ended.push(self.header.id.serial);
         }
@@ -113,35 +113,36 @@ pub enum AttemptOutcome {
     Unknown,
 }
 
-impl Coordinator {
+impl Transactions {
     /// Begins an attempt on `log` for the client with this id. Returns `None` while some member cannot store replies in a log.
     #[must_use]
     pub fn begin_attempt(&self, log: PartitionId, client: u64) -> Option<ForwardedAttempt<'_>> {
-        let cluster = self.cluster().filter(|cluster| cluster.level() >= ProtocolLevel::NUMBERED_ATTEMPTS)?;
+        let me = (self.cluster.level() >= ProtocolLevel::NUMBERED_ATTEMPTS).then(|| self.cluster.me())?;
         let incarnation = self.replica.incarnation().0;
-        let mut table = cluster.executors().attempts.0.lock();
+        let mut table = self.attempts.0.lock();
         let serial = Serial { incarnation: incarnation.max(table.last.incarnation), counter: table.last.counter + 1 };
         table.last = serial;
         let attempts = table.logs.entry(log).or_default();
         attempts.open.insert(serial);
         attempts.is_idle = false;
-        let acknowledgement = attempts.acknowledge(cluster.me(), serial);
-        let id = AttemptId { origin: cluster.me(), serial };
-        Some(ForwardedAttempt { cluster, header: AttemptHeader { id, log, acknowledgement, client } })
+        let acknowledgement = attempts.acknowledge(me, serial);
+        let id = AttemptId { origin: me, serial };
+        Some(ForwardedAttempt { txns: self, header: AttemptHeader { id, log, acknowledgement, client } })
     }
 
     /// Reads the header of another node's attempt. Returns `None` if it is malformed.
     #[must_use]
     pub fn accept_attempt(&self, header: &[u8]) -> Option<AcceptedAttempt> {
         let AttemptHeader { id, log, acknowledgement, client } = postcard::from_bytes(header).ok()?;
-        let executor = self.cluster()?.executors().get(log)?;
+        let executor = self.executor(log)?;
         executor.queue.lock().acknowledgements.extend(acknowledgement);
         Some(AcceptedAttempt { id, log, client: (id.origin, client) })
     }
 
     /// Finds out what has become of `attempt`, whose writes have to reach `level`.
     pub async fn look_up(&self, attempt: &ForwardedAttempt<'_>, level: ConsistencyLevel) -> AttemptOutcome {
-        let ForwardedAttempt { cluster, header: AttemptHeader { id, log, .. } } = *attempt;
+        let cluster = &self.cluster;
+        let AttemptHeader { id, log, .. } = attempt.header;
         if Bug::LostAttemptRepeated.is_planted() {
             return AttemptOutcome::NotExecuted;
         }
@@ -149,15 +150,15 @@ impl Coordinator {
         let limit = cluster.options().timeout;
         let mut deadline = Instant::now() + limit;
         while Instant::now() < deadline {
-            let answer = match self.ask_leader(cluster, (log, limit), &TxnRequest::LookUp(log, id)).await {
+            let answer = match self.ask_leader((log, limit), &TxnRequest::LookUp(log, id)).await {
                 Some(answer) => answer.ok(),
-                None => self.serve_lookup(cluster, log, id, None).await.ok(),
+                None => self.serve_lookup(log, id, None).await.ok(),
             };
             match answer {
                 Some(Lookup::Committed(completion)) => {
                     ClusterStats::add(&cluster.stats().txn_replayed, 1);
                     let executor = self.log_leaders(log).first().copied().unwrap_or(cluster.me());
-                    return match self.confirm_level(cluster, &completion.unconfirmed, level).await {
+                    return match self.confirm_level(&completion.unconfirmed, level).await {
                         Ok(()) => AttemptOutcome::Committed { reply: completion.reply.0.to_vec(), executor },
                         Err(failure) => AttemptOutcome::Unconfirmed(failure),
                     };
@@ -175,17 +176,17 @@ impl Coordinator {
     }
 
     /// Sends the acknowledgements that no further attempt has carried since the last call.
-    pub(super) fn acknowledge_idle_logs(&self, cluster: &Cluster) {
-        let AttemptTable { last, logs } = &mut *cluster.executors().attempts.0.lock();
+    pub(super) fn acknowledge_idle_logs(&self) {
+        let AttemptTable { last, logs } = &mut *self.attempts.0.lock();
         logs.retain(|&log, attempts| {
             if std::mem::replace(&mut attempts.is_idle, true)
-                && let Some((coordinator, owned)) = cluster.owned()
-                && let Some(acknowledgement) = attempts.acknowledge(cluster.me(), *last)
+                && let Some(acknowledgement) = attempts.acknowledge(self.cluster.me(), *last)
             {
-                cluster.background().spawn(async move {
+                let txns = self.owned();
+                self.cluster.background().spawn(async move {
                     let request = TxnRequest::Acknowledge(log, acknowledgement.clone());
-                    if coordinator.ask_leader::<()>(&owned, (log, owned.options().timeout), &request).await.is_none() {
-                        owned.executors().acknowledge(log, acknowledgement);
+                    if txns.ask_leader::<()>((log, txns.cluster.options().timeout), &request).await.is_none() {
+                        txns.acknowledge(log, acknowledgement);
                     }
                 });
             }

@@ -12,7 +12,7 @@ use crate::coordinator::leader::owned_key;
 use crate::coordinator::locking::batch::{OpenBatch, TxnOutcome};
 use crate::coordinator::locking::executor::is_away;
 use crate::coordinator::locking::message::TxnRequest;
-use crate::coordinator::{Batch, Cluster, CommandProgress, ConsistencyLevels, Coordinator};
+use crate::coordinator::{Batch, Cluster, CommandProgress, ConsistencyLevels, Transactions};
 use crate::replica::{Action, Failure, Sequence, TxnHistory, is_voter_log};
 use crate::wire::Blob;
 
@@ -41,14 +41,9 @@ pub(super) fn extend_for_recovery(cluster: &Cluster, log: PartitionId, deadline:
     progress.map_or(deadline, |progress| deadline.max(progress + cluster.options().timeout))
 }
 
-impl Coordinator {
+impl Transactions {
     /// Waits until the committed records of these engine keys have reached `level`.
-    pub(super) async fn confirm_level(
-        &self,
-        cluster: &Cluster,
-        cells: &[Blob],
-        level: ConsistencyLevel,
-    ) -> Result<(), Failure> {
+    pub(super) async fn confirm_level(&self, cells: &[Blob], level: ConsistencyLevel) -> Result<(), Failure> {
         if cells.is_empty() {
             return Ok(());
         }
@@ -59,16 +54,19 @@ impl Coordinator {
         let mut read = Batch::for_keys((self.replica.clock().now(), levels), keys, Action::Stat);
         read.progress = Some(CommandProgress::start());
         // The read's own error may say that the command was not executed, upon which a client would repeat it.
-        Box::pin(self.run_to_end(cluster, read)).await.map(drop).map_err(|_| timed_out(cluster, UNCONFIRMED))
+        let confirmed = Box::pin(self.coordinator()?.run_to_end(&self.cluster, read)).await;
+        confirmed.map(drop).map_err(|_| timed_out(&self.cluster, UNCONFIRMED))
     }
 
     /// Finds out once what has become of an undecided batch, and publishes its messages if it is committed.
-    pub(super) fn decide_batch<'a>(&'a self, cluster: &'a Cluster, open: &'a OpenBatch) -> BoxFuture<'a, TxnOutcome> {
+    pub(super) fn decide_batch<'a>(&'a self, open: &'a OpenBatch) -> BoxFuture<'a, TxnOutcome> {
         let decision = async move {
-            let outcome = self.ask_successor(cluster, open.executor.log, open.sequence).await;
-            if outcome == TxnOutcome::Committed {
+            let outcome = self.ask_successor(open.executor.log, open.sequence).await;
+            if outcome == TxnOutcome::Committed
+                && let Ok(coordinator) = self.coordinator()
+            {
                 let messages = std::mem::take(&mut *open.messages.lock());
-                self.publish(messages).await;
+                coordinator.publish(messages).await;
             }
             outcome
         };
@@ -76,12 +74,13 @@ impl Coordinator {
     }
 
     /// Asks the next executor of `log` whether `batch` is committed.
-    async fn ask_successor(&self, cluster: &Cluster, log: PartitionId, batch: Sequence) -> TxnOutcome {
+    async fn ask_successor(&self, log: PartitionId, batch: Sequence) -> TxnOutcome {
+        let cluster = &self.cluster;
         let mut deadline = Instant::now() + cluster.options().timeout;
         let (target, request) = ((log, cluster.options().timeout), TxnRequest::History(log, batch.ballot));
-        let ask = async || match self.ask_leader::<TxnHistory>(cluster, target, &request).await {
+        let ask = async || match self.ask_leader::<TxnHistory>(target, &request).await {
             Some(history) => history.ok(),
-            None => self.log_history(cluster, (log, batch.ballot), None).await.ok(),
+            None => self.log_history((log, batch.ballot), None).await.ok(),
         };
         loop {
             let history = timeout_at(deadline, ask()).await.ok().flatten();

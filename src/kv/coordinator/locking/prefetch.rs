@@ -13,8 +13,7 @@ use crate::coordinator::cluster::ClusterStats;
 use crate::coordinator::large_copy::CopyPacer;
 use crate::coordinator::locking::executor::is_away;
 use crate::coordinator::locking::message::{NoAnswer, TxnRequest};
-use crate::coordinator::member_service::CellLoader;
-use crate::coordinator::{Cluster, Coordinator, FETCH_KEYS};
+use crate::coordinator::{FETCH_KEYS, Transactions};
 use crate::replica::Failure;
 use crate::thresholds::Threshold;
 use crate::wire::Blob;
@@ -22,9 +21,10 @@ use crate::wire::Blob;
 /// The least time that the last replica gets after the others have answered.
 const MIN_LAST_WAIT: Duration = Duration::from_millis(100);
 
-impl Coordinator {
+impl Transactions {
     /// Returns whether the records of `cells` are so large, or so slow to read, that their transaction is long.
-    pub(super) async fn prefetch_on_replicas(&self, cluster: &Cluster, cells: Vec<Blob>) -> bool {
+    pub(super) async fn prefetch_on_replicas(&self, cells: Vec<Blob>) -> bool {
+        let cluster = &self.cluster;
         ClusterStats::add(&cluster.stats().txn_prefetches, 1);
         let (view, mut by_node) = (cluster.view(), BTreeMap::<NodeNumber, Vec<Blob>>::new());
         for cell in cells {
@@ -36,7 +36,7 @@ impl Coordinator {
         let begun = Instant::now();
         let mut deadline = begun + cluster.options().timeout;
         let mut calls = FuturesUnordered::new();
-        by_node.into_iter().for_each(|(node, cells)| calls.push(self.prefetch_on(cluster, node, cells)));
+        by_node.into_iter().for_each(|(node, cells)| calls.push(self.prefetch_on(node, cells)));
         while !calls.is_empty() {
             match timeout_at(deadline, calls.next()).await {
                 Ok(Some(bytes)) if bytes <= Threshold::ShortTxnBytes.get() => {}
@@ -52,19 +52,19 @@ impl Coordinator {
     }
 
     /// Returns the bytes that `node` has read. The next request for the locks meets any failure again.
-    async fn prefetch_on(&self, cluster: &Cluster, node: NodeNumber, cells: Vec<Blob>) -> usize {
-        if node == cluster.me() {
+    async fn prefetch_on(&self, node: NodeNumber, cells: Vec<Blob>) -> usize {
+        if node == self.cluster.me() {
             return self.prefetch_locally(&cells).await.unwrap_or_default();
         }
         // The caller's own deadline comes first.
-        let target = (node, 2 * cluster.options().timeout);
-        let answer: Result<usize, NoAnswer> = self.ask_txn(cluster, target, &TxnRequest::Prefetch(cells)).await;
+        let target = (node, 2 * self.cluster.options().timeout);
+        let answer: Result<usize, NoAnswer> = self.ask_txn(target, &TxnRequest::Prefetch(cells)).await;
         answer.unwrap_or_default()
     }
 
     /// Reads `cells` and returns the bytes of their values. Stops once those make a transaction long.
     pub(super) async fn prefetch_locally(&self, cells: &[Blob]) -> Result<usize, Failure> {
-        let (mut loader, mut pacer, mut total) = (CellLoader::new(self), CopyPacer::default(), 0);
+        let (mut loader, mut pacer, mut total) = (self.loader(), CopyPacer::default(), 0);
         for (index, Blob(cell)) in cells.iter().enumerate() {
             let upcoming = || cells[index + 1..].iter().take(FETCH_KEYS).map(|cell| cell.0.to_vec()).collect();
             let mut bytes = 0;

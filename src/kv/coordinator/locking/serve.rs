@@ -14,8 +14,8 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::coordinator::large_copy::{CopyPacer, pause_after_keys, yield_after_copy};
 use crate::coordinator::leader::encode;
 use crate::coordinator::locking::message::{KeyRecord, KeyRequest, LockRequest, TxnRequest};
-use crate::coordinator::member_service::{CellLoader, refusal_for, refusal_message};
-use crate::coordinator::{Cluster, CommitQueue, Coordinator, FETCH_KEYS, StallTimer};
+use crate::coordinator::member_service::{refusal_for, refusal_message};
+use crate::coordinator::{CommitQueue, FETCH_KEYS, StallTimer, Transactions};
 use crate::replica::{
     Acquired, Committed, Failure, LOOK_AHEAD, MergeResult, OmittedString, RecordOrigin, Replica, Sequence,
     is_global_log, is_valid_key,
@@ -40,11 +40,10 @@ fn is_valid(request: &LockRequest<'_>) -> bool {
         && request.keys.iter().all(|key| is_valid_key(key.cell))
 }
 
-impl Coordinator {
+impl Transactions {
     /// Answers a message of [`topic::TXN`] from a member.
     pub(in crate::coordinator) async fn serve_txn_request(
         &self,
-        cluster: &Cluster,
         queue: &Arc<CommitQueue>,
         bytes: &[u8],
         epoch: Epoch,
@@ -55,15 +54,13 @@ impl Coordinator {
             return refusal_message(RefusalReason::NotMember, "this node cannot lead the transaction log now");
         }
         let answer = match request {
-            Ok(TxnRequest::Lock(request)) => {
-                self.apply_lock_request(cluster, &request, Some(queue), epoch, deadline).await
-            }
+            Ok(TxnRequest::Lock(request)) => self.apply_lock_request(&request, Some(queue), epoch, deadline).await,
             Ok(TxnRequest::Resolve { log, node, batch }) => {
-                self.resend_state(cluster, log, (node, batch), Some(queue));
-                Ok(encode(&self.describe_batch(cluster, log, batch)))
+                self.resend_state(log, (node, batch), Some(queue));
+                Ok(encode(&self.describe_batch(log, batch)))
             }
             Ok(TxnRequest::History(log, after)) => {
-                self.log_history(cluster, (log, after), Some(queue)).await.map(|history| encode(&history))
+                self.log_history((log, after), Some(queue)).await.map(|history| encode(&history))
             }
             Ok(TxnRequest::Chunks(request)) => self.local_chunks(request).await.map(|chunks| encode(&chunks)),
             Ok(TxnRequest::Flush(database, time)) => {
@@ -75,23 +72,23 @@ impl Coordinator {
                 }
                 None => return refusal_message(RefusalReason::Malformed, "invalid attempt header"),
             },
-            Ok(TxnRequest::Snapshot) => Ok(encode(&Box::pin(self.take_snapshot(cluster)).await)),
-            Ok(TxnRequest::OpenView(request)) => Ok(encode(&self.open_locked_view(cluster, request, deadline).await)),
-            Ok(TxnRequest::Store(log, request)) => self.serve_store_request(cluster, log, request, Some(queue)).await,
+            Ok(TxnRequest::Snapshot) => Ok(encode(&Box::pin(self.take_snapshot()).await)),
+            Ok(TxnRequest::OpenView(request)) => Ok(encode(&self.open_locked_view(request, deadline).await)),
+            Ok(TxnRequest::Store(log, request)) => self.log_access(log, Some(queue)).serve(&request).await,
             Ok(TxnRequest::LookUp(log, id)) => {
-                self.serve_lookup(cluster, log, id, Some(queue)).await.map(|lookup| encode(&lookup))
+                self.serve_lookup(log, id, Some(queue)).await.map(|lookup| encode(&lookup))
             }
             Ok(TxnRequest::Acknowledge(log, acknowledgement)) => {
-                cluster.executors().acknowledge(log, acknowledgement);
+                self.acknowledge(log, acknowledgement);
                 Ok(Vec::new())
             }
-            Ok(TxnRequest::Holder(query)) => Ok(encode(&self.local_holder(cluster, &query))),
+            Ok(TxnRequest::Holder(query)) => Ok(encode(&self.local_holder(&query))),
             Ok(TxnRequest::Values(requests)) => self.read_values(&requests).await.map(|values| encode(&values)),
             Ok(TxnRequest::Prefetch(cells)) => self.prefetch_locally(&cells).await.map(|bytes| encode(&bytes)),
             Ok(TxnRequest::SourcePage(request)) => self.serve_source_page(request).await.map(|page| encode(&page)),
-            Ok(TxnRequest::Stage(request)) => Ok(encode(&self.serve_stage(cluster, request, None).await)),
+            Ok(TxnRequest::Stage(request)) => Ok(encode(&self.serve_stage(request, None).await)),
             Ok(TxnRequest::Pause { log, cell, length }) => {
-                cluster.pause_key(log, cell, length);
+                self.pause_key(log, cell, length);
                 Ok(Vec::new())
             }
             Err(_) => return refusal_message(RefusalReason::Malformed, "invalid transaction message"),
@@ -111,7 +108,6 @@ impl Coordinator {
     /// Applies a request of the executor, which may be this node's. Returns the encoded response.
     pub(super) async fn apply_lock_request(
         &self,
-        cluster: &Cluster,
         request: &LockRequest<'_>,
         queue: Option<&Arc<CommitQueue>>,
         epoch: Epoch,
@@ -123,7 +119,7 @@ impl Coordinator {
         if Instant::now() >= deadline {
             return Err(Failure::Busy { waited_ms: 0 });
         }
-        let counted_before = self.counts_for_request(cluster, request);
+        let counted_before = self.counts_for_request(request);
         let is_delayed = request.batch.is_none()
             && !self.replica.locks().has_databases(request.log)
             && request.records.iter().map(|it| it.record.len()).sum::<usize>() <= Threshold::DelayedReleaseBytes.get();
@@ -146,10 +142,10 @@ impl Coordinator {
         append(&mut response, &(false, ballot, key_count));
         if let Some(acquired) = acquired {
             if self.replica.engine().check_space().is_err() {
-                self.report_write_refusal(cluster);
+                self.leader.report_write_refusal();
             }
-            self.prepare_ballots(cluster, &request.keys, (queue, deadline)).await?;
-            self.read_locked_keys(cluster, request, &acquired.cells, &mut response).await;
+            self.prepare_ballots(&request.keys, (queue, deadline)).await?;
+            self.read_locked_keys(request, &acquired.cells, &mut response).await;
             databases = acquired.databases.then(|| self.replica.max_dot_time().0);
         }
         if key_count > 0 && self.replica.has_flushed_after(epoch) {
@@ -160,8 +156,8 @@ impl Coordinator {
         if is_delayed && self.replica.engine().durable() < position {
             sleep(RELEASE_DELAY).await;
         }
-        self.await_durable(position, queue).await?;
-        response[0] = u8::from(counted_before && self.counts_for_request(cluster, request));
+        self.io.await_durable(position, queue).await?;
+        response[0] = u8::from(counted_before && self.counts_for_request(request));
         append(&mut response, &(databases, disk_full, self.closed_until(&request.keys).0));
         Ok(response)
     }
@@ -174,16 +170,16 @@ impl Coordinator {
     }
 
     /// Whether this replica counts towards the quorums of everything that `request` stores or locks.
-    fn counts_for_request(&self, cluster: &Cluster, request: &LockRequest<'_>) -> bool {
+    fn counts_for_request(&self, request: &LockRequest<'_>) -> bool {
         if !request.databases.is_empty() {
-            return cluster.counts_for((0..self.replica.layout().partitions()).map(PartitionId));
+            return self.cluster.counts_for((0..self.replica.layout().partitions()).map(PartitionId));
         }
         let cells = request.records.iter().map(|it| it.cell).chain(request.keys.iter().map(|key| key.cell));
-        cluster.counts_for(cells.map(|cell| self.replica.partition_of_cell(cell)))
+        self.cluster.counts_for(cells.map(|cell| self.replica.partition_of_cell(cell)))
     }
 
     async fn merge_committed(&self, request: &LockRequest<'_>) -> Result<(), Failure> {
-        let (mut loader, mut pacer) = (CellLoader::new(self), CopyPacer::default());
+        let (mut loader, mut pacer) = (self.loader(), CopyPacer::default());
         // Only the log's own requests change its locks, and they are applied one at a time.
         let are_locked = self.replica.locks().are_locked_by(request.log, request.records.iter().map(|it| it.cell));
         for (index, &KeyRecord { cell, record }) in request.records.iter().enumerate() {
@@ -243,8 +239,8 @@ impl Coordinator {
         loop {
             match self.replica.store_locks((log, message), &fetched)? {
                 Update::Done(_) => return Ok(()),
-                Update::Cold => fetched = self.fetch_some(vec![Replica::lock_cell(log)]).await?,
-                Update::Stalled => self.await_admission(&mut stall_timer).await?,
+                Update::Cold => fetched = self.io.fetch_some(vec![Replica::lock_cell(log)]).await?,
+                Update::Stalled => self.io.await_admission(&mut stall_timer).await?,
             }
         }
     }
@@ -252,18 +248,18 @@ impl Coordinator {
     /// Promises the requested ballots, and takes over the partitions that this node is asked to lead.
     async fn prepare_ballots(
         &self,
-        cluster: &Cluster,
         keys: &[KeyRequest<'_>],
         (queue, deadline): (Option<&Arc<CommitQueue>>, Instant),
     ) -> Result<(), Failure> {
+        let cluster = &self.cluster;
         let partition_of = |key: &KeyRequest<'_>| self.replica.partition_of_cell(key.cell);
         let promises: Vec<_> = keys.iter().filter_map(|key| Some((partition_of(key), key.promise?))).collect();
         if !promises.is_empty() {
-            self.promise(cluster, promises).await?;
+            self.leader.promise(promises).await?;
         }
         let mut led: Vec<PartitionId> = keys.iter().filter(|key| key.is_leader).map(partition_of).collect();
         for _ in 0..TAKEOVER_ATTEMPTS {
-            led.retain(|partition| !self.is_ready_leader(cluster, *partition));
+            led.retain(|partition| !self.leader.is_ready_leader(*partition));
             led.retain(|partition| {
                 let view = cluster.view();
                 let placement = view.placement(*partition);
@@ -275,12 +271,12 @@ impl Coordinator {
             led.sort_unstable();
             led.dedup();
             for partition in &led {
-                if self.ballot(cluster, *partition).is_none() {
-                    Box::pin(self.take_leadership(cluster, *partition)).await?;
+                if self.leader.ballot(*partition).is_none() {
+                    Box::pin(self.leader.take_leadership(*partition)).await?;
                 }
             }
-            let Some((coordinator, owned)) = cluster.owned() else { break };
-            let (partitions, queue) = (led.clone(), queue.cloned());
+            let Ok(coordinator) = self.coordinator() else { break };
+            let (owned, partitions, queue) = (Arc::clone(&self.cluster), led.clone(), queue.cloned());
             let recovery = cluster.background().spawn(async move {
                 if let Err(failure) = coordinator.recover(&owned, partitions, queue.as_ref()).await {
                     tracing::debug!(%failure, "cannot recover the previous leader's transaction log now");
@@ -291,21 +287,5 @@ impl Coordinator {
             }
         }
         Ok(())
-    }
-
-    /// Whether this node is a replica of `partition` that is neither quarantined nor catching up.
-    #[must_use]
-    pub fn may_lead(&self, partition: PartitionId) -> bool {
-        let is_valid = partition.0 < self.replica.layout().partitions();
-        is_valid
-            && self.cluster().is_some_and(|cluster| {
-                let view = cluster.borrow_view();
-                cluster.coordinates_all(&view) || cluster.coordinates(view.placement(partition))
-            })
-    }
-
-    /// Whether this node leads `partition` and may compute from its keys.
-    pub(super) fn is_ready_leader(&self, cluster: &Cluster, partition: PartitionId) -> bool {
-        self.ballot(cluster, partition).is_some_and(|ballot| cluster.txn_logs().is_recovered(partition, ballot))
     }
 }

@@ -16,7 +16,7 @@ use crate::coordinator::locking::executor::is_away;
 use crate::coordinator::locking::flush::flushed_databases;
 use crate::coordinator::locking::message::{NoAnswer, TxnRequest};
 use crate::coordinator::locking::{LockError, LockingTxn, TurnResult};
-use crate::coordinator::{BackupStart, BackupToken, Batch, Cluster, Coordinator};
+use crate::coordinator::{BackupStart, BackupToken, Batch, Cluster, Coordinator, Transactions};
 use crate::replica::{DatabaseSet, Failure, Sequence};
 
 /// Clients wait while the nodes open their views, for this fraction of the request timeout at most.
@@ -89,17 +89,17 @@ impl Drop for ViewsGuard<'_> {
     }
 }
 
-impl Coordinator {
+impl Transactions {
     /// Has the leader of the global log take a snapshot.
-    pub(in crate::coordinator) async fn snapshot_under_locks(&self, cluster: &Cluster) -> Result<BackupStart, Failure> {
+    pub(in crate::coordinator) async fn snapshot_under_locks(&self) -> Result<BackupStart, Failure> {
         let mut attempts = 0;
         loop {
             // The leader needs up to one timeout each to lock, to commit and to unlock.
-            let target = (self.global_log(), 4 * cluster.options().timeout);
-            let taken = match self.ask_leader(cluster, target, &TxnRequest::Snapshot).await {
-                None => self.take_snapshot(cluster).await,
+            let target = (self.global_log(), 4 * self.cluster.options().timeout);
+            let taken = match self.ask_leader(target, &TxnRequest::Snapshot).await {
+                None => self.take_snapshot().await,
                 Some(Ok(taken)) => taken,
-                Some(Err(NoAnswer::CannotLead)) => Err(cluster.no_coordinator_error().into()),
+                Some(Err(NoAnswer::CannotLead)) => Err(self.cluster.no_coordinator_error().into()),
                 Some(Err(_)) => Err(later("the leader of the transaction log did not answer")),
             };
             attempts += 1;
@@ -115,8 +115,10 @@ impl Coordinator {
     }
 
     /// Takes a snapshot on the leader of the global log.
-    pub(super) async fn take_snapshot(&self, cluster: &Cluster) -> Result<BackupStart, SnapshotError> {
-        self.snapshots.check_room()?;
+    pub(super) async fn take_snapshot(&self) -> Result<BackupStart, SnapshotError> {
+        let cluster = &self.cluster;
+        let coordinator = self.coordinator()?;
+        coordinator.snapshots.check_room()?;
         let (id, batch) = (self.replica.next_random(), Batch::default());
         let mut txn = LockingTxn::new(self, self.global_log(), ConsistencyLevel::Quorum, []);
         txn.label.name = "the start of a backup";
@@ -124,21 +126,22 @@ impl Coordinator {
         let mut attempt = async || {
             let turn = self.await_turn(&mut txn, &batch).await?;
             let sequence = txn.batch().ok_or_else(|| later("the leader has changed"))?;
-            let start = self.open_views(cluster, id, sequence).await?;
+            let start = self.open_views(id, sequence).await?;
             // The commit proves that no successor has released the lock on one node before another had opened its view.
             match self.end_turn(&mut txn, (turn, true), &batch).await? {
                 TurnResult::Committed => Ok(start),
                 TurnResult::RolledBack | TurnResult::Retry => Err(later("the leader has changed")),
             }
         };
-        let mut views = ViewsGuard { coordinator: self, cluster, id, is_kept: false };
+        let mut views = ViewsGuard { coordinator: &coordinator, cluster, id, is_kept: false };
         let started = Box::pin(attempt()).await;
         views.is_kept = started.is_ok();
         started
     }
 
     /// Has all members open their views. It waits for more than a majority, so that the backup survives a node.
-    async fn open_views(&self, cluster: &Cluster, id: u64, batch: Sequence) -> Result<BackupStart, SnapshotError> {
+    async fn open_views(&self, id: u64, batch: Sequence) -> Result<BackupStart, SnapshotError> {
+        let cluster = &self.cluster;
         let (view, now) = (cluster.view(), self.replica.clock().now());
         let limit = cluster.options().timeout / OPEN_DIVISOR;
         let deadline = Instant::now() + limit;
@@ -146,9 +149,9 @@ impl Coordinator {
         let open = |node: NodeNumber| -> BoxFuture<'_, (NodeNumber, Opened)> {
             Box::pin(async move {
                 if node == cluster.me() {
-                    return (node, self.open_locked_view(cluster, request, deadline).await);
+                    return (node, self.open_locked_view(request, deadline).await);
                 }
-                let answer = self.ask_txn(cluster, (node, limit), &TxnRequest::OpenView(request)).await;
+                let answer = self.ask_txn((node, limit), &TxnRequest::OpenView(request)).await;
                 (node, answer.unwrap_or_else(|_| Err(later("no answer"))))
             })
         };
@@ -182,10 +185,10 @@ impl Coordinator {
     }
 
     /// Opens this node's view, once the batch's lock is the only one here.
-    pub(super) async fn open_locked_view(&self, cluster: &Cluster, request: OpenRequest, deadline: Instant) -> Opened {
+    pub(super) async fn open_locked_view(&self, request: OpenRequest, deadline: Instant) -> Opened {
         let is_locked = || self.replica.locks().is_sole_holder(request.batch, all_databases());
-        let check = || match cluster.view() {
-            _ if !cluster.counts_in_quorum() => Err(later("quarantined")),
+        let check = || match self.cluster.view() {
+            _ if !self.cluster.counts_in_quorum() => Err(later("quarantined")),
             view if view.topology.epoch() != request.epoch => Err(later("the topology has changed")),
             view => Ok(view),
         };
@@ -196,9 +199,10 @@ impl Coordinator {
             }
             sleep(POLL_INTERVAL).await;
         }
-        let keys = self.backups().open_snapshot(request.id, request.own_ms, Some(topology)).await?;
+        let coordinator = self.coordinator()?;
+        let keys = coordinator.backups().open_snapshot(request.id, request.own_ms, Some(topology)).await?;
         let still_valid = check().and_then(|_| if is_locked() { Ok(keys) } else { Err(later("the lock has ended")) });
-        still_valid.inspect_err(|_| self.backups().close_snapshot(request.id))
+        still_valid.inspect_err(|_| coordinator.backups().close_snapshot(request.id))
     }
 }
 

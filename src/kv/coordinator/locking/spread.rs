@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::coordinator::locking::executor::is_away;
 use crate::coordinator::locking::store::{rotated_logs, voter_log_candidates};
-use crate::coordinator::{Cluster, Coordinator};
+use crate::coordinator::{Cluster, Transactions};
 use crate::planted::is_spreading_forced;
 use crate::replica::voter_logs;
 
@@ -118,17 +118,17 @@ fn is_healthy(cluster: &Cluster, node: NodeNumber) -> bool {
 
 /// An open transaction of this node's clients that may run on any log.
 pub struct SpreadTxn<'a> {
-    cluster: &'a Cluster,
+    txns: &'a Transactions,
     slots: Vec<Slot>,
     conflicts: usize,
 }
 
 impl SpreadTxn<'_> {
-    /// The log for the next attempt, or `None` if [`Coordinator::log_for`] decides.
+    /// The log for the next attempt, or `None` if [`Transactions::log_for`] decides.
     #[must_use]
     pub fn next_log(&self) -> Option<PartitionId> {
-        let cluster = self.cluster;
-        let mut state = cluster.executors().spreading.0.lock();
+        let cluster = &self.txns.cluster;
+        let mut state = self.txns.spreading.0.lock();
         let should_spread = state.should_spread(&self.slots, Instant::now()) || is_spreading_forced();
         if !should_spread || self.conflicts >= MAX_CONFLICTS {
             return None;
@@ -149,7 +149,7 @@ impl SpreadTxn<'_> {
     /// Records that an attempt has met another log's lock, or needs the global log for another reason.
     pub fn record_conflict(&mut self) {
         let now = Instant::now();
-        let mut state = self.cluster.executors().spreading.0.lock();
+        let mut state = self.txns.spreading.0.lock();
         state.on_conflict(now);
         self.conflicts += 1;
         if self.conflicts == MAX_CONFLICTS {
@@ -161,16 +161,18 @@ impl SpreadTxn<'_> {
 
 impl Drop for SpreadTxn<'_> {
     fn drop(&mut self) {
-        self.cluster.executors().spreading.0.lock().on_end(Instant::now());
+        self.txns.spreading.0.lock().on_end(Instant::now());
     }
 }
 
-impl Coordinator {
+impl Transactions {
     /// Begins a transaction on `keys`. Returns `None` if it is never spread, as in a small cluster or within one partition.
     #[must_use]
     pub fn begin_spread(&self, keys: &[(Database, &[u8])]) -> Option<SpreadTxn<'_>> {
-        let cluster: &Cluster = self.cluster().filter(|cluster| cluster.level() >= ProtocolLevel::VOTER_LOGS)?;
-        if cluster.borrow_view().topology.members().len() <= NODES_PER_EXECUTOR || keys.len() > MAX_KEYS {
+        if self.cluster.level() < ProtocolLevel::VOTER_LOGS
+            || self.cluster.borrow_view().topology.members().len() <= NODES_PER_EXECUTOR
+            || keys.len() > MAX_KEYS
+        {
             return None;
         }
         // A transaction within one partition must not depend on the voters.
@@ -180,8 +182,8 @@ impl Coordinator {
             return None;
         }
         let slots: Vec<Slot> = keys.iter().map(|(database, key)| slot_of(*database, key)).collect();
-        cluster.executors().spreading.0.lock().open += 1;
-        Some(SpreadTxn { cluster, slots, conflicts: 0 })
+        self.spreading.0.lock().open += 1;
+        Some(SpreadTxn { txns: self, slots, conflicts: 0 })
     }
 }
 

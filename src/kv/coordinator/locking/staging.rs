@@ -14,13 +14,12 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::coordinator::Transactions;
 use crate::coordinator::large_transfer::{PAGE_TIMEOUT, RETRY_PAUSE};
 use crate::coordinator::locking::batch::OpenBatch;
 use crate::coordinator::locking::delivery::Nodes;
 use crate::coordinator::locking::executor::is_away;
 use crate::coordinator::locking::message::TxnRequest;
-use crate::coordinator::stall::MAX_PACE_PAUSE;
-use crate::coordinator::{Cluster, Coordinator, StallTimer};
 use crate::planted::Bug;
 use crate::replica::{
     BuiltVersion, ChunkSetKey, Failure, Sequence, SourcePage, SourceRequest, SparedSet, StagedEnd, StagedId,
@@ -28,9 +27,6 @@ use crate::replica::{
 };
 use crate::thresholds::Threshold;
 use crate::wire::Blob;
-
-/// Chunks with their numbers.
-type Chunks = Arc<Vec<(i64, Blob)>>;
 
 /// A page of a source, and the number at which the next begins. `None` if the collection has changed.
 pub(super) type SourceResponse = Option<(Vec<(i64, Blob)>, Option<i64>)>;
@@ -83,11 +79,10 @@ fn to_blobs(chunks: Vec<(i64, Vec<u8>)>) -> Vec<(i64, Blob)> {
     chunks.into_iter().map(|(number, chunk)| (number, Blob(chunk.into()))).collect()
 }
 
-impl Coordinator {
+impl Transactions {
     /// Copies the `missing` sources to the local store. Returns `false` if one cannot be read at the version that is locked.
     pub(super) async fn copy_sources(
         &self,
-        cluster: &Cluster,
         open: &OpenBatch,
         missing: BTreeMap<ChunkSetKey, Option<NodeNumber>>,
     ) -> Result<bool, Failure> {
@@ -98,11 +93,10 @@ impl Coordinator {
             let copy = Arc::new(self.replica.new_chunk_set(&request.cell, Time::ZERO));
             loop {
                 let page = TxnRequest::SourcePage(request.clone());
-                let Some(Some((chunks, next))) = self.ask_until_away::<SourceResponse>(cluster, node, &page).await
-                else {
+                let Some(Some((chunks, next))) = self.ask_until_away::<SourceResponse>(node, &page).await else {
                     return Ok(false);
                 };
-                self.write_copied((&request.cell, &copy), Arc::new(chunks)).await?;
+                self.io.write_copied((&request.cell, &copy), Arc::new(chunks)).await?;
                 let Some(next) = next else { break };
                 request.from = next;
             }
@@ -111,49 +105,20 @@ impl Coordinator {
         Ok(true)
     }
 
-    /// Adds a page to a new chunk set, at the pace of the store.
-    pub(in crate::coordinator) async fn write_copied(
-        &self,
-        (cell, copy): (&[u8], &Arc<SparedSet>),
-        chunks: Chunks,
-    ) -> Result<(), Failure> {
-        let mut stall_timer = StallTimer::default();
-        loop {
-            let (replica, cell, copy, page) =
-                (Arc::clone(&self.replica), cell.to_vec(), Arc::clone(copy), Arc::clone(&chunks));
-            let write = move || replica.write_new_chunks((&cell, &copy), page.iter().map(|(at, it)| (*at, &*it.0)));
-            if let Some(position) = self.on_pool(write).await? {
-                // Keeps the fsyncs that clients wait for short.
-                self.await_durable(position, None).await?;
-                self.pace_page(&chunks).await;
-                return Ok(());
-            }
-            self.await_admission(&mut stall_timer).await?;
-        }
-    }
-
-    async fn pace_page(&self, chunks: &[(i64, Blob)]) {
-        self.pace_transfer(chunks.iter().map(|(_, chunk)| chunk.0.len()).sum(), Instant::now() + MAX_PACE_PAUSE).await;
-    }
-
     pub(super) async fn serve_source_page(&self, request: SourceRequest) -> Result<SourceResponse, Failure> {
         let replica = Arc::clone(&self.replica);
         let read =
             move || Ok(replica.read_source(&request)?.map(|SourcePage { chunks, next }| (to_blobs(chunks), next)));
-        self.on_pool(read).await
+        self.io.on_pool(read).await
     }
 
     /// Repeats `request` until `node` answers or is away, for one page's timeout at most.
-    async fn ask_until_away<T: DeserializeOwned>(
-        &self,
-        cluster: &Cluster,
-        node: NodeNumber,
-        request: &TxnRequest<'_>,
-    ) -> Option<T> {
+    async fn ask_until_away<T: DeserializeOwned>(&self, node: NodeNumber, request: &TxnRequest<'_>) -> Option<T> {
+        let cluster = &self.cluster;
         let mut asking = pin!(async {
             // Requests are refused while the two nodes are in different epochs.
             loop {
-                match self.ask_txn(cluster, (node, PAGE_TIMEOUT), request).await {
+                match self.ask_txn((node, PAGE_TIMEOUT), request).await {
                     Ok(answer) => return answer,
                     Err(_) => sleep(RETRY_PAUSE).await,
                 }
@@ -176,12 +141,8 @@ impl Coordinator {
     ///
     /// # Errors
     /// Fails if the executor or a lock holder cannot read or store it.
-    pub(super) async fn stage(
-        &self,
-        cluster: &Cluster,
-        open: &OpenBatch,
-        version: BuiltVersion,
-    ) -> Result<bool, Failure> {
+    pub(super) async fn stage(&self, open: &OpenBatch, version: BuiltVersion) -> Result<bool, Failure> {
+        let cluster = &self.cluster;
         let version = Arc::new(version);
         let BuiltVersion { cell, dot, kind, header, set, holders, .. } = &*version;
         let request = |part| {
@@ -204,10 +165,10 @@ impl Coordinator {
                 Ok((to_blobs(page.chunks), page.next))
             };
             let chunks;
-            (chunks, next) = self.on_pool(read).await?;
+            (chunks, next) = self.io.on_pool(read).await?;
             count += chunks.len() as u64;
             let page = request(StagePart::Page { number, chunks });
-            if !self.send_part(cluster, (&mut nodes, holders), page, own).await? {
+            if !self.send_part((&mut nodes, holders), page, own).await? {
                 return Ok(false);
             }
             number += 1;
@@ -217,22 +178,21 @@ impl Coordinator {
             return Ok(false);
         }
         let end = request(StagePart::End { kind: *kind as u8, header: header[..].into(), chunks: count });
-        self.send_part(cluster, (&mut nodes, holders), end, own).await
+        self.send_part((&mut nodes, holders), end, own).await
     }
 
     /// Sends `request` to `nodes`, and removes those that have not stored it. Returns whether all `holders` have.
     async fn send_part(
         &self,
-        cluster: &Cluster,
         (nodes, holders): (&mut Nodes, &[NodeNumber]),
         request: StageRequest,
         own: Option<&Arc<SparedSet>>,
     ) -> Result<bool, Failure> {
         let (message, deadline) = (TxnRequest::Stage(request.clone()), Instant::now() + PAGE_TIMEOUT);
         let send = async |node: NodeNumber| loop {
-            let response = match node == cluster.me() {
-                true => Some(self.serve_stage(cluster, request.clone(), own).await),
-                false => self.ask_until_away(cluster, node, &message).await,
+            let response = match node == self.cluster.me() {
+                true => Some(self.serve_stage(request.clone(), own).await),
+                false => self.ask_until_away(node, &message).await,
             };
             if !matches!(response, Some(StageResponse::Stalled)) || Instant::now() >= deadline {
                 return (node, response);
@@ -251,13 +211,8 @@ impl Coordinator {
     }
 
     /// Stores a part of a version. `own` has all its chunks, if this node has built them.
-    pub(super) async fn serve_stage(
-        &self,
-        cluster: &Cluster,
-        request: StageRequest,
-        own: Option<&Arc<SparedSet>>,
-    ) -> StageResponse {
-        match Box::pin(self.store_part(cluster, request, own)).await {
+    pub(super) async fn serve_stage(&self, request: StageRequest, own: Option<&Arc<SparedSet>>) -> StageResponse {
+        match Box::pin(self.store_part(request, own)).await {
             Ok(response) => response,
             Err(Failure::Storage(text)) => StageResponse::Failed(text.to_string()),
             Err(Failure::Busy { .. }) => StageResponse::Stalled,
@@ -265,16 +220,11 @@ impl Coordinator {
         }
     }
 
-    async fn store_part(
-        &self,
-        cluster: &Cluster,
-        request: StageRequest,
-        own: Option<&Arc<SparedSet>>,
-    ) -> Result<StageResponse, Failure> {
+    async fn store_part(&self, request: StageRequest, own: Option<&Arc<SparedSet>>) -> Result<StageResponse, Failure> {
         let (id, locks) = (request.id(), self.replica.locks());
         // It keeps the release from passing between the check and the write.
         let applied = locks.applied(id.log).filter(|_| is_valid_key(&id.cell)).ok_or(Failure::Changed)?.lock().await;
-        let counts = || cluster.counts_for([self.replica.partition_of_cell(&request.cell.0)]);
+        let counts = || self.cluster.counts_for([self.replica.partition_of_cell(&request.cell.0)]);
         let message = applied.filter(|_| locks.is_locked_by(id.log, id.batch, &id.cell) && counts());
         let message = message.ok_or(Failure::Changed)?;
         match request.part {
@@ -283,17 +233,17 @@ impl Coordinator {
                 let (replica, chunks) = (Arc::clone(&self.replica), Arc::new(chunks));
                 let page = Arc::clone(&chunks);
                 let write = move || replica.stage_page(&id, number, page.iter().map(|(at, it)| (*at, &*it.0)));
-                let Some(position) = self.on_pool(write).await? else { return Ok(StageResponse::Stalled) };
+                let Some(position) = self.io.on_pool(write).await? else { return Ok(StageResponse::Stalled) };
                 drop(applied);
-                self.await_durable(position, None).await?;
-                self.pace_page(&chunks).await;
+                self.io.await_durable(position, None).await?;
+                self.io.pace_page(&chunks).await;
             }
             StagePart::End { kind, header, chunks } => {
                 let kind = ValueKind::of_record(kind).ok_or(Failure::Changed)?;
                 self.replica.complete_staged(&id, (kind, StagedEnd { header: header.0.to_vec(), chunks }), own)?;
                 self.store_locks(id.log, message).await?;
                 drop(applied);
-                self.await_durable(self.replica.engine().appended(), None).await?;
+                self.io.await_durable(self.replica.engine().appended(), None).await?;
             }
         }
         Ok(if counts() { StageResponse::Stored } else { StageResponse::Refused })

@@ -34,13 +34,12 @@ pub(super) struct Term {
 
 impl ExecutorTask {
     pub(super) fn log(&self) -> LogAccess<'_> {
-        let ExecutorTask { coordinator, cluster, executor, queue, .. } = self;
-        LogAccess { coordinator, cluster, queue: queue.as_ref(), log: executor.log }
+        self.txns.log_access(self.executor.log, self.queue.as_ref())
     }
 
     /// Whether this node still leads under the ballot of its term, as far as it knows.
     pub(super) fn is_leading(&self) -> bool {
-        let ballot = self.coordinator.log_ballot(&self.cluster, self.executor.log);
+        let ballot = self.txns.log_ballot(self.executor.log);
         self.state.term.as_ref().is_some_and(|term| Some(term.ballot) == ballot)
     }
 
@@ -56,7 +55,7 @@ impl ExecutorTask {
         self.give_up(|_| true);
         self.state.term = None;
         // Running them here would depose the rightful leader.
-        if !self.coordinator.is_log_leader(self.executor.log) {
+        if !self.txns.is_log_leader(self.executor.log) {
             self.fail_waiting(&Failure::NotFirst);
         }
     }
@@ -88,14 +87,14 @@ impl ExecutorTask {
         }
         let mut partitions = vec![log];
         // An older log without an entry can be recovered while the keys are locked, which saves a round trip.
-        if self.coordinator.replica.has_logged_txns() {
+        if self.txns.replica.has_logged_txns() {
             let queue = self.executor.queue.lock();
             let sharing = queue.waiting.iter().filter_map(|request| Some(request.cells.first()?.0));
-            partitions.extend(sharing.filter(|partition| self.coordinator.ballot(&self.cluster, *partition).is_some()));
+            partitions.extend(sharing.filter(|partition| self.txns.leader.ballot(*partition).is_some()));
         }
         partitions.sort_unstable();
         partitions.dedup();
-        partitions.retain(|partition| !self.coordinator.is_ready_leader(&self.cluster, *partition));
+        partitions.retain(|partition| !self.txns.leader.is_ready_leader(*partition));
         if partitions.is_empty() {
             return;
         }
@@ -118,7 +117,7 @@ impl ExecutorTask {
     pub(super) fn address(&self, section: Section, waiting: Option<Nodes>) -> Delivery {
         let view = self.cluster.view();
         Delivery::new(section, waiting, |cell| {
-            view.placement(self.coordinator.replica.partition_of_cell(cell)).nodes().collect()
+            view.placement(self.txns.replica.partition_of_cell(cell)).nodes().collect()
         })
     }
 
@@ -156,7 +155,7 @@ impl ExecutorTask {
         let written = self.log().write(ballot, &image).await;
         if let Err(error) = &written {
             tracing::debug!(arc = self.executor.log.0, failure = %error.failure, "cannot write a transaction log");
-            self.coordinator.resign_log(&self.cluster, self.executor.log, ballot);
+            self.txns.resign_log(self.executor.log, ballot);
             if error.may_be_written {
                 self.end_term();
             }

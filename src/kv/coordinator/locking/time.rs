@@ -50,7 +50,7 @@ impl ExecutorTask {
         round: usize,
         begun: Instant,
     ) -> Vec<TurnRequest> {
-        let now = self.coordinator.replica.clock().txn_time();
+        let now = self.txns.replica.clock().txn_time();
         let planned = keys.time.planned.map(|(time, _)| time).filter(|time| time.own_ms() >= now.own_ms());
         let retries = self.run_turns(batch, keys, requests, planned.unwrap_or(now)).await;
         let may_depend_on_time = retries.iter().any(|request| request.has_replaced_keys || round >= MANY_ROUNDS);
@@ -59,7 +59,7 @@ impl ExecutorTask {
         }
         let round_ms = u32::try_from(begun.elapsed().as_millis() + 1).unwrap_or(u32::MAX);
         let lead_ms = round_ms.min(MAX_ROUND_MS).max(keys.time.lead_ms).saturating_mul(2);
-        let future = self.coordinator.replica.clock().txn_time().ahead_by(lead_ms);
+        let future = self.txns.replica.clock().txn_time().ahead_by(lead_ms);
         let due = Instant::now() + Duration::from_millis(lead_ms.into());
         let (count, cells) = (retries.len(), cells_of(&retries));
         let retries = self.run_turns(batch, keys, retries, future).await;
@@ -77,7 +77,7 @@ impl ExecutorTask {
     pub(super) async fn await_planned_time(&mut self, batch: Sequence, keys: &BatchKeys) {
         let Some((time, due)) = keys.time.planned else { return };
         self.hold_locks(batch, due).await;
-        self.coordinator.replica.clock().observe(Time::from_ms(time.own_ms()), self.cluster.options().max_skew);
+        self.txns.replica.clock().observe(Time::from_ms(time.own_ms()), self.cluster.options().max_skew);
     }
 
     /// Delays the commit until `due`. Queued transactions do not time out meanwhile.

@@ -17,7 +17,7 @@ use crate::coordinator::locking::flush::flushed_databases;
 use crate::coordinator::locking::message::TxnRequest;
 use crate::coordinator::receipt::{ReplicaAnswer, newest_dot};
 use crate::coordinator::request::BatchRequest;
-use crate::coordinator::{Batch, Cluster, Coordinator, GlobalRequest, TxnView};
+use crate::coordinator::{Batch, Coordinator, GlobalRequest, Transactions, TxnView};
 use crate::replica::{
     Attempt, ChunkFetch, ChunkFetches, ChunkRequest, Failure, MissingListing, Moment, Outcome, Overlay, PageLimit,
     PageRequest, ReadCoverage, Replica, WatchState, WatchedKey,
@@ -130,16 +130,15 @@ impl TxnView for TxnTurn {
     }
 }
 
-impl Coordinator {
+impl Transactions {
     /// Adds chunks to the overlay of `open`. Returns `false` if a collection cannot be read at the version
     /// that the batch has locked.
     pub(super) async fn fetch_missing(
         &self,
-        cluster: &Cluster,
         open: &OpenBatch,
         ChunkFetches { own, guard, awaited }: ChunkFetches,
     ) -> Result<bool, Failure> {
-        let fetches = own.into_iter().map(|fetch| self.fetch_chunks(cluster, open, fetch));
+        let fetches = own.into_iter().map(|fetch| self.fetch_chunks(open, fetch));
         let mut are_current = try_join_all(fetches).await?.into_iter().all(|is_current| is_current);
         // Otherwise two transactions could wait for each other.
         drop(guard);
@@ -156,7 +155,6 @@ impl Coordinator {
 
     async fn fetch_chunks(
         &self,
-        cluster: &Cluster,
         open: &OpenBatch,
         ChunkFetch { source, mut request, is_read_ahead }: ChunkFetch,
     ) -> Result<bool, Failure> {
@@ -172,8 +170,8 @@ impl Coordinator {
             let chunks = match source {
                 None => self.local_chunks(request.clone()).await?,
                 Some(node) => {
-                    let (target, request) = ((node, cluster.options().timeout), TxnRequest::Chunks(request.clone()));
-                    self.ask_txn(cluster, target, &request).await.ok().flatten()
+                    let request = TxnRequest::Chunks(request.clone());
+                    self.ask_txn((node, self.cluster.options().timeout), &request).await.ok().flatten()
                 }
             };
             let Some(chunks) = chunks.filter(|chunks| (1..=request.chunks.len()).contains(&chunks.len())) else {
@@ -193,20 +191,16 @@ impl Coordinator {
     /// Reads a prefix of the requested chunks, or returns `None` if the collection has changed.
     pub(super) async fn local_chunks(&self, request: ChunkRequest) -> Result<Option<Vec<Blob>>, Failure> {
         let replica = Arc::clone(&self.replica);
-        let chunks = self.on_pool(move || replica.read_chunks(&request)).await?;
+        let chunks = self.io.on_pool(move || replica.read_chunks(&request)).await?;
         Ok(chunks.map(|chunks| chunks.iter().map(|chunk| chunk[..].into()).collect()))
     }
 
     /// Adds a listing or a count to the overlay of `open`.
-    pub(super) async fn fetch_listing(
-        &self,
-        cluster: &Cluster,
-        open: &OpenBatch,
-        missing: MissingListing,
-    ) -> Result<(), Failure> {
+    pub(super) async fn fetch_listing(&self, open: &OpenBatch, missing: MissingListing) -> Result<(), Failure> {
+        let (coordinator, cluster) = (self.coordinator()?, &self.cluster);
         match missing {
             MissingListing::Count(database) => {
-                let count = self.count_cluster_keys(cluster, database).await?;
+                let count = coordinator.count_cluster_keys(cluster, database).await?;
                 open.overlay.lock().await.add_count(database, count);
             }
             MissingListing::Keys { database, pattern, cursor, limit } => {
@@ -216,7 +210,8 @@ impl Coordinator {
                 };
                 let reads_all = open.overlay.lock().await.coverage == ReadCoverage::All;
                 let level = if reads_all { ConsistencyLevel::All } else { ConsistencyLevel::Quorum };
-                let listing = self.list_locked_keys(cluster, (database, pattern), (cursor, limit), level).await?;
+                let listing =
+                    coordinator.list_locked_keys(cluster, (database, pattern), (cursor, limit), level).await?;
                 let mut overlay = open.overlay.lock().await;
                 overlay.add_listing(listing);
                 overlay.check_size(self.replica.max_pair_bytes())?;

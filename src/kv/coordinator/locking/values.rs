@@ -8,8 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::coordinator::large_copy::CopyPacer;
 use crate::coordinator::locking::batch::OpenBatch;
 use crate::coordinator::locking::message::TxnRequest;
-use crate::coordinator::member_service::CellLoader;
-use crate::coordinator::{Cluster, Coordinator, FETCH_KEYS};
+use crate::coordinator::{FETCH_KEYS, Transactions};
 use crate::replica::{Failure, OmittedString, ValueFetches};
 use crate::thresholds::Threshold;
 use crate::wire::Blob;
@@ -42,15 +41,10 @@ pub(super) struct FetchedValues {
     pub(super) is_unanswered: bool,
 }
 
-impl Coordinator {
+impl Transactions {
     /// Adds strings to the overlay of `open`.
-    pub(super) async fn fetch_values(
-        &self,
-        cluster: &Cluster,
-        open: &OpenBatch,
-        fetches: ValueFetches,
-    ) -> Result<FetchedValues, Failure> {
-        let sources = fetches.by_source.into_iter().map(|(source, all)| self.fetch_from(cluster, open, source, all));
+    pub(super) async fn fetch_values(&self, open: &OpenBatch, fetches: ValueFetches) -> Result<FetchedValues, Failure> {
+        let sources = fetches.by_source.into_iter().map(|(source, all)| self.fetch_from(open, source, all));
         let mut all = FetchedValues::default();
         for fetched in try_join_all(sources).await? {
             all.replaced.extend(fetched.replaced);
@@ -61,7 +55,6 @@ impl Coordinator {
 
     async fn fetch_from(
         &self,
-        cluster: &Cluster,
         open: &OpenBatch,
         source: Option<NodeNumber>,
         all: Vec<(Vec<u8>, OmittedString)>,
@@ -74,8 +67,8 @@ impl Coordinator {
             let values = match source {
                 None => Some(self.read_values(&requests).await?),
                 Some(node) => {
-                    let target = (node, cluster.options().timeout);
-                    self.ask_txn(cluster, target, &TxnRequest::Values(requests)).await.ok()
+                    let target = (node, self.cluster.options().timeout);
+                    self.ask_txn(target, &TxnRequest::Values(requests)).await.ok()
                 }
             };
             let Some(values) = values.filter(|values| values.len() == page.len()) else {
@@ -94,7 +87,7 @@ impl Coordinator {
 
     /// Returns the string for each of `requests`, unless its version is gone. Their grants have waited for them to be durable.
     pub(super) async fn read_values(&self, requests: &[ValueRequest]) -> Result<Vec<Option<Blob>>, Failure> {
-        let (mut loader, mut pacer) = (CellLoader::new(self), CopyPacer::default());
+        let (mut loader, mut pacer) = (self.loader(), CopyPacer::default());
         let mut values = Vec::with_capacity(requests.len());
         for (index, request) in requests.iter().enumerate() {
             let upcoming = || requests[index + 1..].iter().take(FETCH_KEYS).map(|it| it.cell.0.to_vec()).collect();

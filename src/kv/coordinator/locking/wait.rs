@@ -10,18 +10,18 @@ use crate::coordinator::cluster::ClusterStats;
 use crate::coordinator::leader::FlagGuard;
 use crate::coordinator::locking::holder::HolderReport;
 use crate::coordinator::locking::message::TxnRequest;
-use crate::coordinator::{Cluster, Coordinator};
+use crate::coordinator::{Cluster, Transactions};
 use crate::planted::Bug;
 use crate::replica::{BatchLocks, Blockers, Failure, LockHolder, LockWaiter};
 
 /// How long a command waits for a lock before it asks the log's leader about it, and again between two such requests.
 const RESOLVE_AFTER: Duration = Duration::from_millis(50);
-/// How many calls of [`Coordinator::resolve_old_locks`] a lock lasts before the leader is asked without a waiter.
+/// How many calls of [`Transactions::resolve_old_locks`] a lock lasts before the leader is asked without a waiter.
 const OLD_LOCK_PERIODS: u32 = 2;
 /// A batch is long once its locks have lasted for this part of the request timeout. A shorter one explains no timeout.
 const LONG_BATCH_DIVISOR: u32 = 4;
 
-impl Coordinator {
+impl Transactions {
     /// Waits for the batch that has locked `cell`, if one has. The caller has to check again, and keeps the result until
     /// it has, so that the next batch lets it go first.
     pub(in crate::coordinator) async fn await_unlock(
@@ -33,15 +33,13 @@ impl Coordinator {
         let blockers = || self.replica.locks().blockers(cell, is_quorum);
         let Some(locks) = blockers().and_then(|blockers| blockers.into_iter().next()) else { return Ok(None) };
         let waiter = LockWaiter::new(&locks);
-        if let Some(cluster) = self.cluster() {
-            self.request_pause_if_starved(cluster, &locks, cell, deadline);
-        }
+        self.request_pause_if_starved(&locks, cell, deadline);
         self.await_batch(&locks, deadline, || blockers().is_none()).await?;
         Ok(Some(waiter))
     }
 
     /// Waits until no transaction has locked `cell`, which is about to be read. The caller keeps the result until it has
-    /// read, and then waits for the [`Coordinator::blockers`] that have appeared meanwhile.
+    /// read, and then waits for the [`Transactions::blockers`] that have appeared meanwhile.
     pub(in crate::coordinator) async fn await_readable(
         &self,
         cell: &[u8],
@@ -81,13 +79,12 @@ impl Coordinator {
         self.await_key_locks(self.replica.locks().all()).await
     }
 
-    /// Like [`Coordinator::await_locked_keys`], for `blockers` only.
+    /// Like [`Transactions::await_locked_keys`], for `blockers` only.
     pub(in crate::coordinator) async fn await_key_locks(&self, blockers: Blockers) -> Result<(), Failure> {
-        let Some(cluster) = self.cluster() else { return Ok(()) };
         let begun = Instant::now();
         for locks in blockers.iter().filter(|locks| !locks.has_databases()) {
             let is_exempt = || locks.has_databases() || *locks.uncommitted_at.lock() > Some(begun);
-            self.await_batch(locks, begun + cluster.options().timeout, is_exempt).await?;
+            self.await_batch(locks, begun + self.cluster.options().timeout, is_exempt).await?;
         }
         Ok(())
     }
@@ -98,8 +95,7 @@ impl Coordinator {
         deadline: Instant,
         is_over: impl Fn() -> bool,
     ) -> Result<(), Failure> {
-        let Some(cluster) = self.cluster() else { return Ok(()) };
-        ClusterStats::add(&cluster.stats().lock_waits, 1);
+        ClusterStats::add(&self.cluster.stats().lock_waits, 1);
         let mut resolving = None;
         while timeout_at(deadline.min(Instant::now() + RESOLVE_AFTER), locks.released.cancelled()).await.is_err() {
             if is_over() {
@@ -112,7 +108,7 @@ impl Coordinator {
                 resolving = Some(FlagGuard(&locks.is_resolving));
             }
             if resolving.is_some() {
-                self.resolve_locks(cluster, locks);
+                self.resolve_locks(locks);
             }
         }
         Ok(())
@@ -120,11 +116,10 @@ impl Coordinator {
 
     /// Asks about the locks that have lasted for several calls, and tidies up the logs. Call it every few hundred milliseconds.
     pub fn resolve_old_locks(&self) {
-        let Some(cluster) = self.cluster() else { return };
-        self.replica.locks().age(OLD_LOCK_PERIODS).iter().for_each(|locks| self.resolve_locks(cluster, locks));
-        self.acknowledge_idle_logs(cluster);
-        cluster.clean_up_logs();
-        self.maintain_logs(cluster);
+        self.replica.locks().age(OLD_LOCK_PERIODS).iter().for_each(|locks| self.resolve_locks(locks));
+        self.acknowledge_idle_logs();
+        self.clean_up_logs();
+        self.maintain_logs();
     }
 
     /// The number of transaction logs that hold locks on this node.
@@ -134,29 +129,29 @@ impl Coordinator {
     }
 
     /// Asks the leader of the locks' log for its state. It recovers the log first if the executor has changed.
-    fn resolve_locks(&self, cluster: &Cluster, locks: &Arc<BatchLocks>) {
-        let Some((coordinator, owned)) = cluster.owned() else { return };
+    fn resolve_locks(&self, locks: &Arc<BatchLocks>) {
+        let cluster = &self.cluster;
         let (log, node, batch) = (locks.log, cluster.me(), locks.batch);
         let is_merging_release = self.replica.locks().applied(log).is_some_and(|applied| applied.try_lock().is_err());
         if is_merging_release {
             record_progress(cluster, locks);
         }
-        let locks = Arc::clone(locks);
+        let (txns, locks) = (self.owned(), Arc::clone(locks));
         cluster.background().spawn(async move {
-            let (target, request) = ((log, owned.options().timeout), TxnRequest::Resolve { log, node, batch });
+            let (target, request) = ((log, txns.cluster.options().timeout), TxnRequest::Resolve { log, node, batch });
             let asked_at = Instant::now();
-            let report = match coordinator.ask_leader::<HolderReport>(&owned, target, &request).await {
+            let report = match txns.ask_leader::<HolderReport>(target, &request).await {
                 Some(answer) => answer.unwrap_or_default(),
                 None => {
-                    coordinator.resend_state(&owned, log, (node, batch), None);
-                    coordinator.describe_batch(&owned, log, batch)
+                    txns.resend_state(log, (node, batch), None);
+                    txns.describe_batch(log, batch)
                 }
             };
             if report.is_open {
                 *locks.uncommitted_at.lock() = Some(asked_at);
             }
             if report.idle.is_some() {
-                record_progress(&owned, &locks);
+                record_progress(&txns.cluster, &locks);
             }
             // The script of an executor that does not answer cannot be killed.
             let mut known = locks.description.lock();

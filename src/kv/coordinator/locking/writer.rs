@@ -6,13 +6,13 @@ use annulus_base::types::{Lsn, PartitionId};
 use annulus_model::causality::Ballot;
 
 use crate::coordinator::cluster::Cluster;
-use crate::coordinator::{CommitQueue, Coordinator, StallTimer};
+use crate::coordinator::{CommitQueue, ReplicaIo, StallTimer};
 use crate::replica::{Applied, Failure, LeaderContext};
 
 /// Writes a partition's transaction log and keys on behalf of its leader.
 #[derive(Clone, Copy)]
 pub(in crate::coordinator) struct TxnLogWriter<'a> {
-    pub(in crate::coordinator) coordinator: &'a Coordinator,
+    pub(in crate::coordinator) io: &'a ReplicaIo,
     pub(in crate::coordinator) cluster: &'a Cluster,
     /// The reactor's commit queue, if a client is waiting.
     pub(in crate::coordinator) queue: Option<&'a Arc<CommitQueue>>,
@@ -30,17 +30,17 @@ impl TxnLogWriter<'_> {
     ) -> Result<(Vec<u8>, Lsn), Failure> {
         let (mut record, mut fetched, mut stall_timer) = (Vec::new(), Vec::new(), StallTimer::default());
         loop {
-            match self.coordinator.replica.write_txn_log((cell, leader), value, &fetched, &mut record)? {
+            match self.io.replica.write_txn_log((cell, leader), value, &fetched, &mut record)? {
                 Applied::Done { position, .. } => return Ok((record, position)),
                 Applied::Failed { failure, .. } => return Err(failure),
-                Applied::Cold => fetched = self.coordinator.fetch_some(vec![cell.to_vec()]).await?,
-                Applied::Busy => self.coordinator.await_admission(&mut stall_timer).await?,
+                Applied::Cold => fetched = self.io.fetch_some(vec![cell.to_vec()]).await?,
+                Applied::Busy => self.io.await_admission(&mut stall_timer).await?,
             }
         }
     }
 
     /// Gives up the ballot, so that the next one recovers the partition's logs.
     pub(super) fn resign(self) {
-        self.coordinator.replica.leadership().resign(self.partition, self.ballot);
+        self.io.replica.leadership().resign(self.partition, self.ballot);
     }
 }

@@ -88,7 +88,8 @@ impl SegmentRun<'_> {
                 Some(node) if node == cluster.me() => coordinator.confirm_expiries(cluster, &keys).await.is_ok(),
                 Some(node) if cluster.level() >= ProtocolLevel::LEADER_REQUESTS => {
                     let request = LeaderRequest::ConfirmExpiries(keys.clone());
-                    coordinator.call_with_timeout(cluster, (node, cluster.options().timeout), &request).await.is_some()
+                    let target = (node, cluster.options().timeout);
+                    coordinator.roles().leader.call_with_timeout(target, &request).await.is_some()
                 }
                 _ => false,
             };

@@ -144,8 +144,10 @@ impl<'a> SegmentRun<'a> {
             return None;
         }
         if !read.headers.is_empty()
-            && let Ok(Some(missing)) =
-                self.coordinator.missing_locally(&Replica::cell(key.0, &key.1), &found, mode == OnTransfer::Fetch).await
+            && let Ok(Some(missing)) = self
+                .coordinator
+                .missing_locally(self.cluster, &Replica::cell(key.0, &key.1), &found, mode == OnTransfer::Fetch)
+                .await
             && let Some((_, node)) = read.headers.iter().find(|(dot, _)| *dot == missing)
         {
             return Some(LaggingReplica::Leader(*node, missing));
@@ -201,7 +203,7 @@ impl<'a> SegmentRun<'a> {
         }
         let coordinator = self.coordinator;
         let mut scanned = coordinator.replica.large_store().scanned_list_chunks();
-        let mut fetch = pin!(coordinator.fetch_first(cold));
+        let mut fetch = pin!(coordinator.io.fetch_first(cold));
         loop {
             let fetched = timeout(SCAN_POLL, &mut fetch).await;
             if Instant::now() >= self.own_progress.unwrap_or(self.begun) + self.cluster.options().timeout {

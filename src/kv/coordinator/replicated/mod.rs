@@ -225,7 +225,7 @@ impl<'a> SegmentRun<'a> {
             Box::pin(self.finish_locked_writes(*locked)).await;
         }
         if self.batch.failure(first, self.batch.done()).is_some() && !self.batch.is_recovery {
-            Box::pin(self.coordinator.explain_timeouts(self.cluster, self.batch, self.input, first)).await;
+            Box::pin(self.coordinator.roles().txns.explain_timeouts(self.batch, self.input, first)).await;
         }
     }
 
@@ -459,7 +459,7 @@ impl<'a> SegmentRun<'a> {
 
     /// Takes over the leadership of partition `partition`, or pauses if that fails.
     async fn take_leadership(&self, partition: PartitionId) {
-        if let Err(failure) = self.coordinator.take_leadership(self.cluster, partition).await {
+        if let Err(failure) = self.coordinator.roles().leader.take_leadership(partition).await {
             tracing::warn!(%failure, "cannot become the leader of a partition");
             sleep(RETRY_PAUSE).await;
         }
@@ -653,7 +653,7 @@ impl<'a> SegmentRun<'a> {
                 self.batch.refresh_time_from(&self.coordinator.replica, 0);
             }
             if leadership.is_some() && self.update_guard.is_none() {
-                self.update_guard = Some(self.cluster.update_guard());
+                self.update_guard = Some(self.coordinator.roles().leader.update_guard());
             }
             let operation = self.batch.cell(turn.index).unwrap_or(turn.operation);
             let mut work = self.batch.workspace(self.input);
@@ -681,7 +681,7 @@ impl<'a> SegmentRun<'a> {
                 }
                 Applied::Cold => self.fetch_cold_from(turn.index).await?,
                 Applied::Busy if self.leaves_stall_to_callers() => return Err(ALONE),
-                Applied::Busy => self.coordinator.await_admission(&mut stall_timer).await?,
+                Applied::Busy => self.coordinator.io.await_admission(&mut stall_timer).await?,
             }
             if self.is_past_deadline() {
                 return Err(self.deadline_error());
@@ -692,7 +692,7 @@ impl<'a> SegmentRun<'a> {
     /// Whether a write that the store has just refused goes to another replica if it is planned again.
     #[cold]
     fn leaves_to_healthy_replicas(&self, turn: &CurrentOp) -> bool {
-        self.coordinator.report_write_refusal(self.cluster);
+        self.coordinator.roles().leader.report_write_refusal();
         self.batch.is_routed
             && turn.operation.action.is_write()
             && self.cluster.avoids_own_disk(self.cluster.view().placement(turn.local.partition))
@@ -702,7 +702,7 @@ impl<'a> SegmentRun<'a> {
     async fn await_unlock(&mut self, operation: &Operation, is_quorum: bool) -> Result<(), Failure> {
         let cell = Replica::cell(operation.database, self.batch.operand(operation.key, self.input));
         self.lock_waiter = None;
-        self.lock_waiter = self.coordinator.await_unlock(&cell, is_quorum, self.deadline()).await?;
+        self.lock_waiter = self.coordinator.roles().txns.await_unlock(&cell, is_quorum, self.deadline()).await?;
         Ok(())
     }
 
@@ -711,7 +711,7 @@ impl<'a> SegmentRun<'a> {
         let cold = self.batch.cold_keys(&self.coordinator.replica, self.input, index..index + FETCH_KEYS);
         self.batch.fetched = match self.coordinator.replica.large_store().has_list_scan_for(&cold) {
             true => Box::pin(self.await_list_scan(cold)).await?,
-            false => self.coordinator.fetch_first(cold).await?,
+            false => self.coordinator.io.fetch_first(cold).await?,
         };
         Ok(())
     }

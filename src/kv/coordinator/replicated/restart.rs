@@ -90,7 +90,7 @@ impl SegmentRun<'_> {
         let operations = operations.filter_map(|index| self.batch.cell(index));
         let cells = operations.map(|it| Replica::cell(it.database, self.batch.operand(it.key, self.input)));
         let query = HolderQuery::of_cells(cells);
-        self.coordinator.find_progress(self.cluster, query, self.begun).await
+        self.coordinator.roles().txns.find_progress(query, self.begun).await
     }
 
     /// Reproposes a write that replicas have refused, and returns whether it has reached its level.
@@ -116,7 +116,7 @@ impl SegmentRun<'_> {
         let Some(reported) = self.nested_progress() else { return false };
         let query = HolderQuery::of_cells(std::iter::once(Replica::cell(write.key.0, &write.key.1)));
         let mut has_waited = false;
-        while self.coordinator.find_progress(self.cluster, query.clone(), since).await.is_some() {
+        while self.coordinator.roles().txns.find_progress(query.clone(), since).await.is_some() {
             has_waited = true;
             reported.record(Instant::now());
             sleep(PROGRESS_POLL).await;

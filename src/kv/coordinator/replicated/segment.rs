@@ -257,15 +257,17 @@ impl<'a> BatchSegment<'a> {
     /// Returns this node's ballot for an update, or records what is needed first and fails.
     fn ballot(&mut self, coordinator: &Coordinator, update: &OpToPlan<'_>) -> Result<Ballot, Failure> {
         let (cluster, partition) = (self.cluster, update.partition);
-        match coordinator.ballot(cluster, partition) {
+        match coordinator.roles().leader.ballot(partition) {
             // Repairs, and commands that were on their way to a former leader, would depose its successor again and again.
-            None if (self.is_repair || self.is_routed && cluster.is_changing_leader(partition))
+            None if (self.is_repair || self.is_routed && coordinator.roles().leader.is_changing_leader(partition))
                 && !cluster.is_first_candidate(self.view.placement(partition)) =>
             {
                 return Err(Failure::NotFirst);
             }
             None => self.needs_leadership = Some(partition),
-            Some(ballot) if cluster.txn_logs().is_recovered(partition, ballot) || !update.needs_recovery => {
+            Some(ballot)
+                if coordinator.roles().leader.txn_logs.is_recovered(partition, ballot) || !update.needs_recovery =>
+            {
                 return Ok(ballot);
             }
             Some(_) => self.unrecovered.push(partition),

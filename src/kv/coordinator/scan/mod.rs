@@ -117,7 +117,7 @@ impl Coordinator {
         loop {
             let begun = Instant::now();
             let Err(failure) = self.try_cluster_global(cluster, batch, input, database, global).await else { return };
-            if let Err(failure) = self.check_progress(cluster, HolderQuery::default(), begun, failure).await {
+            if let Err(failure) = self.roles().txns.check_progress(HolderQuery::default(), begun, failure).await {
                 return batch.fail_operation(failure);
             }
             batch.refresh_time(&self.replica);
@@ -156,9 +156,9 @@ impl Coordinator {
 impl Coordinator {
     /// A page of this node's keys.
     async fn local_page(&self, order: PageQuery) -> Result<Page, Failure> {
-        self.await_locked_keys().await?;
+        self.roles().txns.await_locked_keys().await?;
         let replica = Arc::clone(&self.replica);
-        self.on_pool(move || replica.page(&order)).await
+        self.io.on_pool(move || replica.page(&order)).await
     }
 
     /// Lists keys of a database for the transaction that has locked it.

@@ -22,7 +22,7 @@ impl MemberService {
 
     /// Returns the number of local keys in the requested slots.
     pub(in crate::coordinator) async fn serve_count(&self, ask: &KeyCountRequest) -> PeerMessage {
-        if let Err(failure) = self.coordinator().await_locked_keys().await {
+        if let Err(failure) = self.coordinator().roles().txns.await_locked_keys().await {
             return failure_message(&failure);
         }
         let replica = self.coordinator().replica();

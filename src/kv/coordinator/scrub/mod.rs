@@ -104,7 +104,7 @@ impl Coordinator {
     ) -> Result<T, Failure> {
         let (sender, receiver) = oneshot::channel();
         let replica = Arc::clone(&self.replica);
-        let queued = self.pool.run_apart("scrub", Priority::Low, Box::new(move || drop(sender.send(job(&replica)))));
+        let queued = self.io.pool.run_apart("scrub", Priority::Low, Box::new(move || drop(sender.send(job(&replica)))));
         queued.map_err(|_| Failure::Busy { waited_ms: 0 })?;
         receiver.await.map_err(|_| Failure::Stopping)
     }

@@ -70,7 +70,7 @@ impl Acceptor {
 impl<'a> LogAccess<'a> {
     async fn acceptor(self) -> Result<MutexGuard<'a, Acceptor>, Failure> {
         let mut acceptor = self.voter_log().acceptor.lock().await;
-        let replica = &self.coordinator.replica;
+        let replica = &self.txns.replica;
         let loss = self.data_loss();
         if !acceptor.is_loaded || loss.is_some() && loss != acceptor.loss {
             let loaded = Acceptor::new(self.load_cells().await?, replica.visible_lsn());
@@ -84,7 +84,7 @@ impl<'a> LogAccess<'a> {
     }
 
     fn data_loss(self) -> Option<DataLoss> {
-        let replica = &self.coordinator.replica;
+        let replica = &self.txns.replica;
         let mark = replica.global_log_loss()?;
         let epoch = self.cluster.view().topology.global_log()?.changed;
         Some(DataLoss { mark, epoch, has_damage: !replica.engine().damage().is_empty() })
@@ -98,12 +98,12 @@ impl<'a> LogAccess<'a> {
         }
         let position = self.write_cell(Cell::Promise, Some(&encode(&ballot))).await?;
         acceptor.promised = Some(ballot);
-        let replica = &self.coordinator.replica;
+        let replica = &self.txns.replica;
         let is_overridden = acceptor.loss.is_some_and(|loss| !replica.repair_progress(loss.mark).skipped.is_empty());
         let is_suspect = acceptor.is_suspect && !is_overridden;
         let accepted = acceptor.accepted.clone();
         drop(acceptor);
-        self.coordinator.observe_log_ballot(self.cluster, self.log, ballot);
+        self.txns.observe_log_ballot(self.log, ballot);
         self.fsync(position).await?;
         Ok(StoreResponse::Promised { accepted, is_suspect })
     }
@@ -129,9 +129,9 @@ impl<'a> LogAccess<'a> {
         acceptor.is_suspect = false;
         let position = acceptor.position;
         drop(acceptor);
-        self.coordinator.observe_log_ballot(self.cluster, self.log, sequence.ballot);
-        self.coordinator.replica.engine().expedite(position);
-        self.coordinator.await_durable(position, self.queue).await?;
+        self.txns.observe_log_ballot(self.log, sequence.ballot);
+        self.txns.replica.engine().expedite(position);
+        self.txns.io.await_durable(position, self.queue).await?;
         Ok(StoreResponse::Done)
     }
 
@@ -144,7 +144,7 @@ impl<'a> LogAccess<'a> {
         drop(acceptor);
         // The entry's fsync would cover it, but not a whole piece within one timeout.
         if bytes.0.len() == PART_BYTES {
-            self.coordinator.await_durable(self.coordinator.replica.visible_lsn(), self.queue).await?;
+            self.txns.io.await_durable(self.txns.replica.visible_lsn(), self.queue).await?;
         }
         Ok(StoreResponse::Done)
     }
@@ -190,7 +190,7 @@ impl<'a> LogAccess<'a> {
             position = position.max(acceptor.position);
         }
         self.fsync(position).await?;
-        self.coordinator.replica.mark_global_log_repaired(loss.mark);
+        self.txns.replica.mark_global_log_repaired(loss.mark);
         Ok(())
     }
 
@@ -221,7 +221,7 @@ impl<'a> LogAccess<'a> {
 
     /// Waits for an fsync in every durability mode.
     async fn fsync(self, position: Lsn) -> Result<(), Failure> {
-        let engine = Arc::clone(self.coordinator.replica.engine());
-        self.coordinator.on_pool(move || Ok(engine.sync_to(position)?)).await
+        let engine = Arc::clone(self.txns.replica.engine());
+        self.txns.io.on_pool(move || Ok(engine.sync_to(position)?)).await
     }
 }

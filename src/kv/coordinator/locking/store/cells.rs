@@ -82,9 +82,9 @@ impl StoredCells {
 
 impl LogAccess<'_> {
     pub(super) async fn load_cells(self) -> Result<StoredCells, Failure> {
-        let engine = Arc::clone(self.coordinator.replica.engine());
+        let engine = Arc::clone(self.txns.replica.engine());
         let log = self.log;
-        self.coordinator.on_pool(move || StoredCells::scan(&engine, log)).await
+        self.txns.io.on_pool(move || StoredCells::scan(&engine, log)).await
     }
 
     pub(super) async fn read_cell(self, cell: Cell) -> Result<Option<Blob>, Failure> {
@@ -92,12 +92,12 @@ impl LogAccess<'_> {
         let mut fetched = Vec::new();
         loop {
             let mut found = None;
-            let read = self.coordinator.replica.engine().read(&key, Fetched::find(&fetched, &key), &mut |value| {
+            let read = self.txns.replica.engine().read(&key, Fetched::find(&fetched, &key), &mut |value| {
                 found = value.and_then(|value| value.strip_prefix(VALUE_PREFIX)).map(Blob::from);
             })?;
             match read {
                 Read::Done(_) => return Ok(found),
-                Read::Cold => fetched = self.coordinator.fetch_some(vec![key.clone()]).await?,
+                Read::Cold => fetched = self.txns.io.fetch_some(vec![key.clone()]).await?,
             }
         }
     }
@@ -107,7 +107,7 @@ impl LogAccess<'_> {
         let key = cell.key(self.log);
         let prefix = if bytes.is_some() { VALUE_PREFIX } else { DELETED };
         let bytes = bytes.unwrap_or_default();
-        let engine = self.coordinator.replica.engine();
+        let engine = self.txns.replica.engine();
         let mut fetched = Vec::new();
         let mut stall_timer = StallTimer::default();
         loop {
@@ -120,8 +120,8 @@ impl LogAccess<'_> {
             })?;
             match update {
                 Update::Done(position) => return Ok(position),
-                Update::Cold => fetched = self.coordinator.fetch_some(vec![key.clone()]).await?,
-                Update::Stalled => self.coordinator.await_admission(&mut stall_timer).await?,
+                Update::Cold => fetched = self.txns.io.fetch_some(vec![key.clone()]).await?,
+                Update::Stalled => self.txns.io.await_admission(&mut stall_timer).await?,
             }
         }
     }

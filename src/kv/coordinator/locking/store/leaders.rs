@@ -6,63 +6,58 @@ use annulus_model::membership::ProtocolLevel;
 use annulus_model::ring::Topology;
 
 use crate::coordinator::locking::store::votes::NodeList;
-use crate::coordinator::{Cluster, Coordinator};
+use crate::coordinator::{Cluster, Transactions};
 use crate::replica::{LEVEL_1_GLOBAL_LOG, VOTER_LOGS, is_voter_log, voter_log_index};
 
-impl Coordinator {
+impl Transactions {
     /// The reachable members that may lead `log`, in order of preference.
     #[must_use]
     pub fn log_leaders(&self, log: PartitionId) -> Vec<NodeNumber> {
-        match self.cluster() {
-            Some(cluster) if is_voter_log(log) => {
-                let mut candidates = voter_log_candidates(&cluster.view().topology);
-                // Each auxiliary log starts one candidate later.
-                let has_long_log = cluster.level() >= ProtocolLevel::LONG_LOGS;
-                let period = if has_long_log { rotated_logs(&candidates) } else { candidates.len() };
-                candidates.rotate_left(usize::from(voter_log_index(log)) % period);
-                candidates.retain(|node| *node != cluster.me() || may_lead_voter_logs(cluster));
-                cluster.rank_leaders(candidates.into_iter()).into_vec()
-            }
-            Some(_) if log.0 < self.replica.layout().partitions() => self.partition_leaders(log),
-            _ => Vec::new(),
+        let cluster = &self.cluster;
+        if !is_voter_log(log) {
+            let is_valid = log.0 < self.replica.layout().partitions();
+            return if is_valid {
+                cluster.leader_candidates(cluster.view().placement(log)).into_vec()
+            } else {
+                Vec::new()
+            };
         }
+        let mut candidates = voter_log_candidates(&cluster.view().topology);
+        // Each auxiliary log starts one candidate later.
+        let has_long_log = cluster.level() >= ProtocolLevel::LONG_LOGS;
+        let period = if has_long_log { rotated_logs(&candidates) } else { candidates.len() };
+        candidates.rotate_left(usize::from(voter_log_index(log)) % period);
+        candidates.retain(|node| *node != cluster.me() || may_lead_voter_logs(cluster));
+        cluster.rank_leaders(candidates.into_iter()).into_vec()
     }
 
     /// Whether `log` exists and this node may be its executor now.
     #[must_use]
     pub fn may_lead_log(&self, log: PartitionId) -> bool {
-        match self.cluster() {
-            Some(cluster) if is_voter_log(log) => may_lead_voter_logs(cluster),
-            _ => self.may_lead(log),
-        }
+        if is_voter_log(log) { may_lead_voter_logs(&self.cluster) } else { self.leader.may_lead(log) }
     }
 
     /// This node's ballot for `log`, unless it has to take over or to recover again.
-    pub(in crate::coordinator::locking) fn log_ballot(&self, cluster: &Cluster, log: PartitionId) -> Option<Ballot> {
+    pub(in crate::coordinator::locking) fn log_ballot(&self, log: PartitionId) -> Option<Ballot> {
         if !is_voter_log(log) {
-            return self.ballot(cluster, log);
+            return self.leader.ballot(log);
         }
-        let epoch = cluster.view().topology.global_log()?.changed;
-        cluster.executors().stores.voter_log(log).proposer.lock().ballot().filter(|ballot| ballot.epoch() == epoch)
+        let epoch = self.cluster.view().topology.global_log()?.changed;
+        self.stores.voter_log(log).proposer.lock().ballot().filter(|ballot| ballot.epoch() == epoch)
     }
 
     /// Ends any lesser ballot of this node, and makes its next one greater.
-    pub(in crate::coordinator::locking) fn observe_log_ballot(
-        &self,
-        cluster: &Cluster,
-        log: PartitionId,
-        ballot: Ballot,
-    ) {
+    pub(in crate::coordinator::locking) fn observe_log_ballot(&self, log: PartitionId, ballot: Ballot) {
         match is_voter_log(log) {
-            true => cluster.executors().stores.voter_log(log).proposer.lock().observe(ballot, cluster.me()),
+            true => self.stores.voter_log(log).proposer.lock().observe(ballot, self.cluster.me()),
             false => self.replica.leadership().observe_ballot(log, ballot),
         }
     }
 
     /// Gives up `ballot`.
-    pub(in crate::coordinator::locking) fn resign_log(&self, cluster: &Cluster, log: PartitionId, ballot: Ballot) {
+    pub(in crate::coordinator::locking) fn resign_log(&self, log: PartitionId, ballot: Ballot) {
         if let Some(next) = Ballot::after(Some(ballot), ballot.epoch(), ballot.node()) {
-            self.observe_log_ballot(cluster, log, next);
+            self.observe_log_ballot(log, next);
         }
     }
 }

@@ -7,23 +7,23 @@ use annulus_model::causality::Ballot;
 use annulus_model::ring::TopologyChange;
 use futures_util::future::join_all;
 
+use crate::coordinator::Transactions;
 use crate::coordinator::leader::FlagGuard;
 use crate::coordinator::locking::store::LogAccess;
 use crate::coordinator::locking::store::message::{StoreRequest, StoreResponse};
 use crate::coordinator::locking::store::proposer::WrittenLog;
 use crate::coordinator::locking::store::round::Call;
-use crate::coordinator::{Cluster, Coordinator};
 use crate::replica::{Failure, GLOBAL_LOG, voter_logs};
 
-impl Coordinator {
+impl Transactions {
     /// Starts the maintenance unless it is running. Call it every few hundred milliseconds.
-    pub(in crate::coordinator::locking) fn maintain_logs(&self, cluster: &Cluster) {
-        let Some((coordinator, owned)) = cluster.owned().filter(|_| cluster.is_ready()) else { return };
-        if cluster.executors().stores.is_maintaining.swap(true, Ordering::AcqRel) {
+    pub(in crate::coordinator::locking) fn maintain_logs(&self) {
+        if !self.cluster.is_ready() || self.stores.is_maintaining.swap(true, Ordering::AcqRel) {
             return;
         }
-        cluster.background().spawn(async move {
-            let access = LogAccess { coordinator: &coordinator, cluster: &owned, queue: None, log: GLOBAL_LOG };
+        let txns = self.owned();
+        self.cluster.background().spawn(async move {
+            let access = txns.log_access(GLOBAL_LOG, None);
             let _guard = FlagGuard(&access.stores().is_maintaining);
             let moved = access.finish_move().await;
             let repaired = access.track_repair().await;
@@ -68,7 +68,7 @@ impl LogAccess<'_> {
     /// Returns the epoch in which the log's executor has last written it.
     async fn request_rewrite(self, promised: Option<Ballot>) -> Option<Epoch> {
         let call = Call::new(self.log, StoreRequest::Rewrite(self.cluster.me(), promised));
-        for node in self.coordinator.log_leaders(self.log) {
+        for node in self.txns.log_leaders(self.log) {
             if self.is_responsive(node)
                 && let Some(StoreResponse::WrittenIn(epoch)) = self.ask(node, &call).await
             {
@@ -80,15 +80,15 @@ impl LogAccess<'_> {
 
     /// Begins a new term if the current one cannot write to `node`, or is for other acceptors.
     pub(super) fn start_rewrite(self, node: NodeNumber, promised: Option<Ballot>) -> Result<StoreResponse, Failure> {
-        let LogAccess { coordinator, cluster, .. } = self;
-        if !coordinator.may_lead_log(self.log) {
+        let LogAccess { txns, cluster, .. } = self;
+        if !txns.may_lead_log(self.log) {
             return Err(Failure::NotFirst);
         }
         if let Some(promised) = promised {
-            coordinator.observe_log_ballot(cluster, self.log, promised);
+            txns.observe_log_ballot(self.log, promised);
         }
-        if coordinator.log_ballot(cluster, self.log).is_none() {
-            coordinator.wake_executor(cluster, self.log);
+        if txns.log_ballot(self.log).is_none() {
+            txns.wake_executor(self.log);
         } else if cluster.view().topology.stores_global_log(node)
             && let Some(term) = &mut self.voter_log().proposer.lock().term
             && !term.behind.contains(&node)

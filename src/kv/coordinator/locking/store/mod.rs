@@ -39,7 +39,7 @@ use crate::coordinator::locking::store::acceptor::Acceptor;
 use crate::coordinator::locking::store::message::StoreResponse;
 use crate::coordinator::locking::store::partition::PartCells;
 use crate::coordinator::locking::store::proposer::Proposer;
-use crate::coordinator::{Cluster, CommitQueue, Coordinator};
+use crate::coordinator::{Cluster, CommitQueue, Transactions};
 use crate::replica::{Failure, VOTER_LOGS, is_voter_log, voter_log_index};
 use crate::wire::Blob;
 
@@ -102,7 +102,7 @@ struct VoterLog {
 /// Reads and writes one log. Its executor makes one call at a time.
 #[derive(Clone, Copy)]
 pub(super) struct LogAccess<'a> {
-    pub coordinator: &'a Coordinator,
+    pub txns: &'a Transactions,
     pub cluster: &'a Cluster,
     pub queue: Option<&'a Arc<CommitQueue>>,
     pub log: PartitionId,
@@ -138,15 +138,20 @@ impl<'a> LogAccess<'a> {
     }
 
     fn resign(self, ballot: Ballot) {
-        self.coordinator.resign_log(self.cluster, self.log, ballot);
+        self.txns.resign_log(self.log, ballot);
     }
 
     fn stores(self) -> &'a LogStores {
-        &self.cluster.executors().stores
+        &self.txns.stores
     }
 
     fn voter_log(self) -> &'a VoterLog {
         self.stores().voter_log(self.log)
+    }
+
+    /// Returns the encoded response to another member's request.
+    pub(super) async fn serve(self, request: &StoreRequest) -> Result<Vec<u8>, Failure> {
+        Ok(encode(&self.respond(request).await?))
     }
 
     /// Serves a request of any node, including this one. After an error, the sender tries again.
@@ -176,20 +181,12 @@ impl<'a> LogAccess<'a> {
             let slices: Vec<&[u8]> = parts.iter().map(|part| &*part.0).collect();
             Ok(Blob(slices.concat().into()))
         };
-        self.coordinator.on_pool(join).await
+        self.txns.io.on_pool(join).await
     }
 }
 
-impl Coordinator {
-    /// Returns the encoded response to another member's request.
-    pub(super) async fn serve_store_request(
-        &self,
-        cluster: &Cluster,
-        log: PartitionId,
-        request: StoreRequest,
-        queue: Option<&Arc<CommitQueue>>,
-    ) -> Result<Vec<u8>, Failure> {
-        let access = LogAccess { coordinator: self, cluster, queue, log };
-        Ok(encode(&access.respond(&request).await?))
+impl Transactions {
+    pub(super) fn log_access<'a>(&'a self, log: PartitionId, queue: Option<&'a Arc<CommitQueue>>) -> LogAccess<'a> {
+        LogAccess { txns: self, cluster: &self.cluster, queue, log }
     }
 }

@@ -96,7 +96,7 @@ fn value_of(found: &LeaderRead) -> &[u8] {
 impl<'a> LogAccess<'a> {
     /// A leading zero does not change the CRC, so the key has the slot of its last two bytes.
     fn head_key(self) -> [u8; HEAD_KEY_BYTES] {
-        let [high, low] = self.coordinator.replica.txn_log().txn_log_key(self.log);
+        let [high, low] = self.txns.replica.txn_log().txn_log_key(self.log);
         [0, high, low]
     }
 
@@ -122,7 +122,7 @@ impl<'a> LogAccess<'a> {
     }
 
     async fn read_piece(self, ballot: Ballot, stored: &[StoredPart]) -> Result<Blob, Failure> {
-        let layout = self.coordinator.replica.layout();
+        let layout = self.txns.replica.layout();
         let mut parts = Vec::new();
         for part in stored {
             let found = self.read_in_term(ballot, part_key(layout, self.log, part.cell).to_vec()).await?;
@@ -212,7 +212,7 @@ impl<'a> LogAccess<'a> {
     }
 
     async fn write_part(self, ballot: Ballot, cell: u32, bytes: &[u8], is_first: bool) -> Result<(), Failure> {
-        let key = part_key(self.coordinator.replica.layout(), self.log, cell);
+        let key = part_key(self.txns.replica.layout(), self.log, cell);
         let found = if is_first { Some(self.read_in_term(ballot, key.to_vec()).await?) } else { None };
         let leader = found.as_ref().map_or(LeaderContext::without_quorum(ballot), LeaderRead::leadership);
         self.write_key(&key, leader, bytes).await.map_err(|error| error.failure)
@@ -221,13 +221,13 @@ impl<'a> LogAccess<'a> {
     /// Takes over the partition if necessary, and reads `key` from a majority.
     fn read_key(self, key: Vec<u8>) -> BoxFuture<'a, Result<LeaderRead, Failure>> {
         Box::pin(async move {
-            let found = self.coordinator.read_as_leader(self.cluster, (Database::TXN_LOGS, key)).await;
+            let found = self.txns.coordinator()?.read_as_leader(self.cluster, (Database::TXN_LOGS, key)).await;
             found.map_err(|failure| if matches!(failure, Failure::NotFirst) { Failure::Moved } else { failure })
         })
     }
 
     async fn read_in_term(self, ballot: Ballot, key: Vec<u8>) -> Result<LeaderRead, Failure> {
-        if self.coordinator.ballot(self.cluster, self.log) != Some(ballot) {
+        if self.txns.leader.ballot(self.log) != Some(ballot) {
             return Err(Failure::Deposed);
         }
         let found = self.read_key(key).await?;
@@ -235,8 +235,8 @@ impl<'a> LogAccess<'a> {
     }
 
     async fn write_key(self, key: &[u8], leader: LeaderContext<'_>, value: &[u8]) -> Result<(), WriteError> {
-        let LogAccess { coordinator, cluster, queue, log: partition } = self;
-        let writer = TxnLogWriter { coordinator, cluster, queue, partition, ballot: leader.ballot };
+        let LogAccess { txns, cluster, queue, log: partition } = self;
+        let writer = TxnLogWriter { io: &txns.io, cluster, queue, partition, ballot: leader.ballot };
         let cell = Replica::cell(Database::TXN_LOGS, key);
         yield_after_copy(value.len()).await;
         let written = match writer.store_log(&cell, leader, value).await {
@@ -253,7 +253,7 @@ impl<'a> LogAccess<'a> {
     pub(super) fn partition_quorum(self, ballot: Ballot) -> Result<Quorum, Failure> {
         let view = self.cluster.view();
         let placement = view.placement(self.log);
-        if self.coordinator.ballot(self.cluster, self.log) != Some(ballot) {
+        if self.txns.leader.ballot(self.log) != Some(ballot) {
             return Err(Failure::Deposed);
         }
         let nodes = |list: &PreferenceList| list.iter().map(|replica| replica.node).collect::<NodeList>();
@@ -263,7 +263,7 @@ impl<'a> LogAccess<'a> {
     }
 
     pub(super) fn check_partition_promise(self, ballot: Ballot) -> Result<StoreResponse, Failure> {
-        let replica = &self.coordinator.replica;
+        let replica = &self.txns.replica;
         // Checked first, because a quarantine ends only after the promise was raised.
         let counts = self.log.0 < replica.layout().partitions() && self.cluster.counts_for([self.log]);
         match replica.leadership().promised(self.log).filter(|promised| *promised > ballot) {

@@ -99,7 +99,7 @@ impl LogAccess<'_> {
             let (ballot, quorum) = self.next_ballot()?;
             let begun = Instant::now();
             let votes = self.gather(&quorum, StoreRequest::Prepare(ballot), &BTreeMap::new()).await;
-            let rounds = BACK_OFF_ROUNDS + self.coordinator.replica.next_random() as u32 % (BACK_OFF_ROUNDS + 1);
+            let rounds = BACK_OFF_ROUNDS + self.txns.replica.next_random() as u32 % (BACK_OFF_ROUNDS + 1);
             self.voter_log().proposer.lock().back_off =
                 (begun.elapsed() * rounds).min(self.cluster.options().timeout / 4);
             if !matches!(votes, Err(Failure::Deposed)) {

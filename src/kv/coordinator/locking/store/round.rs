@@ -171,11 +171,10 @@ impl<'a> LogAccess<'a> {
                 drop(mutex.lock().await);
                 return Some(());
             };
-            let (coordinator, cluster) = self.cluster.owned()?;
-            let (queue, log) = (self.queue.cloned(), self.log);
+            let (txns, queue, log) = (self.txns.owned(), self.queue.cloned(), self.log);
             let task = self.cluster.background().spawn(async move {
                 let _guard = guard;
-                let access = LogAccess { coordinator: &coordinator, cluster: &cluster, queue: queue.as_ref(), log };
+                let access = txns.log_access(log, queue.as_ref());
                 for some in parts.chunks(PARALLEL_PARTS) {
                     let sent = join_all(some.iter().map(|id| access.send_part(node, sequence, *id, &pieces)));
                     sent.await.into_iter().collect::<Option<()>>()?;
@@ -217,11 +216,10 @@ impl<'a> LogAccess<'a> {
             let response = if node == self.cluster.me() {
                 self.ask_locally(&call.request, begun).await?.ok()
             } else if self.cluster.is_reachable(node) {
-                let (coordinator, cluster) = self.cluster.owned()?;
-                let answer = coordinator.call_txn(&cluster, (node, coordinator.epoch(), limit), &call.message).await;
+                let answer = self.txns.call_txn((node, self.cluster.epoch(), limit), &call.message).await;
                 match answer.and_then(|bytes| postcard::from_bytes(&bytes).map_err(|_| NoAnswer::Unknown)) {
                     // Its connection is open, so it has timed out, whatever else is being transferred.
-                    Err(NoAnswer::Unknown) if cluster.is_reachable(node) => return None,
+                    Err(NoAnswer::Unknown) if self.cluster.is_reachable(node) => return None,
                     answer => answer.ok(),
                 }
             } else if begun.elapsed() < RECONNECT_WINDOW {
@@ -230,7 +228,7 @@ impl<'a> LogAccess<'a> {
                 return None;
             };
             if let Some(StoreResponse::Outbid(ballot)) = &response {
-                self.coordinator.observe_log_ballot(self.cluster, self.log, *ballot);
+                self.txns.observe_log_ballot(self.log, *ballot);
             }
             if response.is_some() {
                 return response;

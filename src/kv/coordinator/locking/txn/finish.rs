@@ -18,7 +18,7 @@ use crate::coordinator::locking::outcome::timed_out;
 use crate::coordinator::locking::txn::{FetchPermit, LockError, LockingTxn, Position, TurnResult};
 use crate::coordinator::locking::values::FetchedValues;
 use crate::coordinator::replicated::is_at_most_a_majority;
-use crate::coordinator::{Batch, Cluster, Coordinator, TxnMessages};
+use crate::coordinator::{Batch, Cluster, Transactions, TxnMessages};
 use crate::planted::Bug;
 use crate::replica::{Attempt, Failure, MAX_TXN_BYTES, Overlay, Replica, ValueFetches};
 use crate::thresholds::Threshold;
@@ -36,9 +36,9 @@ const READ_AHEAD_GROWTH: usize = 4;
 impl LockingTxn {
     /// Retries an aborted attempt here, or returns the transaction to its client's node. A retry takes the log back, so
     /// two executors with a slow script each would depose each other for ever.
-    fn after_abort(&mut self, coordinator: &Coordinator) -> Result<TurnResult, LockError> {
+    fn after_abort(&mut self, txns: &Transactions) -> Result<TurnResult, LockError> {
         self.aborts += 1;
-        if self.aborts > MAX_ABORTS || !coordinator.is_log_leader(self.log) {
+        if self.aborts > MAX_ABORTS || !txns.is_log_leader(self.log) {
             return Err(Failure::NotFirst.into());
         }
         Ok(TurnResult::Retry)
@@ -130,7 +130,7 @@ impl AttemptResult {
     }
 }
 
-impl Coordinator {
+impl Transactions {
     /// Ends a turn. If the attempt had all that it needs, commits it or rolls it back, as `commits` says.
     ///
     /// # Errors
@@ -157,13 +157,12 @@ impl Coordinator {
         (TxnTurn { mut overlay, ticket, .. }, commits): (TxnTurn, bool),
         batch: &Batch,
     ) -> Result<TurnResult, LockError> {
-        let cluster = self.cluster().ok_or(Failure::Stopping)?;
         let Position::Admitted(mut admission) = std::mem::replace(&mut txn.position, Position::Outside) else {
             return Ok(TurnResult::Retry);
         };
         let permit = admission.fetch_permit.take();
         drop(admission);
-        txn.deadline = Instant::now() + cluster.options().timeout;
+        txn.deadline = Instant::now() + self.cluster.options().timeout;
         let is_valid = !overlay.attempt.is_speculative && !overlay.attempt.has_missing_data();
         let has_guessed = overlay.attempt.is_speculative || !overlay.attempt.missing_values.is_empty();
         if let Some(failure) = overlay.attempt.refusal.take().filter(|_| !has_guessed) {
@@ -174,13 +173,13 @@ impl Coordinator {
         if is_valid && commits {
             let written_bytes = overlay.attempt.written_bytes() + overlay.rewritten_bytes();
             if written_bytes > Threshold::ShortTxnBytes.get() && overlay.attempt.databases.is_empty() {
-                txn.leave_ordinary_log(self, cluster).inspect_err(|_| overlay.attempt = Attempt::default())?;
+                txn.leave_ordinary_log(self).inspect_err(|_| overlay.attempt = Attempt::default())?;
             }
             for version in overlay.built_versions() {
-                let staged = Box::pin(self.stage(cluster, &ticket.0, version)).await;
+                let staged = Box::pin(self.stage(&ticket.0, version)).await;
                 if !matches!(staged, Ok(true)) {
                     overlay.attempt = Attempt::default();
-                    return staged.map_err(LockError::from).and_then(|_| txn.after_failed_copy(cluster));
+                    return staged.map_err(LockError::from).and_then(|_| txn.after_failed_copy(&self.cluster));
                 }
             }
             let result = txn.take_result(&overlay.attempt, used_us);
@@ -191,7 +190,7 @@ impl Coordinator {
                 let open = Arc::clone(&ticket.0);
                 let unconfirmed = txn.unconfirmed(&attempt);
                 drop((overlay, ticket, attempt, permit));
-                return self.await_commit(cluster, &open, txn, &unconfirmed).await;
+                return self.await_commit(&open, txn, &unconfirmed).await;
             }
         } else if is_valid {
             self.fill_receipt(batch, (&overlay, &overlay.attempt), txn.level);
@@ -205,18 +204,18 @@ impl Coordinator {
             }
             return Ok(TurnResult::RolledBack);
         }
-        self.prepare_rerun(cluster, txn, overlay, ticket, permit).await.map(|()| TurnResult::Retry)
+        self.prepare_rerun(txn, overlay, ticket, permit).await.map(|()| TurnResult::Retry)
     }
 
     /// Ends an attempt that has lacked keys or data, and obtains them.
     async fn prepare_rerun(
         &self,
-        cluster: &Cluster,
         txn: &mut LockingTxn,
         mut overlay: OwnedMutexGuard<Overlay>,
         ticket: Ticket,
         mut permit: Option<FetchPermit>,
     ) -> Result<(), LockError> {
+        let cluster = &self.cluster;
         ClusterStats::add(&cluster.stats().txn_reruns, 1);
         let last_turn = Some(ticket.0.turns.fetch_add(1, Ordering::Relaxed));
         let mut attempt = overlay.abandon();
@@ -246,16 +245,16 @@ impl Coordinator {
         let Some(values) = values else { return Ok(()) };
         txn.fetched_chunks += chunks.own.iter().map(|fetch| fetch.request.chunks.len()).sum::<usize>();
         if txn.fetched_chunks > Threshold::ShortTxnChunks.get() {
-            txn.leave_ordinary_log(self, cluster)?;
+            txn.leave_ordinary_log(self)?;
         }
-        let FetchedValues { replaced, is_unanswered } = Box::pin(self.fetch_values(cluster, &ticket.0, values)).await?;
+        let FetchedValues { replaced, is_unanswered } = Box::pin(self.fetch_values(&ticket.0, values)).await?;
         let has_values = replaced.is_empty() && !is_unanswered;
         txn.whole_cells.extend(replaced);
-        if !has_values || !self.fetch_missing(cluster, &ticket.0, chunks).await? {
+        if !has_values || !self.fetch_missing(&ticket.0, chunks).await? {
             return Ok(());
         }
         let needs_sources = !attempt.missing_sources.is_empty() && !attempt.is_speculative;
-        if needs_sources && !Box::pin(self.copy_sources(cluster, &ticket.0, attempt.missing_sources)).await? {
+        if needs_sources && !Box::pin(self.copy_sources(&ticket.0, attempt.missing_sources)).await? {
             return txn.after_failed_copy(cluster).map(drop);
         }
         if let Some(listing) = attempt.missing_listing {
@@ -266,11 +265,11 @@ impl Coordinator {
             if permit.is_none() {
                 return Ok(());
             }
-            Box::pin(self.fetch_listing(cluster, &ticket.0, listing)).await?;
+            Box::pin(self.fetch_listing(&ticket.0, listing)).await?;
         }
         if attempt.is_speculative {
             let request = txn.request(&self.replica, cluster)?;
-            match txn.reserve(self, cluster, &request) {
+            match txn.reserve(self, &request) {
                 None => ticket.0.retries.lock().push(TurnRequest { last_turn, ..request }),
                 Some(_) => txn.position = Position::Outside,
             }
@@ -293,7 +292,7 @@ impl Coordinator {
         let (replica, ticket) = (Arc::clone(&self.replica), Ticket::new(open));
         let late_reply = result.completion.take_if(|_| Bug::ReplyJoinsBatchLate.is_planted());
         let join = move || result.join_batch(&replica, &mut overlay, &ticket.0).map(|attempt| (overlay, attempt));
-        let (overlay, attempt) = self.on_pool(join).await?;
+        let (overlay, attempt) = self.io.on_pool(join).await?;
         if let Some(completion) = late_reply.filter(|_| attempt.is_some()) {
             open.completions.lock().push(completion);
         }
@@ -302,7 +301,6 @@ impl Coordinator {
 
     async fn await_commit(
         &self,
-        cluster: &Cluster,
         open: &OpenBatch,
         txn: &mut LockingTxn,
         unconfirmed: &[Blob],
@@ -312,18 +310,18 @@ impl Coordinator {
             BatchOutcome::Aborted => TxnOutcome::Aborted,
             BatchOutcome::Undecided if Bug::UndecidedBatchRetried.is_planted() => TxnOutcome::Aborted,
             BatchOutcome::Undecided if Bug::UndecidedBatchAcked.is_planted() => TxnOutcome::Committed,
-            BatchOutcome::Undecided => self.decide_batch(cluster, open).await,
+            BatchOutcome::Undecided => self.decide_batch(open).await,
             BatchOutcome::Incomplete(failure) => return Err(LockError::Unknown(failure.clone())),
             BatchOutcome::Failed(failure) => return Err(failure.clone().into()),
         };
         match outcome {
             TxnOutcome::Aborted => {
-                txn.deadline = Instant::now() + cluster.options().timeout;
+                txn.deadline = Instant::now() + self.cluster.options().timeout;
                 txn.after_abort(self)
             }
-            TxnOutcome::Unknown => Err(LockError::Unknown(timed_out(cluster, UNDECIDED))),
+            TxnOutcome::Unknown => Err(LockError::Unknown(timed_out(&self.cluster, UNDECIDED))),
             TxnOutcome::Committed => {
-                self.confirm_level(cluster, unconfirmed, txn.level).await.map_err(LockError::Unknown)?;
+                self.confirm_level(unconfirmed, txn.level).await.map_err(LockError::Unknown)?;
                 Ok(TurnResult::Committed)
             }
         }

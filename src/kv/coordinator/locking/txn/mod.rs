@@ -25,7 +25,7 @@ use crate::coordinator::locking::completions::AttemptId;
 use crate::coordinator::locking::holder::{HolderQuery, TxnLabel};
 use crate::coordinator::locking::locker::{StringNeed, check_reachable};
 use crate::coordinator::locking::long::{KeyReservation, LockedSet, LogRole};
-use crate::coordinator::{Cluster, Coordinator, TxnMessages};
+use crate::coordinator::{Cluster, Transactions, TxnMessages};
 use crate::replica::{
     DatabaseSet, Failure, FirstMicro, GLOBAL_LOG, LEVEL_1_GLOBAL_LOG, Replica, Sequence, is_voter_log,
 };
@@ -134,7 +134,7 @@ pub struct LockingTxn {
 impl LockingTxn {
     /// Creates a transaction on `keys` for the executor of `log`. Its writes have to reach `level`.
     pub fn new<'a>(
-        coordinator: &Coordinator,
+        txns: &Transactions,
         log: PartitionId,
         level: ConsistencyLevel,
         keys: impl IntoIterator<Item = (Database, &'a [u8])>,
@@ -147,7 +147,7 @@ impl LockingTxn {
         declared.sort_unstable();
         declared.dedup();
         let begun = Instant::now();
-        let deadline = begun + coordinator.cluster().map_or(Duration::ZERO, |cluster| cluster.options().timeout);
+        let deadline = begun + txns.cluster.options().timeout;
         let (used, databases) = Default::default();
         LockingTxn {
             log,
@@ -204,13 +204,12 @@ impl LockingTxn {
     }
 
     /// Called once it has turned out to be long. Fails if it has to move for that reason.
-    fn leave_ordinary_log(&self, coordinator: &Coordinator, cluster: &Cluster) -> Result<(), LockError> {
+    fn leave_ordinary_log(&self, txns: &Transactions) -> Result<(), LockError> {
         // Only the global log locks databases.
-        if self.role != LogRole::Ordinary || !self.databases.is_empty() || coordinator.long_log_for(self.log).is_none()
-        {
+        if self.role != LogRole::Ordinary || !self.databases.is_empty() || txns.long_log_for(self.log).is_none() {
             return Ok(());
         }
-        ClusterStats::add(&cluster.stats().txn_long, 1);
+        ClusterStats::add(&txns.cluster.stats().txn_long, 1);
         Err(LockError::NeedsLongLog)
     }
 
@@ -244,16 +243,11 @@ impl LockingTxn {
     }
 
     /// Returns the end of a transaction that has to go before `request`, if there is one.
-    fn reserve(
-        &mut self,
-        coordinator: &Coordinator,
-        cluster: &Cluster,
-        request: &TurnRequest,
-    ) -> Option<CancellationToken> {
+    fn reserve(&mut self, txns: &Transactions, request: &TurnRequest) -> Option<CancellationToken> {
         let is_long = self.role == LogRole::Long;
-        let log = if is_long { coordinator.ordinary_log_for(cluster, self.log) } else { self.log };
+        let log = if is_long { txns.ordinary_log_for(self.log) } else { self.log };
         let wanted = LockedSet { log, is_long, cells: &request.cells, has_databases: !request.databases.is_empty() };
-        cluster.executors().reservations.reserve(&mut self.reservation, &wanted)
+        txns.reservations.reserve(&mut self.reservation, &wanted)
     }
 
     /// The engine keys that it is known to need.

@@ -13,7 +13,7 @@ use crate::coordinator::locking::batch::{Refusal, Refused, Ticket};
 use crate::coordinator::locking::executor::Executor;
 use crate::coordinator::locking::long::LogRole;
 use crate::coordinator::locking::txn::{LockError, LockingTxn, Position};
-use crate::coordinator::{Batch, Cluster, Coordinator};
+use crate::coordinator::{Batch, Cluster, Transactions};
 use crate::replica::{Attempt, Failure, MAX_TXN_BYTES};
 use crate::thresholds::Threshold;
 
@@ -47,25 +47,25 @@ impl LockingTxn {
     }
 }
 
-impl Coordinator {
-    /// Waits until the known keys of `txn` are locked and it may run. End the turn with [`Coordinator::end_turn`].
+impl Transactions {
+    /// Waits until the known keys of `txn` are locked and it may run. End the turn with [`Transactions::end_turn`].
     ///
     /// # Errors
     /// Why it cannot run here. Nothing was done.
     pub async fn await_turn(&self, txn: &mut LockingTxn, batch: &Batch) -> Result<TxnTurn, LockError> {
-        let cluster = self.cluster().ok_or(Failure::Stopping)?;
-        let executor = cluster.executors().get(txn.log).ok_or(Failure::Moved)?;
+        let cluster = &self.cluster;
+        let executor = self.executor(txn.log).ok_or(Failure::Moved)?;
         loop {
             match &mut txn.position {
                 Position::Outside => {
                     pause_after_keys(txn.declared.len()).await;
                     if txn.runs_alone {
-                        txn.leave_ordinary_log(self, cluster)?;
+                        txn.leave_ordinary_log(self)?;
                     }
                     let request = txn.request(&self.replica, cluster)?;
-                    match txn.reserve(self, cluster, &request) {
-                        None => executor.submit(cluster, batch.commit_queue(), |queue| queue.push(request)),
-                        Some(end) => Box::pin(self.await_earlier(cluster, txn, &end)).await?,
+                    match txn.reserve(self, &request) {
+                        None => executor.submit(self, batch.commit_queue(), |queue| queue.push(request)),
+                        Some(end) => Box::pin(self.await_earlier(txn, &end)).await?,
                     }
                 }
                 Position::Queued(receiver) => {
@@ -74,7 +74,7 @@ impl Coordinator {
                     let end = end_of_wait(cluster, executor, txn.deadline);
                     let answer = timeout_at(end.min(Instant::now() + pause), receiver).await;
                     if answer.is_err() && executor.is_working(cluster) {
-                        if let Some(kind) = self.overdue_script() {
+                        if let Some(kind) = self.coordinator()?.overdue_script() {
                             return Err(Failure::ScriptBusy(kind).into());
                         }
                         txn.deadline = Instant::now() + cluster.options().timeout;
@@ -82,11 +82,11 @@ impl Coordinator {
                     match answer {
                         Ok(Ok(Err(refused))) => {
                             txn.discount_queue(executor, &refused);
-                            Box::pin(self.on_refusal(cluster, txn, refused.cause)).await?;
+                            Box::pin(self.on_refusal(txn, refused.cause)).await?;
                         }
                         late if Instant::now() >= end_of_wait(cluster, executor, txn.deadline) => {
                             drop(late);
-                            self.on_timeout(cluster, txn, LOCK_TIMEOUT).await?;
+                            self.on_timeout(txn, LOCK_TIMEOUT).await?;
                         }
                         Ok(Ok(Ok(admission))) => txn.position = Position::Admitted(admission),
                         Ok(Err(_)) => return Err(Failure::Stopping.into()),
@@ -99,7 +99,7 @@ impl Coordinator {
                     txn.deadline = Instant::now() + cluster.options().timeout;
                     let open = Arc::clone(&admission.ticket.0);
                     if txn.has_scripts && open.slow_turns.load(Ordering::Relaxed) >= MAX_SLOW_TURNS {
-                        txn.leave_ordinary_log(self, cluster)?;
+                        txn.leave_ordinary_log(self)?;
                         if txn.role == LogRole::Long && !txn.runs_alone {
                             txn.run_alone();
                             continue;
@@ -121,24 +121,20 @@ impl Coordinator {
     }
 
     /// Waits for the `end` of a transaction that has reserved a key of `txn`. As in a queue, that takes none of its time.
-    async fn await_earlier(
-        &self,
-        cluster: &Cluster,
-        txn: &mut LockingTxn,
-        end: &CancellationToken,
-    ) -> Result<(), LockError> {
+    async fn await_earlier(&self, txn: &mut LockingTxn, end: &CancellationToken) -> Result<(), LockError> {
         txn.position = Position::Outside;
         while timeout(BUSY_POLL, end.cancelled()).await.is_err() {
-            if let Some(kind) = self.overdue_script() {
+            if let Some(kind) = self.coordinator()?.overdue_script() {
                 return Err(Failure::ScriptBusy(kind).into());
             }
         }
-        txn.deadline = Instant::now() + cluster.options().timeout;
+        txn.deadline = Instant::now() + self.cluster.options().timeout;
         Ok(())
     }
 
     /// Fails, or prepares the next request for the locks.
-    async fn on_refusal(&self, cluster: &Cluster, txn: &mut LockingTxn, refusal: Refusal) -> Result<(), LockError> {
+    async fn on_refusal(&self, txn: &mut LockingTxn, refusal: Refusal) -> Result<(), LockError> {
+        let cluster = &self.cluster;
         txn.position = Position::Outside;
         // Slow replicas may still be sending the strings.
         txn.reads_values &= matches!(refusal, Refusal::Deferred);
@@ -146,8 +142,8 @@ impl Coordinator {
             Refusal::Deferred if !txn.has_prefetched => {
                 txn.has_prefetched = true;
                 let cells = txn.cells().collect();
-                if self.prefetch_on_replicas(cluster, cells).await {
-                    txn.leave_ordinary_log(self, cluster)?;
+                if self.prefetch_on_replicas(cells).await {
+                    txn.leave_ordinary_log(self)?;
                 }
                 txn.deadline = Instant::now() + cluster.options().timeout;
                 return Ok(());
@@ -165,7 +161,7 @@ impl Coordinator {
             Refusal::Conflict => return Err(LockError::NeedsGlobalLog),
             Refusal::TooLarge => return Err(LockError::TooLarge),
             Refusal::Failed(Failure::TimedOut(_) | Failure::Deposed | Failure::Moved) | Refusal::Later
-                if self.log_ballot(cluster, txn.log).is_none() && !self.is_log_leader(txn.log) =>
+                if self.log_ballot(txn.log).is_none() && !self.is_log_leader(txn.log) =>
             {
                 return Err(Failure::NotFirst.into());
             }
@@ -173,7 +169,7 @@ impl Coordinator {
             Refusal::Failed(Failure::TimedOut(_) | Failure::Deposed | Failure::Moved) | Refusal::Later => LOCK_TIMEOUT,
             Refusal::Failed(failure) => return Err(failure.into()),
             Refusal::Lagging(keys) => {
-                timeout_at(txn.deadline, self.repair_lagging(cluster, &keys)).await.unwrap_or(());
+                timeout_at(txn.deadline, self.repair_lagging(&keys)).await.unwrap_or(());
                 IN_TRANSFER
             }
         };
@@ -182,15 +178,15 @@ impl Coordinator {
             txn.deadline = *txn.first_refusal.get_or_insert_with(Instant::now) + cluster.options().timeout;
         }
         sleep(RETRY_PAUSE).await;
-        if Instant::now() >= txn.deadline { self.on_timeout(cluster, txn, text).await } else { Ok(()) }
+        if Instant::now() >= txn.deadline { self.on_timeout(txn, text).await } else { Ok(()) }
     }
 
     /// Fails, unless the work that `txn` waits for has made progress.
-    async fn on_timeout(&self, cluster: &Cluster, txn: &mut LockingTxn, text: &str) -> Result<(), LockError> {
+    async fn on_timeout(&self, txn: &mut LockingTxn, text: &str) -> Result<(), LockError> {
         // A ticket would hold up its batch meanwhile.
         txn.position = Position::Outside;
-        let progress = self.check_progress(cluster, txn.holder_query(), txn.begun, Failure::not_executed(text)).await?;
-        txn.deadline = progress + cluster.options().timeout;
+        let progress = self.check_progress(txn.holder_query(), txn.begun, Failure::not_executed(text)).await?;
+        txn.deadline = progress + self.cluster.options().timeout;
         txn.first_refusal = None;
         Ok(())
     }

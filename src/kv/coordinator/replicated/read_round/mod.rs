@@ -102,7 +102,7 @@ impl SegmentRun<'_> {
             reads: &mut segment.reads,
             batch: &mut *self.batch,
             input: self.input,
-            loader: CellLoader::new(self.coordinator),
+            loader: CellLoader::new(&self.coordinator.io, self.cluster),
             cell: Vec::new(),
             due: ReplicaRequests::new(),
             retries: ReplicaRequests::new(),
@@ -330,11 +330,11 @@ impl ReadRound<'_, '_> {
     async fn read_locally(&mut self, job: usize, limit: usize) -> Result<(Record, usize), Failure> {
         self.put_cell(job);
         let ReadRound { coordinator, reads, batch, input, loader, cell, terms, is_shared, .. } = self;
-        let waiter = match reads[job].waits_for_locks && coordinator.blockers(cell).is_some() {
+        let waiter = match reads[job].waits_for_locks && coordinator.roles().txns.blockers(cell).is_some() {
             true if *is_shared => return Err(ALONE),
             true => {
                 loader.drop_large_fetch();
-                Box::pin(coordinator.await_readable(cell, terms.deadline)).await?
+                Box::pin(coordinator.roles().txns.await_readable(cell, terms.deadline)).await?
             }
             false => None,
         };
@@ -355,9 +355,11 @@ impl ReadRound<'_, '_> {
     /// Waits for the transactions that have locked the cell just read or written. What it contains may be a write that
     /// they have not seen, and which therefore comes after them.
     async fn await_release(&self, job: usize) -> Result<(), Failure> {
-        match self.coordinator.blockers(&self.cell).filter(|_| self.reads[job].waits_for_locks) {
+        match self.coordinator.roles().txns.blockers(&self.cell).filter(|_| self.reads[job].waits_for_locks) {
             Some(_) if self.is_shared => Err(ALONE),
-            Some(blockers) => Box::pin(self.coordinator.await_release(blockers, self.terms.deadline)).await,
+            Some(blockers) => {
+                Box::pin(self.coordinator.roles().txns.await_release(blockers, self.terms.deadline)).await
+            }
             None => Ok(()),
         }
     }

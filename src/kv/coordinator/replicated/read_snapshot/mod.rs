@@ -165,7 +165,7 @@ impl<'a> ReadSnapshot<'a> {
             records: Vec::new(),
             max_record_bytes: MAX_TXN_BYTES,
             scratch: Vec::new(),
-            loader: CellLoader::new(coordinator),
+            loader: CellLoader::new(&coordinator.io, cluster),
             position: Lsn(0),
             has_unread_keys: false,
             cold_cells: BTreeSet::new(),
@@ -224,7 +224,7 @@ impl<'a> ReadSnapshot<'a> {
                 self.free_records();
                 batch.release_read_memory();
                 let query = HolderQuery::of_cells(self.keys.iter().map(|key| key.cell.of(&self.cells)));
-                self.coordinator.check_progress(self.cluster, query, self.begun, failure).await?;
+                self.coordinator.roles().txns.check_progress(query, self.begun, failure).await?;
                 has_met_lock = true;
             } else {
                 return result;
@@ -248,7 +248,7 @@ impl<'a> ReadSnapshot<'a> {
     async fn await_local_locks(&mut self) -> Result<(), ReadSnapshotError> {
         let deadline = self.deadline();
         for key in &self.keys {
-            self.coordinator.await_readable(key.cell.of(&self.cells), deadline).await?;
+            self.coordinator.roles().txns.await_readable(key.cell.of(&self.cells), deadline).await?;
         }
         Ok(())
     }

@@ -213,9 +213,9 @@ impl ReadSnapshot<'_> {
         let key = &keys[index];
         let cell = key.cell.of(cells);
         let mut waiter = None;
-        if coordinator.blockers(cell).is_some() {
+        if coordinator.roles().txns.blockers(cell).is_some() {
             self.loader.drop_large_fetch();
-            waiter = Box::pin(coordinator.await_readable(cell, self.deadline())).await?;
+            waiter = Box::pin(coordinator.roles().txns.await_readable(cell, self.deadline())).await?;
         }
         let upcoming = || Vec::from_iter(keys[index..].iter().take(FETCH_KEYS).map(|key| key.cell.of(cells).to_vec()));
         let records = &mut self.records;
@@ -228,8 +228,8 @@ impl ReadSnapshot<'_> {
         self.position = self.position.max(position);
         drop(waiter);
         // The record may be a write that they have not seen, and which therefore comes after them.
-        if let Some(blockers) = coordinator.blockers(cell) {
-            Box::pin(coordinator.await_release(blockers, self.deadline())).await?;
+        if let Some(blockers) = coordinator.roles().txns.blockers(cell) {
+            Box::pin(coordinator.roles().txns.await_release(blockers, self.deadline())).await?;
         }
         Ok(found)
     }

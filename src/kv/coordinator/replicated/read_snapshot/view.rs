@@ -31,7 +31,7 @@ impl ReadSnapshot<'_> {
     /// Fails if they are unreadable here.
     pub async fn fetch_chunks(&mut self, batch: &mut Batch) -> Result<(), ReadSnapshotError> {
         let cells = self.cold_cells.iter().cloned().collect();
-        batch.fetched = self.coordinator.fetch_first(cells).await.map_err(|_| ReadSnapshotError::NeedsLocks)?;
+        batch.fetched = self.coordinator.io.fetch_first(cells).await.map_err(|_| ReadSnapshotError::NeedsLocks)?;
         self.is_cold = false;
         self.work_bytes = 0;
         Ok(())

@@ -60,13 +60,12 @@ impl Coordinator {
         if !cluster.coordinates(placement) {
             return matches!(operation.action, Action::Read) && !placement.includes(cluster.me());
         }
-        let is_recovered = |ballot| cluster.txn_logs().is_recovered(partition, ballot);
-        if matches!(operation.action, Action::Change(..)) && !self.ballot(cluster, partition).is_some_and(is_recovered)
-        {
+        if matches!(operation.action, Action::Change(..)) && !self.roles().leader.is_ready_leader(partition) {
             return false;
         }
         let cell = Replica::cell(operation.database, key);
-        self.replica.is_quick_to_read(&cell, Threshold::SharedValueBytes.get()) && self.blockers(&cell).is_none()
+        self.replica.is_quick_to_read(&cell, Threshold::SharedValueBytes.get())
+            && self.roles().txns.blockers(&cell).is_none()
     }
 }
 

@@ -19,7 +19,7 @@ use futures_util::future::join_all;
 
 use crate::coordinator::cluster::{Cluster, ClusterStats};
 use crate::coordinator::large_transfer::TransferPermit;
-use crate::coordinator::leader::{FlagGuard, OwnedKey, owned_key};
+use crate::coordinator::leader::{FlagGuard, LeaderRequest, OwnedKey, owned_key};
 use crate::coordinator::locking::TxnLogWriter;
 use crate::coordinator::replicated::read_set::{LeaderRead, ReadSet, ReadSetKey};
 use crate::coordinator::replicated::txn_log::LeaderTerm;
@@ -47,8 +47,8 @@ impl Coordinator {
             let mut recoveries = Vec::with_capacity(partitions.len());
             for (partition, known) in partitions.into_iter().zip(self.read_for_recovery(cluster, &keys).await?.0) {
                 let leader_read = known.leader_read.ok_or(Failure::Deposed)?;
-                let writer = TxnLogWriter { coordinator: self, cluster, queue, partition, ballot: leader_read.ballot };
-                recoveries.push(writer.begin_term(leader_read));
+                let writer = TxnLogWriter { io: &self.io, cluster, queue, partition, ballot: leader_read.ballot };
+                recoveries.push(writer.begin_term(self, leader_read));
             }
             join_all(recoveries).await.into_iter().collect()
         })
@@ -68,6 +68,15 @@ impl Coordinator {
         Ok(TxnLogCell::from_record(&leader_read.record.view())?.unwrap_or_default().history)
     }
 
+    /// Asks the first leader candidate of `partition` to recover its transaction log and report which entries are committed.
+    async fn request_history(&self, cluster: &Cluster, partition: PartitionId) -> Option<TxnHistory> {
+        let first = *cluster.leader_candidates(cluster.view().placement(partition)).first()?;
+        if first == cluster.me() {
+            return self.history(cluster, partition).await.ok();
+        }
+        postcard::from_bytes(&self.roles().leader.call_member(first, &LeaderRequest::History(partition)).await?).ok()
+    }
+
     /// Takes over the partition of `key` if necessary, and reads the key from a majority under this node's ballot.
     pub(in crate::coordinator) async fn read_as_leader(
         &self,
@@ -82,15 +91,15 @@ impl Coordinator {
     /// recovery must not wait for the next command.
     pub fn sweep_txn_logs(self: &Arc<Self>) {
         let Some(cluster) = self.cluster() else { return };
-        if !self.replica.has_logged_txns() || cluster.txn_logs().is_sweeping.swap(true, Ordering::AcqRel) {
+        if !self.replica.has_logged_txns() || self.roles().leader.txn_logs.is_sweeping.swap(true, Ordering::AcqRel) {
             return;
         }
         let (coordinator, background, cluster) = (Arc::clone(self), cluster.background(), Arc::clone(cluster));
         background.spawn(async move {
-            let _guard = FlagGuard(&cluster.txn_logs().is_sweeping);
+            let _guard = FlagGuard(&coordinator.roles().leader.txn_logs.is_sweeping);
             let replica = Arc::clone(&coordinator.replica);
             let time = Time::from_ms(replica.clock().now().own_ms().saturating_sub(SWEEP_AGE_MS));
-            let partitions = coordinator.on_pool(move || Ok(replica.stale_txn_logs(time))).await.unwrap_or_default();
+            let partitions = coordinator.io.on_pool(move || Ok(replica.stale_txn_logs(time))).await.unwrap_or_default();
             for some in partitions.chunks(SWEEP_CONCURRENCY) {
                 if !cluster.background().is_closed() {
                     join_all(some.iter().map(|partition| coordinator.sweep_txn_log(&cluster, *partition))).await;
@@ -100,11 +109,11 @@ impl Coordinator {
     }
 
     async fn sweep_txn_log(&self, cluster: &Cluster, partition: PartitionId) {
-        let Some(term) = self.ballot(cluster, partition).and_then(|ballot| cluster.txn_logs().term(partition, ballot))
-        else {
+        let leader = &self.roles().leader;
+        let Some(term) = leader.ballot(partition).and_then(|ballot| leader.txn_logs.term(partition, ballot)) else {
             return drop(self.request_history(cluster, partition).await);
         };
-        let writer = TxnLogWriter { coordinator: self, cluster, queue: None, partition, ballot: term.ballot };
+        let writer = TxnLogWriter { io: &self.io, cluster, queue: None, partition, ballot: term.ballot };
         if let Some(history) = &term.history
             && let Err(failure) = writer.write_log(history, &TxnRecords::default()).await
         {
@@ -127,7 +136,7 @@ impl Coordinator {
         batch.is_recovery = true;
         let ReadSet { keys: known, collections, .. } = self.read_majority(cluster, &mut batch, keys).await?;
         // The local replica was counted towards the majority.
-        self.await_durable(batch.position(), None).await?;
+        self.io.await_durable(batch.position(), None).await?;
         Ok((known, collections))
     }
 
@@ -141,24 +150,24 @@ impl Coordinator {
 
 impl TxnLogWriter<'_> {
     /// Recovers the log that a majority read has `found`, unless another command already has.
-    async fn begin_term(self, found: LeaderRead) -> Result<(), Failure> {
-        let state = self.cluster.txn_logs().partition(self.partition);
+    async fn begin_term(self, coordinator: &Coordinator, found: LeaderRead) -> Result<(), Failure> {
+        let state = coordinator.roles().leader.txn_logs.partition(self.partition);
         let _guard = state.recovering.lock().await;
         if state.term.lock().as_ref().is_some_and(|term| term.ballot >= self.ballot) {
             return Ok(());
         }
         let history = match found.record.view().greatest() {
             None => None,
-            Some(_) => Some(Box::pin(self.take_over()).await?),
+            Some(_) => Some(Box::pin(self.take_over(coordinator)).await?),
         };
         *state.term.lock() = Some(Arc::new(LeaderTerm { ballot: self.ballot, history }));
         Ok(())
     }
 
-    async fn take_over(self) -> Result<TxnHistory, Failure> {
+    async fn take_over(self, coordinator: &Coordinator) -> Result<TxnHistory, Failure> {
         // Reads again, because another command may have got halfway with a different majority.
-        let key = [self.coordinator.txn_log_key(self.partition)];
-        let (known, _) = self.coordinator.read_for_recovery(self.cluster, &key).await?;
+        let key = [coordinator.txn_log_key(self.partition)];
+        let (known, _) = coordinator.read_for_recovery(self.cluster, &key).await?;
         let record = self.leader_read(&known[0])?.record.view();
         let TxnLogCell { history, changes } = TxnLogCell::from_record(&record)?.unwrap_or_default();
         let is_own = |version: Version<'_>| version.derivation.is_some_and(|source| source.ballot == self.ballot);
@@ -166,17 +175,17 @@ impl TxnLogWriter<'_> {
             self.write_log(&history, &changes).await?;
         }
         if !changes.is_empty() {
-            self.complete(&changes).await?;
+            self.complete(coordinator, &changes).await?;
             self.write_log(&history, &TxnRecords::default()).await?;
         }
         Ok(history)
     }
 
     /// Applies `changes` at their keys on a majority.
-    async fn complete(self, changes: &TxnRecords) -> Result<(), Failure> {
-        let replica = &self.coordinator.replica;
+    async fn complete(self, coordinator: &Coordinator, changes: &TxnRecords) -> Result<(), Failure> {
+        let replica = &self.io.replica;
         let keys: Vec<_> = changes.cells().filter_map(owned_key).collect();
-        let (known, collections) = self.coordinator.read_for_recovery(self.cluster, &keys).await?;
+        let (known, collections) = coordinator.read_for_recovery(self.cluster, &keys).await?;
         let (mut written, mut position) = (TxnRecords::default(), Lsn(0));
         for (cell, known) in changes.cells().zip(&known) {
             let (leader_read, records) = (self.leader_read(known)?, changes.get(cell));
@@ -188,34 +197,40 @@ impl TxnLogWriter<'_> {
                 replica.roll_forward(locked, (cell, records), leader_read.leadership(), fetched)
             };
             let record;
-            (record, position) = self.apply_locked(&KeySet::from_cells(Access::Change, [cell]), roll).await?;
+            (record, position) =
+                self.apply_locked(coordinator, &KeySet::from_cells(Access::Change, [cell]), roll).await?;
             written.push(cell.to_vec(), record);
             ClusterStats::add(&self.cluster.stats().txn_recovered, 1);
             if written.bytes() >= Threshold::FrameBytes.get() {
-                self.replicate_recovered(&std::mem::take(&mut written), position).await?;
+                self.replicate_recovered(coordinator, &std::mem::take(&mut written), position).await?;
             }
         }
         drop((known, collections));
         replica.signal_blocked(changes);
-        self.replicate_recovered(&written, position).await
+        self.replicate_recovered(coordinator, &written, position).await
     }
 
     /// Like [`TxnLogWriter::replicate`], but lets replicas that refuse a large collection fetch it first.
-    async fn replicate_recovered(self, written: &TxnRecords, position: Lsn) -> Result<(), Failure> {
+    async fn replicate_recovered(
+        self,
+        coordinator: &Coordinator,
+        written: &TxnRecords,
+        position: Lsn,
+    ) -> Result<(), Failure> {
         let replicated = self.replicate(written.iter(), position).await;
         if !matches!(replicated, Err(Failure::Deposed)) {
             return replicated;
         }
         let keys: Vec<_> = written.cells().filter_map(owned_key).collect();
         for key in &keys {
-            self.coordinator.update_followers(self.cluster, key, None).await;
+            coordinator.update_followers(self.cluster, key, None).await;
         }
         self.replicate(written.iter(), position).await
     }
 
     /// Writes the transaction log to a majority.
     async fn write_log(self, history: &TxnHistory, changes: &TxnRecords) -> Result<(), Failure> {
-        let cell = self.coordinator.replica.txn_log().txn_log_cell(self.partition);
+        let cell = self.io.replica.txn_log().txn_log_cell(self.partition);
         let leader = LeaderContext::without_quorum(self.ballot);
         let (record, position) = self.store_log(&cell, leader, &TxnLogCell::encode(history, changes)).await?;
         self.replicate([(&cell[..], &record[..])], position).await
@@ -224,13 +239,14 @@ impl TxnLogWriter<'_> {
     /// Runs `stage` under the locks of `keys` and commits it, fetching any missing elements first.
     async fn apply_locked<T>(
         self,
+        coordinator: &Coordinator,
         keys: &KeySet,
         stage: impl Fn(&mut LockedKeys<'_>, &[Fetched]) -> Result<T, Failure>,
     ) -> Result<(T, Lsn), Failure> {
         let mut fetched = Vec::new();
         for _ in 0..MAX_FETCHES {
             let missing = {
-                let mut locked = self.coordinator.lock(keys).await?.ok_or(Failure::ReadTooLarge)?;
+                let mut locked = coordinator.lock(keys).await?.ok_or(Failure::ReadTooLarge)?;
                 match stage(&mut locked, &fetched) {
                     Err(Failure::Retry(_) | Failure::ReadTooLarge) if locked.has_missing_chunks() => {
                         locked.take_missing()
@@ -240,7 +256,7 @@ impl TxnLogWriter<'_> {
             };
             let earlier = fetched.iter().map(|fetched| fetched.key().to_vec());
             let cells: std::collections::BTreeSet<_> = earlier.chain(missing).collect();
-            fetched = self.coordinator.fetch_some(cells.into_iter().collect()).await?;
+            fetched = self.io.fetch_some(cells.into_iter().collect()).await?;
         }
         Err(Failure::Retry(Retry::Fetch))
     }

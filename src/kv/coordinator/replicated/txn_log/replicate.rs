@@ -17,8 +17,8 @@ impl TxnLogWriter<'_> {
         records: impl IntoIterator<Item = (&'r [u8], &'r [u8])>,
         position: Lsn,
     ) -> impl Future<Output = Result<(), Failure>> {
-        let TxnLogWriter { coordinator, cluster, queue, partition, .. } = self;
-        let (replica, view, now) = (&coordinator.replica, cluster.view(), Instant::now());
+        let TxnLogWriter { io, cluster, queue, partition, .. } = self;
+        let (replica, view, now) = (&io.replica, cluster.view(), Instant::now());
         let deadline = now + cluster.options().timeout;
         let terms = CallContext { epoch: view.topology.epoch(), time: replica.clock().hlc_now(), now, deadline };
         let (mut writes, level, fence) =
@@ -44,7 +44,7 @@ impl TxnLogWriter<'_> {
         }
         replica.engine().expedite(position);
         async move {
-            let (undone, durable) = tokio::join!(biased; writes.finish(), coordinator.await_durable(position, queue));
+            let (undone, durable) = tokio::join!(biased; writes.finish(), io.await_durable(position, queue));
             if !undone.deposed.is_empty() {
                 return Err(Failure::Deposed);
             }
