@@ -28,17 +28,15 @@ THREE_NODES = [
     ("everysec", "SET -P 1", "SET"),
     ("everysec", "SET -P 16", "SET, pipeline 16"),
 ]
-LARGE_ZADD = "ZADD -r 1000000 -P 16"
-LARGE_XADD = "XADD of 400 bytes -P 16"
 TYPES = {
     "DEL of 2 keys -P 16": "DEL of two keys",
     "LPUSH -P 16": "LPUSH",
     "HSET -r 1000000 -P 16": "HSET, up to 1M fields",
     "SADD -r 1000000 -P 16": "SADD, up to 1M members",
-    LARGE_ZADD: "ZADD, up to 1M members",
+    "ZADD -r 1000000 -P 16": "ZADD, up to 1M members",
     "ZRANK of 1000000 -P 16": "ZRANK, 1M members",
     "XADD -P 16": "XADD of 100 bytes",
-    LARGE_XADD: "XADD of 400 bytes",
+    "XADD of 400 bytes -P 16": "XADD of 400 bytes",
     "unlock script -P 16": "Lua unlock script",
     "XREADGROUP COUNT 10 -P 1": "XREADGROUP COUNT 10, no pipeline",
     "LPUSH of 400 bytes -P 1": "LPUSH of 400 bytes, no pipeline",
@@ -322,27 +320,20 @@ def headline(records: Records) -> str:
     redis, cluster = records["redis"], records["cluster"]
     resident = {bar.name: bar.median for bar in chosen.stored(records, "resident_mb", "", "MB").bars}
     multi = records.get("applications", {}).get("rows", {}).get(application_rows.HEADLINE)
-    slowest = [one["slowest_ms"] for kills in records["leads"]["results"].get("failovers", {}).values() for one in kills]
+    ycsb = records["ycsb"]["results"]["rounds"] if "ycsb" in records else {}
+    beyond_memory = {store: statistics.median(one["A"]["rate"] for one in rounds) for store, rounds in ycsb.items()}
+    nine_nodes = {"Annulus": row["gain"] for row in records["scaling"]["results"]["quota"] if (row["nodes"], row["load"]) == (9, "SET")}
     rows = [
         ("1 node: SET, fsync before each reply", medians(redis, "sync", "SET -P 1", "rate"), "/s"),
-        ("1 node: GET, no pipeline", medians(redis, "everysec", "GET -P 1", "rate"), "/s"),
+        ("1 node: GET", medians(redis, "everysec", "GET -P 1", "rate"), "/s"),
         ("1 node: pipelined SET, fsync every second", medians(redis, "everysec", "SET -P 16", "rate"), "/s"),
-        ("1 node: pipelined XADD of 400 bytes", by_store(type_rounds(records, LARGE_XADD), "rate"), "/s"),
-        ("1 node: pipelined ZADD, up to 1M members", by_store(type_rounds(records, LARGE_ZADD), "rate"), "/s"),
-        ("1 node: resident memory, 5M keys (Annulus and Kvrocks keep them on disk)", resident, "MB"),
+        ("1 node: resident memory, 5M keys, Annulus with a 128 MB cache", resident, "MB"),
+        ("1 node: ten times more data than memory, 50% writes, no fsync", beyond_memory, "/s"),
         ("3 nodes: SET, fsync before each reply", medians(cluster, "sync", "SET -P 1", "rate"), "/s"),
-        ("3 nodes: SET, fsync every second", medians(cluster, "everysec", "SET -P 1", "rate"), "/s"),
-        ("3 nodes: MULTI of three writes, fsync before each reply", by_store({"Valkey": multi["rounds"]}, "rate") if multi else {}, "/s"),
-        (
-            "3 nodes: longest time in which no client completes a SET when a node (etcd: the leader) is killed",
-            medians(cluster, "kill", "SET while a node is killed", "gap_ms"),
-            "ms",
-        ),
-        (
-            "3 nodes: slowest update or transaction when another node is killed; with default settings, a lone update in flight can get `TIMEOUT`",
-            {"Annulus": max(slowest)} if slowest else {},
-            "ms",
-        ),
+        ("3 nodes: pipelined SET, likewise", medians(cluster, "sync", "SET -P 16", "rate"), "/s"),
+        ("3 nodes: MULTI of three writes, likewise", by_store({"Valkey": multi["rounds"]}, "rate") if multi else {}, "/s"),
+        ("3 nodes, one killed (etcd: the leader): longest time without any SET", medians(cluster, "kill", "SET while a node is killed", "gap_ms"), "ms"),
+        ("9 nodes: SET rate relative to 3 nodes, equal CPU per node", nine_nodes, "times"),
     ]
     stores = [store for store in chosen.STORES if any(store in values for _, values, _ in rows)]
     cells = [[label, *(plot.short(values[store], unit) if store in values else "" for store in stores)] for label, values, unit in rows if values]
