@@ -48,6 +48,11 @@ def conda_server(package: str, version: str) -> pathlib.Path:
     return place / "bin" / package
 
 
+def install_helm() -> pathlib.Path:
+    """Installs Helm; returns the binary."""
+    return conda_server("kubernetes-helm", "4.2.0").with_name("helm")
+
+
 def annulus_release(commit: str) -> pathlib.Path:
     """Builds Annulus as of a commit; returns the binary."""
     binary = TARGET / f"annulus-{commit}"

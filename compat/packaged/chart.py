@@ -10,7 +10,7 @@ import kubernetes_validate
 import yaml
 
 from harness.networks import Network
-from harness.releases import OLDER_RELEASES, conda_server
+from harness.releases import OLDER_RELEASES, install_helm
 from harness.report import Report, expect
 from harness.servers import ROOT
 from packaged.containers import Container, running_engine
@@ -56,7 +56,7 @@ REFUSED = [
 
 def prepare() -> pathlib.Path:
     """Installs Helm."""
-    return conda_server("kubernetes-helm", "4.2.0").with_name("helm")
+    return install_helm()
 
 
 def helm(*words: str, values: dict, code: int = 0, chart: pathlib.Path = CHART) -> str:
