@@ -121,6 +121,16 @@ def reused_values_of_the_first_chart_keep_the_defaults() -> None:
     expect((pod["containers"][0]["lifecycle"]["preStop"]["exec"]["command"][-1], pod["terminationGracePeriodSeconds"]), ("0", 30), "no wait")
 
 
+def stop_hook_checks_without_a_reservation_only_if_it_cannot_reserve() -> None:
+    """The shell functions stand in for the programs. Exit code 2 is that of an old image, or of a user without the permission."""
+    hook = (CHART / "files/pre-stop.sh").read_text()
+    for reserved, checked, code, calls in ((0, 1, 0, 1), (1, 0, 1, 1), (2, 0, 0, 2), (2, 1, 1, 2)):
+        annulus = f'annulus() {{ echo "ran $*"; case $* in *--reserve*) return {reserved};; esac; return {checked}; }}'
+        said = run("sh", "-c", f"sleep() {{ :; }}; getent() {{ :; }}; {annulus}\n{hook}", "pre-stop", "service", "7", code=code)
+        expected = ["ran status --can-stop --reserve=60 --wait 7", "ran status --can-stop --wait 7"][:calls]
+        expect(re.findall("ran .*", said), expected, "the checks")
+
+
 def budget_and_affinity_select_only_nodes() -> None:
     """Backup and scaler pods do not count as nodes."""
     objects = render(EVERYTHING)
@@ -286,6 +296,7 @@ def check(directory: pathlib.Path, report: Report) -> None:
     for step in (
         lints_and_fits_the_schemas, examples_of_the_manual_render, wrong_values_are_refused_by_name, settings_arrive_and_only_they_restart_pods,
         reused_values_of_the_first_chart_keep_the_defaults, budget_and_affinity_select_only_nodes, tools_log_in_as_their_own_users,
+        stop_hook_checks_without_a_reservation_only_if_it_cannot_reserve,
     ):
         run_steps(report, "chart", step)
     with running_engine(directory) as engine:

@@ -1,4 +1,4 @@
-//! `annulus status --check` and `--can-stop`: `RING CHECK` with an exit code, for scripts.
+//! `annulus status --check` and `--can-stop`: `RING CHECK` or `RING RESERVE` with an exit code, for scripts.
 
 use std::io::{self, Write as _};
 use std::process::ExitCode;
@@ -19,6 +19,8 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The errors of a node that serves, but cannot complete the check now.
 const TRANSIENT_ERRORS: [&str; 5] = ["BUSY ", "TIMEOUT ", "TRYAGAIN ", "UNAVAILABLE ", "ERR max number of clients"];
+/// The exit code if the user may not reserve. It is also that of release 0.3.0, which lacks the flag.
+const CANNOT_RESERVE: u8 = 2;
 
 /// Adds the flags that [`run_cluster_check`] reads to the `status` command.
 #[must_use]
@@ -44,10 +46,11 @@ pub fn run_cluster_check(address: &str, flags: &ArgMatches) -> Result<ExitCode, 
     let access = Access::from_flags(flags)?;
     let is_stop = !flags.get_flag("check");
     let reserve = flags.get_one::<u32>("reserve").map(u32::to_string);
-    let mut words = vec!["RING", "CHECK"];
+    let mut words = vec!["RING"];
     match &reserve {
         Some(seconds) => words.extend(["RESERVE", seconds.as_str()]),
-        None => words.extend(is_stop.then_some("STOP")),
+        None if is_stop => words.extend(["CHECK", "STOP"]),
+        None => words.push("CHECK"),
     }
     words.extend(flags.get_many::<String>("can-stop").into_iter().flatten().map(String::as_str));
     let wait = Duration::from_secs(flags.get_one::<u32>("wait").copied().unwrap_or(0).into());
@@ -67,8 +70,15 @@ pub fn run_cluster_check(address: &str, flags: &ArgMatches) -> Result<ExitCode, 
         }
     };
     let failed = |source| Error::Machine { tried: "cannot run the check", source };
-    let verdict =
-        Builder::new_current_thread().enable_all().build().map_err(failed)?.block_on(asking).map_err(failed)?;
+    let verdict = match Builder::new_current_thread().enable_all().build().map_err(failed)?.block_on(asking) {
+        Err(error)
+            if reserve.is_some() && ErrorReply::text_of(&error).is_some_and(|why| why.starts_with("NOPERM ")) =>
+        {
+            drop(writeln!(io::stderr(), "annulus: --reserve needs a user with +ring|reserve"));
+            return Ok(ExitCode::from(CANNOT_RESERVE));
+        }
+        verdict => verdict.map_err(failed)?,
+    };
     let output = if flags.get_flag("json") { format!("{verdict:#}") } else { describe(&verdict, is_stop) };
     // A closed pipe is not an error.
     drop(writeln!(io::stdout(), "{output}"));

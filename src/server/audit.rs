@@ -29,7 +29,10 @@ impl ExecContext<'_> {
             if !self.is_isolated {
                 self.log_flushes();
             }
-        } else if let Some(line) = self.services.describe_change(command, parsed.args, has_succeeded) {
+            return;
+        }
+        let reply = self.output.get(reply_start..).unwrap_or_default();
+        if let Some(line) = self.services.describe_change(command, parsed.args, reply) {
             self.log_change(&line, has_succeeded);
         }
     }

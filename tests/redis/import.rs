@@ -3,8 +3,13 @@
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
+use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
-use crate::bootstrap::start_cluster;
+use crate::backup_tools::delaying_proxy;
+use crate::bootstrap::{start_cluster, wait_until};
 use crate::command_line::annulus;
 use crate::everywhere::connected_cluster;
 use crate::server::{Connection, Server};
@@ -339,26 +344,65 @@ fn hash_of_any_size_may_have_a_field_above_the_pair_limit() {
 /// Imports a large list and a string through a proxy that replaces the reply to the second RPUSH with this error.
 fn import_with_error(server: &Server, error: &'static str) -> (Option<i32>, String) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-    let (port, mut node) = (
-        listener.local_addr().expect("it is bound").port(),
-        TcpStream::connect(("127.0.0.1", server.port())).expect("it listens"),
-    );
-    let proxy = std::thread::spawn(move || {
-        let (mut importer, _) = listener.accept().expect("the import connects");
-        let (mut requests, replies) = (importer.try_clone().expect("a socket"), node.try_clone().expect("a socket"));
+    let (port, node_port) = (listener.local_addr().expect("it is bound").port(), server.port());
+    let has_replaced = Arc::new(AtomicBool::new(false));
+    let replaced = Arc::clone(&has_replaced);
+    let relay = move |mut importer: TcpStream| -> std::io::Result<()> {
+        let mut node = TcpStream::connect(("127.0.0.1", node_port))?;
+        let (mut requests, replies) = (importer.try_clone()?, node.try_clone()?);
         std::thread::spawn(move || {
             std::io::copy(&mut requests, &mut node).and_then(|_| node.shutdown(Shutdown::Write))
         });
-        let mut error = Some(error);
+        let mut previous = String::new();
         for line in BufReader::new(replies).lines().map_while(Result::ok) {
-            write!(importer, "{}\r\n", error.take_if(|_| line == ":34").unwrap_or(&line)).expect("the import reads");
+            // HELLO tells the id of the client.
+            let is_replaced = line == ":34" && previous != "id" && !replaced.swap(true, Ordering::Relaxed);
+            write!(importer, "{}\r\n", if is_replaced { error } else { line.as_str() })?;
+            previous = line;
         }
-        error.is_none()
+        importer.shutdown(Shutdown::Both)
+    };
+    std::thread::spawn(move || {
+        for importer in listener.incoming().flatten() {
+            let relay = relay.clone();
+            std::thread::spawn(move || relay(importer));
+        }
     });
     let imported =
         import_bytes(port, &dump_of("REDIS0010", &[list("list", 1100, 16_000), record(0, "next", b"\x011")]));
-    assert!(proxy.join().expect("the proxy ends"), "{imported:?}");
+    assert!(has_replaced.load(Ordering::Relaxed), "{imported:?}");
     imported
+}
+
+#[test]
+fn parts_that_arrive_after_the_import_was_repeated_are_refused() {
+    let server = Server::start();
+    let dump = dump_of("REDIS0010", &[list("list", 1100, 16_000)]);
+    let file = tempfile::NamedTempFile::new().expect("a temporary file");
+    std::fs::write(file.path(), &dump).expect("it can be written");
+    let (proxy, delayed) = delaying_proxy(&server, "RPUSH");
+    let mut command = Command::new(env!("CARGO_BIN_EXE_annulus"));
+    let mut first = command.arg("import").arg(file.path()).args(["--at", proxy.as_str()]).spawn().expect("it starts");
+    let part = delayed.recv_timeout(Duration::from_secs(60));
+    let (code, text) = import_bytes(server.port(), &dump);
+    first.kill().expect("it still waits for its reply");
+    first.wait().expect("it ends");
+    assert!(part.is_ok() && code == Some(0), "{text}");
+    drop((delayed, part));
+    let is_alone = || server.connect().line("INFO clients").contains("connected_clients:1\r\n");
+    wait_until("that the node has closed the first import's connection", is_alone);
+    server.connect().check(&[("LLEN list", ":1100\r\n"), ("KEYS *", "*1\r\n$4\r\nlist\r\n")]);
+}
+
+#[test]
+fn parts_without_a_fence_are_not_sent_again() {
+    let server = Server::start();
+    server.connect().check(&[("ACL SETUSER default resetkeys ~list ~next", "+OK\r\n")]);
+    let (code, text) = import_with_error(&server, "-TIMEOUT no majority");
+    assert!(code == Some(1) && text.contains("list: TIMEOUT no majority; the key was deleted"), "{text}");
+    let (code, text) = import_bytes(server.port(), &dump_of("REDIS0010", &[list("list", 1100, 16_000)]));
+    assert_eq!(code, Some(0), "{text}");
+    server.connect().check(&[("LLEN list", ":1100\r\n")]);
 }
 
 #[test]

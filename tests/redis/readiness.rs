@@ -46,7 +46,41 @@ fn single_node_is_ready_and_never_safe_to_stop() {
     expect_status(&node, "--can-stop --reserve 60 --wait 60", 1, "even with all other nodes up");
     expect_status(&node, "--can-stop --reserve 0 --wait 60", 1, "from 1 to 3600 seconds");
     expect_status(&node, "--check --reserve 60", 2, "cannot be used with");
-    node.connect().check(&[("RING CHECK RESERVE", "-ERR syntax error\r\n")]);
+    node.connect().check(&[("RING CHECK RESERVE 60", "-ERR syntax error\r\n")]);
+}
+
+#[test]
+fn reservation_needs_its_own_permission_and_is_logged() {
+    let nodes = start_cluster(&[]);
+    let node = &nodes[0];
+    expect_status(node, "--check --wait 60", 0, "all nodes are ready");
+    node.connect().check(&[
+        ("ACL SETUSER watcher on >x +ring -@admin +ring|check", "+OK\r\n"),
+        ("ACL SETUSER hook on >x +ring|reserve", "+OK\r\n"),
+    ]);
+    expect_status(node, "--user watcher --requirepass x --can-stop --reserve 60 --wait 60", 2, "+ring|reserve");
+    expect_status(node, "--user watcher --requirepass x --can-stop --wait 60", 0, "safe to stop");
+    expect_status(node, "--user hook --requirepass x --can-stop --reserve 600 --wait 60", 0, "safe to stop");
+    node.wait_until_it_logs("audit command=\"RING RESERVE 600\" user=\"hook\"");
+    expect_status(&nodes[1], "--can-stop --reserve 600", 1, "has a reservation to stop");
+    assert!(!nodes[1].log().contains("RING RESERVE"));
+}
+
+#[test]
+fn reservation_that_cannot_be_stored_is_a_problem_to_wait_for() {
+    const PATTERN_BYTES: usize = 16_000;
+    let nodes = start_cluster(&["--request-timeout", "5s"]);
+    expect_status(&nodes[0], "--check --wait 60", 0, "all nodes are ready");
+    let mut client = nodes[0].connect();
+    let mut set_user = |user: usize, bytes: usize| client.line(&format!("ACL SETUSER u{user} ~{}", "x".repeat(bytes)));
+    let mut replies = (0..100).map(|user| (user, set_user(user, PATTERN_BYTES)));
+    let (user, refusal) = replies.find(|(_, reply)| reply.contains("the limit is")).expect("the metadata fills");
+    let sizes: Vec<usize> = refusal.split_whitespace().filter_map(|word| word.parse().ok()).collect();
+    assert_eq!(set_user(user, PATTERN_BYTES - (sizes[0] - sizes[1])), "+OK\r\n");
+    expect_status(&nodes[0], "--can-stop --wait 60", 0, "safe to stop");
+    expect_status(&nodes[0], "--can-stop --reserve 60", 1, "not safe to stop now:\n  the reservation cannot be stored");
+    client.check(&[("ACL DELUSER u0", ":1\r\n")]);
+    expect_status(&nodes[0], "--can-stop --reserve 60 --wait 60", 0, "safe to stop");
 }
 
 #[test]

@@ -29,6 +29,8 @@ pub(super) const LEASES: &str = "running";
 
 /// How long a request is repeated after its first failure. The lease of a backup outlasts that.
 const RETRY_TIME: Duration = Duration::from_secs(600);
+/// The same if the service has never answered, which more likely means a wrong endpoint.
+const FIRST_ANSWER_TIME: Duration = Duration::from_secs(60);
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(250);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(15);
 
@@ -117,15 +119,22 @@ impl Location {
                 }
                 Err(error) => error,
             };
-            let is_late = failing_since.get_or_insert_with(Instant::now).elapsed() >= RETRY_TIME;
-            let is_transient = s3::is_transient(&error, bucket.has_answered.load(Ordering::Relaxed));
-            if is_late || !is_transient || self.stop_retrying.is_cancelled() {
+            let has_answered = bucket.has_answered.load(Ordering::Relaxed);
+            let is_absent = !has_answered && s3::is_unanswered(&error);
+            let limit = if is_absent { FIRST_ANSWER_TIME } else { RETRY_TIME };
+            let left = limit.saturating_sub(failing_since.get_or_insert_with(Instant::now).elapsed());
+            if left.is_zero() || !s3::is_transient(&error, has_answered) || self.stop_retrying.is_cancelled() {
                 return Err(error);
             }
             if delay == MIN_RETRY_DELAY {
-                warn(&format!("retrying for up to {} minutes: {}", RETRY_TIME.as_secs() / 60, describe(&error)));
+                let what = if is_absent {
+                    "a minute, until the S3 service accepts a connection (check AWS_ENDPOINT_URL)".to_owned()
+                } else {
+                    format!("{} minutes", RETRY_TIME.as_secs() / 60)
+                };
+                warn(&format!("retrying for up to {what}: {}", describe(&error)));
             }
-            self.stop_retrying.run_until_cancelled(sleep(delay)).await.ok_or(error)?;
+            self.stop_retrying.run_until_cancelled(sleep(delay.min(left))).await.ok_or(error)?;
             delay = MAX_RETRY_DELAY.min(2 * delay);
         }
     }
@@ -271,7 +280,46 @@ mod s3 {
         false
     }
 
+    pub(super) fn is_unanswered(_: &Error) -> bool {
+        false
+    }
+
     pub(super) fn needs_checksum(_: &Error) -> bool {
         false
+    }
+}
+
+#[cfg(test)]
+#[cfg(feature = "s3")]
+mod tests {
+    use std::io;
+    use std::sync::Arc;
+    use std::sync::atomic::AtomicBool;
+
+    use object_store::client::{HttpError, HttpErrorKind};
+    use object_store::memory::InMemory;
+    use tokio::time::Instant;
+
+    use super::{Bucket, Location};
+
+    async fn refuse() -> object_store::Result<()> {
+        let error = HttpError::new(HttpErrorKind::Connect, io::Error::from(io::ErrorKind::ConnectionRefused));
+        Err(object_store::Error::Generic { store: "S3", source: Box::new(error) })
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn service_that_has_never_answered_gets_a_minute() {
+        for (has_answered, seconds) in [(false, 60), (true, 600)] {
+            let bucket = Bucket {
+                with_checksums: Arc::new(InMemory::new()),
+                needs_checksums: AtomicBool::new(false),
+                has_answered: AtomicBool::new(has_answered),
+            };
+            let location =
+                Location { bucket: Some(Arc::new(bucket)), ..Location::new(Arc::new(InMemory::new()), "s3") };
+            let begun = Instant::now();
+            assert!(location.with_retry(refuse).await.is_err());
+            assert_eq!(begun.elapsed().as_secs(), seconds);
+        }
     }
 }

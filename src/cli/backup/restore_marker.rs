@@ -107,7 +107,7 @@ impl RestoreMarker {
         let backup = serde_json::Value::from(self.backup.as_str());
         let prefix = format!(r#"{{"backup":{backup},"run":{},"#, self.run);
         assert!(self.json().starts_with(prefix.as_bytes()), "a marker starts with its owner");
-        Fence { key: MARKER_KEY, prefix }
+        Fence { key: MARKER_KEY.to_vec(), prefix }
     }
 
     pub(super) async fn save(&self, target: &mut KeySender) -> Result<()> {

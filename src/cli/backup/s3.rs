@@ -57,6 +57,11 @@ pub(super) fn is_transient(error: &object_store::Error, has_answered: bool) -> b
     matches!(status(error), Some(408 | 429 | 500 | 502..=599)) || TRANSIENT_CODES.into_iter().any(has_code)
 }
 
+/// Whether the request has failed without a reply.
+pub(super) fn is_unanswered(error: &object_store::Error) -> bool {
+    find_cause::<HttpError>(error).is_some()
+}
+
 /// Whether the host was reached but did not keep the connection, as while the service restarts.
 fn is_refused_or_closed(error: &object_store::Error, http: &HttpError) -> bool {
     use io::ErrorKind::{ConnectionRefused, ConnectionReset, UnexpectedEof};

@@ -7,10 +7,13 @@ use std::io::{self, Write as _};
 use std::sync::Once;
 use std::time::Duration;
 
+use annulus_env::Random as _;
+use annulus_env::os::OsRandom;
 use redis_protocol::resp2::types::OwnedFrame;
+use tokio::time::sleep;
 
-use crate::cli::client::ErrorReply;
-use crate::cli::import::connections::{error, reply_error};
+use crate::cli::client::{ErrorReply, unexpected_reply};
+use crate::cli::import::connections::{Connections, error, reply_error};
 use crate::cli::import::large::encode_request;
 use crate::session::FENCE_LEASE;
 
@@ -23,7 +26,7 @@ pub(super) const FENCED: &str = "FENCED ";
 /// The claim of a process: the value of `key` in database 0 starts with `prefix`.
 #[derive(Clone)]
 pub(in crate::cli) struct Fence {
-    pub(in crate::cli) key: &'static [u8],
+    pub(in crate::cli) key: Vec<u8>,
     pub(in crate::cli) prefix: String,
 }
 
@@ -31,7 +34,7 @@ impl Fence {
     /// Returns the requests that fence a new connection. The second makes the node check the key at once, because an
     /// error that interrupts a long pipeline may be lost.
     pub(super) fn requests(&self) -> [Vec<u8>; 2] {
-        [encode_request(&[b"HELLO", b"2", b"FENCE", self.key, self.prefix.as_bytes()]), encode_request(&[b"HELLO"])]
+        [encode_request(&[b"HELLO", b"2", b"FENCE", &self.key, self.prefix.as_bytes()]), encode_request(&[b"HELLO"])]
     }
 
     /// Checks the replies to [`Fence::requests`], and warns if the node has no fences.
@@ -46,6 +49,49 @@ impl Fence {
         WARNED.call_once(|| drop(writeln!(io::stderr(), "{warning}")));
         Ok(())
     }
+}
+
+/// Fences each attempt to send one collection in parts. The import of a dump has no claim on the whole cluster, because several
+/// may run at once.
+pub(super) struct PartsClaim {
+    pub(super) key: Vec<u8>,
+}
+
+impl PartsClaim {
+    /// Fences `connections` for a new attempt, and waits until no part of an earlier one, by any process, can be applied.
+    /// Returns `false` if the node refuses the key, as it does for a user who may only use others.
+    pub(super) async fn renew(&self, connections: &mut Connections) -> io::Result<bool> {
+        connections.set_fence(None);
+        let id = format!("{:016x}", OsRandom.next_u64());
+        let earlier = call(connections, &[b"GET", &self.key]).await?;
+        if error(&earlier).is_some() {
+            return Ok(false);
+        }
+        let was_claimed = earlier != OwnedFrame::Null;
+        let reply = call(connections, &[b"SET", &self.key, id.as_bytes()]).await?;
+        if let Some(why) = error(&reply) {
+            return if was_claimed { Err(reply_error(why)) } else { Ok(false) };
+        }
+        if was_claimed {
+            sleep(TAKEOVER_DELAY).await;
+        }
+        connections.set_fence(Some(Fence { key: self.key.clone(), prefix: id }));
+        Ok(true)
+    }
+
+    /// Removes the fence. The key stays unless all parts are settled, so that the next import waits for them.
+    pub(super) async fn end(&self, connections: &mut Connections, is_settled: bool) -> io::Result<()> {
+        connections.set_fence(None);
+        if is_settled {
+            call(connections, &[b"DEL", &self.key]).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the first reply that is not a transient error.
+async fn call(connections: &mut Connections, words: &[&[u8]]) -> io::Result<OwnedFrame> {
+    connections.query(0, &[encode_request(words)]).await?.pop().ok_or_else(unexpected_reply)
 }
 
 pub(super) fn is_fenced(error: &io::Error) -> bool {

@@ -16,7 +16,7 @@ use crate::cli::client::{ErrorReply, unexpected_reply};
 use crate::cli::import::connections::{
     Connections, NO_REPLY, RETRY_DELAY, error, first_cursor, into_bytes, into_size, is_transient, reply_error,
 };
-use crate::cli::import::fence::Fence;
+use crate::cli::import::fence::{Fence, PartsClaim};
 use crate::cli::import::large::{FIELD_OVERHEAD_BYTES, LargeValue, NodeLimits, SendError, SendPlan, encode_request};
 use crate::cli::import::rdb::{RdbPair, RdbValue};
 use crate::cli::import::source::info_field;
@@ -128,6 +128,8 @@ pub(in crate::cli) struct KeySender {
     sent_bytes: u64,
     mode: WriteMode,
     uses_mset: bool,
+    /// Whether each collection that is sent in parts gets a fence of its own.
+    pub(super) claims_parts: bool,
     /// The database and printable name of each key that existed under [`WriteMode::Keep`], until the caller takes them.
     pub(in crate::cli) kept: Vec<(u64, String)>,
     pub(in crate::cli) refused: RefusedKeys,
@@ -149,6 +151,7 @@ impl KeySender {
             sent_bytes: 0,
             mode: WriteMode::InPlace,
             uses_mset: false,
+            claims_parts: false,
             kept: Vec::new(),
             refused: RefusedKeys::default(),
         }
@@ -349,7 +352,16 @@ impl KeySender {
         }
         if self.mode == WriteMode::InPlace {
             let plan = self.plan(large, key, expiry).await?;
-            return self.replace_in_parts(large, key, &plan, reporter).await;
+            let sent = self.replace_in_parts(large, key, &plan, reporter).await;
+            let is_settled = match &sent {
+                Ok(()) => true,
+                Err(SendError::Refused(why)) => !is_transient(why),
+                Err(SendError::Failed(_)) => false,
+            };
+            if let Some(claim) = self.claim_for(key) {
+                claim.end(&mut self.connections, is_settled).await.map_err(SendError::Failed)?;
+            }
+            return sent;
         }
         // Earlier releases built the largest collections under their keys, and left this while one was incomplete.
         let marker = [STAGING_PREFIX.as_bytes(), b"incomplete:", key].concat();
@@ -431,6 +443,11 @@ impl KeySender {
         Ok(plan)
     }
 
+    fn claim_for(&self, key: &[u8]) -> Option<PartsClaim> {
+        let name = || format!("{STAGING_PREFIX}claim:{:016x}", key_id(self.database, key));
+        self.claims_parts.then(|| PartsClaim { key: name().into_bytes() })
+    }
+
     /// Builds a collection directly under `key`. Deletes the key if the node refuses a part.
     async fn replace_in_parts(
         &mut self,
@@ -446,6 +463,10 @@ impl KeySender {
         };
         let (mut attempts, mut first_failure) = (0, None);
         let why = loop {
+            let is_fenced = match self.claim_for(key) {
+                Some(claim) => claim.renew(&mut self.connections).await.map_err(incomplete)?,
+                None => true,
+            };
             let sent = match self.send_in_order(std::slice::from_ref(&plan.first), &mut 1).await {
                 Ok(()) => self.send_parts(large, key, plan, reporter).await,
                 // The old value is still there.
@@ -462,7 +483,7 @@ impl KeySender {
             attempts += 1;
             let may_retry =
                 first_failure.get_or_insert_with(Instant::now).elapsed() < TIMEOUT || attempts < MIN_ATTEMPTS;
-            if !(may_retry && is_transient(&why)) {
+            if !(is_fenced && may_retry && is_transient(&why)) {
                 break why;
             }
             sleep(RETRY_DELAY).await;

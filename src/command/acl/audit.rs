@@ -7,6 +7,7 @@ use annulus_script::LibrarySource;
 
 use crate::command::acl::rules::redact;
 use crate::command::arguments::is_word;
+use crate::command::cluster::ring::is_failed_check;
 use crate::command::context::Services;
 use crate::command::server::config::setting_name;
 use crate::command::server::redis_settings::RedisSetting;
@@ -17,8 +18,9 @@ const MAX_BYTES: usize = 4096;
 const REDACTED: &[u8] = b"(redacted)";
 
 impl Services {
-    /// Returns an audited command without its secrets, or `None` if this form of it only reads.
-    pub(crate) fn describe_change(&self, command: &Command, args: Args<'_>, has_succeeded: bool) -> Option<Vec<u8>> {
+    /// Returns an audited command without its secrets, or `None` if it has changed nothing.
+    pub(crate) fn describe_change(&self, command: &Command, args: Args<'_>, reply: &[u8]) -> Option<Vec<u8>> {
+        let has_succeeded = !reply.starts_with(b"-");
         let mut words: Vec<Vec<u8>> = args.iter().take(MAX_BYTES).map(<[u8]>::to_vec).collect();
         words.iter_mut().take(2).for_each(|word| word.make_ascii_uppercase());
         match command.name {
@@ -29,6 +31,7 @@ impl Services {
             "config" if is_word(args.get(2), "SET") => self.redact_settings(&mut words[3..]),
             "config" if !is_word(args.get(2), "RESET") => return None,
             "replicas" if args.count() == 2 => return None,
+            "reserve" if is_failed_check(reply) => return None,
             "load" if command.flags.has(CommandFlags::CHANGES_LIBRARIES) => {
                 let name = LibrarySource::new(&words.pop()?).map(|source| source.name).unwrap_or_default();
                 words.push(format!("(library {name})").into_bytes());

@@ -239,5 +239,7 @@ mod tests {
         for (line, expected) in [("RING", ""), ("RING NODES", ""), ("RING REMOVE a", "ring|remove")] {
             assert_eq!(refused("+ring -@admin", line), expected, "{line}");
         }
+        assert_eq!(refused("+ring -@admin +ring|check", "RING CHECK STOP"), "");
+        assert_eq!(refused("+ring -@admin +ring|check", "RING RESERVE 60"), "ring|reserve");
     }
 }

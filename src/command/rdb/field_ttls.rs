@@ -46,6 +46,8 @@ pub(crate) struct HashConverter {
     now_ms: u64,
     /// The fields that were written, and those that were left out.
     counts: (u64, u64),
+    /// The count that the output starts with, if the live fields were counted beforehand.
+    stated_count: Option<u64>,
     has_live_ttl: bool,
     /// The first expiry and the number of fields still to come, once the header has been read.
     state: Option<(u64, u64)>,
@@ -73,9 +75,14 @@ impl HashConverter {
         HashConverter::with_output(FieldTtls::Redis, 0)
     }
 
-    /// Takes no field for expired, so that [`HashConverter::has_live_ttl`] shows whether any has a TTL.
-    pub(crate) fn for_finding_ttls() -> HashConverter {
-        HashConverter::with_output(FieldTtls::Drop, 0)
+    /// Returns one that is used only for [`HashConverter::has_live_ttl`] and [`HashConverter::corrected_count`].
+    pub(crate) fn for_finding_ttls(now_ms: u64) -> HashConverter {
+        HashConverter::with_output(FieldTtls::Drop, now_ms)
+    }
+
+    /// Makes the output start with this count, if any, so that it needs no correction.
+    pub(super) fn stating(self, stated_count: Option<u64>) -> HashConverter {
+        HashConverter { stated_count, ..self }
     }
 
     fn with_output(output: FieldTtls, now_ms: u64) -> HashConverter {
@@ -83,6 +90,7 @@ impl HashConverter {
             output,
             now_ms,
             counts: (0, 0),
+            stated_count: None,
             has_live_ttl: false,
             state: None,
             value: None,
@@ -115,10 +123,10 @@ impl HashConverter {
         self.has_live_ttl
     }
 
-    /// Returns the true number of fields, if it is less than the one that the output starts with.
+    /// Returns the true number of fields, if none is left or the output starts with another.
     pub(crate) fn corrected_count(&self) -> Option<u64> {
         let (written, expired) = self.counts;
-        (expired > 0).then_some(written)
+        self.stated_count.map_or(expired > 0, |stated| stated != written || written == 0).then_some(written)
     }
 
     /// Converts the header or the start of a field if `bytes` has all of it, or else a part of a value. Returns its length.
@@ -134,7 +142,7 @@ impl HashConverter {
                 // The earliest real expiry is not known yet. Counted from 1, each is written as it is.
                 out.extend_from_slice(&1_u64.to_le_bytes());
             }
-            out.extend_from_slice(&count_bytes(count));
+            out.extend_from_slice(&count_bytes(self.stated_count.unwrap_or(count)));
             return Some(reader.offset());
         };
         let (left, after) = (left.checked_sub(1)?, read_len(&mut reader).ok()?);
@@ -210,7 +218,7 @@ mod tests {
 
     #[test]
     fn values_are_not_buffered() {
-        let (mut converter, mut out) = (HashConverter::for_finding_ttls(), Vec::new());
+        let (mut converter, mut out) = (HashConverter::for_finding_ttls(0), Vec::new());
         converter.push(b"\x01\0\0\0\0\0\0\0\x01\0\x01f\x04ab", &mut out);
         assert!(out.ends_with(b"\x01f\x04ab") && !converter.is_complete());
         converter.push(b"cd", &mut out);

@@ -60,13 +60,15 @@ impl RdbStream {
     /// Takes a snapshot, unless the file is to have no keys.
     pub(crate) async fn start(services: &Services, contents: RdbContents) -> Result<RdbStream, Failure> {
         let backups = services.coordinator.backups();
-        let token = if contents == RdbContents::All { Some(backups.start().await?.token) } else { None };
+        let snapshot = if contents == RdbContents::All { Some(backups.start().await?) } else { None };
+        let now_ms = snapshot.as_ref().map_or(0, |snapshot| snapshot.wall_ms);
+        let token = snapshot.map(|snapshot| snapshot.token);
         let source = Source { coordinator: Arc::clone(&services.coordinator), token };
         let random = || services.coordinator.replica().next_random();
         let mark = format!("{:016x}{:016x}{:08x}", random(), random(), random() as u32);
         let catalog = services.libraries.catalog();
         let begin = move || {
-            let mut encoder = Box::new(Encoder::new(mark));
+            let mut encoder = Box::new(Encoder::new(mark, now_ms));
             if contents != RdbContents::Nothing {
                 catalog.libraries.values().for_each(|library| encoder.writer.add_library(library.source.text()));
             }
@@ -139,6 +141,8 @@ fn into_parts(items: Vec<BackupItem>, slew: ClockSlew) -> Result<Vec<PagePart>, 
 /// Turns pages into the bytes of the reply. It does no IO.
 struct Encoder {
     writer: RdbWriter<SentBytes>,
+    /// When the snapshot was taken.
+    now_ms: u64,
     /// Whether `pages` are still those that show whether an import is unfinished.
     is_seeking_import: bool,
     pages: PageSequence,
@@ -148,18 +152,19 @@ struct Encoder {
     keys_with_siblings: usize,
 }
 
-/// Reads a large hash ahead, up to its first field with a TTL. Such a hash may keep the type of Redis 7.4 after its last TTL
-/// is removed, and older servers would then refuse the file for nothing.
+/// Reads a large hash ahead, up to its first live field with a TTL. Such a hash may keep the type of Redis 7.4 after its last TTL
+/// is removed or has passed, and older servers would then refuse the file for nothing.
 struct LookAhead {
     pages: PageSequence,
     hash: HashConverter,
 }
 
 impl Encoder {
-    fn new(mark: String) -> Encoder {
+    fn new(mark: String, now_ms: u64) -> Encoder {
         let output = SentBytes { page: format!("$EOF:{mark}\r\n").into_bytes(), mark, sent: Savepoint::empty() };
         Encoder {
             writer: RdbWriter::new(output, None),
+            now_ms,
             is_seeking_import: true,
             pages: PageSequence::new(false),
             pending: VecDeque::new(),
@@ -187,9 +192,9 @@ impl Encoder {
             return Ok(Vec::new());
         }
         if let Some(ahead) = &mut self.look_ahead {
-            let Some(has_ttl) = find_field_ttl(&mut ahead.hash, &pieces) else { return Ok(Vec::new()) };
+            let Some(form) = find_form(&mut ahead.hash, &pieces, self.now_ms) else { return Ok(Vec::new()) };
             self.look_ahead = None;
-            self.write_pending(Some(has_ttl))?;
+            self.write_pending(Some(form))?;
         } else {
             self.keys_with_siblings += siblings;
             self.pending.extend(pieces);
@@ -199,18 +204,20 @@ impl Encoder {
     }
 
     /// Writes the pending pieces, up to a hash that must be read ahead. `known` is the result of that for the first.
-    fn write_pending(&mut self, mut known: Option<bool>) -> Result<(), WriteError> {
+    fn write_pending(&mut self, mut known: Option<Form>) -> Result<(), WriteError> {
         while let Some(piece) = self.pending.front() {
             if piece.offset == 0 {
-                let mut hash = HashConverter::for_finding_ttls();
-                let Some(has_ttl) = known.take().or_else(|| find_field_ttl(&mut hash, &self.pending)) else {
+                let mut hash = HashConverter::for_finding_ttls(self.now_ms);
+                let Some(form) = known.take().or_else(|| find_form(&mut hash, &self.pending, self.now_ms)) else {
                     self.look_ahead = Some(LookAhead { pages: self.pages.clone(), hash });
                     return Ok(());
                 };
-                self.writer.set_field_ttls(has_ttl.then_some(FieldTtls::Redis));
+                match form {
+                    Form::WithTtls => self.writer.set_field_ttls(Some(FieldTtls::Redis), None),
+                    Form::Plain { live_fields } => self.writer.set_field_ttls(None, live_fields),
+                }
             }
-            // No field is left out as expired: a hash that has a TTL is written as it is.
-            self.writer.push(piece, 0)?;
+            self.writer.push(piece, self.now_ms)?;
             self.pending.pop_front();
         }
         Ok(())
@@ -223,18 +230,32 @@ impl Encoder {
     }
 }
 
-/// Returns whether the value of the first of `pieces` is a hash with a field TTL, or `None` if later pieces decide that.
-fn find_field_ttl<'a>(hash: &mut HashConverter, pieces: impl IntoIterator<Item = &'a Piece>) -> Option<bool> {
+/// How a value is written.
+#[derive(Clone, Copy)]
+enum Form {
+    /// As it is, including expired fields, because it is a hash in which a live field has a TTL.
+    WithTtls,
+    /// With a type that every server reads. If expired fields are left out, the number of the others is given.
+    Plain { live_fields: Option<u64> },
+}
+
+/// Returns the form of the value of the first of `pieces`, or `None` if later pieces decide that.
+fn find_form<'a>(hash: &mut HashConverter, pieces: impl IntoIterator<Item = &'a Piece>, now_ms: u64) -> Option<Form> {
     for piece in pieces {
         let mut bytes = piece.bytes.as_slice();
         if piece.offset == 0 {
-            let Some(fields) = bytes.strip_prefix(&[REDIS_HASH]) else { return Some(false) };
-            *hash = HashConverter::for_finding_ttls();
+            let Some(fields) = bytes.strip_prefix(&[REDIS_HASH]) else {
+                return Some(Form::Plain { live_fields: None });
+            };
+            *hash = HashConverter::for_finding_ttls(now_ms);
             bytes = fields;
         }
         hash.push(bytes, &mut Vec::new());
-        if hash.has_live_ttl() || piece.is_last {
-            return Some(hash.has_live_ttl());
+        if hash.has_live_ttl() {
+            return Some(Form::WithTtls);
+        }
+        if piece.is_last {
+            return Some(Form::Plain { live_fields: hash.corrected_count() });
         }
     }
     None
@@ -296,8 +317,9 @@ mod tests {
     use crate::command::rdb::{PagePart, Piece, WriteError};
 
     /// Returns the reply for a snapshot with the single key `k`, and the number of pages read. Each page is one piece with its offset.
+    /// The time of the snapshot is 5.
     fn encode(pages: &[(u64, &str)]) -> Result<(Vec<u8>, usize), WriteError> {
-        let mut encoder = Encoder::new("mark".to_owned());
+        let mut encoder = Encoder::new("mark".to_owned(), 5);
         let (mut reply, mut reads) = (encoder.accept(Vec::new(), Vec::new(), 0)?, 0);
         while let Some(index) = encoder.next_read().map(|(_, cursor)| cursor.first().copied().unwrap_or(0)) {
             let ((offset, bytes), is_last) = (pages[usize::from(index)], usize::from(index) + 1 == pages.len());
@@ -331,5 +353,15 @@ mod tests {
         assert_eq!(encode(&[(0, start), (15, "\0\x01b\x01y"), (20, last)]).unwrap(), (plain, 5));
         let newer = reply_with(b"\x18\x01k\x01\0\0\0\0\0\0\0\x03\0\x01a\x01x\x07\x01b\x01y\0\x01c\x01z");
         assert_eq!(encode(&[(0, start), (15, "\x07\x01b\x01y"), (20, last)]).unwrap(), (newer, 4));
+    }
+
+    #[test]
+    fn expired_fields_do_not_need_the_newer_type() {
+        let (start, expired) = ("\x18\x01\0\0\0\0\0\0\0\x02\x03\x01a\x01x", "\x05\x01b\x01y");
+        let plain = reply_with(b"\x04\x01k\x81\0\0\0\0\0\0\0\x01\x01b\x01y");
+        for (last, expected) in [("\0\x01b\x01y", plain), (expired, reply_with(b""))] {
+            assert_eq!(encode(&[(0, start), (15, last)]).unwrap().0, expected);
+            assert_eq!(encode(&[(0, [start, last].concat().as_str())]).unwrap().0, expected);
+        }
     }
 }

@@ -82,6 +82,8 @@ pub(crate) struct RdbWriter<O> {
     /// The bytes that follow those written.
     buffer: Vec<u8>,
     field_ttls: Option<FieldTtls>,
+    /// The number of live fields of the next hash, if it has expired ones and was read ahead.
+    live_fields: Option<u64>,
     database: Option<u64>,
     /// Where the unfinished key starts, if it may have to be rewritten.
     key_start: Option<Savepoint>,
@@ -106,6 +108,7 @@ impl<O: RdbOutput> RdbWriter<O> {
             written: Savepoint::empty(),
             buffer: header.to_vec(),
             field_ttls,
+            live_fields: None,
             database: None,
             key_start: None,
             value_offset: 0,
@@ -116,8 +119,8 @@ impl<O: RdbOutput> RdbWriter<O> {
     }
 
     /// Changes the choice for the following keys. The version of the file stays.
-    pub(super) fn set_field_ttls(&mut self, field_ttls: Option<FieldTtls>) {
-        self.field_ttls = field_ttls;
+    pub(super) fn set_field_ttls(&mut self, field_ttls: Option<FieldTtls>, live_fields: Option<u64>) {
+        (self.field_ttls, self.live_fields) = (field_ttls, live_fields);
     }
 
     /// Adds a function library. They come before all keys.
@@ -141,6 +144,10 @@ impl<O: RdbOutput> RdbWriter<O> {
         match &mut self.converter {
             Some(converter) => converter.push(bytes, &mut self.buffer),
             None => self.buffer.extend_from_slice(bytes),
+        }
+        if self.converter.is_some() && self.live_fields == Some(0) {
+            // The key is left out, and the output may be unable to take it back. Earlier keys were flushed.
+            self.buffer.clear();
         }
         if self.field_ttls.is_none() && self.has_converted_ttl() {
             return Err(WriteError::FieldTtl { database: piece.database, key: piece.key.clone() });
@@ -181,7 +188,7 @@ impl<O: RdbOutput> RdbWriter<O> {
         if value_type == REDIS_HASH {
             // A chunked hash may keep this type after its last TTL is removed, so only its fields show whether a choice is needed.
             let choice = self.field_ttls.unwrap_or(FieldTtls::Drop);
-            self.converter = HashConverter::new(choice, now_ms);
+            self.converter = HashConverter::new(choice, now_ms).map(|hash| hash.stating(self.live_fields));
             if self.converter.is_some() {
                 self.key_start = Some(self.savepoint()?);
             }

@@ -55,7 +55,7 @@ fn second_node_cannot_stop_until_the_first_is_back() {
 
 /// All nodes ask for a reservation at once, and then again in turn. Expects that `allowed` of them get one.
 fn race_for_reservations(mut cluster: Cluster, allowed: usize) {
-    const RESERVE: &str = "RING CHECK RESERVE 600";
+    const RESERVE: &str = "RING RESERVE 600";
     wait_for(&mut cluster, 0, "RING CHECK", PASSED);
     let mut nodes = cluster.nodes();
     let pending: Vec<_> = nodes.iter().map(|node| cluster.send(*node, RESERVE)).collect();
@@ -82,12 +82,12 @@ fn reservation_to_stop_ends_when_its_node_is_back() {
     for turn in 0..6 {
         let (node, next) = (turn % 3, (turn + 1) % 3);
         let asked = if turn < 3 { node } else { next };
-        wait_for(&mut cluster, asked, &format!("RING CHECK RESERVE 3600 {}", node_name(node)), PASSED);
+        wait_for(&mut cluster, asked, &format!("RING RESERVE 3600 {}", node_name(node)), PASSED);
         cluster.world.advance(3 * SECOND);
         let reply = cluster.ask(next, "RING CHECK STOP");
         assert!(reply.contains(&format!("{}: the node has a reservation", node_name(node))), "{reply}");
         cluster.inject(Fault::Die(node, CrashKind::Kill));
-        assert!(!cluster.ask(next, "RING CHECK RESERVE 3600").contains(PASSED));
+        assert!(!cluster.ask(next, "RING RESERVE 3600").contains(PASSED));
         cluster.inject(Fault::Start(node));
     }
     wait_for(&mut cluster, 0, "RING CHECK", PASSED);
@@ -96,16 +96,16 @@ fn reservation_to_stop_ends_when_its_node_is_back() {
 #[test]
 fn reservation_to_stop_outlasts_the_restart_of_another_node_and_expires() {
     let mut cluster = Cluster::with_nodes(3, 5515, &[]);
-    wait_for(&mut cluster, 0, "RING CHECK RESERVE 60 two", PASSED);
+    wait_for(&mut cluster, 0, "RING RESERVE 60 two", PASSED);
     cluster.inject(Fault::Die(0, CrashKind::Kill));
     cluster.inject(Fault::Start(0));
     cluster.world.advance(45 * SECOND);
-    for command in ["RING CHECK", "RING CHECK STOP", "RING CHECK RESERVE 60"] {
+    for command in ["RING CHECK", "RING CHECK STOP", "RING RESERVE 60"] {
         let reply = cluster.ask(0, command);
         assert!(reply.contains("two: the node has a reservation") && !reply.contains(PERMANENT), "{command}: {reply}");
     }
     cluster.world.advance(20 * SECOND);
-    assert!(cluster.ask(2, "RING CHECK RESERVE 60").contains(PASSED));
+    assert!(cluster.ask(2, "RING RESERVE 60").contains(PASSED));
 }
 
 #[test]

@@ -159,7 +159,7 @@ impl Target {
 
     /// Returns the fence for writes outside transactions. `run` is the first field of a checkpoint.
     pub(super) fn fence(&self) -> Fence {
-        Fence { key: CHECKPOINT_KEY, prefix: format!(r#"{{"run":{},"#, self.run) }
+        Fence { key: CHECKPOINT_KEY.to_vec(), prefix: format!(r#"{{"run":{},"#, self.run) }
     }
 
     /// Takes the next step to stop another process that is loading a snapshot: takes over its checkpoint `found`, or

@@ -1,4 +1,4 @@
-//! RING CHECK: asks all members whether anything is wrong, or whether some of them can be stopped now.
+//! RING CHECK and RING RESERVE: ask all members whether anything is wrong, or whether some of them can be stopped now.
 //!
 //! Gossip would not do: it is seconds old, and in a rolling restart the last seconds matter. For the same reason each member
 //! pings all others.
@@ -186,6 +186,11 @@ impl Check {
             let update = reservations.add(cluster, nodes, wall_ms(&self.coordinator) + *seconds * 1000);
             match self.admin.update_metadata(update).await {
                 Err(Failure::Unchanged) => {}
+                // An error would end the wait of a stop hook.
+                Err(Failure::Refused(why)) => {
+                    let problems = vec![format!("the reservation cannot be stored: {why}")];
+                    return Ok(Verdict { problems, is_permanent: false });
+                }
                 result => return result.map(|()| verdict),
             }
         }
@@ -210,25 +215,20 @@ impl Check {
     }
 }
 
-/// Parses `STOP` or `RESERVE` with its members, by default `me`.
-fn parse_stop(args: Args<'_>, topology: &Topology, me: NodeNumber) -> Result<Option<Stop>> {
+/// Parses the members that follow `STOP` or the seconds, by default this node.
+fn parse_nodes(services: &Services, args: Args<'_>) -> Result<BTreeSet<NodeNumber>> {
+    let topology = services.topology.topology();
     let find = |name: &[u8]| {
         let member = topology.members().iter().find(|member| member.name.as_bytes() == name);
         let unknown =
             || CommandError::line(format!("ERR no node is named '{:.64}'", plain(&String::from_utf8_lossy(name))));
         member.map(|member| member.number).ok_or_else(unknown)
     };
-    let (reserve_seconds, first_name) = match args.count() {
-        2 => return Ok(None),
-        _ if is_word(args.get(2), "STOP") => (None, 3),
-        4.. if is_word(args.get(2), "RESERVE") => (Some(parse_seconds(args.get(3))?), 4),
-        _ => return Err(CommandError::SYNTAX),
-    };
-    let mut nodes = args.iter().skip(first_name).map(find).collect::<Result<BTreeSet<_>>>()?;
+    let mut nodes = args.iter().skip(3).map(find).collect::<Result<BTreeSet<_>>>()?;
     if nodes.is_empty() {
-        nodes.insert(me);
+        nodes.insert(services.admin.identity().node_number);
     }
-    Ok(Some(Stop { nodes, reserve_seconds }))
+    Ok(nodes)
 }
 
 fn parse_seconds(word: &[u8]) -> Result<u64> {
@@ -238,10 +238,29 @@ fn parse_seconds(word: &[u8]) -> Result<u64> {
     }
 }
 
-/// `RING CHECK [STOP [node ...] | RESERVE seconds [node ...]]`
+/// `RING CHECK [STOP [node ...]]`
 pub(super) fn plan_check(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
+    let stop = match args.count() {
+        2 => None,
+        _ if is_word(args.get(2), "STOP") => {
+            Some(Stop { nodes: parse_nodes(planning.services, args)?, reserve_seconds: None })
+        }
+        _ => return Err(CommandError::SYNTAX),
+    };
+    start_check(planning, stop);
+    Ok(())
+}
+
+/// `RING RESERVE seconds [node ...]`. It is a command of its own, so that a user who may only check cannot hold up stops.
+pub(super) fn plan_reserve(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
+    let reserve_seconds = Some(parse_seconds(args.get(2))?);
+    let nodes = parse_nodes(planning.services, args)?;
+    start_check(planning, Some(Stop { nodes, reserve_seconds }));
+    Ok(())
+}
+
+fn start_check(planning: &mut PlanContext<'_>, stop: Option<Stop>) {
     let services = planning.services;
-    let stop = parse_stop(args, &services.topology.topology(), services.admin.identity().node_number)?;
     let restore = stop.is_none().then(|| services.restore_concern());
     let check = Check {
         admin: Arc::clone(&services.admin),
@@ -262,7 +281,11 @@ pub(super) fn plan_check(planning: &mut PlanContext<'_>, args: Args<'_>) -> Resu
             out
         })
     });
-    Ok(())
+}
+
+/// Whether `reply` is a verdict with problems, in either protocol.
+pub(in crate::command) fn is_failed_check(reply: &[u8]) -> bool {
+    reply.splitn(2, |byte| *byte == b'\n').nth(1).is_some_and(|fields| fields.starts_with(b"$2\r\nok\r\n:0\r\n"))
 }
 
 fn put_verdict(verdict: &Verdict, reply: &mut Reply<'_>) {

@@ -22,7 +22,7 @@ use annulus_resp::Reply;
 
 use crate::command::cluster::endpoint;
 use crate::command::cluster::ring::change::{plan_remove, plan_weight};
-use crate::command::cluster::ring::check::{finish_check, plan_check};
+use crate::command::cluster::ring::check::{finish_check, plan_check, plan_reserve};
 use crate::command::cluster::ring::config::{finish_config, plan_config};
 use crate::command::cluster::ring::dc_loss::{reply_losses, stalled_moves};
 use crate::command::cluster::ring::hot_keys::{finish_hot_keys, plan_hot_keys};
@@ -36,6 +36,8 @@ use crate::command::error::{CommandError, Result};
 use crate::command::help::reply_help;
 use crate::command::table::{Command, CommandFlags, CommandGroup, FinishFn, PlanFn};
 use crate::status::{Concern, NodeStatus};
+
+pub(in crate::command) use check::is_failed_check;
 
 const COLD: CommandFlags =
     CommandFlags::UNBATCHED.with(CommandFlags::LOADING).with(CommandFlags::STALE).with(CommandFlags::ALLOW_BUSY);
@@ -122,7 +124,7 @@ static SUBCOMMANDS: &[Command] = &[
         "Returns the load of the nodes, the desired node count and recent autoscaling decisions.",
     ),
     Command::new(
-        "check [STOP [node ...] | RESERVE seconds [node ...]]",
+        "check [STOP [node ...]]",
         -2,
         COLD.with(CommandFlags::NO_MULTI).with(CommandFlags::NOSCRIPT),
         (plan_check, finish_check),
@@ -130,8 +132,12 @@ static SUBCOMMANDS: &[Command] = &[
     .docs(
         CommandGroup::Cluster,
         "annulus",
-        "Lists the problems of all nodes, or with STOP the quorums that would be lost without some nodes. RESERVE is \
-         like STOP, and if it succeeds, later checks count these nodes as stopped until they restart or the time is over.",
+        "Lists the problems of all nodes, or with STOP the quorums that would be lost without some nodes.",
+    ),
+    Command::new("reserve seconds [node ...]", -3, COLD.with(CHANGES), (plan_reserve, finish_check)).docs(
+        CommandGroup::Cluster,
+        "annulus",
+        "Like CHECK STOP. If it succeeds, later checks count these nodes as stopped until they restart or the time is over.",
     ),
     Command::new("hotkeys [count]", -2, ADMIN, (plan_hot_keys, finish_hot_keys)).docs(
         CommandGroup::Cluster,
