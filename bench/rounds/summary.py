@@ -322,7 +322,8 @@ def headline(records: Records) -> str:
     multi = records.get("applications", {}).get("rows", {}).get(application_rows.HEADLINE)
     ycsb = records["ycsb"]["results"]["rounds"] if "ycsb" in records else {}
     beyond_memory = {store: statistics.median(one["A"]["rate"] for one in rounds) for store, rounds in ycsb.items()}
-    nine_nodes = {"Annulus": row["gain"] for row in records["scaling"]["results"]["quota"] if (row["nodes"], row["load"]) == (9, "SET")}
+    gains = {(row["nodes"], row["load"]): row["gain"] for row in records["scaling"]["results"]["quota"]}
+    nine_nodes = {"Annulus": gains[9, "SET"]}
     rows = [
         ("1 node: SET, fsync before each reply", medians(redis, "sync", "SET -P 1", "rate"), "/s"),
         ("1 node: GET", medians(redis, "everysec", "GET -P 1", "rate"), "/s"),
