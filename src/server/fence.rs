@@ -14,7 +14,7 @@ use tokio::time::sleep;
 use crate::command::{CommandError, OwnedArgs, resolve};
 use crate::server::buffer_pool::BufferSet;
 use crate::server::connection::{Connection, ConnectionClosed};
-use crate::session::{FENCE_LEASE, SessionFence};
+use crate::session::{FENCE_LEASE, FenceCondition};
 
 const FENCED: CommandError = CommandError::text("FENCED the key of this connection's fence was changed or removed");
 const TOO_SLOW: CommandError = CommandError::new(
@@ -54,12 +54,14 @@ impl Connection {
         while reads < MAX_LATE_READS {
             let Some(fence) = &self.session.fence else { return Ok(None) };
             // HELLO needs no permission, and the fence would reveal the value.
-            let get: OwnedArgs = [&b"GET"[..], &fence.key[..]].into_iter().collect();
-            if let Some(error) = resolve(get.args()).map_or_else(Some, |it| self.permission_error(it, get.args())) {
-                return Ok(Some(error));
+            for condition in &fence.conditions {
+                let get: OwnedArgs = [&b"GET"[..], &condition.key[..]].into_iter().collect();
+                if let Some(error) = resolve(get.args()).map_or_else(Some, |it| self.permission_error(it, get.args())) {
+                    return Ok(Some(error));
+                }
             }
             let begun = self.reactor.clock.monotonic();
-            match self.fence_holds(fence).await {
+            match self.fence_holds(&fence.conditions).await {
                 Ok(true) => {
                     self.session.fence.iter_mut().for_each(|fence| fence.lease_end = begun + FENCE_LEASE);
                     reads += 1;
@@ -78,18 +80,23 @@ impl Connection {
         Ok(Some(TOO_SLOW))
     }
 
-    /// Reads the key at `QUORUM`, whatever the connection's level is.
-    async fn fence_holds(&self, fence: &SessionFence) -> Result<bool, Failure> {
+    /// Reads the keys at `QUORUM`, whatever the connection's level is.
+    async fn fence_holds(&self, conditions: &[FenceCondition]) -> Result<bool, Failure> {
         let coordinator = &self.reactor.services.coordinator;
         let mut batch = Batch::default();
-        batch.clear(coordinator.replica().clock().now_at(self.reactor.clock.monotonic()));
-        batch.set_commit_queue(&self.reactor.commit);
-        let key = batch.store(&fence.key);
-        let index = batch.push(fence.database, key, Action::Read);
-        coordinator.execute(ExecMode::Each, &mut batch, &[], index + 1).await;
-        match batch.failure(index, index + 1) {
-            Some(failure) => Err(failure.clone()),
-            None => Ok(batch.value(index).is_some_and(|value| value.starts_with(&fence.prefix))),
+        for condition in conditions {
+            batch.clear(coordinator.replica().clock().now_at(self.reactor.clock.monotonic()));
+            batch.set_commit_queue(&self.reactor.commit);
+            let key = batch.store(&condition.key);
+            let index = batch.push(condition.database, key, Action::Read);
+            coordinator.execute(ExecMode::Each, &mut batch, &[], index + 1).await;
+            if let Some(failure) = batch.failure(index, index + 1) {
+                return Err(failure.clone());
+            }
+            if !batch.value(index).is_some_and(|value| value.starts_with(&condition.prefix)) {
+                return Ok(false);
+            }
         }
+        Ok(true)
     }
 }

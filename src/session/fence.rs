@@ -8,11 +8,30 @@ use annulus_base::types::Database;
 /// release must not raise it.
 pub(crate) const FENCE_LEASE: Duration = Duration::from_secs(1);
 
-/// A connection is served only while the value of `key` starts with `prefix`.
+/// A connection is served only while all its conditions hold.
+#[derive(Default)]
 pub(crate) struct SessionFence {
+    pub conditions: Vec<FenceCondition>,
+    /// The monotonic time at which the keys have to be read again.
+    pub lease_end: Duration,
+}
+
+/// The value of `key` starts with `prefix`.
+pub(crate) struct FenceCondition {
     pub database: Database,
     pub key: Vec<u8>,
     pub prefix: Vec<u8>,
-    /// The monotonic time at which the key has to be read again.
-    pub lease_end: Duration,
+}
+
+impl SessionFence {
+    pub(crate) fn bytes(&self) -> usize {
+        self.conditions.iter().map(|it| FenceCondition::bytes(&it.key, &it.prefix)).sum()
+    }
+}
+
+impl FenceCondition {
+    /// The memory of a condition with this key and prefix.
+    pub(crate) fn bytes(key: &[u8], prefix: &[u8]) -> usize {
+        size_of::<FenceCondition>() + key.len() + prefix.len()
+    }
 }

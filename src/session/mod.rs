@@ -19,7 +19,7 @@ mod txn_subscriptions;
 mod user;
 
 pub(crate) use address::ClientAddress;
-pub(crate) use fence::{FENCE_LEASE, SessionFence};
+pub(crate) use fence::{FENCE_LEASE, FenceCondition};
 pub(crate) use flushes::Flushes;
 pub(crate) use levels::{CommandOrdering, DEFAULT_LEVEL, LevelChoice, SessionLevels};
 pub(crate) use monitors::{CommandSource, Monitors, ScriptTrace, monitor_line};

@@ -14,7 +14,7 @@ impl Session {
         self.client.name_bytes()
             + self.subscriptions.as_ref().map_or(0, |subscriptions| subscriptions.bytes)
             + self.tracking.map_or(0, |tracking| tracking.prefix_bytes as usize)
-            + self.fence.as_ref().map_or(0, |fence| fence.key.len() + fence.prefix.len())
+            + self.fence.as_ref().map_or(0, |fence| fence.bytes())
     }
 
     /// Reserves memory for `bytes` more of those.

@@ -213,6 +213,9 @@ fn fence_closes_a_connection_unless_its_user_can_read_the_prefix() {
         ("claims ''", "-FENCED"),
         ("hidden mine", "-NOPERM"),
         ("hidden yours", "-NOPERM"),
+        ("claim yours FENCE claim mine", "-FENCED"),
+        ("claim mine FENCE claim yours", "-FENCED"),
+        ("hidden mine FENCE claim mine", "-NOPERM"),
     ] {
         let mut client = server.connect();
         assert!(client.line(&format!("HELLO 2 AUTH app any FENCE {fence}")).starts_with('*'));

@@ -2,6 +2,7 @@
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
+use std::sync::mpsc::{Receiver, sync_channel};
 use std::thread;
 use std::time::Duration;
 
@@ -132,6 +133,55 @@ fn export_and_import_outlive_their_node() {
     drop(run_while_node_dies(|node| fill(node, 1_500_000), &format!("export {dump}"), "16383"));
     let nodes = run_while_node_dies(|_| {}, &format!("import {dump}"), "RESTORE");
     check(&nodes[1], 1_500_000);
+}
+
+/// Starts a proxy for `node` that closes the tool's connection at an RPUSH, until the receiver is dropped. It reports the
+/// connection to the node, which stays open.
+fn abandoning_proxy(node: &Server) -> (String, Receiver<TcpStream>) {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let address = listener.local_addr().expect("it is bound").to_string();
+    let (port, (report, abandoned)) = (node.port(), sync_channel(0));
+    let relay = move |mut client: TcpStream| -> io::Result<()> {
+        let mut node = TcpStream::connect(("127.0.0.1", port))?;
+        let (mut from, mut to) = (node.try_clone()?, client.try_clone()?);
+        thread::spawn(move || io::copy(&mut from, &mut to));
+        let mut buffer = [0; 4096];
+        while let Ok(length @ 1..) = client.read(&mut buffer) {
+            let has_part = buffer[..length].windows(5).any(|bytes| bytes == b"RPUSH");
+            if has_part && report.send(node.try_clone()?).is_ok() {
+                return client.shutdown(Shutdown::Both);
+            }
+            node.write_all(&buffer[..length])?;
+        }
+        node.shutdown(Shutdown::Both)
+    };
+    thread::spawn(move || {
+        for client in listener.incoming().flatten() {
+            let relay = relay.clone();
+            thread::spawn(move || relay(client));
+        }
+    });
+    (address, abandoned)
+}
+
+#[test]
+fn part_on_an_abandoned_connection_is_refused_while_the_restore_goes_on() {
+    let source = Server::start();
+    for _ in 0..170 {
+        run(&source, &format!("RPUSH list {}", "x".repeat(100_000)));
+    }
+    let (backup, _) = back_up(&source, &[]);
+    let target = Server::start();
+    let (proxy, abandoned) = abandoning_proxy(&target);
+    let command = format!("restore --from {} --at {proxy}", path(&backup));
+    let running = thread::spawn(move || annulus(&command.split(' ').collect::<Vec<_>>()));
+    let mut hung = abandoned.recv_timeout(Duration::from_secs(60)).expect("the tool sends a part");
+    drop(abandoned);
+    wait_until("that the second attempt has begun", || target.connect().number("LLEN list") > 0);
+    hung.write_all(b"SET late 1\r\n").expect("the node has kept the connection");
+    let (code, output) = running.join().expect("the tool ends");
+    assert_eq!(code, Some(0), "{output}");
+    target.connect().check(&[("LLEN list", ":170\r\n"), ("KEYS *", "*1\r\n$4\r\nlist\r\n")]);
 }
 
 /// Starts a proxy for `node` that holds back the first reply with `text` until the node has closed that connection.

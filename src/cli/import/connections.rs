@@ -47,7 +47,10 @@ pub(super) struct Connections {
     is_target: bool,
     /// Whether a transaction may be open between two calls, so that a connection must not be replaced unnoticed.
     holds_transactions: bool,
+    /// The claim of the process on the cluster.
     fence: Option<Fence>,
+    /// The claim of an attempt on one collection.
+    parts_fence: Option<Fence>,
     open: Vec<Connection>,
 }
 
@@ -70,6 +73,7 @@ impl Connections {
             is_target: false,
             holds_transactions: false,
             fence: None,
+            parts_fence: None,
             open: Vec::new(),
         }
     }
@@ -101,6 +105,7 @@ impl Connections {
             cluster_id: self.cluster_id.clone(),
             access: self.access.clone(),
             fence: self.fence.clone(),
+            parts_fence: None,
             open: Vec::new(),
             ..*self
         }
@@ -126,6 +131,12 @@ impl Connections {
     /// Closes the connections. Those that replace them have this fence.
     pub(super) fn set_fence(&mut self, fence: Option<Fence>) {
         self.fence = fence;
+        self.open.clear();
+    }
+
+    /// Like [`Connections::set_fence`], for a second fence.
+    pub(super) fn set_parts_fence(&mut self, fence: Option<Fence>) {
+        self.parts_fence = fence;
         self.open.clear();
     }
 
@@ -260,7 +271,10 @@ impl Connections {
             if self.orders_by_key {
                 connection.set_ordering(b"KEY").await?;
             }
-            if let Some(requests) = self.fence.as_ref().map(Fence::requests) {
+            // A node of 0.3.0 keeps only the last.
+            let fences: Vec<&Fence> = self.parts_fence.iter().chain(&self.fence).collect();
+            if !fences.is_empty() {
+                let requests = Fence::requests(&fences);
                 Fence::check_replies(&connection.send(&requests.concat(), requests.len()).await?)?;
             }
             self.open.push(connection);

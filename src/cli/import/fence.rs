@@ -31,10 +31,14 @@ pub(in crate::cli) struct Fence {
 }
 
 impl Fence {
-    /// Returns the requests that fence a new connection. The second makes the node check the key at once, because an
+    /// Returns the requests that fence a new connection. The second makes the node check the keys at once, because an
     /// error that interrupts a long pipeline may be lost.
-    pub(super) fn requests(&self) -> [Vec<u8>; 2] {
-        [encode_request(&[b"HELLO", b"2", b"FENCE", &self.key, self.prefix.as_bytes()]), encode_request(&[b"HELLO"])]
+    pub(super) fn requests(fences: &[&Fence]) -> [Vec<u8>; 2] {
+        let mut words: Vec<&[u8]> = vec![b"HELLO", b"2"];
+        for fence in fences {
+            words.extend([b"FENCE", &fence.key[..], fence.prefix.as_bytes()]);
+        }
+        [encode_request(&words), encode_request(&[b"HELLO"])]
     }
 
     /// Checks the replies to [`Fence::requests`], and warns if the node has no fences.
@@ -51,8 +55,8 @@ impl Fence {
     }
 }
 
-/// Fences each attempt to send one collection in parts. The import of a dump has no claim on the whole cluster, because several
-/// may run at once.
+/// Fences each attempt to send one collection in parts, so that a node that hung with some of them applies none during or
+/// after the next attempt.
 pub(super) struct PartsClaim {
     pub(super) key: Vec<u8>,
 }
@@ -61,7 +65,7 @@ impl PartsClaim {
     /// Fences `connections` for a new attempt, and waits until no part of an earlier one, by any process, can be applied.
     /// Returns `false` if the node refuses the key, as it does for a user who may only use others.
     pub(super) async fn renew(&self, connections: &mut Connections) -> io::Result<bool> {
-        connections.set_fence(None);
+        connections.set_parts_fence(None);
         let id = format!("{:016x}", OsRandom.next_u64());
         let earlier = call(connections, &[b"GET", &self.key]).await?;
         if error(&earlier).is_some() {
@@ -75,13 +79,13 @@ impl PartsClaim {
         if was_claimed {
             sleep(TAKEOVER_DELAY).await;
         }
-        connections.set_fence(Some(Fence { key: self.key.clone(), prefix: id }));
+        connections.set_parts_fence(Some(Fence { key: self.key.clone(), prefix: id }));
         Ok(true)
     }
 
     /// Removes the fence. The key stays unless all parts are settled, so that the next import waits for them.
     pub(super) async fn end(&self, connections: &mut Connections, is_settled: bool) -> io::Result<()> {
-        connections.set_fence(None);
+        connections.set_parts_fence(None);
         if is_settled {
             call(connections, &[b"DEL", &self.key]).await?;
         }

@@ -114,7 +114,6 @@ impl Import {
             self.verify(&mut progress).map_err(bad_dump)?;
             let mut imported = Imported::default();
             let mut sender = KeySender::connect(&self.place, access).await.map_err(failed)?;
-            sender.claims_parts = true;
             if sender.has_key(CHECKPOINT_KEY).await.map_err(failed)? {
                 (progress.print)(
                     "warning: a live import is unfinished, and the keys that it copied do not expire. End it with \

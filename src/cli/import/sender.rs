@@ -128,8 +128,6 @@ pub(in crate::cli) struct KeySender {
     sent_bytes: u64,
     mode: WriteMode,
     uses_mset: bool,
-    /// Whether each collection that is sent in parts gets a fence of its own.
-    pub(super) claims_parts: bool,
     /// The database and printable name of each key that existed under [`WriteMode::Keep`], until the caller takes them.
     pub(in crate::cli) kept: Vec<(u64, String)>,
     pub(in crate::cli) refused: RefusedKeys,
@@ -151,7 +149,6 @@ impl KeySender {
             sent_bytes: 0,
             mode: WriteMode::InPlace,
             uses_mset: false,
-            claims_parts: false,
             kept: Vec::new(),
             refused: RefusedKeys::default(),
         }
@@ -352,16 +349,7 @@ impl KeySender {
         }
         if self.mode == WriteMode::InPlace {
             let plan = self.plan(large, key, expiry).await?;
-            let sent = self.replace_in_parts(large, key, &plan, reporter).await;
-            let is_settled = match &sent {
-                Ok(()) => true,
-                Err(SendError::Refused(why)) => !is_transient(why),
-                Err(SendError::Failed(_)) => false,
-            };
-            if let Some(claim) = self.claim_for(key) {
-                claim.end(&mut self.connections, is_settled).await.map_err(SendError::Failed)?;
-            }
-            return sent;
+            return self.replace_in_parts(large, key, &plan, reporter).await;
         }
         // Earlier releases built the largest collections under their keys, and left this while one was incomplete.
         let marker = [STAGING_PREFIX.as_bytes(), b"incomplete:", key].concat();
@@ -443,17 +431,33 @@ impl KeySender {
         Ok(plan)
     }
 
-    fn claim_for(&self, key: &[u8]) -> Option<PartsClaim> {
-        let name = || format!("{STAGING_PREFIX}claim:{:016x}", key_id(self.database, key));
-        self.claims_parts.then(|| PartsClaim { key: name().into_bytes() })
-    }
-
     /// Builds a collection directly under `key`. Deletes the key if the node refuses a part.
     async fn replace_in_parts(
         &mut self,
         large: &LargeValue,
         key: &[u8],
         plan: &SendPlan,
+        reporter: &mut dyn FnMut(&str),
+    ) -> Result<(), SendError> {
+        let name = format!("{STAGING_PREFIX}claim:{:016x}", key_id(self.database, key));
+        let claim = PartsClaim { key: name.into_bytes() };
+        let sent = self.send_attempts(large, key, plan, &claim, reporter).await;
+        let is_settled = match &sent {
+            Ok(()) => true,
+            Err(SendError::Refused(why)) => !is_transient(why),
+            Err(SendError::Failed(_)) => false,
+        };
+        claim.end(&mut self.connections, is_settled).await.map_err(SendError::Failed)?;
+        sent
+    }
+
+    /// Sends the collection from its start until an attempt succeeds, each under a new `claim`.
+    async fn send_attempts(
+        &mut self,
+        large: &LargeValue,
+        key: &[u8],
+        plan: &SendPlan,
+        claim: &PartsClaim,
         reporter: &mut dyn FnMut(&str),
     ) -> Result<(), SendError> {
         let incomplete = |error: io::Error| {
@@ -463,10 +467,7 @@ impl KeySender {
         };
         let (mut attempts, mut first_failure) = (0, None);
         let why = loop {
-            let is_fenced = match self.claim_for(key) {
-                Some(claim) => claim.renew(&mut self.connections).await.map_err(incomplete)?,
-                None => true,
-            };
+            let is_fenced = claim.renew(&mut self.connections).await.map_err(incomplete)?;
             let sent = match self.send_in_order(std::slice::from_ref(&plan.first), &mut 1).await {
                 Ok(()) => self.send_parts(large, key, plan, reporter).await,
                 // The old value is still there.

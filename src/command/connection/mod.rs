@@ -12,7 +12,6 @@ pub(super) mod transactions;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use annulus_base::types::{Args, DATABASES, Database};
 use annulus_resp::{AuthState, Protocol, parse_i64};
@@ -23,7 +22,7 @@ use crate::command::context::{FinishContext, FinishResult, PlanContext, Services
 use crate::command::error::{CommandError, Result};
 use crate::command::role::CommandRole;
 use crate::command::table::{Command, CommandFlags, CommandGroup};
-use crate::session::{DEFAULT_USER, Denial, DenialReason, SessionFence};
+use crate::session::{DEFAULT_USER, Denial, DenialReason, FenceCondition};
 use crate::status::REDIS_VERSION;
 
 /// Flags of commands that are allowed before authentication and form a batch of their own.
@@ -198,6 +197,7 @@ fn apply_hello_options(finishing: &mut FinishContext<'_>) -> Result<()> {
     let args = finishing.args;
     let memory = finishing.services.coordinator.client_memory();
     let mut index = 2;
+    let mut has_fence_option = false;
     while index < args.count() {
         let (option, left) = (args.get(index), args.count() - index - 1);
         if is_word(option, "AUTH") && left >= 2 {
@@ -211,13 +211,14 @@ fn apply_hello_options(finishing: &mut FinishContext<'_>) -> Result<()> {
             if !finishing.session.is_authenticated() {
                 return Err(HELLO_NEEDS_AUTH);
             }
-            finishing.session.reserve_state(memory, args.get(index + 1).len() + args.get(index + 2).len())?;
-            finishing.session.fence = Some(Box::new(SessionFence {
-                database: finishing.session.database,
-                key: args.get(index + 1).to_vec(),
-                prefix: args.get(index + 2).to_vec(),
-                lease_end: Duration::ZERO,
-            }));
+            let (key, prefix) = (args.get(index + 1), args.get(index + 2));
+            finishing.session.reserve_state(memory, FenceCondition::bytes(key, prefix))?;
+            if !std::mem::replace(&mut has_fence_option, true) {
+                finishing.session.fence = None;
+            }
+            let database = finishing.session.database;
+            let fence = finishing.session.fence.get_or_insert_default();
+            fence.conditions.push(FenceCondition { database, key: key.to_vec(), prefix: prefix.to_vec() });
             index += 3;
         } else {
             return Err(CommandError::quoting("ERR Syntax error in HELLO option '", option, "'"));
