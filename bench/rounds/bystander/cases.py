@@ -399,8 +399,16 @@ def large_range_delete(job: Job) -> None:
     expect([client.call("ZCARD", "events"), client.call("ZSCORE", "events", value(0, KB))], [len(kept), None])
 
 
+def large_copy(job: Job) -> None:
+    """COPY of a list of 100 MB."""
+    client, numbers = job.connect(), range(job.size(ELEMENTS))
+    expect(job.timed(client, [["COPY", "log", "log:copy"]]), [1])
+    expect([client.call("LINDEX", "log:copy", number) for number in numbers[::997]], [value(number, KB) for number in numbers[::997]])
+    expect([client.call("LLEN", "log:copy"), client.call("DEL", "log:copy")], [len(numbers), 1])
+
+
 def large_trim(job: Job) -> None:
-    """LTRIM of three quarters of a list of 100 MB."""
+    """LTRIM of three quarters of that list."""
     client, numbers = job.connect(), range(job.size(ELEMENTS))
     kept = numbers[len(numbers) * 3 // 4 :]
     expect(job.timed(client, [["LTRIM", "log", kept[0], -1]]), [b"OK"])
@@ -497,6 +505,7 @@ CASES = [
     Case(large_rename, store_catalogue),
     Case(large_union, store_events),
     Case(large_range_delete, store_events),
+    Case(large_copy, store_log),
     Case(large_trim, store_log),
     Case(large_string),
     Case(large_field),
