@@ -31,7 +31,7 @@ impl Coordinator {
     /// Writes the page of `upload` that starts at `offset`.
     ///
     /// # Errors
-    /// Fails if the disk is full, if the partition's data was dropped meanwhile, and on storage errors.
+    /// Fails if the disk is full, if the partition was salvaged meanwhile, and on storage errors.
     pub async fn write_upload(&self, upload: &Upload, offset: usize, page: &[u8]) -> Result<(), Failure> {
         let chunks = chunks_of(offset, page).map(|(number, chunk)| (number, Blob(chunk.into()))).collect();
         self.replica.large_store().uploads.received_bytes.fetch_add(page.len() as u64, Ordering::Relaxed);

@@ -113,10 +113,10 @@ impl Replica {
         let mut renewed = Ok(());
         self.engine.drop_ranges(&mut || {
             renewed = self.renew_actor();
-            self.gc.floors.chunk_gc.abandon(|partition| stale.contains(&partition));
+            let ranges = self.abandon_except_uploads(stale);
             if renewed.is_ok() {
                 self.expiry.schedule.forget(|partition, _| stale.contains(&partition));
-                stale.iter().map(|partition| self.partition_range(*partition)).collect()
+                ranges
             } else {
                 Vec::new()
             }
@@ -141,9 +141,9 @@ impl Replica {
             self.partition_state(**partition).is_some_and(|partition| !partition.is_owned.load(Ordering::Acquire))
         };
         self.engine.drop_ranges(&mut || {
-            self.gc.floors.chunk_gc.abandon(|partition| partitions.contains(&partition) && is_lost(&&partition));
-            self.expiry.schedule.forget(|partition, _| partitions.contains(&partition) && is_lost(&&partition));
-            partitions.iter().filter(is_lost).map(|partition| self.partition_range(*partition)).collect()
+            let lost = Vec::from_iter(partitions.iter().filter(is_lost).copied());
+            self.expiry.schedule.forget(|partition, _| lost.contains(&partition));
+            self.abandon_except_uploads(&lost)
         })?;
         Ok(())
     }

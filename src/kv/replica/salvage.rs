@@ -92,7 +92,7 @@ impl Replica {
         // Other replicas may store versions that this node wrote and is losing.
         self.engine.drop_ranges(&mut || {
             renewed = self.renew_actor();
-            self.gc.floors.chunk_gc.abandon(|partition| quarantined.contains(&partition));
+            self.gc.floors.chunk_gc.abandon(|partition, _| quarantined.contains(&partition));
             self.expiry.schedule.forget(|_, _| is_lost);
             Vec::new()
         })?;

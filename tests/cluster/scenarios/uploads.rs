@@ -1,6 +1,7 @@
 //! Strings and hash fields above `max-pair-bytes`, sparse bitmaps and builds, while leaders change, partitions move, disks fill
 //! up and nodes restart.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use annulus_base::types::SLOTS;
@@ -9,9 +10,11 @@ use annulus_storage::{ScanLimit, ScanRange};
 
 use crate::scenarios::key_locks_cluster::{MS, SECOND, replicas_first};
 use crate::scenarios::schedules::preference_list;
-use crate::sim::cluster::{Cluster, Overrides};
+use crate::sim::cluster::{Cluster, Overrides, PORT};
 use crate::sim::faults::{Fault, node_name};
 use crate::sim::machine::CrashKind;
+use crate::sim::net::ip;
+use crate::sim::raw_replies::ask;
 
 const LIMITS: Overrides = &[("max-pair-bytes", "16KB"), ("max-string-bytes", "512MB"), ("request-timeout", "5s")];
 const OK: &str = "+OK\r\n";
@@ -21,7 +24,7 @@ const ONE_PAGE: usize = 20_001;
 const SEVERAL_PAGES: usize = 600_001;
 /// A bitmap of this length has 25,000 chunks unless it is sparse.
 const LAST_BIT: usize = 800_000_000;
-/// The database byte in the engine key of a chunk of database 0.
+/// The least database byte in the engine key of a chunk.
 const CHUNK_DATABASE: u8 = 64;
 /// How long a move, a repair or compaction may take.
 const BACKGROUND_LIMIT: Duration = Duration::from_secs(120);
@@ -70,7 +73,7 @@ fn chunks(cluster: &mut Cluster, node: usize) -> usize {
         let (engine, limit) = (coordinator.replica().engine(), ScanLimit { entries: 4096, bytes: 1 << 20 });
         let (mut range, mut count) = (ScanRange { from: vec![0; 3], to: SLOTS.to_be_bytes().to_vec() }, 0);
         // A deleted chunk has one byte.
-        let mut visit = |key: &[u8], cell: &[u8]| count += usize::from(key[2] == CHUNK_DATABASE && cell.len() > 1);
+        let mut visit = |key: &[u8], cell: &[u8]| count += usize::from(key[2] >= CHUNK_DATABASE && cell.len() > 1);
         while let Some(next) = engine.scan(&range, limit, &mut visit).unwrap() {
             range.from = next;
         }
@@ -223,6 +226,49 @@ fn join_and_leave_move_long_values() {
     wait_until(&mut cluster, BACKGROUND_LIMIT, "all moves have ended", is_still);
     cluster.wait_for_all();
     check_values(&mut cluster);
+}
+
+/// Starts a client of node 0 that queues a SET of each key, and sends EXEC after `pause`.
+fn queue_uploads(cluster: &mut Cluster, name: &'static str, keys: usize, pause: Duration) {
+    cluster.world.add_host(name, move |host| async move {
+        let mut streams = Vec::new();
+        for key in (0..keys).map(|number| format!("{name}{number}")) {
+            let mut stream = host.boot.env.net.connect(SocketAddr::new(ip(node_name(0)), PORT)).await.unwrap();
+            let block = format!("MULTI\r\n*3\r\n{}{}{}", bulk("SET"), bulk(&key), bulk(&value(&key, ONE_PAGE)));
+            ask(&mut *stream, &block, 2).await.unwrap();
+            streams.push(stream);
+        }
+        tokio::time::sleep(pause).await;
+        for mut stream in streams {
+            assert_eq!(ask(&mut *stream, "EXEC\r\n", 1).await.unwrap(), format!("*1\r\n{OK}"));
+        }
+        host.log("all are stored");
+    });
+}
+
+#[test]
+fn uploads_outlive_the_loss_and_the_return_of_their_partitions() {
+    const KEYS: usize = 12;
+    let mut cluster = found(3, 7019);
+    queue_uploads(&mut cluster, "lost", KEYS, BACKGROUND_LIMIT);
+    queue_uploads(&mut cluster, "regained", KEYS, 3 * BACKGROUND_LIMIT);
+    let expect_stored = |cluster: &mut Cluster, name: &str| {
+        cluster.world.advance_until(3 * BACKGROUND_LIMIT, |events| events.count(name, "all are stored") > 0);
+        for key in (0..KEYS).map(|number| format!("{name}{number}")) {
+            expect_read(cluster, (1, "QUORUM"), &format!("GET {key}"), &bulk(&value(&key, ONE_PAGE)));
+        }
+    };
+    cluster.world.advance(2 * SECOND);
+    let joined = [cluster.join(0), cluster.join(0)];
+    expect_stored(&mut cluster, "lost");
+    for name in ["lost", "regained"] {
+        assert!((0..KEYS).any(|number| !replicas_of(&mut cluster, &format!("{name}{number}")).contains(&0)));
+    }
+    cluster.leave(0, &joined);
+    joined.into_iter().for_each(|node| cluster.wait_until_ended(node, BACKGROUND_LIMIT));
+    expect_stored(&mut cluster, "regained");
+    cluster.expect_ok(0, "FLUSHALL");
+    expect_reclaimed(&mut cluster);
 }
 
 #[test]

@@ -102,10 +102,10 @@ impl ChunkGc {
         !self.spared.lock().partitions.is_empty()
     }
 
-    /// Gives up the spared sets of the partitions that are losing data. No write may be in progress.
-    pub(in crate::replica) fn abandon(&self, loses_data: impl Fn(PartitionId) -> bool) {
+    /// Gives up the spared sets that are losing data, as told by their partition and number. No write may be in progress.
+    pub(in crate::replica) fn abandon(&self, loses_data: impl Fn(PartitionId, u64) -> bool) {
         let mut spared = self.spared.lock();
-        spared.partitions.retain(|_, partition| !loses_data(*partition));
+        spared.partitions.retain(|set, partition| !loses_data(*partition, *set));
         spared.releases += 1;
     }
 

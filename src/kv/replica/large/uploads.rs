@@ -6,25 +6,30 @@
 //! ```
 //!
 //! Invariant: no client's value is taken for a handle, because no client can derive its start.
+//! Invariant: in a cluster, an upload lies in [`UPLOAD_DATABASE`], which the drop of a partition leaves out while it is in use.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use annulus_base::codec::Reader;
-use annulus_base::types::{Database, NodeNumber};
+use annulus_base::types::{Database, NodeNumber, PartitionId};
 use annulus_model::causality::Time;
 use annulus_model::collection::string::CHUNK_BYTES;
+use annulus_storage::ScanRange;
 use hmac::{Hmac, Mac};
 use parking_lot::Mutex;
 use sha2::Sha256;
 
 use crate::ledger::Secret;
 use crate::replica::gc::chunks::SparedSet;
+use crate::replica::key::{CHUNK_DATABASE_OFFSET, range_end, slot_at};
 use crate::replica::{Failure, LargeStore, Replica};
 
 /// An upload is written in parts of this size, except for its last.
 pub const UPLOAD_PAGE_BYTES: usize = 64 * CHUNK_BYTES;
+/// It has no records, so none can ever refer to the chunks that a drop has left there.
+const UPLOAD_DATABASE: Database = Database(Database::TXN_LOGS.0 + 1);
 const PREFIX_BYTES: usize = 16;
 const HANDLE_BYTES: usize = PREFIX_BYTES + size_of::<u16>() + size_of::<u64>() + size_of::<u32>();
 
@@ -43,7 +48,7 @@ pub(in crate::replica) struct UploadId {
     pub(in crate::replica) bytes: usize,
 }
 
-/// The error for an upload whose partition has been dropped or salvaged on this node.
+/// The error for an upload whose partition has been salvaged on this node.
 pub(crate) fn upload_lost() -> Failure {
     Failure::Unavailable("the node has lost the value that it received; send the command again".into())
 }
@@ -112,9 +117,13 @@ impl Replica {
         (database, key): (Database, &[u8]),
         bytes: usize,
     ) -> (Arc<Upload>, Vec<u8>) {
-        let (cell, number, uploads) = (Replica::cell(database, key), self.next_random(), &self.large_store.uploads);
-        let upload = Arc::new(Upload { set: Arc::new(self.new_chunk_set(&cell, Time::ZERO)), cell });
+        let (mut cell, number, uploads) = (Replica::cell(database, key), self.next_random(), &self.large_store.uploads);
+        if self.is_clustered() {
+            cell[2] = UPLOAD_DATABASE.0;
+        }
+        // Locked first, so that a drop finds every upload whose chunk set it could abandon.
         let mut by_number = uploads.by_number.lock();
+        let upload = Arc::new(Upload { set: Arc::new(self.new_chunk_set(&cell, Time::ZERO)), cell });
         // Pruning only now and then keeps a transaction with many uploads linear.
         if by_number.len().is_power_of_two() {
             by_number.retain(|_, upload| upload.strong_count() > 0);
@@ -122,5 +131,27 @@ impl Replica {
         by_number.insert(number, Arc::downgrade(&upload));
         let parts = [&uploads.prefix[..], &node.0.to_le_bytes(), &number.to_le_bytes(), &(bytes as u32).to_le_bytes()];
         (upload, parts.concat())
+    }
+
+    /// Abandons the new chunk sets of `partitions`, and returns the ranges of their data. Both exclude uploads, which belong to this
+    /// node's clients wherever the partition goes. No write may be in progress.
+    pub(in crate::replica) fn abandon_except_uploads(&self, partitions: &[PartitionId]) -> Vec<ScanRange> {
+        let by_number = self.large_store.uploads.by_number.lock();
+        let is_apart = |upload: &Arc<Upload>| upload.cell[2] == UPLOAD_DATABASE.0;
+        let uploads = Vec::from_iter(by_number.values().filter_map(Weak::upgrade).filter(is_apart));
+        let kept = BTreeSet::from_iter(uploads.iter().map(|upload| upload.set.id()));
+        self.gc.floors.chunk_gc.abandon(|partition, set| partitions.contains(&partition) && !kept.contains(&set));
+        let slots = BTreeSet::from_iter(uploads.iter().map(|upload| slot_at(&upload.cell).0));
+        let chunks = Database(UPLOAD_DATABASE.0 + CHUNK_DATABASE_OFFSET);
+        let mut ranges = Vec::new();
+        for partition in partitions {
+            let ScanRange { mut from, to } = self.partition_range(*partition);
+            for slot in slots.range(slot_at(&from).0..slot_at(&to).0) {
+                let start = [&slot.to_be_bytes()[..], &[chunks.0]].concat();
+                ranges.push(ScanRange { from: std::mem::replace(&mut from, range_end(*slot, chunks)), to: start });
+            }
+            ranges.push(ScanRange { from, to });
+        }
+        ranges
     }
 }

@@ -111,7 +111,7 @@ impl Replica {
             scope.keep(key, Arc::clone(&upload.set));
             upload.set.id()
         } else {
-            // The transaction has selected another database.
+            // The node is in a cluster, or the transaction has selected another database.
             self.build(scope, key, &mut [], |_, writer| {
                 self.visit_upload(upload, bytes, &mut |number, chunk| writer.add(number, chunk))?;
                 Ok(writer.layout(ValueKind::ChunkedString).0)
