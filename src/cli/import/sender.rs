@@ -16,7 +16,7 @@ use crate::cli::client::{ErrorReply, unexpected_reply};
 use crate::cli::import::connections::{
     Connections, NO_REPLY, RETRY_DELAY, error, first_cursor, into_bytes, into_size, is_transient, reply_error,
 };
-use crate::cli::import::fence::Fence;
+use crate::cli::import::fence::{Fence, PartsClaim};
 use crate::cli::import::large::{FIELD_OVERHEAD_BYTES, LargeValue, NodeLimits, SendError, SendPlan, encode_request};
 use crate::cli::import::rdb::{RdbPair, RdbValue};
 use crate::cli::import::source::info_field;
@@ -439,6 +439,27 @@ impl KeySender {
         plan: &SendPlan,
         reporter: &mut dyn FnMut(&str),
     ) -> Result<(), SendError> {
+        let name = format!("{STAGING_PREFIX}claim:{:016x}", key_id(self.database, key));
+        let claim = PartsClaim { key: name.into_bytes() };
+        let sent = self.send_attempts(large, key, plan, &claim, reporter).await;
+        let is_settled = match &sent {
+            Ok(()) => true,
+            Err(SendError::Refused(why)) => !is_transient(why),
+            Err(SendError::Failed(_)) => false,
+        };
+        claim.end(&mut self.connections, is_settled).await.map_err(SendError::Failed)?;
+        sent
+    }
+
+    /// Sends the collection from its start until an attempt succeeds, each under a new `claim`.
+    async fn send_attempts(
+        &mut self,
+        large: &LargeValue,
+        key: &[u8],
+        plan: &SendPlan,
+        claim: &PartsClaim,
+        reporter: &mut dyn FnMut(&str),
+    ) -> Result<(), SendError> {
         let incomplete = |error: io::Error| {
             let message =
                 format!("the key `{}` may be incomplete until the command is run again: {error}", display_key(key));
@@ -446,6 +467,7 @@ impl KeySender {
         };
         let (mut attempts, mut first_failure) = (0, None);
         let why = loop {
+            let is_fenced = claim.renew(&mut self.connections).await.map_err(incomplete)?;
             let sent = match self.send_in_order(std::slice::from_ref(&plan.first), &mut 1).await {
                 Ok(()) => self.send_parts(large, key, plan, reporter).await,
                 // The old value is still there.
@@ -462,7 +484,7 @@ impl KeySender {
             attempts += 1;
             let may_retry =
                 first_failure.get_or_insert_with(Instant::now).elapsed() < TIMEOUT || attempts < MIN_ATTEMPTS;
-            if !(may_retry && is_transient(&why)) {
+            if !(is_fenced && may_retry && is_transient(&why)) {
                 break why;
             }
             sleep(RETRY_DELAY).await;
