@@ -18,20 +18,11 @@ from rounds import trios
 from rounds.application_rows import Load, Row
 
 HERE = pathlib.Path(__file__).resolve().parent
-CALLERS = HERE / "target" / "callers"
 WARM_UP_SECONDS = 0.1
 # Work that a server puts off for this long still counts for the load.
 SETTLE_SECONDS = 0.03
 PAUSED_CALLS = 10
 Store = trios.Trio | Server
-
-
-def build_callers(program: pathlib.Path = CALLERS) -> None:
-    """Builds a load generator, unless it is up to date."""
-    source = HERE / f"{program.name}.rs"
-    if not program.exists() or program.stat().st_mtime < source.stat().st_mtime:
-        program.parent.mkdir(exist_ok=True)
-        subprocess.run(["rustc", "--edition=2024", "-O", "-o", program, source], cwd=ROOT, check=True)
 
 
 def port_of(store: Store) -> int:
@@ -47,7 +38,7 @@ def send(store: Store, load: Load, seconds: float) -> dict[str, float]:
         words = ["node", HERE / "add_bulk.mjs", port_of(store), rows.LONG_PIPELINE, seconds]
     else:
         mode = "wait" if load.writes and isinstance(store, trios.ValkeyTrio) else "no-wait"
-        words = [CALLERS, port_of(store), load.connections, load.callers, seconds, rows.KEYS, mode]
+        words = [shared.PROGRAM, "calls", port_of(store), load.connections, load.callers, seconds, rows.KEYS, mode]
     call = b"".join(encode([word.encode() for word in command]) for command in load.commands)
     client = subprocess.run([str(word) for word in words], input=call, capture_output=True, check=False)
     if client.returncode != 0:

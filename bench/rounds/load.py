@@ -20,23 +20,18 @@ CONNECTIONS = 50
 QUIET_SHARE = 0.05
 QUIET_SECONDS = 20
 LOOK_SECONDS = 0.3
-CLIENTS = ROOT / "bench"
+CRATE = ROOT / "bench" / "load"
+PROGRAM = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", CRATE / "target")) / "release" / "load"
 
 
 def build_clients():
-    """Builds the load generators, and the server that tells their limit."""
-    for name in ("offered", "closed", "hollow"):
-        subprocess.run(["cargo", "build", "--release", "--locked", "--quiet"], cwd=CLIENTS / name, check=True)
+    """Builds the load generator."""
+    subprocess.run(["cargo", "build", "--release", "--locked", "--quiet"], cwd=CRATE, check=True)
 
 
-def program(name):
-    """Where one of them is."""
-    return pathlib.Path(os.environ.get("CARGO_TARGET_DIR", CLIENTS / name / "target")) / "release" / name
-
-
-def client(name, *words):
-    """Runs one of them; what it prints."""
-    return json.loads(run([program(name), *words]))
+def client(*words):
+    """Runs it; what it prints."""
+    return json.loads(run([PROGRAM, *words]))
 
 
 def fill(port, keys=KEYS, prefix=b"key:"):
@@ -67,7 +62,7 @@ def wait_quiet(servers, look_seconds=LOOK_SECONDS):
 def closed_loop(ports, protocol, operation, work):
     """As much as some connections get done that wait for their replies; `work`: connections, pipeline, requests, keys."""
     before = resource.getrusage(resource.RUSAGE_CHILDREN)
-    found = client("closed", "load", protocol, operation, *work, VALUE_BYTES, *ports)
+    found = client("closed", protocol, operation, *work, VALUE_BYTES, *ports)
     after = resource.getrusage(resource.RUSAGE_CHILDREN)
     seconds = after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
     return {**found, "client_us": seconds / work[2] * 1e6}
@@ -75,7 +70,7 @@ def closed_loop(ports, protocol, operation, work):
 
 def open_loop(server, operation, rate, seconds, prefix="key:"):
     """The open-loop client: latencies at a rate that is offered whatever the server does."""
-    found = client("offered", server.port, operation, rate, seconds, CONNECTIONS, KEYS, VALUE_BYTES, prefix)
+    found = client("open", server.port, operation, rate, seconds, CONNECTIONS, KEYS, VALUE_BYTES, prefix)
     return {"rate": float(rate), **{name: found[name] for name in ("p50_ms", "p99_ms", "p999_ms")}}
 
 

@@ -114,7 +114,7 @@ def figures(connection):
 
 def gets(server, keys, rate, seconds):
     """Latencies of GETs that are offered for so long."""
-    return client("offered", server.port, "get", rate, seconds, READERS, keys, VALUE_BYTES, PREFIX)
+    return client("open", server.port, "get", rate, seconds, READERS, keys, VALUE_BYTES, PREFIX)
 
 
 def measured(name, server, keys, rate, seconds):

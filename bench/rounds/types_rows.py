@@ -20,7 +20,7 @@ MANY = 1_000_000
 LOCK_BYTES = 16
 TURNS = 6
 MANY_CONNECTIONS = 500
-# As redis-py has it; bench/closed calls it by its SHA-1.
+# As redis-py has it; bench/load calls it by its SHA-1.
 UNLOCK = b'if redis.call("get", KEYS[1]) == ARGV[1] then return redis.call("del", KEYS[1]) else return 0 end'
 
 # The lines of redis-benchmark, by the names that its option -t takes, but for those of LRANGE, which would fill the list each time.
@@ -138,7 +138,7 @@ def unlock(requests: int, pipeline: int, goal: float) -> Row:
     amount = (load.CONNECTIONS, pipeline, requests, requests)
 
     def run(server: Server, operation: str = "unlock") -> dict:
-        words = ("load", "resp", operation, *amount, LOCK_BYTES, server.port)
+        words = ("resp", operation, *amount, LOCK_BYTES, server.port)
         return {"rate": load.client("closed", *words)["rate"]}
 
     return Row(f"unlock script -P {pipeline}", requests, run, goal, lambda server: run(server, "fill"))

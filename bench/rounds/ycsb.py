@@ -38,7 +38,7 @@ def kvrocks_settings(memory_mb: int) -> dict[str, int]:
 
 
 def key(number: int) -> str:
-    """The key that bench/closed gives to a record."""
+    """The key that bench/load gives to a record."""
     return f"user{functools.reduce(lambda state, byte: (state ^ byte) * 0x100000001B3 % 2**64, number.to_bytes(8, 'little'), 0xCBF29CE484222325)}"
 
 
@@ -105,7 +105,7 @@ class Store:
     def send(self, connections: int, *mix: float) -> dict[str, float]:
         """Runs the load generator."""
         try:
-            return load.client("closed", "ycsb", connections, self.keys, VALUE_BYTES, self.server.port, *mix)
+            return load.client("ycsb", connections, self.keys, VALUE_BYTES, self.server.port, *mix)
         except RuntimeError as error:
             raise ServerFailed(f"{self.name} (exit status {self.server.process.poll()}): {error}\n{self.server.log_tail()}") from None
 

@@ -34,7 +34,7 @@ def measure(sizes: Sizes, directory: pathlib.Path, flags: list[str]) -> dict:
     cluster, keys = Members(directory, 2, sizes.durability, flags), sizes.alike_keys
     try:
         cluster.start()
-        load.client("closed", "load", "resp", "fill", load.CONNECTIONS, PIPELINE, keys, keys, VALUE_BYTES, cluster.entry().port)
+        load.client("closed", "resp", "fill", load.CONNECTIONS, PIPELINE, keys, keys, VALUE_BYTES, cluster.entry().port)
         cluster.rest()
         cluster.wait("finding that the copies are alike", lambda: asker(cluster) is not None)
         return {"keys": keys, **watch(asker(cluster))}

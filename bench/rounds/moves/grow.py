@@ -79,7 +79,7 @@ class Scaled(AnnulusLocal):
 def offered(cluster: Scaled, rate: int) -> Iterator[None]:
     """GETs at this rate while the block runs, a third of them by way of each of the first nodes."""
     words = [PATIENCE_SECONDS * 3, load.CONNECTIONS, load.KEYS, load.VALUE_BYTES, "key:"]
-    commands = [[load.program("offered"), port, "get", rate // LEAST, *words] for port in cluster.ports[:LEAST]]
+    commands = [[load.PROGRAM, "open", port, "get", rate // LEAST, *words] for port in cluster.ports[:LEAST]]
     clients = [subprocess.Popen([str(word) for word in command], stdout=subprocess.DEVNULL) for command in commands]
     try:
         yield

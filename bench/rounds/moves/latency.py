@@ -55,7 +55,7 @@ def offer(cluster: Members, sizes: Sizes, keys: int) -> dict:
 
     def client(operation: str) -> dict:
         words = (operation, sizes.rate, sizes.seconds, CONNECTIONS, keys, pressure.VALUE_BYTES, pressure.PREFIX)
-        return load.client("offered", cluster.entry().port, *words)
+        return load.client("open", cluster.entry().port, *words)
 
     with Watch(cluster) as watch, concurrent.futures.ThreadPoolExecutor() as pool:
         found = dict(zip(OPERATIONS, pool.map(client, OPERATIONS), strict=True))

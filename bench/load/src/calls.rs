@@ -1,68 +1,30 @@
-//! A closed-loop load of any commands, on one thread. It has no dependencies, so `rustc` builds it in seconds.
+//! A closed-loop load of any commands.
 //!
-//! ```text
-//! callers PORT CONNECTIONS CALLERS SECONDS KEYS wait|no-wait < CALL
-//! ```
-//!
-//! A call is one or more commands in RESP, which are sent together. Each `__rand_int__` becomes a number below KEYS,
-//! or one of KEYS if that is a list with commas.
-//! CALLERS share each connection, and each makes its next call when it has its replies. Calls that are ready together
-//! share a write and, with `wait`, one `WAIT 1 0`. Prints one line of JSON. An error reply ends the run.
+//! A call is one or more commands in RESP, which are sent together. Several callers share each connection, and each makes
+//! its next call when it has its replies. Calls that are ready together share a write and, with `wait`, one `WAIT 1 0`.
 
 use std::collections::VecDeque;
-use std::ffi::{c_int, c_short, c_ulong};
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
-use std::os::fd::AsRawFd;
 use std::time::{Duration, Instant};
 
-type Outcome<T> = Result<T, Box<dyn std::error::Error>>;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+
+use crate::protocol::Outcome;
+use crate::resp::reply_length;
 
 const PLACEHOLDER: &[u8] = b"__rand_int__";
 const WAIT: &[u8] = b"*3\r\n$4\r\nWAIT\r\n$1\r\n1\r\n$1\r\n0\r\n";
-const TIMEOUT_MS: c_int = 60_000;
-const POLLIN: c_short = 1;
-
-#[repr(C)]
-struct PollFd {
-    fd: c_int,
-    events: c_short,
-    revents: c_short,
-}
-
-unsafe extern "C" {
-    fn poll(fds: *mut PollFd, count: c_ulong, timeout_ms: c_int) -> c_int;
-}
-
-/// Returns what follows the first RESP2 value of `bytes`, or `None` if that is incomplete.
-fn after_value(bytes: &[u8]) -> Outcome<Option<&[u8]>> {
-    let Some(end) = bytes.iter().position(|byte| *byte == b'\n') else { return Ok(None) };
-    let (line, mut rest) = bytes.split_at(end + 1);
-    // A nil has the length -1.
-    let length = || str::from_utf8(&line[1..]).ok()?.trim_end().parse::<usize>().ok();
-    match line[0] {
-        b'+' | b':' => Ok(Some(rest)),
-        b'$' => Ok(rest.get(length().map_or(0, |length| length + 2)..)),
-        b'*' => {
-            for _ in 0..length().unwrap_or(0) {
-                let Some(next) = after_value(rest)? else { return Ok(None) };
-                rest = next;
-            }
-            Ok(Some(rest))
-        }
-        _ => Err(String::from_utf8_lossy(line).trim_end().into()),
-    }
-}
+const TIMEOUT: Timespec = Timespec { tv_sec: 60, tv_nsec: 0 };
 
 /// Returns the number of complete values at the start of `bytes`, and their length.
 fn count_values(bytes: &[u8]) -> Outcome<(usize, usize)> {
-    let mut rest = bytes;
-    let mut count = 0;
-    while let Some(next) = after_value(rest)? {
-        rest = next;
+    let (mut count, mut end) = (0, 0);
+    while let Some(length) = reply_length(&bytes[end..])? {
+        end += length;
         count += 1;
     }
-    Ok((count, bytes.len() - rest.len()))
+    Ok((count, end))
 }
 
 struct Call {
@@ -104,8 +66,8 @@ impl Call {
     }
 }
 
-struct Connection {
-    stream: TcpStream,
+struct Connection<'a> {
+    stream: &'a TcpStream,
     input: Vec<u8>,
     sent: usize,
     received: usize,
@@ -113,13 +75,7 @@ struct Connection {
     in_flight: VecDeque<(usize, Instant)>,
 }
 
-impl Connection {
-    fn open(port: u16) -> Outcome<Connection> {
-        let stream = TcpStream::connect(("127.0.0.1", port))?;
-        stream.set_nodelay(true)?;
-        Ok(Connection { stream, input: Vec::new(), sent: 0, received: 0, in_flight: VecDeque::new() })
-    }
-
+impl Connection<'_> {
     fn send(&mut self, call: &mut Call, count: usize) -> io::Result<()> {
         let mut output = Vec::with_capacity(count * call.bytes.len() + WAIT.len());
         let last = self.sent + count * call.commands + usize::from(call.waits);
@@ -152,20 +108,18 @@ impl Connection {
 }
 
 /// Starts calls until `end`, and returns the latencies of all.
-fn run(connections: &mut [Connection], call: &mut Call, callers: usize, end: Instant) -> Outcome<Vec<Duration>> {
-    let poll_fd = |connection: &Connection| PollFd { fd: connection.stream.as_raw_fd(), events: POLLIN, revents: 0 };
-    let mut fds: Vec<PollFd> = connections.iter().map(poll_fd).collect();
+fn measure(streams: &[TcpStream], call: &mut Call, callers: usize, end: Instant) -> Outcome<Vec<Duration>> {
+    let idle = |stream| Connection { stream, input: Vec::new(), sent: 0, received: 0, in_flight: VecDeque::new() };
+    let mut connections = Vec::from_iter(streams.iter().map(idle));
+    let mut fds = Vec::from_iter(streams.iter().map(|stream| PollFd::new(stream, PollFlags::IN)));
     let mut buffer = vec![0; 1 << 16];
     let mut latencies = Vec::new();
     connections.iter_mut().try_for_each(|connection| connection.send(call, callers))?;
     while connections.iter().any(|connection| !connection.in_flight.is_empty()) {
-        // SAFETY: the pointer and the count describe `fds`, whose elements have the layout of `struct pollfd`.
-        match unsafe { poll(fds.as_mut_ptr(), fds.len() as c_ulong, TIMEOUT_MS) } {
-            0 => return Err("no reply within a minute".into()),
-            ..0 => return Err(io::Error::last_os_error().into()),
-            _ => {}
+        if poll(&mut fds, Some(&TIMEOUT))? == 0 {
+            return Err("no reply within a minute".into());
         }
-        for (connection, _) in connections.iter_mut().zip(&fds).filter(|(_, fd)| fd.revents != 0) {
+        for (connection, _) in connections.iter_mut().zip(&fds).filter(|(_, fd)| !fd.revents().is_empty()) {
             connection.receive(&mut buffer, &mut latencies)?;
             let idle = callers - connection.in_flight.len();
             if idle > 0 && Instant::now() < end {
@@ -176,21 +130,18 @@ fn run(connections: &mut [Connection], call: &mut Call, callers: usize, end: Ins
     Ok(latencies)
 }
 
-fn main() -> Outcome<()> {
-    let words: Vec<String> = std::env::args().skip(1).collect();
-    let [port, connections, callers, seconds, keys, mode] = words.as_slice() else {
-        return Err("usage: see the head of bench/rounds/callers.rs".into());
-    };
+pub fn run([port, connections, callers, seconds, keys, mode]: [&str; 6]) -> Outcome<String> {
     let mut call = Call::read(keys, mode == "wait")?;
-    let connections = (0..connections.parse::<usize>()?).map(|_| Connection::open(port.parse()?));
-    let mut connections = connections.collect::<Outcome<Vec<_>>>()?;
+    let address = ("127.0.0.1", port.parse::<u16>()?);
+    let streams = (0..connections.parse::<usize>()?).map(|_| TcpStream::connect(address));
+    let streams = streams.collect::<io::Result<Vec<_>>>()?;
+    streams.iter().try_for_each(|stream| stream.set_nodelay(true))?;
     let start = Instant::now();
     let end = start + Duration::try_from_secs_f64(seconds.parse()?)?;
-    let mut latencies = run(&mut connections, &mut call, callers.parse()?, end)?;
+    let mut latencies = measure(&streams, &mut call, callers.parse()?, end)?;
     let seconds = start.elapsed().as_secs_f64();
     latencies.sort_unstable();
     let calls = latencies.len();
     let p99_ms = latencies.get(calls * 99 / 100).ok_or("there are no callers")?.as_secs_f64() * 1e3;
-    println!(r#"{{"calls": {calls}, "seconds": {seconds}, "p99_ms": {p99_ms}}}"#);
-    Ok(())
+    Ok(format!(r#"{{"calls": {calls}, "seconds": {seconds}, "p99_ms": {p99_ms}}}"#))
 }

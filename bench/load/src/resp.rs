@@ -52,6 +52,9 @@ impl Dialect for Resp {
     fn take(&mut self, input: &mut Vec<u8>, _: &mut Vec<u8>) -> Outcome<bool> {
         let mut position = 0;
         while let Some(length) = reply_length(&input[position..])? {
+            if input[position..].starts_with(b":0\r") {
+                return Err("no replica has acknowledged a write, or a lock was not held".into());
+            }
             position += length;
             self.left = self.left.checked_sub(1).ok_or("a reply that nobody asked for")?;
         }
@@ -70,18 +73,24 @@ fn command(out: &mut Vec<u8>, words: &[&[u8]]) {
     }
 }
 
-/// Returns the length of the first reply once it is complete. Fails on an error reply, and on a WAIT that no replica
-/// acknowledged.
-fn reply_length(bytes: &[u8]) -> Outcome<Option<usize>> {
-    let Some(line) = bytes.windows(2).position(|pair| pair == b"\r\n") else { return Ok(None) };
-    let head = std::str::from_utf8(&bytes[1..line])?;
-    let length = match bytes[0] {
-        b'+' => line + 2,
-        b':' if head != "0" => line + 2,
-        b'$' if head.starts_with('-') => line + 2,
-        b'$' => line + 4 + head.parse::<usize>()?,
-        _ => return Err(format!("reply {}", String::from_utf8_lossy(&bytes[..line])).into()),
-    };
+/// Returns the length of the first RESP2 value once it is complete. Fails on an error reply.
+pub fn reply_length(bytes: &[u8]) -> Outcome<Option<usize>> {
+    let Some(end) = bytes.iter().position(|byte| *byte == b'\n') else { return Ok(None) };
+    let line = &bytes[..=end];
+    // A null has the length -1.
+    let count = || str::from_utf8(&line[1..]).ok()?.trim_end().parse::<usize>().ok();
+    let mut length = line.len();
+    match line[0] {
+        b'+' | b':' => {}
+        b'$' => length += count().map_or(0, |count| count + 2),
+        b'*' => {
+            for _ in 0..count().unwrap_or(0) {
+                let Some(element) = reply_length(&bytes[length..])? else { return Ok(None) };
+                length += element;
+            }
+        }
+        _ => return Err(String::from_utf8_lossy(line).trim_end().into()),
+    }
     Ok((bytes.len() >= length).then_some(length))
 }
 
@@ -120,7 +129,16 @@ mod tests {
 
     #[test]
     fn unreplicated_write_is_an_error() {
-        assert!(reply_length(b":0\r\n").is_err());
+        let (mut resp, mut out) = (Resp::new(true), Vec::new());
+        resp.ask(&[Request::Set(b"k", b"v")], &mut out);
+        assert!(resp.take(&mut b"+OK\r\n:0\r\n".to_vec(), &mut out).is_err());
+    }
+
+    #[test]
+    fn reply_ends_with_its_last_element() {
+        let array = b"*3\r\n$-1\r\n*1\r\n:0\r\n$1\r\n\n\r\n";
+        assert!((0..array.len()).all(|cut| reply_length(&array[..cut]).is_ok_and(|length| length.is_none())));
+        assert_eq!(reply_length(array).expect("an array"), Some(array.len()));
         assert!(reply_length(b"-ERR no\r\n").is_err());
         assert_eq!(reply_length(b":1\r\n").expect("one"), Some(4));
         assert_eq!(reply_length(b"$5\r\nhel").expect("not yet whole"), None);

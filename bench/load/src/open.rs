@@ -3,18 +3,17 @@
 //! Requests are sent when they are due, round-robin over all connections, whether or not earlier replies have arrived.
 //! Latency is measured from the time a request was due. A closed loop (redis-benchmark) sends less to a stalled server
 //! and so hides the stall ("coordinated omission").
-//!
-//! Usage: `offered PORT set|get RATE SECONDS CONNECTIONS KEYS VALUE_BYTES KEY_PREFIX`. Prints one line of JSON.
 
-use hdrhistogram::Histogram;
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::collections::VecDeque;
-use std::error::Error;
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-type Outcome<T> = Result<T, Box<dyn Error>>;
+use hdrhistogram::Histogram;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+
+use crate::protocol::Outcome;
+use crate::resp::reply_length;
 
 /// How long to wait for replies after the last request.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -32,11 +31,7 @@ struct Plan {
 }
 
 impl Plan {
-    fn from_arguments() -> Outcome<Plan> {
-        let words: Vec<String> = std::env::args().skip(1).collect();
-        let [port, operation, rate, seconds, connections, keys, value_bytes, prefix] = words.as_slice() else {
-            return Err("usage: offered PORT set|get RATE SECONDS CONNECTIONS KEYS VALUE_BYTES KEY_PREFIX".into());
-        };
+    fn parse([port, operation, rate, seconds, connections, keys, value_bytes, prefix]: [&str; 8]) -> Outcome<Plan> {
         Ok(Plan {
             port: port.parse()?,
             is_set: operation == "set",
@@ -45,7 +40,7 @@ impl Plan {
             connections: connections.parse()?,
             keys: keys.parse()?,
             value: "x".repeat(value_bytes.parse()?),
-            prefix: prefix.clone(),
+            prefix: prefix.to_owned(),
         })
     }
 
@@ -111,19 +106,6 @@ impl Client {
     }
 }
 
-/// Returns the length of the first reply once it is complete. An error reply ends the run.
-fn reply_length(bytes: &[u8]) -> Outcome<Option<usize>> {
-    let Some(line) = bytes.windows(2).position(|pair| pair == b"\r\n") else { return Ok(None) };
-    let head = std::str::from_utf8(&bytes[1..line])?;
-    let length = match bytes[0] {
-        b'+' => line + 2,
-        b'$' if head.starts_with('-') => line + 2,
-        b'$' => line + 4 + head.parse::<usize>()?,
-        _ => return Err(format!("reply {}", String::from_utf8_lossy(&bytes[..line])).into()),
-    };
-    Ok((bytes.len() >= length).then_some(length))
-}
-
 /// Waits until a socket is ready or the next request is due.
 fn wait(clients: &[Client], until: Instant) -> Outcome<Vec<bool>> {
     let timeout = until.saturating_duration_since(Instant::now());
@@ -161,7 +143,7 @@ fn due(plan: &Plan, start: Instant, number: u64) -> Instant {
     start + Duration::from_nanos(number * 1_000_000_000 / plan.rate)
 }
 
-fn run(plan: &Plan) -> Outcome<Histogram<u64>> {
+fn measure(plan: &Plan) -> Outcome<Histogram<u64>> {
     let mut latencies = Histogram::new_with_bounds(1, 120_000_000_000, 3)?;
     let mut clients = (0..plan.connections).map(|_| Client::connect(plan.port)).collect::<Outcome<Vec<_>>>()?;
     let (total, start) = (plan.rate * plan.seconds, Instant::now());
@@ -180,17 +162,9 @@ fn run(plan: &Plan) -> Outcome<Histogram<u64>> {
     Ok(latencies)
 }
 
-fn main() -> Outcome<()> {
-    let plan = Plan::from_arguments()?;
-    let latencies = run(&plan)?;
-    let milliseconds = |quantile: f64| latencies.value_at_quantile(quantile) as f64 / 1e6;
-    println!(
-        "{{\"requests\": {}, \"p50_ms\": {}, \"p99_ms\": {}, \"p999_ms\": {}, \"max_ms\": {}}}",
-        latencies.len(),
-        milliseconds(0.5),
-        milliseconds(0.99),
-        milliseconds(0.999),
-        latencies.max() as f64 / 1e6
-    );
-    Ok(())
+pub fn run(words: [&str; 8]) -> Outcome<String> {
+    let latencies = measure(&Plan::parse(words)?)?;
+    let [p50, p99, p999] = [0.5, 0.99, 0.999].map(|quantile| latencies.value_at_quantile(quantile) as f64 / 1e6);
+    let (requests, max) = (latencies.len(), latencies.max() as f64 / 1e6);
+    Ok(format!(r#"{{"requests": {requests}, "p50_ms": {p50}, "p99_ms": {p99}, "p999_ms": {p999}, "max_ms": {max}}}"#))
 }

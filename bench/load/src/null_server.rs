@@ -1,16 +1,7 @@
 //! A server without work: it answers whatever one read brings with a null, and neither looks at it nor keeps it. So it only serves
 //! clients without a pipeline, and the rate that they get from it is their own limit.
-//!
-//! ```text
-//! hollow PORT NAP_US
-//! ```
-//!
-//! It listens on 127.0.0.1. With a nap above 0 it lets requests gather for so long before it sleeps.
-
-#![allow(clippy::disallowed_types, clippy::disallowed_methods, reason = "no machine is simulated here")]
 
 use std::collections::HashMap;
-use std::error::Error;
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::num::NonZero;
@@ -21,15 +12,15 @@ use rustix::buffer::spare_capacity;
 use rustix::event::{Timespec, epoll};
 use rustix::io::retry_on_intr;
 
+use crate::protocol::Outcome;
+
 const NULL: &[u8] = b"$-1\r\n";
 /// Maximum number of events per epoll call.
 const EVENTS: usize = 1024;
 
-fn main() -> Result<(), Box<dyn Error>> {
-    let words: Vec<String> = std::env::args().skip(1).collect();
-    let [port, nap_us] = words.as_slice() else { return Err("usage: hollow PORT NAP_US".into()) };
-    let (listener, nap) =
-        (TcpListener::bind((Ipv4Addr::LOCALHOST, port.parse()?))?, Duration::from_micros(nap_us.parse()?));
+/// Listens on 127.0.0.1. With a `nap`, it lets requests gather for so long before it sleeps.
+pub fn run(port: u16, nap: Duration) -> Outcome<()> {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port))?;
     // With the default timer slack, each sleep would be 50 us longer.
     rustix::thread::set_current_timer_slack(NonZero::new(1000))?;
     let poll = epoll::create(epoll::CreateFlags::CLOEXEC)?;

@@ -140,7 +140,9 @@ pub fn run(plan: &Plan) -> Outcome<String> {
     }
     let (count, rate) = (requests.sent, requests.sent as f64 / start.elapsed().as_secs_f64());
     let [p50, p99, p999] = [0.5, 0.99, 0.999].map(|quantile| latencies.value_at_quantile(quantile) as f64 / 1e6);
-    Ok(format!("{{\"requests\": {count}, \"rate\": {rate}, \"p50_ms\": {p50}, \"p99_ms\": {p99}, \"p999_ms\": {p999}}}"))
+    Ok(format!(
+        "{{\"requests\": {count}, \"rate\": {rate}, \"p50_ms\": {p50}, \"p99_ms\": {p99}, \"p999_ms\": {p999}}}"
+    ))
 }
 
 #[cfg(test)]
