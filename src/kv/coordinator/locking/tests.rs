@@ -66,7 +66,7 @@ fn flushed_replica_grants_no_lock_of_an_earlier_epoch() {
         let request = LockRequest { batch: Some(1), keys: vec![key], ..release(OWN_LOG, number) };
         let response = trio.run(async {
             let deadline = Instant::now() + cluster.options().timeout;
-            coordinator.apply_lock_request(cluster, &request, None, epoch, deadline).await
+            coordinator.transactions().expect("a member").apply_lock_request(&request, None, epoch, deadline).await
         });
         assert_eq!(response.is_ok(), epoch == next.epoch());
     }

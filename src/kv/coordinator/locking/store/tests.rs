@@ -17,9 +17,8 @@ enum Step {
 }
 
 fn auxiliary_log(member: &TestMember) -> LogAccess<'_> {
-    let coordinator = &*member.coordinator;
-    let cluster = coordinator.cluster().expect("a member");
-    LogAccess { coordinator, cluster, queue: None, log: voter_logs().last().expect("several logs") }
+    let txns = member.coordinator.transactions().expect("a member");
+    LogAccess { txns, cluster: &txns.cluster, queue: None, log: voter_logs().last().expect("several logs") }
 }
 
 /// The executor learns of `next` during `step`. The acceptors know of no later term, as if they had missed or forgotten it.
