@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use annulus_base::types::PartitionLayout;
+
 use crate::scenarios::random_registers::env_number;
 use crate::sim::cluster::{Cluster, with_reactors};
 use crate::sim::cluster_shape::SETTLE_TIME;
@@ -9,6 +11,7 @@ use crate::sim::faults::{Fault, Rng, node_name};
 use crate::sim::machine::CrashKind;
 
 const ROUNDS: usize = 3;
+const DELAYS_MS: [u64; 3] = [1, 5, 40];
 const WRITES: [&str; 4] = ["SET @ 1", "INCR @", "HSET @ field 1", "MSET @ 1 {@}other 1"];
 
 fn seeds() -> std::ops::Range<u64> {
@@ -22,7 +25,7 @@ fn uneven_cluster(seed: u64, rng: &mut Rng) -> Cluster {
     let mut cluster = Cluster::with_nodes(if seed.is_multiple_of(2) { 3 } else { 5 }, seed, settings);
     cluster.world.advance(SETTLE_TIME);
     for one in cluster.nodes() {
-        (0..one).for_each(|other| cluster.inject(Fault::Delay(one, other, rng.pick(&[1, 5, 40]))));
+        (0..one).for_each(|other| cluster.inject(Fault::Delay(one, other, rng.pick(&DELAYS_MS))));
     }
     cluster
 }
@@ -58,7 +61,9 @@ fn count_copies(cluster: &mut Cluster, key: &str, replicas: &[usize]) -> usize {
 
 /// Waits for the end of the quarantines that follow a power loss.
 fn await_repair(cluster: &mut Cluster) {
-    let deadline = cluster.world.elapsed() + Duration::from_secs(60);
+    // Two nodes compare one partition after another, each in a round trip.
+    let round_trips = Duration::from_millis(2 * DELAYS_MS[2]) * PartitionLayout::default().partitions().into();
+    let deadline = cluster.world.elapsed() + round_trips + Duration::from_secs(20);
     for node in cluster.nodes() {
         while !cluster.ask(node, "INFO persistence").contains("data_setback:none") {
             assert!(cluster.world.elapsed() < deadline, "still quarantined:\n{}", cluster.world.events.text());

@@ -16,6 +16,9 @@ use crate::sim::world::Host;
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(8);
 /// By how many milliseconds two servers may differ in a remaining TTL.
 pub(crate) const TTL_TOLERANCE_MS: u64 = 2500;
+/// The types in a DUMP whose elements have no order.
+const RDB_SET: u8 = 2;
+const RDB_HASH: u8 = 4;
 
 /// A RESP2 reply.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -95,11 +98,21 @@ impl RespValue {
                 sorted(one, 1) == sorted(other, 1)
             }
             ("HGETALL", RespValue::Array(one), RespValue::Array(other)) => sorted(one, 2) == sorted(other, 2),
+            ("DUMP", RespValue::Bulk(one), RespValue::Bulk(other)) if matches!(one[0], RDB_SET | RDB_HASH) => {
+                one[0] == other[0] && dump_bytes(one) == dump_bytes(other)
+            }
             // Each server has its own tokens.
             ("VGET" | "VSET", RespValue::Array(one), RespValue::Array(other)) => one.get(1..) == other.get(1..),
             _ => self == other,
         }
     }
+}
+
+/// The bytes of a DUMP without its checksum, sorted, because chunked and inline collections order their elements differently.
+fn dump_bytes(dump: &[u8]) -> Vec<u8> {
+    let mut bytes = dump[..dump.len() - size_of::<u64>()].to_vec();
+    bytes.sort_unstable();
+    bytes
 }
 
 /// Sorts groups of `size` replies.
