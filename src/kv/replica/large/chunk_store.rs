@@ -38,6 +38,8 @@ pub(super) struct ChunkStore<'a> {
     read_budget: usize,
     /// Bytes of a string or of external values that may still be read before the operation is long.
     pub(super) short_bytes: usize,
+    /// With more changed chunks the operation is long, and will be refused. It then buffers no removal, and reads nothing.
+    pub(super) short_changes: usize,
     failure: Option<Failure>,
 }
 
@@ -72,6 +74,7 @@ impl<'a> ChunkStore<'a> {
             removed: None,
             read_budget,
             short_bytes: usize::MAX,
+            short_changes: usize::MAX,
             failure: None,
         }
     }
@@ -112,6 +115,11 @@ impl<'a> ChunkStore<'a> {
         MissingChunk::Unreadable
     }
 
+    #[inline]
+    fn check_changes(&mut self) -> Result<(), MissingChunk> {
+        if self.changed.len() > self.short_changes { Err(self.fail(Failure::Retry(Retry::Long))) } else { Ok(()) }
+    }
+
     /// Reads a chunk as stored, ignoring buffered changes.
     fn fetch(&mut self, number: i64) -> Result<Option<Vec<u8>>, MissingChunk> {
         if self.removed.as_ref().is_some_and(|removed| removed.contains(number)) {
@@ -143,6 +151,7 @@ impl<'a> ChunkStore<'a> {
 
 impl ChunkAccess for ChunkStore<'_> {
     fn get(&mut self, number: i64) -> Result<Option<&[u8]>, MissingChunk> {
+        self.check_changes()?;
         if !self.changed.is_empty() && self.changed.contains_key(&number) {
             return Ok(self.changed.get(&number).and_then(|(_, cell)| cell.as_deref()));
         }
@@ -156,6 +165,7 @@ impl ChunkAccess for ChunkStore<'_> {
     }
 
     fn get_owned(&mut self, number: i64) -> Result<Option<Vec<u8>>, MissingChunk> {
+        self.check_changes()?;
         if let Some((_, cell)) = self.changed.get(&number) {
             return Ok(cell.clone());
         }
@@ -197,11 +207,45 @@ impl ChunkAccess for ChunkStore<'_> {
             self.cache.retain(|(cached, _)| *cached != number);
             return removed.insert(number);
         }
-        let was_there = self.changed.get(&number).is_none_or(|(was_there, _)| *was_there);
-        self.changed.insert(number, (was_there, None));
+        if self.changed.len() <= self.short_changes {
+            let was_there = self.changed.get(&number).is_none_or(|(was_there, _)| *was_there);
+            self.changed.insert(number, (was_there, None));
+        }
     }
 
     fn replace(&mut self, number: i64, cell: Vec<u8>) {
         self.changed.entry(number).or_insert((true, None)).1 = Some(cell);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use annulus_base::types::{Database, ValueKind};
+    use annulus_model::collection::chunks::ChunkAccess;
+    use annulus_storage::{Error, Fetched, Read};
+
+    use super::ChunkStore;
+    use crate::replica::cells::ReadFn;
+    use crate::replica::large::{ChunkReads, LargeError};
+    use crate::replica::{Failure, Replica, Retry};
+
+    struct ColdChunks;
+
+    impl ChunkReads for ColdChunks {
+        fn read_chunk(&mut self, _: &[u8], _: &[Fetched], _: ReadFn<'_>) -> Result<Read, Error> {
+            Ok(Read::Cold)
+        }
+    }
+
+    #[test]
+    fn long_removal_is_neither_buffered_nor_retried_after_a_fetch() {
+        let (key, mut reads, mut missing) = (Replica::cell(Database(0), b"list"), ColdChunks, Vec::new());
+        let mut store = ChunkStore::new((&mut reads, &[], &mut missing), (&key, 1), usize::MAX);
+        store.short_changes = 10;
+        (0..1000).for_each(|number| store.remove(number));
+        let miss = store.get(1000).expect_err("it is not in memory");
+        assert!(matches!(store.error_for(miss), LargeError::Failed(Failure::Retry(Retry::Long))));
+        assert_eq!(store.finish(ValueKind::List).changed.len(), 11);
+        assert!(missing.is_empty());
     }
 }

@@ -12,6 +12,7 @@ use annulus_model::collection::{element_bytes, has_external_values, large_count}
 
 use crate::replica::apply::{Applied, Workspace, detached_operand};
 use crate::replica::key::chunk_set_prefix;
+use crate::replica::large::chunk_store::ChunkStore;
 use crate::replica::large::snapshot::CollectionSnapshot;
 use crate::replica::large::{CellAccess, InitialState, LargeError, UpdateResult};
 use crate::replica::operation::{Action, Inputs, Operation, Params, Reach};
@@ -120,10 +121,17 @@ impl WorkLimit {
         Ok(self.reserved_limit.unwrap_or(budget))
     }
 
+    /// The number of chunks that `action` may change. Only the result of an update is checked against it.
+    #[inline]
+    fn short_changes(&self, action: &Action) -> usize {
+        let is_limited = matches!(action, Action::Change(..)) && self.applies_to(action);
+        if is_limited { Threshold::ShortChangedChunks.get() } else { usize::MAX }
+    }
+
     /// Returns the `result` of `action`, unless it changes too many chunks.
     #[inline]
     pub(super) fn check_changes(&self, action: &Action, result: UpdateResult) -> Result<UpdateResult, Failure> {
-        let is_long = result.chunks.changed.len() > Threshold::ShortChangedChunks.get() && self.applies_to(action);
+        let is_long = result.chunks.changed.len() > self.short_changes(action);
         if is_long { Err(Failure::Retry(Retry::Long)) } else { Ok(result) }
     }
 
@@ -149,7 +157,7 @@ impl LargeStore {
     ///
     /// Except for GET from protocol level 3 on, a string of up to [`MAX_SPLIT_BYTES`] is limited like a whole one, because a node that does not store it cannot stream it for MGET.
     #[inline]
-    pub(super) fn short_read_bytes(&self, limit: &WorkLimit, action: &Action, state: &InitialState) -> usize {
+    fn short_read_bytes(&self, limit: &WorkLimit, action: &Action, state: &InitialState) -> usize {
         let Some(OwnedValue { kind, value, .. }) = state.current.as_ref().filter(|_| limit.is_enabled) else {
             return usize::MAX;
         };
@@ -160,6 +168,19 @@ impl LargeStore {
             _ if *kind == ValueKind::ChunkedString && large_count(*kind, value) <= Some(MAX_SPLIT_BYTES) => usize::MAX,
             _ => Threshold::ShortReadBytes.get(),
         }
+    }
+
+    /// Tells `store` when `action` becomes long.
+    #[inline]
+    pub(super) fn limit_work(
+        &self,
+        store: &mut ChunkStore<'_>,
+        limit: &WorkLimit,
+        action: &Action,
+        state: &InitialState,
+    ) {
+        store.short_bytes = self.short_read_bytes(limit, action, state);
+        store.short_changes = limit.short_changes(action);
     }
 }
 

@@ -471,7 +471,7 @@ impl Replica {
             _ => None,
         };
         let mut store = ChunkStore::new((&mut *access, fetched, &mut *missing), (key, chunk_set), room);
-        store.short_bytes = self.large_store.short_read_bytes(&scratch.work_limit, &operation.action, &state);
+        self.large_store.limit_work(&mut store, &scratch.work_limit, &operation.action, &state);
         let outcome = match operation.action {
             Action::Examine(examine, _) => {
                 let existed = if state.current.is_some() { Existed::Yes } else { Existed::No };
