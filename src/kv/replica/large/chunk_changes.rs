@@ -21,6 +21,11 @@ pub(super) struct ChunkChanges {
 }
 
 impl ChunkChanges {
+    #[inline]
+    pub(super) fn len(&self) -> usize {
+        self.listed.len() + self.others.len()
+    }
+
     /// The new contents of a chunk, if it has changed.
     #[inline]
     pub(super) fn get(&self, number: i64) -> Option<Option<&[u8]>> {
