@@ -143,6 +143,8 @@ thresholds! {
     ShortReadBytes: 64, 4 << 20;
     /// The chunks that it may change or remove there.
     ShortChangedChunks: 1, 4096;
+    /// A long command's changed chunks are written in place if they cost less than this many bytes.
+    RewriteCost: 64, 1 << 20;
     /// A list or stream that loses more chunks at once is built again from the others.
     RemovedChunks: 1, 128 << 10;
     /// A build computes this many bytes of members at a time.

@@ -5,6 +5,7 @@ use std::ops::Range;
 use rustix::process::Signal;
 
 use crate::bootstrap::{all_are_connected, start_cluster_of, wait_until};
+use crate::large_lists::logged;
 use crate::server::{Connection, Server, bulks};
 
 /// With [`name`]'s size, this many elements take two steps of a build.
@@ -143,4 +144,19 @@ fn results_on_five_nodes_equal_those_in_memory() {
     check_copies(&mut nodes[2].connect());
     check_huge(&mut nodes[3].connect());
     check_after_restart(&mut nodes[4].connect());
+}
+
+#[test]
+fn a_small_range_delete_does_not_copy_the_sorted_set() {
+    let cluster = start_cluster_of(3, &["--request-timeout", "5s"]);
+    wait_until("the cluster's start", || all_are_connected(&cluster));
+    for nodes in [&cluster[..], &[Server::start()]] {
+        let mut client = nodes[0].connect();
+        client.check(&[("CONSISTENCY WRITE ALL", "+OK\r\n")]);
+        fill(&mut client, "ZADD events", 0..100_000, |number| format!("{number} {number:036}"));
+        let bytes = logged(nodes, || {
+            client.check(&[("ZREMRANGEBYSCORE events 0 4499", ":4500\r\n"), ("ZREM events absent", ":0\r\n")]);
+        });
+        assert!(bytes < 4 << 20, "{bytes} bytes on {} nodes", nodes.len());
+    }
 }

@@ -22,7 +22,7 @@ fn info(node: &Server, field: &str) -> usize {
 }
 
 /// Returns the most bytes that `work` adds to the WAL of any node.
-fn logged(nodes: &[Server], work: impl FnOnce()) -> usize {
+pub(crate) fn logged(nodes: &[Server], work: impl FnOnce()) -> usize {
     let bytes = || nodes.iter().map(|node| info(node, "master_repl_offset")).collect::<Vec<_>>();
     let before = bytes();
     work();

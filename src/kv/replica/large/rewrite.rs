@@ -9,11 +9,13 @@ use annulus_storage::ExclusiveLock;
 use crate::replica::Replica;
 use crate::replica::gc::chunks::SparedSet;
 use crate::replica::large::build::{CHUNK_COST, ChunkSource, OnBacklog, SetWriter, chunk_range};
+use crate::thresholds::Threshold;
 
-/// A change that costs less is written in place.
-const MIN_COST: usize = 1 << 20;
-/// So is one that costs less than this fraction of the collection, all of which would have to be copied.
-const MIN_FRACTION: usize = 16;
+/// A change in place makes the shard's other commands wait. Up to this multiple of [`Threshold::RewriteCost`], that takes some
+/// tens of milliseconds, which is preferred to a copy of more than twice the cost.
+const BRIEF_COST_FACTOR: usize = 8;
+/// No change is worth a copy of more than this multiple of its cost.
+const MAX_COPY_FACTOR: usize = 16;
 
 /// A changed chunk's number and its new contents, unless it is removed.
 pub(super) type ChangedChunk<'a> = (i64, Option<&'a [u8]>);
@@ -39,7 +41,8 @@ impl Replica {
     ) -> Rewrite {
         let sizes = || changes.iter().map(|(_, chunk)| chunk.map_or(0, <[u8]>::len));
         let cost = sizes().sum::<usize>() + changes.len() * CHUNK_COST;
-        if cost < MIN_COST {
+        let min_cost = Threshold::RewriteCost.get();
+        if cost < min_cost {
             return Rewrite::InPlace;
         }
         let Some(old_set) = chunk_set_id(kind, header).ok().filter(|_| has_chunks(kind, header)) else {
@@ -47,7 +50,8 @@ impl Replica {
         };
         // The write in place decides whether such a chunk is allowed.
         let is_oversized = sizes().any(|bytes| key.len() + bytes > self.max_pair_bytes());
-        if is_oversized || cost < large_bytes(kind, header) / MIN_FRACTION {
+        let copy_factor = if cost < BRIEF_COST_FACTOR * min_cost { 2 } else { MAX_COPY_FACTOR };
+        if is_oversized || cost < large_bytes(kind, header) / copy_factor {
             return Rewrite::InPlace;
         }
         let mut source = ChunkSource::new(key, old_set);
