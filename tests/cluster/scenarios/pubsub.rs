@@ -185,7 +185,8 @@ fn found_far_apart(seed: u64) -> Trio {
 /// calls, because the first may wait for a takeover or for a script's source.
 fn round_trips(trio: &mut Trio, node: usize, lines: &str, ending: &str) -> u64 {
     let times = (0..3).map(|_| {
-        trio.world.advance(Duration::from_secs(1));
+        // About a second after a forwarded call, the executor takes a round trip to remove its reply from the log.
+        trio.world.advance(Duration::from_secs(3));
         let (begun, replies) = (trio.world.elapsed(), trio.ask(node, lines));
         assert!(replies.ends_with(ending), "{lines}: {replies}");
         (trio.world.elapsed() - begun).as_millis() as u64
