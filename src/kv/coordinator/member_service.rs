@@ -279,7 +279,7 @@ impl MemberService {
     }
 
     async fn read(&self, items: MessageItems<'_, ReadItem<'_>>, frame: &Frame) -> PeerMessage {
-        let replica = self.coordinator.replica();
+        let (replica, txns) = (self.coordinator.replica(), &self.coordinator.roles().txns);
         let mut loader = CellLoader::new(&self.coordinator.io, &self.cluster);
         let mut batch = MessageBuilder::new(MessageKind::ReadAnswer);
         let (mut shown, mut has_promised) = (Lsn(0), false);
@@ -300,15 +300,13 @@ impl MemberService {
             }
             let mut waiter = None;
             let counts = self.counts_for(&cell);
-            if counts && self.coordinator.roles().txns.blockers(&cell).is_some() {
+            if counts && txns.blockers(&cell).is_some() {
                 if items.is_shared() {
                     batch.push(&LOCKED_READ);
                     continue;
                 }
                 loader.drop_large_fetch();
-                let Ok(waited) =
-                    Box::pin(self.coordinator.roles().txns.await_readable(&cell, deadline_of(frame))).await
-                else {
+                let Ok(waited) = Box::pin(txns.await_readable(&cell, deadline_of(frame))).await else {
                     batch.push(&ReadAnswer::Refused(Refusal::bare(RefusalReason::Busy)));
                     continue;
                 };
@@ -334,13 +332,11 @@ impl MemberService {
             }
             drop(waiter);
             // Before the next item, which may validate a read-only transaction and has to follow this read.
-            let Some(blockers) = self.coordinator.roles().txns.blockers(&cell) else { continue };
+            let Some(blockers) = txns.blockers(&cell) else { continue };
             if items.is_shared() {
                 batch.pop(start);
                 batch.push(&LOCKED_READ);
-            } else if let Err(failure) =
-                Box::pin(self.coordinator.roles().txns.await_release(blockers, deadline_of(frame))).await
-            {
+            } else if let Err(failure) = Box::pin(txns.await_release(blockers, deadline_of(frame))).await {
                 return refusal_message(RefusalReason::Busy, &failure.to_string());
             }
         }
