@@ -90,6 +90,7 @@ mod replacing_writes;
 pub(crate) mod replication_factor;
 mod restarts;
 pub(crate) mod restores;
+mod round_trips;
 pub(crate) mod schedules;
 pub(crate) mod scripts;
 mod scrub;

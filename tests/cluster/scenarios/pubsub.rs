@@ -6,6 +6,7 @@ use std::time::Duration;
 use annulus_env::Stream;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
+use crate::scenarios::round_trips::{move_apart, round_trips};
 use crate::sim::cluster::Cluster;
 use crate::sim::faults::{Fault, NAMES};
 use crate::sim::net::ip;
@@ -14,7 +15,6 @@ use crate::sim::trio::{PORT, Trio};
 use crate::sim::world::Host;
 
 const MESSAGE: &str = "*3\r\n$7\r\nmessage\r\n$4\r\nnews\r\n";
-const ROUND_TRIP_MS: u64 = 80;
 
 async fn connect(host: &Host, node: usize) -> Box<dyn Stream> {
     let address = SocketAddr::new(ip(NAMES[node]), PORT);
@@ -174,24 +174,8 @@ fn transactions_count_the_subscribers_on_all_nodes() {
 fn found_far_apart(seed: u64) -> Trio {
     let mut trio = Trio::found(seed);
     trio.world.add_host("listener", |host| subscriber(host, 1));
-    for (one, other) in [(0, 1), (0, 2), (1, 2)] {
-        trio.inject(Fault::Delay(one, other, ROUND_TRIP_MS / 2));
-    }
-    trio.world.advance(Duration::from_secs(10));
+    move_apart(&mut trio);
     trio
-}
-
-/// Returns the round trips between nodes that `lines` take, whose replies must end with `ending`. It is the fewest of three
-/// calls, because the first may wait for a takeover or for a script's source.
-fn round_trips(trio: &mut Trio, node: usize, lines: &str, ending: &str) -> u64 {
-    let times = (0..3).map(|_| {
-        // About a second after a forwarded call, the executor takes a round trip to remove its reply from the log.
-        trio.world.advance(Duration::from_secs(3));
-        let (begun, replies) = (trio.world.elapsed(), trio.ask(node, lines));
-        assert!(replies.ends_with(ending), "{lines}: {replies}");
-        (trio.world.elapsed() - begun).as_millis() as u64
-    });
-    (times.min().unwrap() + ROUND_TRIP_MS / 4) / ROUND_TRIP_MS
 }
 
 #[test]

@@ -1,0 +1,53 @@
+//! Counts the round trips between nodes that a call takes. `docs/performance.md` has the same table.
+
+use std::time::Duration;
+
+use crate::sim::faults::Fault;
+use crate::sim::trio::Trio;
+
+const ROUND_TRIP_MS: u64 = 80;
+
+pub(crate) fn move_apart(trio: &mut Trio) {
+    for (one, other) in [(0, 1), (0, 2), (1, 2)] {
+        trio.inject(Fault::Delay(one, other, ROUND_TRIP_MS / 2));
+    }
+    trio.world.advance(Duration::from_secs(10));
+}
+
+/// Returns the round trips between nodes that `lines` take, whose replies must end with `ending`. It is the fewest of three
+/// calls, because the first may wait for a takeover or for a script's source.
+pub(crate) fn round_trips(trio: &mut Trio, node: usize, lines: &str, ending: &str) -> u64 {
+    let times = (0..3).map(|_| {
+        // About a second after a forwarded call, the executor takes a round trip to remove its reply from the log.
+        trio.world.advance(Duration::from_secs(3));
+        let (begun, replies) = (trio.world.elapsed(), trio.ask(node, lines));
+        assert!(replies.ends_with(ending), "{lines}: {replies}");
+        (trio.world.elapsed() - begun).as_millis() as u64
+    });
+    (times.min().unwrap() + ROUND_TRIP_MS / 4) / ROUND_TRIP_MS
+}
+
+#[test]
+fn calls_take_the_documented_round_trips() {
+    let mut trio = Trio::found(99);
+    move_apart(&mut trio);
+    let script = "EVAL \"redis.call('incr', KEYS[1]) return 1\" 1 n";
+    let undeclared = "EVAL \"return redis.call('hset', 'job' .. redis.call('incr', KEYS[1]), 'f', 1)\" 1 id";
+    let calls = [
+        ("SET a 1", "+OK\r\n", (2, 2)),
+        ("GET a", "1\r\n", (1, 1)),
+        ("MGET b c a", "1\r\n", (1, 1)),
+        ("INCRBY counter 0", ":0\r\n", (2, 2)),
+        ("SET a 1\nSET b 1", "+OK\r\n", (2, 3)),
+        ("MULTI\nINCR x\nSET y 1\nEXEC", "+OK\r\n", (2, 3)),
+        (script, ":1\r\n", (2, 3)),
+        (undeclared, ":1\r\n", (2, 3)),
+        ("MULTI\nINCR x\nSET y 1\nPUBLISH news x\nEXEC", ":0\r\n", (3, 4)),
+    ];
+    let counted = calls.map(|(lines, ending, _)| {
+        let mut counts = [0, 1, 2].map(|node| round_trips(&mut trio, node, lines, ending));
+        counts.sort_unstable();
+        (lines, (counts[0], counts[2]))
+    });
+    assert_eq!(counted, calls.map(|(lines, _, expected)| (lines, expected)));
+}
