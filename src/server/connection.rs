@@ -35,6 +35,7 @@ use crate::server::pause_detector::PauseDetector;
 use crate::server::pipeline::crowding::BatchRoom;
 use crate::server::pipeline::durable::ExecutedBatch;
 use crate::server::pipeline::group::RunLimits;
+use crate::server::pipeline::key_turns::KeyQueues;
 use crate::server::pipeline::large_writes::WriteTurn;
 use crate::server::pipeline::sampling::KeySampler;
 use crate::server::scripts::ScriptRuntime;
@@ -99,6 +100,7 @@ pub(super) struct Reactor {
     pub(super) scripting: ScriptRuntime,
     pub(super) forward_batcher: ForwardBatcher,
     pub(super) page_queues: PageQueues,
+    pub(super) key_queues: Arc<KeyQueues>,
 }
 
 impl Reactor {
@@ -155,6 +157,8 @@ pub(super) struct Connection {
     // How long it has waited for the client to send the rest of the current request.
     pub(super) request_wait: Duration,
     pub(super) time_slice: TimeSlice,
+    // Of the first key of the last pipelined command that took its own locks.
+    pub(super) last_key_hash: Option<u64>,
     pub(super) stream: Box<dyn Stream>,
     pub(super) backlog: Option<Box<Backlog>>,
     pub(super) uploads: Option<Box<Uploads>>,
@@ -182,6 +186,7 @@ impl Connection {
             arrived: Duration::ZERO,
             request_wait: Duration::ZERO,
             time_slice: TimeSlice::default(),
+            last_key_hash: None,
             stream,
             backlog: None,
             uploads: None,

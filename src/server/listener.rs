@@ -84,11 +84,12 @@ impl Server {
     ) -> Server {
         let busy = TaskTracker::new();
         let running = TaskTracker::new();
+        let key_queues = Arc::default();
         let signals: Vec<Arc<Notify>> = (0..reactors.count()).map(|_| Arc::default()).collect();
         let senders = signals.iter().zip(residents).enumerate().map(|(index, (signal, resident))| {
             let (sender, receiver) = mpsc::channel(HANDOFF_QUEUE_LEN);
             let (env, services, options) = (env.clone(), Arc::clone(&services), options.clone());
-            let signal = Arc::clone(signal);
+            let (signal, key_queues) = (Arc::clone(signal), Arc::clone(&key_queues));
             let shared = ShutdownSync {
                 busy: (busy.token(), busy.clone()),
                 resident,
@@ -107,6 +108,7 @@ impl Server {
                     key_sampler: KeySampler::default(),
                     forward_batcher: ForwardBatcher::default(),
                     page_queues: PageQueues::default(),
+                    key_queues,
                     limits: options.limits,
                     buffers: options.buffers,
                     spill: options.spill,

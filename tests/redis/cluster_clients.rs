@@ -114,6 +114,20 @@ fn cluster_mode_changes_on_all_nodes_and_outlasts_a_restart() {
 }
 
 #[test]
+fn ring_nodes_shows_the_leader_of_each_group() {
+    let nodes = start_cluster_of(6, &[]);
+    wait_until_all_are_linked(&nodes);
+    let mut client = nodes[0].connect();
+    let led = |reply: String| {
+        let counts = reply.split("first-of\r\n:").skip(1).map(|rest| rest.lines().next().unwrap().parse().unwrap());
+        Vec::<u64>::from_iter(counts.filter(|count| *count > 0))
+    };
+    assert_eq!(led(client.line("RING NODES")).len(), 6);
+    client.check(&[("RING CONFIG SET cluster-mode no", "+OK\r\n")]);
+    assert_eq!(led(client.line("RING NODES")), [512, 512]);
+}
+
+#[test]
 fn client_list_includes_the_workers_of_other_nodes() {
     let nodes = start_cluster(&[]);
     let mut clients = [nodes[0].connect(), nodes[1].connect(), nodes[1].connect()];

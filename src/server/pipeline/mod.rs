@@ -13,6 +13,7 @@ pub(crate) mod command;
 pub(crate) mod crowding;
 pub(crate) mod durable;
 pub(crate) mod group;
+pub(crate) mod key_turns;
 pub(crate) mod large_writes;
 pub(crate) mod long;
 mod lookahead;

@@ -9,6 +9,8 @@
 //! Invariant: a client blocked on a key that one of them wrote retries before the next one runs, as in Redis.
 
 use std::ops::Range;
+use std::pin::pin;
+use std::rc::Rc;
 use std::time::Duration;
 
 use annulus_base::types::Args;
@@ -17,6 +19,7 @@ use annulus_kv::thresholds::Threshold;
 use crate::command::{Command, CommandFlags, CommandRole, ResolvedCommand, resolve};
 use crate::server::buffer_pool::{BufferSet, RequestEntry, RequestStep};
 use crate::server::connection::{Connection, ConnectionClosed, IMMEDIATE_SEND_BYTES};
+use crate::server::pipeline::key_turns::KeyTurn;
 use crate::server::pipeline::stats::LapTimer;
 
 /// Pipelined commands share one pass for at most this long.
@@ -65,7 +68,18 @@ impl Connection {
         work: &mut BufferSet,
         laps: &mut LapTimer,
     ) -> Result<(), ConnectionClosed> {
-        let mut batchable = 0;
+        let reactor = Rc::clone(&self.reactor);
+        let turn = KeyTurn::new(&reactor.key_queues);
+        turn.run(pin!(self.run_in_turn(work, laps, &turn))).await
+    }
+
+    async fn run_in_turn(
+        &mut self,
+        work: &mut BufferSet,
+        laps: &mut LapTimer,
+        turn: &KeyTurn<'_>,
+    ) -> Result<(), ConnectionClosed> {
+        let (mut batchable, mut end) = (0, laps.started + MAX_SHARED_TIME);
         work.batch.limit_work(self.reactor.services.coordinator.is_standalone());
         while self.may_run_unbatched(work) {
             if self.has_woken_waiters(work) {
@@ -73,7 +87,7 @@ impl Connection {
             }
             let now = self.yield_if_due().await;
             self.end_lap(work, laps, now);
-            if now.saturating_sub(laps.started) >= MAX_SHARED_TIME {
+            if now >= end {
                 break;
             }
             let Some(spans) = self.next_unbatched(work, &mut batchable) else { break };
@@ -85,6 +99,13 @@ impl Connection {
                     let args = Args::new(&work.input, &work.spans[spans.clone()]);
                     if let Some(fetched) = self.fetch_scripts(resolved, args) {
                         drop(fetched.await);
+                    }
+                    let key = resolved.command.key_indexes(args).next().map(|index| args.get(index));
+                    if turn.follow(key, &mut self.last_key_hash).await {
+                        let waited = self.reactor.clock.monotonic().saturating_sub(now);
+                        self.time_slice.end();
+                        self.waited += waited;
+                        end += waited;
                     }
                     self.run_atomic(work, resolved, spans).await;
                 }

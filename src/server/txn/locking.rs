@@ -28,7 +28,7 @@ pub(super) async fn attempt(
 ) -> Result<TxnOutcome, Abort> {
     let txns = stage.services.coordinator.transactions().ok_or(Abort::Failure(Failure::Stopping))?;
     let database = stage.session.database;
-    let locks_first = txn.locking.is_none() && channels.is_due();
+    let locks_first = txn.locking.is_none() && channels.overlaps_locking(stage.services);
     let mut state = match txn.locking.take() {
         Some(state) => state,
         None => {

@@ -37,14 +37,14 @@ impl ChannelLookup {
         self.unknown = std::mem::take(&mut exec.session.guessed_channels);
     }
 
-    /// Whether there is anything to ask.
-    pub(super) fn is_due(&self) -> bool {
-        !self.unknown.is_empty()
+    /// Whether to ask during the first round of locking. The whole batch would wait for a member that is far away.
+    pub(super) fn overlaps_locking(&self, services: &Services) -> bool {
+        !self.unknown.is_empty() && services.coordinator.cluster().is_some_and(|it| it.has_quick_broadcasts())
     }
 
     /// Asks the other nodes, if there is anything to ask.
     pub(super) async fn run(&mut self, exec: &mut ExecContext<'_>) {
-        let Some(cluster) = exec.services.coordinator.cluster().filter(|_| self.is_due()) else { return };
+        let Some(cluster) = exec.services.coordinator.cluster().filter(|_| !self.unknown.is_empty()) else { return };
         self.lookups += 1;
         let known = Arc::make_mut(exec.session.remote_subscribers.get_or_insert_default());
         Box::pin(fetch_subscribers(cluster, known, (self.lookups <= MAX_LOOKUPS).then_some(&self.unknown))).await;

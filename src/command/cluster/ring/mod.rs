@@ -282,6 +282,7 @@ fn finish_nodes(finishing: &mut FinishContext<'_>) -> FinishResult {
     finishing.reply.array(ring.topology.members().len());
     let progress = ring.topology.progress(&cluster.down(&ring.topology));
     let parts = ring.topology.shares().into_iter().zip(progress.nodes);
+    let leaders = ring.topology.preferred_leaders();
     for (member, (share, forecast)) in ring.topology.members().iter().zip(parts) {
         let clients = endpoint(finishing, member);
         let reply = &mut finishing.reply;
@@ -291,7 +292,8 @@ fn finish_nodes(finishing: &mut FinishContext<'_>) -> FinishResult {
         text_field(reply, "http", &member.http.map_or_else(String::new, |http| http.to_string()));
         number_field(reply, "weight", u64::from(member.weight));
         number_field(reply, "arcs", u64::from(share.partitions));
-        number_field(reply, "first-of", u64::from(share.primaries));
+        let led = leaders.iter().filter(|leader| **leader == member.number).count() as u64;
+        number_field(reply, "first-of", if leaders.is_empty() { u64::from(share.primaries) } else { led });
         text_field(reply, "state", cluster.state(member.id).name());
         let accusers = cluster.accusers(member.id, &ring.topology);
         reply.bulk(b"accusers");
