@@ -16,8 +16,8 @@ const MAX_OPERATIONS: usize = 64;
 pub(super) struct RoundKey {
     /// Reads have their own rounds, which need no fsync.
     pub(super) writes: bool,
-    /// Whether the round waits for the previous one under load. If every node stores every key, the clients of a round
-    /// return together anyway.
+    /// Whether the round waits for the previous one under load. If every node stores every key, the clients of a round of
+    /// plain writes return together anyway. Those of updates move on to other leaders.
     pub(super) is_paced: bool,
     levels: ConsistencyLevels,
 }
@@ -47,7 +47,8 @@ impl Coordinator {
                 return None;
             }
         }
-        Some(RoundKey { writes, is_paced: writes && !stores_all, levels })
+        let is_update = matches!(batch.cell(0)?.action, Action::Change(..));
+        Some(RoundKey { writes, is_paced: writes && (!stores_all || is_update), levels })
     }
 
     /// Whether this node can run `operation` without waiting for its disk, a lock, a takeover or a second quorum.
