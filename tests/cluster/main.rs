@@ -50,8 +50,7 @@
 //! | a write queries first and has one dot, so reads never see x, z, x | `overwritten_slow_write_does_not_reappear`, `registers_are_linearizable_under_faults` |
 //! | writes that share a round keep their guarantees, and none waits for another's lock | `shared_writes_are_durable_and_fail_without_a_quorum`, `shared_write_supersedes_a_value_that_its_coordinator_missed`, `locked_key_holds_up_no_other_write` |
 //! | "locked" counts towards no quorum, and the write is sent again with the same dot | `write_that_meets_a_lock_waits_alone_and_stays_one_version` |
-//! | the updates of a leader's own clients share rounds | `updates_on_three_nodes_take_few_peer_requests`, `locked_key_holds_up_no_other_update_on_its_leader` |
-//! | a slow round or slow replicas keep no later command from being batched | `writes_take_few_peer_requests_right_after_a_stall`, `batching_continues_during_and_after_a_slow_command`, `hung_replicas_of_one_key_fail_no_other_write` |
+//! | a slow round or slow replicas keep no later command from being batched | `writes_share_rounds_right_after_a_stall`, `batching_continues_during_and_after_a_slow_command`, `hung_replicas_of_one_key_fail_no_other_write` |
 //! | no request waits for room that is held by requests which wait for it | `commands_that_two_nodes_forward_to_each_other_do_not_block_their_writes`, `full_class_refuses_requests_and_holds_up_no_other`, `forwarded_commands_leave_room_for_other_requests` |
 //! | nothing times out in a queue that moves | `transactions_that_queue_for_longer_than_the_timeout_all_run_once`, `forwarded_commands_wait_for_their_turn_without_a_timeout` |
 //! | a node with thousands of ready commands answers pings in time | `urgent_task_does_not_wait_for_all_that_are_ready`, `a_turn_starts_few_commands_and_counts_little_of_a_pause` |

@@ -14,7 +14,7 @@ use crate::sim::net::ip;
 use crate::sim::raw_replies::{self, bulk_value};
 use crate::sim::world::Host;
 
-pub(crate) const HTTP_PORT: u16 = PORT + 2_000;
+const HTTP_PORT: u16 = PORT + 2_000;
 /// Characters of a reply that are logged.
 const LOGGED_CHARS: usize = 200;
 /// Longest time until a request succeeds or fails.

@@ -16,8 +16,8 @@ const MAX_OPERATIONS: usize = 64;
 pub(super) struct RoundKey {
     /// Reads have their own rounds, which need no fsync.
     pub(super) writes: bool,
-    /// Whether the round waits for the previous one under load. If every node stores every key, the clients of a round of
-    /// plain writes return together anyway. Those of updates move on to other leaders.
+    /// Whether the round waits for the previous one under load. If every node stores every key, the clients of a round
+    /// return together anyway.
     pub(super) is_paced: bool,
     levels: ConsistencyLevels,
 }
@@ -35,11 +35,9 @@ impl Coordinator {
         }
         let view = cluster.borrow_view();
         let stores_all = cluster.coordinates_all(&view);
-        // If every node is a replica, piggybacked reads save more.
-        let updates = !stores_all || batch.piggybacks.is_empty();
         for index in 0..batch.len() {
             let operation = batch.cell(index).filter(|operation| operation.action.is_write() == writes)?;
-            let operand = batch.operand(operand_if_shared(operation.action, levels, stores_all, updates)?, input);
+            let operand = batch.operand(operand_if_shared(operation.action, levels, stores_all)?, input);
             let key = batch.operand(operation.key, input);
             if key.len() + operand.len() > Threshold::SharedOperationBytes.get()
                 || !self.is_quick(cluster, &view, &operation, key)
@@ -47,8 +45,7 @@ impl Coordinator {
                 return None;
             }
         }
-        let is_update = matches!(batch.cell(0)?.action, Action::Change(..));
-        Some(RoundKey { writes, is_paced: writes && (!stores_all || is_update), levels })
+        Some(RoundKey { writes, is_paced: writes && !stores_all, levels })
     }
 
     /// Whether this node can run `operation` without waiting for its disk, a lock, a takeover or a second quorum.
@@ -70,15 +67,16 @@ impl Coordinator {
     }
 }
 
-/// Returns the operand of `action`, if such actions share rounds at `levels`. Updates do only with `updates`.
-fn operand_if_shared(action: Action, levels: ConsistencyLevels, stores_all: bool, updates: bool) -> Option<Operand> {
+/// Returns the operand of `action`, if such actions share rounds at `levels`.
+fn operand_if_shared(action: Action, levels: ConsistencyLevels, stores_all: bool) -> Option<Operand> {
     // At a higher level, one slow node would delay keys that it does not store.
     let is_majority = |level| matches!(level, ConsistencyLevel::Quorum | ConsistencyLevel::LocalQuorum);
     match action {
         Action::Read | Action::Stat if is_majority(levels.read) => Some(Operand::default()),
         Action::Examine(_, params) if is_majority(levels.read) => Some(params.operand),
         Action::Write { value, .. } if stores_all || is_majority(levels.write) => Some(value),
-        Action::Change(_, params) if updates && levels.write == ConsistencyLevel::Quorum => Some(params.operand),
+        // If every node is a replica, piggybacked reads save more.
+        Action::Change(_, params) if !stores_all && levels.write == ConsistencyLevel::Quorum => Some(params.operand),
         _ => None,
     }
 }
