@@ -1,7 +1,7 @@
 //! The contexts in which a command is planned and finished, and the services that all connections share.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use annulus_base::codec::{Items, put_item};
 use annulus_base::types::{Args, Database};
@@ -63,6 +63,8 @@ pub(crate) struct Services {
     pub channels: Arc<Channels>,
     /// The messages of transactions that are not durable yet.
     pub pending_messages: PendingMessages,
+    /// Whether the last transaction that asked the other members for their subscribers had to wait long.
+    pub was_channel_lookup_slow: AtomicBool,
     /// The number of commands that have run on a thread of their own.
     pub long_commands: AtomicU64,
     /// The streamed replies that other nodes are fetching.

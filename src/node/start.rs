@@ -322,6 +322,7 @@ fn services(
         scripts,
         channels: Arc::default(),
         pending_messages: PendingMessages::default(),
+        was_channel_lookup_slow: false.into(),
         remote_replies: Arc::default(),
         long_commands: 0.into(),
         tracking: TrackingTable::default(),

@@ -9,15 +9,20 @@
 //! name and a count for each entry. A node of release 0.2.0 refuses both, so its subscribers are not counted.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use annulus_base::codec::{Items, put_item};
 use annulus_kv::coordinator::Cluster;
 use annulus_kv::wire::topic;
 use annulus_resp::parse_i64;
+use tokio::time::Instant;
 
 use crate::command::context::Services;
 use crate::command::pubsub::{pack_items, subscription_kind};
 use crate::session::{ChannelSet, RemoteSubscribers, SubscriptionKind};
+
+/// A lookup within this time is never slow: a round of locking may take as long.
+const MIN_SLOW_LOOKUP: Duration = Duration::from_millis(10);
 
 const KINDS: [SubscriptionKind; 3] = [SubscriptionKind::Channel, SubscriptionKind::Pattern, SubscriptionKind::Shard];
 
@@ -63,7 +68,12 @@ pub(crate) fn answer_pubsub_query(services: &Services, query: &[u8], now_ms: u64
 }
 
 /// Adds the receivers of `channels` on the responsive members to `known`. Without channels, replaces it with all their subscriptions.
-pub(crate) async fn fetch_subscribers(cluster: &Cluster, known: &mut RemoteSubscribers, channels: Option<&ChannelSet>) {
+/// Returns whether one member took much longer than another.
+pub(crate) async fn fetch_subscribers(
+    cluster: &Cluster,
+    known: &mut RemoteSubscribers,
+    channels: Option<&ChannelSet>,
+) -> bool {
     let subcommand: &[u8] = if channels.is_some() { b"receivers" } else { b"subscriptions" };
     let mut query = pack_items([&b"pubsub"[..], subcommand].into_iter());
     if let Some(channels) = channels {
@@ -74,14 +84,17 @@ pub(crate) async fn fetch_subscribers(cluster: &Cluster, known: &mut RemoteSubsc
     } else {
         *known = RemoteSubscribers::for_all();
     }
+    let (begun, mut quickest) = (Instant::now(), None);
     let mut calls = cluster.ask(&cluster.responsive_peers(), topic::BROADCAST, &query);
     while let Some((_, answer)) = calls.next().await {
+        quickest.get_or_insert_with(|| begun.elapsed());
         let mut words = Items::new(&answer).flatten();
         while let Some((kind, name)) = next_channel(&mut words) {
             let count = words.next().and_then(parse_i64).and_then(|count| u32::try_from(count).ok());
             known.add(kind, name, count.unwrap_or(0) as usize);
         }
     }
+    begun.elapsed() > MIN_SLOW_LOOKUP.max(2 * quickest.unwrap_or_default())
 }
 
 fn put_channel(out: &mut Vec<u8>, kind: SubscriptionKind, name: &[u8]) {

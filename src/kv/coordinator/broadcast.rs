@@ -12,7 +12,7 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, timeout_at};
 
 use crate::coordinator::{Batch, Cluster, Coordinator, PendingResponse};
-use crate::peer::{CallContext, Responsiveness};
+use crate::peer::CallContext;
 use crate::replica::{Answer, Failure, Operand, Outcome, WriteTraces};
 use crate::thresholds::Threshold;
 use crate::wire::{self, BODY_LIMIT, PeerMessage, topic};
@@ -132,15 +132,6 @@ impl Coordinator {
         let timeout = timeout.max().unwrap_or_default().min(cluster.options().timeout);
         let time = if cluster.trusts_clock() { self.replica.clock().hlc_now() } else { Time::ZERO };
         CallContext { epoch: cluster.view().topology.epoch(), time, now, deadline: now + timeout }
-    }
-}
-
-impl Cluster {
-    /// Whether a broadcast usually takes about as long as a request to the nearest members.
-    #[must_use]
-    pub fn has_quick_broadcasts(&self) -> bool {
-        let peers = reachable_peers(self).filter_map(|node| self.members().pace_if_reachable(node));
-        Responsiveness::are_alike(&Vec::from_iter(peers))
     }
 }
 

@@ -40,12 +40,6 @@ impl Responsiveness {
         self.median.map_or(MIN_STALL_TIMEOUT, |median| MIN_STALL_TIMEOUT.max(2 * median))
     }
 
-    /// Whether the usual response of the slowest of `peers` would not count as a stall of the quickest.
-    pub(crate) fn are_alike(peers: &[Responsiveness]) -> bool {
-        let measured = peers.iter().filter(|peer| peer.median.is_some());
-        measured.clone().filter_map(|peer| peer.median).max() <= measured.map(Responsiveness::stall_timeout).min()
-    }
-
     /// Whether responses are overdue beyond the stall timeout.
     #[must_use]
     pub(crate) fn is_stalled(&self) -> bool {
@@ -82,14 +76,6 @@ mod tests {
     use std::time::Duration;
 
     use super::{MIN_LIVENESS_TIMEOUT, MIN_STALL_TIMEOUT, Responsiveness};
-
-    #[test]
-    fn peers_are_alike_unless_one_is_much_slower() {
-        let peer = |ms: &Option<u64>| Responsiveness { median: ms.map(Duration::from_millis), ..Default::default() };
-        let are_alike = |medians: &[Option<u64>]| Responsiveness::are_alike(&Vec::from_iter(medians.iter().map(peer)));
-        assert!(are_alike(&[]) && are_alike(&[Some(1), Some(15)]) && are_alike(&[Some(80), None, Some(150)]));
-        assert!(!are_alike(&[Some(1), Some(1), Some(30)]) && !are_alike(&[Some(80), Some(170)]));
-    }
 
     #[test]
     fn timeouts_scale_with_the_median_round_trip() {

@@ -2,6 +2,7 @@
 //! are being locked. An attempt whose script uses the count of another channel is repeated, as for a key that was not declared.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use crate::command::{CommandRole, Services, fetch_subscribers, subscription_kind, take_messages};
 use crate::server::pipeline::command::{ExecContext, ParsedCommand};
@@ -37,9 +38,9 @@ impl ChannelLookup {
         self.unknown = std::mem::take(&mut exec.session.guessed_channels);
     }
 
-    /// Whether to ask during the first round of locking. The whole batch would wait for a member that is far away.
+    /// Whether to ask during the first round of locking. The whole batch would wait for a slow or distant member.
     pub(super) fn overlaps_locking(&self, services: &Services) -> bool {
-        !self.unknown.is_empty() && services.coordinator.cluster().is_some_and(|it| it.has_quick_broadcasts())
+        !self.unknown.is_empty() && !services.was_channel_lookup_slow.load(Ordering::Relaxed)
     }
 
     /// Asks the other nodes, if there is anything to ask.
@@ -47,7 +48,9 @@ impl ChannelLookup {
         let Some(cluster) = exec.services.coordinator.cluster().filter(|_| !self.unknown.is_empty()) else { return };
         self.lookups += 1;
         let known = Arc::make_mut(exec.session.remote_subscribers.get_or_insert_default());
-        Box::pin(fetch_subscribers(cluster, known, (self.lookups <= MAX_LOOKUPS).then_some(&self.unknown))).await;
+        let channels = (self.lookups <= MAX_LOOKUPS).then_some(&self.unknown);
+        let was_slow = Box::pin(fetch_subscribers(cluster, known, channels)).await;
+        exec.services.was_channel_lookup_slow.store(was_slow, Ordering::Relaxed);
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::sim::faults::Fault;
 use crate::sim::trio::Trio;
 
-const ROUND_TRIP_MS: u64 = 80;
+const ROUND_TRIP_MS: u64 = 100;
 
 pub(crate) fn move_apart(trio: &mut Trio) {
     for (one, other) in [(0, 1), (0, 2), (1, 2)] {
@@ -15,16 +15,16 @@ pub(crate) fn move_apart(trio: &mut Trio) {
 }
 
 /// Returns the round trips between nodes that `lines` take, whose replies must end with `ending`. It is the fewest of three
-/// calls, because the first may wait for a takeover or for a script's source.
+/// calls, because the first may wait for a takeover, or try a log that cannot lock all keys.
 pub(crate) fn round_trips(trio: &mut Trio, node: usize, lines: &str, ending: &str) -> u64 {
     let times = (0..3).map(|_| {
-        // About a second after a forwarded call, the executor takes a round trip to remove its reply from the log.
-        trio.world.advance(Duration::from_secs(3));
         let (begun, replies) = (trio.world.elapsed(), trio.ask(node, lines));
         assert!(replies.ends_with(ending), "{lines}: {replies}");
         (trio.world.elapsed() - begun).as_millis() as u64
     });
-    (times.min().unwrap() + ROUND_TRIP_MS / 4) / ROUND_TRIP_MS
+    let least = times.min().unwrap();
+    println!("{lines:?} on {node}: {least} ms");
+    least / ROUND_TRIP_MS
 }
 
 #[test]
