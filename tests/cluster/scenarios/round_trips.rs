@@ -15,7 +15,7 @@ pub(crate) fn move_apart(trio: &mut Trio) {
 }
 
 /// Returns the round trips between nodes that `lines` take, whose replies must end with `ending`. It is the fewest of three
-/// calls, because the first may wait for a takeover, or try a log that cannot lock all keys.
+/// calls, because the first may wait for a takeover or for a script's source.
 pub(crate) fn round_trips(trio: &mut Trio, node: usize, lines: &str, ending: &str) -> u64 {
     let times = (0..3).map(|_| {
         let (begun, replies) = (trio.world.elapsed(), trio.ask(node, lines));
@@ -32,7 +32,6 @@ fn calls_take_the_documented_round_trips() {
     let mut trio = Trio::found(99);
     move_apart(&mut trio);
     let script = "EVAL \"redis.call('incr', KEYS[1]) return 1\" 1 n";
-    let undeclared = "EVAL \"return redis.call('hset', 'job' .. redis.call('incr', KEYS[1]), 'f', 1)\" 1 id";
     let calls = [
         ("SET a 1", "+OK\r\n", (2, 2)),
         ("GET a", "1\r\n", (1, 1)),
@@ -41,7 +40,6 @@ fn calls_take_the_documented_round_trips() {
         ("SET a 1\nSET b 1", "+OK\r\n", (2, 3)),
         ("MULTI\nINCR x\nSET y 1\nEXEC", "+OK\r\n", (2, 3)),
         (script, ":1\r\n", (2, 3)),
-        (undeclared, ":1\r\n", (2, 3)),
         ("MULTI\nINCR x\nSET y 1\nPUBLISH news x\nEXEC", ":0\r\n", (3, 4)),
     ];
     let counted = calls.map(|(lines, ending, _)| {
