@@ -29,13 +29,15 @@
 //! | | `replica`, `hints`, `peer` | local records and key locks, hinted handoff storage, connections between nodes |
 //! | | `gossip`, `repair`, `topology` | failure detection; anti-entropy, rebalancing, tombstone GC; ring agreement |
 //! | | `coordinator` | runs a batch locally or by quorum; transactions, wake-ups, catch-ups of large collections, backups, eviction |
-//! | this one | `session`, `status`, `command` | connection state, INFO and metrics, the command table |
+//! | `frontend` | `session`, `status`, `command` | connection state, INFO and metrics, the command table |
 //! | | `server` | connections, pipelines, transactions, forwarding; HTTP probes and the status page |
-//! | | [`config`], [`node`], [`cli`] | settings, the composition root, command-line tools |
+//! | `config` | | the table of settings |
+//! | `node` | `wiring` | the composition root: starts, connects and stops a node's components |
+//! | `cli` | `backup`, `import`, `local` | command-line tools |
 //!
-//! Programs use [`node`], [`config`], [`cli`], [`storage`], [`mod@env`] and [`types`]. Their released names keep working,
-//! through hidden aliases where an item was renamed. `tests/tidy/layers.rs` enforces the order of modules within a crate.
-//! Lower layers call upward only through traits and hooks that they declare.
+//! This crate has the binary. Programs use [`node`], [`config`], [`cli`], [`storage`], [`mod@env`] and [`types`]. Their released
+//! names keep working, through hidden aliases where an item was renamed. `tests/tidy/layers.rs` enforces the order of modules within
+//! a crate. Lower layers call upward only through traits and hooks that they declare.
 //!
 //! # The path of a command
 //!
@@ -73,20 +75,36 @@
 //!
 //! # Where to start
 //!
-//! - A new command: add an entry with a plan and a finish to its family in `src/command/`, then cases to `tests/redis` and `compat/`.
+//! - A new command: add an entry with a plan and a finish to its family in `src/frontend/command/`, then cases to `tests/redis` and `compat/`.
 //! - A new setting: add an entry to the table in [`config`]; the flag, variable and `CONFIG GET` follow. [`node`] passes it on.
 //! - A new metric: count it in a plain atomic, expose it through the module's stats and `status`, and name it in `base/metrics`.
 
-mod command;
-mod session;
-mod status;
+/// Settings, read from flags, environment variables and a TOML file.
+pub mod config {
+    pub use annulus_config::{
+        Change, ChangeError, Config, Error, Kind, Listen, Origin, OutputClass, OutputLimits, SPECS, Settings, Sources,
+        Spec, Value, ValueError, heading, meaning, print, redis_names, secret_in, summary, wrap,
+    };
 
-mod server;
+    // Released names of renamed items.
+    #[doc(hidden)]
+    pub use annulus_config::{Origin as Place, ValueError as Flaw};
+}
 
-pub mod config;
-pub mod node;
+/// Starts and stops a node. A [`Node`](node::Node) has no global state, so one process can run several.
+pub mod node {
+    pub use annulus_node::{Ending, Error, LogControl, Node, Resources, run};
 
-pub mod cli;
+    // Deprecated paths of the released API; these items are in `cli`.
+    #[doc(hidden)]
+    pub use annulus_cli::{
+        ClusterStatus as Survey, Decommission as Departure, Import, Imported, LocalCluster, LostLedger,
+        MAX_LOCAL_NODES, Recovery, Report, Salvage, SalvageMode, Scaler, check, cluster_status as survey, recover,
+        salvage, snapshot,
+    };
+    #[doc(hidden)]
+    pub use annulus_node::Resources as Surroundings;
+}
 
 /// Ids, slot and partition arithmetic, command arguments and limits.
 pub mod types {
@@ -103,5 +121,6 @@ pub mod types {
     };
 }
 
+pub use annulus_cli as cli;
 pub use annulus_env as env;
 pub use annulus_storage as storage;

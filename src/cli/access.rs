@@ -3,15 +3,15 @@
 use std::io::Write as _;
 use std::path::PathBuf;
 
+use annulus_config::{Origin, secret_in, whitespace_warning};
 use annulus_env::os::OsDisk;
 use annulus_env::tls::{Connector, ConnectorOptions, KeyPairFiles};
+use annulus_node::Error;
 use clap::builder::FalseyValueParser;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches};
 
-use crate::cli::client::{Access, host_of};
-use crate::config::{self, Origin, secret_in, whitespace_warning};
-use crate::node::error::Error;
+use crate::client::{Access, host_of};
 
 /// The flags that give the password, in order of precedence, each with whether it names a file.
 const PASSWORD_FLAGS: [(&str, bool); 4] =
@@ -69,7 +69,7 @@ pub(super) fn flag_text(flags: &ArgMatches, name: &str) -> Option<String> {
 }
 
 pub(super) fn invalid_flag(name: &'static str, what: String) -> Error {
-    config::Error::Unfit { place: Origin::Flag(name.into()), name, what }.into()
+    annulus_config::Error::Unfit { place: Origin::Flag(name.into()), name, what }.into()
 }
 
 /// Reads the TLS flags that have these names.
@@ -94,7 +94,7 @@ pub(super) fn tls_options(
 
 pub(super) fn check_tls_files(options: &ConnectorOptions) -> Result<(), Error> {
     Connector::load(&OsDisk, options)
-        .map_err(|error| config::Error::File { path: error.path, source: std::io::Error::other(error.what) })?;
+        .map_err(|error| annulus_config::Error::File { path: error.path, source: std::io::Error::other(error.what) })?;
     Ok(())
 }
 
@@ -122,7 +122,7 @@ mod tests {
     use clap::{Arg, Command};
 
     use super::access_flags;
-    use crate::cli::Access;
+    use crate::Access;
 
     fn parse(words: &str) -> Result<Access, String> {
         let command = Command::new("tool").no_binary_name(true).arg(Arg::new("at").long("at")).args(access_flags());

@@ -4,13 +4,13 @@ use std::io::{self, Write as _};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use annulus_node::Error;
 use clap::{Arg, ArgAction, ArgGroup, ArgMatches, Command};
 use serde_json::Value;
 use tokio::runtime::Builder;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::cli::client::{Access, ErrorReply, NodeClient, pairs, text, unexpected_reply};
-use crate::node::error::Error;
+use crate::client::{Access, ErrorReply, NodeClient, pairs, text, unexpected_reply};
 
 /// A node that does not answer `HELLO` within this time hangs.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);

@@ -10,12 +10,12 @@ use std::time::Duration;
 use annulus_env::os::OsDisk;
 use annulus_kv::ledger::Ledger;
 use annulus_model::ring::Topology;
+use annulus_node::Error;
 use tokio::runtime::Builder;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::cli::client::{Access, ErrorReply, NodeClient};
-use crate::cli::status::{ClusterStatus, fetch_status};
-use crate::node::error::Error;
+use crate::client::{Access, ErrorReply, NodeClient};
+use crate::status::{ClusterStatus, fetch_status};
 
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

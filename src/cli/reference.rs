@@ -4,10 +4,9 @@ use std::io::{self, Write as _};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use annulus_node::Error;
 use clap::{Arg, ArgMatches, Command, value_parser};
 use clap_complete::Shell;
-
-use crate::node::error::Error;
 
 /// Returns the definitions of the two subcommands.
 #[must_use]

@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde_json::{Map, Value};
 use tokio::time::timeout;
 
-use crate::cli::client::{Access, NodeClient, object, pairs, text, unexpected_reply};
+use crate::client::{Access, NodeClient, object, pairs, text, unexpected_reply};
 
 const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -62,7 +62,7 @@ mod tests {
     use serde_json::Value;
 
     use super::ScaleTarget;
-    use crate::cli::client::pairs;
+    use crate::client::pairs;
 
     #[test]
     fn parses_ring_scale_reply() {

@@ -8,15 +8,15 @@ use std::io::{self, Write as _};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use annulus_config::LEFT_VARIABLE;
 use annulus_env::os::Child;
+use annulus_node::Error;
+use annulus_node::signal::{HangupAction, StopSignals};
 use tokio::runtime::Builder;
 use tokio::time::{Instant, sleep};
 
-use crate::cli::client::Access;
-use crate::cli::scale_target::ScaleTarget;
-use crate::config::LEFT_VARIABLE;
-use crate::node::error::Error;
-use crate::node::signal::{HangupAction, StopSignals};
+use crate::client::Access;
+use crate::scale_target::ScaleTarget;
 
 /// How often the cluster is polled.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);

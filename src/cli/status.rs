@@ -5,12 +5,12 @@
 use std::io;
 use std::time::Duration;
 
+use annulus_node::Error;
 use redis_protocol::resp2::types::OwnedFrame;
 use serde_json::{Map, Value};
 use tokio::runtime::Builder;
 
-use crate::cli::client::{Access, NodeClient, object, pairs, text, unexpected_reply};
-use crate::node::error::Error;
+use crate::client::{Access, NodeClient, object, pairs, text, unexpected_reply};
 
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The field of the RING reply that has one map for each data centre.
@@ -193,7 +193,7 @@ mod tests {
     use serde_json::Value;
 
     use super::ClusterStatus;
-    use crate::cli::client::pairs;
+    use crate::client::pairs;
 
     #[test]
     fn status_renders_as_table_and_json() {

@@ -1,10 +1,11 @@
 //! Changes settings at run time, atomically: all requested changes apply, or none.
 
-use crate::command::{EventClasses, RedisSetting};
-use crate::config::error::Error;
-use crate::config::settings::Settings;
-use crate::config::table::{self, Change};
-use crate::config::value::{Kind, ValueError};
+use annulus_frontend::command::{EventClasses, RedisSetting};
+
+use crate::error::Error;
+use crate::settings::Settings;
+use crate::table::{self, Change};
+use crate::value::{Kind, ValueError};
 
 /// The reason why a change of settings is refused.
 #[derive(Debug)]
@@ -60,8 +61,8 @@ impl Settings {
 #[cfg(test)]
 mod tests {
     use super::ChangeError;
-    use crate::config::error::Origin;
-    use crate::config::settings::Settings;
+    use crate::error::Origin;
+    use crate::settings::Settings;
 
     #[test]
     fn changes_apply_atomically() {

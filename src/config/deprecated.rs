@@ -1,6 +1,6 @@
 //! Released names of items that have since been renamed, so that existing programs still compile.
 
-use crate::config::{Config, Settings};
+use crate::{Config, Settings};
 
 #[doc(hidden)]
 impl Settings {

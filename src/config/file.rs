@@ -6,10 +6,10 @@ use annulus_env::Disk;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use crate::config::error::{Error, Origin};
-use crate::config::settings::Settings;
-use crate::config::value::Kind;
-use crate::config::{table, text_file};
+use crate::error::{Error, Origin};
+use crate::settings::Settings;
+use crate::value::Kind;
+use crate::{table, text_file};
 
 /// The maximum size of a configuration file.
 const MAX_BYTES: u64 = 1 << 20;
@@ -72,7 +72,7 @@ mod tests {
     use std::path::Path;
 
     use super::apply;
-    use crate::config::settings::Settings;
+    use crate::settings::Settings;
 
     fn check(text: &str, expected: &str) {
         let mut settings = Settings::new();

@@ -3,7 +3,7 @@
 //! Invariant: a group starts at the setting that it names and follows the table's order, so a new setting belongs to
 //! the group in which it is placed.
 
-use crate::config::table::{SPECS, Spec};
+use crate::table::{SPECS, Spec};
 
 /// Heading and first setting of each group.
 const GROUPS: &[(&str, &str)] = &[
@@ -34,7 +34,7 @@ pub fn heading(spec: &Spec) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::{GROUPS, heading};
-    use crate::config::table::SPECS;
+    use crate::table::SPECS;
 
     #[test]
     fn groups_follow_table_order() {

@@ -10,7 +10,7 @@
 
 use std::fmt;
 
-use crate::config::value::parse_size;
+use crate::value::parse_size;
 
 /// The limits of one client class: hard limit in bytes, soft limit in bytes, and seconds allowed above the soft limit.
 pub type OutputClass = [u64; 3];

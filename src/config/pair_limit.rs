@@ -1,10 +1,10 @@
 //! The default of `max-pair-bytes`, which follows the memory settings.
 
-use crate::config::error::Origin;
-use crate::config::settings::Settings;
+use crate::error::Origin;
+use crate::settings::Settings;
 
 /// The default in releases before large values, and the least that it shrinks to.
-pub(crate) const SMALL_PAIR_BYTES: u64 = 1 << 20;
+pub const SMALL_PAIR_BYTES: u64 = 1 << 20;
 const MAX_DEFAULT_VALUE_BYTES: u64 = 16 << 20;
 /// Room for a key beside a value of a round size. Memory settings need not cover it.
 const KEY_BYTES: u64 = 64 << 10;
@@ -14,12 +14,12 @@ pub(super) const VALUE_BUFFERS: [(&str, u64); 2] = [("memtable-bytes", 4), ("que
 
 impl Settings {
     /// Returns whether `max-pair-bytes` was left to its default.
-    pub(crate) fn has_default_pair_limit(&self) -> bool {
+    pub fn has_default_pair_limit(&self) -> bool {
         *self.place("max-pair-bytes") == Origin::Default
     }
 
     /// Returns the size of the largest value, without the room for its key.
-    pub(crate) fn max_value_bytes(&self) -> u64 {
+    pub fn max_value_bytes(&self) -> u64 {
         let pair = self.bytes("max-pair-bytes");
         if pair > SMALL_PAIR_BYTES { (pair - KEY_BYTES).max(SMALL_PAIR_BYTES) } else { pair }
     }
@@ -34,7 +34,7 @@ impl Settings {
 
 #[cfg(test)]
 mod tests {
-    use crate::config::{Origin, Settings};
+    use crate::{Origin, Settings};
 
     fn limit(flags: &[(&str, &str)]) -> String {
         let mut settings = Settings::new();

@@ -2,9 +2,9 @@
 
 use std::fmt::Write as _;
 
-use crate::config::groups::heading;
-use crate::config::table::{Change, SPECS, Spec};
-use crate::config::value::{Kind, Value};
+use crate::groups::heading;
+use crate::table::{Change, SPECS, Spec};
+use crate::value::{Kind, Value};
 
 /// The width of a comment, in columns.
 const WIDTH: usize = 100;
@@ -89,9 +89,9 @@ mod tests {
     use std::path::Path;
 
     use super::print;
-    use crate::config::file;
-    use crate::config::settings::Settings;
-    use crate::config::table::SPECS;
+    use crate::file;
+    use crate::settings::Settings;
+    use crate::table::SPECS;
 
     #[test]
     fn printed_file_parses_to_defaults() {

@@ -1,12 +1,13 @@
 //! Settings that are given under Redis's names, in a file, a variable or a flag.
 
-use crate::command::{RedisSetting, START_CACHE_MODE};
-use crate::config::error::{Error, Origin};
-use crate::config::settings::Settings;
-use crate::config::table;
+use annulus_frontend::command::{RedisSetting, START_CACHE_MODE};
+
+use crate::error::{Error, Origin};
+use crate::settings::Settings;
+use crate::table;
 
 /// Returns the names of Redis's settings that are accepted, or refused with a reason, beside those in
-/// [`SPECS`](crate::config::SPECS).
+/// [`SPECS`](crate::SPECS).
 #[must_use]
 pub fn redis_names() -> Vec<&'static str> {
     RedisSetting::names()
@@ -42,7 +43,7 @@ impl Settings {
 #[cfg(test)]
 mod tests {
     use super::redis_names;
-    use crate::config::table::SPECS;
+    use crate::table::SPECS;
 
     #[test]
     fn every_name_has_one_meaning() {

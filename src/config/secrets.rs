@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 
 use annulus_env::Disk;
 
-use crate::config::error::{Error, Origin};
-use crate::config::settings::Settings;
-use crate::config::text_file;
+use crate::error::{Error, Origin};
+use crate::settings::Settings;
+use crate::text_file;
 
 /// The secret settings, each with the setting that names its file.
 const FILES: [(&str, &str); 3] = [("requirepass", "requirepass-file"), CURRENT, PREVIOUS];
@@ -81,7 +81,7 @@ pub fn secret_in(disk: &dyn Disk, path: &Path) -> Result<String, Error> {
 }
 
 /// Returns a warning if the `secret` from the file at `path` has whitespace around it, which an editor does not show.
-pub(crate) fn whitespace_warning(path: &Path, secret: &str) -> Option<String> {
+pub fn whitespace_warning(path: &Path, secret: &str) -> Option<String> {
     let what = "the secret begins or ends with whitespace, which counts as part of it";
     (secret.trim() != secret).then(|| format!("{}: {what}", path.display()))
 }
@@ -101,7 +101,7 @@ impl Settings {
     }
 
     /// Returns the [`whitespace_warning`] of each secret that was read from its own file.
-    pub(crate) fn whitespace_warnings(&self) -> Vec<String> {
+    pub fn whitespace_warnings(&self) -> Vec<String> {
         let warning = |(secret, file): (&str, &str)| {
             let path = self.place(secret).file().filter(|path| *path == Path::new(self.text(file)))?;
             whitespace_warning(path, self.text(secret))
@@ -110,7 +110,7 @@ impl Settings {
     }
 
     /// Returns these settings with the current contents of the files that the cluster secrets were read from.
-    pub(crate) fn with_reread_cluster_secrets(&self, disk: &dyn Disk) -> Result<Settings, Error> {
+    pub fn with_reread_cluster_secrets(&self, disk: &dyn Disk) -> Result<Settings, Error> {
         let mut settings = self.clone();
         for (secret, file) in [CURRENT, PREVIOUS] {
             if self.place(secret).file() == Some(Path::new(self.text(file))) {
@@ -150,7 +150,7 @@ mod tests {
     use annulus_env::OpenMode;
     use annulus_env::sim::SimMachine;
 
-    use crate::config::{Config, Sources};
+    use crate::{Config, Sources};
 
     /// Checks the effective password and the warnings, or the error.
     fn check(file: &str, variables: &[(&str, &str)], flags: &[(&str, &str)], expected: Result<(&str, &[&str]), &str>) {

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use annulus_model::quorum::ConsistencyLevel;
 
-use crate::config::error::{Error, Origin};
-use crate::config::output_limits::OutputLimits;
-use crate::config::pair_limit::VALUE_BUFFERS;
-use crate::config::secrets;
-use crate::config::table::{self, SPECS, Spec};
-use crate::config::value::{Listen, Value, ValueError};
+use crate::error::{Error, Origin};
+use crate::output_limits::OutputLimits;
+use crate::pair_limit::VALUE_BUFFERS;
+use crate::secrets;
+use crate::table::{self, SPECS, Spec};
+use crate::value::{Listen, Value, ValueError};
 
 /// A value for every setting of the table.
 #[derive(Clone, Debug)]
@@ -62,7 +62,7 @@ impl Settings {
     }
 
     /// Returns the values that were given for Redis's settings without a counterpart.
-    pub(crate) fn kept(&self) -> &[(&'static str, String)] {
+    pub fn kept(&self) -> &[(&'static str, String)] {
         &self.kept
     }
 
@@ -176,17 +176,17 @@ impl Settings {
     }
 
     /// Returns the port at which the node is only a Sentinel.
-    pub(crate) fn sentinel_port(&self) -> Option<u16> {
+    pub fn sentinel_port(&self) -> Option<u16> {
         Some(self.count("sentinel-port") as u16).filter(|port| *port > 0)
     }
 
     /// Returns the path of the Unix socket for clients.
-    pub(crate) fn unix_socket(&self) -> Option<&str> {
+    pub fn unix_socket(&self) -> Option<&str> {
         Some(self.text("unixsocket")).filter(|path| !path.is_empty())
     }
 
     /// Returns the permissions of that socket, or `None` if the umask decides.
-    pub(crate) fn unix_socket_mode(&self) -> Result<Option<u16>, Error> {
+    pub fn unix_socket_mode(&self) -> Result<Option<u16>, Error> {
         let mode = u16::from_str_radix(&self.count("unixsocketperm").to_string(), 8);
         let mode = mode.map_err(|_| self.conflict("unixsocketperm", "it must be an octal number, such as 770"))?;
         // YAML turns 0660 into 432, with which all users could connect. No such number lets the owner write.

@@ -8,19 +8,19 @@ use std::path::PathBuf;
 use annulus_base::types::PartitionLayout;
 use annulus_env::Disk;
 use annulus_env::os::others_can_read;
+use annulus_frontend::command::EventClasses;
 
-use crate::command::EventClasses;
-use crate::config::error::{Error, Origin};
-use crate::config::pair_limit::VALUE_BUFFERS;
-use crate::config::settings::{Settings, is_loopback};
-use crate::config::table::SPECS;
-use crate::config::{file, secrets};
+use crate::error::{Error, Origin};
+use crate::pair_limit::VALUE_BUFFERS;
+use crate::settings::{Settings, is_loopback};
+use crate::table::SPECS;
+use crate::{file, secrets};
 
 /// The variable that names the configuration file.
 const FILE_VARIABLE: &str = "ANNULUS_CONFIG";
 /// The variable in which `annulus scaler` names the nodes that have left. It is not a setting, but a node started by
 /// the scaler's command inherits it.
-pub(crate) const LEFT_VARIABLE: &str = "ANNULUS_LEFT";
+pub const LEFT_VARIABLE: &str = "ANNULUS_LEFT";
 const PREFIX: &str = "ANNULUS_";
 /// The prefix of the variables that the command-line tools read.
 const TOOL_PREFIX: &str = "ANNULUS_CLI_";
@@ -144,12 +144,12 @@ impl Settings {
     }
 
     /// Returns the keyspace events that are enabled.
-    pub(crate) fn event_classes(&self) -> EventClasses {
+    pub fn event_classes(&self) -> EventClasses {
         EventClasses::parse(self.text("notify-keyspace-events")).unwrap_or_default()
     }
 
     /// Returns the partitions of a new cluster.
-    pub(crate) fn layout(&self) -> Result<PartitionLayout, Error> {
+    pub fn layout(&self) -> Result<PartitionLayout, Error> {
         PartitionLayout::new(self.count("partitions") as u16).map_err(|what| self.conflict("partitions", what))
     }
 

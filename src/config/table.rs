@@ -5,7 +5,7 @@
 
 use annulus_model::ring::Candidate;
 
-use crate::config::value::Kind;
+use crate::value::Kind;
 
 /// When a setting may change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

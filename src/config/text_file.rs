@@ -7,7 +7,7 @@ use std::path::Path;
 
 use annulus_env::{Disk, OpenMode};
 
-use crate::config::error::{Error, Origin};
+use crate::error::{Error, Origin};
 
 /// The byte order mark that some editors write.
 const UTF8_BOM: &[u8] = b"\xef\xbb\xbf";

@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use annulus_env::tls::{ContextOptions, KeyPairFiles, Mode, Versions};
 
-use crate::config::error::Error;
-use crate::config::settings::Settings;
+use crate::error::Error;
+use crate::settings::Settings;
 
 impl Settings {
     /// Returns the port for TLS clients, if they are served.
@@ -103,7 +103,7 @@ fn parse_versions(text: &str) -> Option<Versions> {
 
 #[cfg(test)]
 mod tests {
-    use crate::config::{Origin, Settings};
+    use crate::{Origin, Settings};
 
     fn settings(flags: &str) -> Settings {
         let mut settings = Settings::new();

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use annulus_model::quorum::ConsistencyLevel;
 
-use crate::config::OutputLimits;
+use crate::OutputLimits;
 
 /// The most addresses in one setting.
 const MAX_ADDRESSES: usize = 64;
@@ -276,7 +276,7 @@ fn parse_with_unit(text: &str, units: &[Unit]) -> Option<u64> {
 }
 
 /// Parses a number of bytes with an optional unit.
-pub(crate) fn parse_size(text: &str) -> Option<u64> {
+pub fn parse_size(text: &str) -> Option<u64> {
     parse_with_unit(text, SIZES)
 }
 

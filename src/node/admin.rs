@@ -9,8 +9,14 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use annulus_base::types::PartitionId;
+use annulus_config::{Change, ChangeError, OutputClass, Settings, ValueError};
 use annulus_env::worker::WorkerRunner;
 use annulus_env::{Env, Reactors};
+use annulus_frontend::command::{Admin, EncodingLimits, RefusedReason, Setting, SettingRefused, Tunables, Users};
+use annulus_frontend::command::{ClusterSettingChange, RedisSetting, SettingDrift};
+use annulus_frontend::server::{BufferBudget, SpillFile};
+use annulus_frontend::session::{ClientRegistry, OutputLimit};
+use annulus_frontend::status::{ClusterStatus, HintsStatus, HotKeys, NodeIdentity, NodeStatus, Remedy, Warning};
 use annulus_kv::coordinator::{Cluster, ExternalFuture, ScrubStats};
 use annulus_kv::gossip::Gossip;
 use annulus_kv::hints::HintStore;
@@ -23,22 +29,16 @@ use annulus_storage::Options;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::command::{Admin, EncodingLimits, RefusedReason, Setting, SettingRefused, Tunables, Users};
-use crate::command::{ClusterSettingChange, RedisSetting, SettingDrift};
-use crate::config::{Change, ChangeError, OutputClass, Settings, ValueError};
-use crate::node::autoscale::AutoscaleSettings;
-use crate::node::cluster_settings::ClusterSettings;
-use crate::node::fd_budget::FdBudget;
-use crate::node::identity::check_levels;
-use crate::node::logging::LogControl;
-use crate::node::security::Security;
-use crate::node::upgrade::Upgrade;
-use crate::node::wiring::repair::RepairServices;
-use crate::node::wiring::{members, quarantine};
-use crate::node::{Ending, engine_options, readiness, status, users};
-use crate::server::{BufferBudget, SpillFile};
-use crate::session::{ClientRegistry, OutputLimit};
-use crate::status::{ClusterStatus, HintsStatus, HotKeys, NodeIdentity, NodeStatus, Remedy, Warning};
+use crate::autoscale::AutoscaleSettings;
+use crate::cluster_settings::ClusterSettings;
+use crate::fd_budget::FdBudget;
+use crate::identity::check_levels;
+use crate::logging::LogControl;
+use crate::security::Security;
+use crate::upgrade::Upgrade;
+use crate::wiring::repair::RepairServices;
+use crate::wiring::{members, quarantine};
+use crate::{Ending, engine_options, readiness, status, users};
 
 /// The node's interface to commands.
 pub(crate) struct NodeAdmin {

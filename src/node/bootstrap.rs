@@ -8,7 +8,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use annulus_base::types::{ClusterId, NodeId, PartitionLayout};
+use annulus_config::Settings;
 use annulus_env::Env;
+use annulus_frontend::server::Lifecycle;
 use annulus_kv::ledger::{Candidacy, Cause, Claim, Ledger, Membership, Secret, TopologyValue};
 use annulus_kv::peer::{LocalIdentity, Options, PeerAcceptor, PeerParts};
 use annulus_kv::topology::{self, JoinRequest, JoinState, PendingBootstrap};
@@ -17,13 +19,11 @@ use annulus_model::ring::{Candidate, Topology};
 use tokio::task::{LocalSet, spawn_local};
 use tokio_util::sync::CancellationToken;
 
-use crate::config::Settings;
-use crate::node::data_dir::{self, StartMode};
-use crate::node::error::Error;
-use crate::node::identity::{self, BoundAddresses};
-use crate::node::peer_listener::PeerListener;
-use crate::node::upgrade;
-use crate::server::Lifecycle;
+use crate::data_dir::{self, StartMode};
+use crate::error::Error;
+use crate::identity::{self, BoundAddresses};
+use crate::peer_listener::PeerListener;
+use crate::upgrade;
 
 /// The inputs of the bootstrap.
 pub(super) struct BootstrapInputs<'a> {

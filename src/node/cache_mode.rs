@@ -6,14 +6,14 @@
 
 use std::time::Duration;
 
+use annulus_config::{Origin, Settings};
+use annulus_frontend::command::{CACHE_MODE_SETTINGS, START_CACHE_MODE};
+use annulus_frontend::status::{Remedy, Warning};
 use annulus_kv::replica::{CacheLimit, EvictionOrder};
 use annulus_model::membership::Key;
 use annulus_model::ring::Member;
 
-use crate::command::{CACHE_MODE_SETTINGS, START_CACHE_MODE};
-use crate::config::{Origin, Settings};
-use crate::node::admin::NodeAdmin;
-use crate::status::{Remedy, Warning};
+use crate::admin::NodeAdmin;
 
 /// The table of accesses gets this fraction of `cache-bytes`, in addition to it.
 const TABLE_DIVISOR: u64 = 8;

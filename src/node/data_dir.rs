@@ -10,14 +10,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use annulus_base::types::{Incarnation, NodeId};
+use annulus_config::Settings;
 use annulus_env::{Disk, Env};
 use annulus_kv::ledger::{FILES as CANDIDATE_FILES, Facts, Ledger, Running, SuspectData};
 use annulus_model::causality::{Actor, Hlc};
 use annulus_storage::{FOLDER, has_store};
 
-use crate::config::{self, Settings};
-use crate::node::error::Error;
-use crate::node::wiring::repair::HINTS_FOLDER as HINTS;
+use crate::error::Error;
+use crate::wiring::repair::HINTS_FOLDER as HINTS;
 
 /// The entry that filesystems create in an otherwise empty directory.
 const LOST_AND_FOUND: &str = "lost+found";
@@ -178,7 +178,7 @@ pub(super) fn check_isolation(disk: &dyn Disk, settings: &Settings, dir: &Path) 
         let what =
             "snapshots cannot be written inside a node's data directory: choose a directory outside it".to_owned();
         let location = settings.place("snapshot-dir").clone();
-        return Err(config::Error::Unfit { place: location, name: "snapshot-dir", what }.into());
+        return Err(annulus_config::Error::Unfit { place: location, name: "snapshot-dir", what }.into());
     }
     if disk.is_open_to_all(dir).unwrap_or(false) {
         let data = dir.display();
@@ -192,13 +192,13 @@ pub(super) fn check_socket(disk: &dyn Disk, settings: &Settings, dir: &Path) -> 
     if settings.unix_socket().is_some_and(|path| is_inside(disk, Path::new(path), dir)) {
         let what = "the socket cannot be inside the data directory: choose a path outside it".to_owned();
         let place = settings.place("unixsocket").clone();
-        return Err(config::Error::Unfit { place, name: "unixsocket", what }.into());
+        return Err(annulus_config::Error::Unfit { place, name: "unixsocket", what }.into());
     }
     Ok(())
 }
 
 /// Returns whether a path is the data directory `dir` or lies inside it.
-pub(crate) fn is_inside(disk: &dyn Disk, location: &Path, dir: &Path) -> bool {
+pub fn is_inside(disk: &dyn Disk, location: &Path, dir: &Path) -> bool {
     let location = canonicalize(disk, location);
     // Each folder may be a link to another disk.
     [dir, &dir.join(FOLDER), &dir.join(HINTS)].into_iter().any(|own| location.starts_with(canonicalize(disk, own)))
@@ -215,7 +215,7 @@ fn canonicalize(disk: &dyn Disk, path: &Path) -> PathBuf {
 
 /// Fails if `facts` say that the node had a store but `dir` has none. The node would start empty, and its "not found"
 /// replies would count towards quorums.
-pub(crate) fn check_store(disk: &dyn Disk, dir: &Path, facts: &Facts) -> Result<(), Error> {
+pub fn check_store(disk: &dyn Disk, dir: &Path, facts: &Facts) -> Result<(), Error> {
     let path = dir.join(FOLDER);
     if facts.has_store && !has_store(disk, &path)? {
         return Err(Error::LostStore { path, data: dir.to_owned() });
@@ -242,13 +242,13 @@ mod tests {
     use std::sync::Arc;
 
     use annulus_base::types::PartitionLayout;
+    use annulus_config::{Origin, Settings};
     use annulus_env::sim::SimMachine;
     use annulus_env::{Env, OpenMode};
     use annulus_kv::ledger::Ledger;
 
     use super::{StartMode, begin_incarnation, check, check_isolation, check_store};
-    use crate::config::{Origin, Settings};
-    use crate::node::error::Error;
+    use crate::error::Error;
 
     fn check_dir(env: &Env, dir: &str, mode: StartMode) -> Result<bool, Error> {
         check(&*env.disk, Path::new(dir), mode)

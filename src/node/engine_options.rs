@@ -3,11 +3,10 @@
 use std::path::Path;
 
 use annulus_base::types::PartitionLayout;
+use annulus_config::Settings;
+use annulus_frontend::server::SpillOptions;
+use annulus_frontend::status::MemoryBudget;
 use annulus_storage::{Durability, Engine, FOLDER, LevelStats, Options, STAGED_BYTES, Stats};
-
-use crate::config::Settings;
-use crate::server::SpillOptions;
-use crate::status::MemoryBudget;
 
 /// Returns the options of the spill file, which shares the disk with `store`.
 pub(super) fn spill_options(settings: &Settings, store: &Options) -> SpillOptions {

@@ -10,14 +10,12 @@ use annulus_kv::replica::Failure;
 use annulus_kv::topology::{self, JoinError};
 use annulus_storage as storage;
 
-use crate::config;
-
 /// An error that prevents a node from starting or makes it stop.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// A setting is invalid.
     #[error(transparent)]
-    Config(#[from] config::Error),
+    Config(#[from] annulus_config::Error),
     /// The data directory is empty, and neither `--found` nor `--join` was given.
     #[error(
         "the data directory {path} is empty: pass --found to bootstrap a new cluster (--found 3 for three nodes), \
@@ -203,7 +201,7 @@ pub(super) fn salvage_hint(data: &Path) -> String {
 
 impl Error {
     /// Classifies a failure to open the engine in the data directory `data`.
-    pub(crate) fn from_storage(source: storage::Error, data: &Path) -> Self {
+    pub fn from_storage(source: storage::Error, data: &Path) -> Self {
         let is_damaged = match &source {
             storage::Error::Corrupt { .. } => true,
             // A file that is missing or too short.

@@ -3,9 +3,8 @@
 //! Invariant: connections never use the descriptors that the store needs, because a flush that cannot open its SSTable
 //! would stop the node.
 
+use annulus_config::Settings;
 use annulus_model::membership::SMALL_CLUSTER_MEMBERS;
-
-use crate::config::Settings;
 
 /// SSTables that the store keeps open if the limit allows, even at the expense of connections.
 const TABLE_FILES: u64 = 1_024;
@@ -54,8 +53,9 @@ pub(super) fn divide(open_files: u64, members: usize) -> FdBudget {
 
 #[cfg(test)]
 mod tests {
+    use annulus_config::Settings;
+
     use super::{FdBudget, divide, wanted_files};
-    use crate::config::Settings;
 
     #[test]
     fn store_gets_what_connections_cannot_use() {

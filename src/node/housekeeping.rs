@@ -6,16 +6,16 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use annulus_frontend::command::{Admin, Services, follow_feeds};
+use annulus_frontend::session::{Client, ClientRegistry};
 use annulus_kv::ledger::Cause;
 use annulus_model::ring::Candidate;
 use tokio_util::sync::CancellationToken;
 
-use crate::command::{Admin, Services, follow_feeds};
-use crate::node::admin::NodeAdmin;
-use crate::node::error::salvage_hint;
-use crate::node::rebalance_throttle::RebalanceThrottle;
-use crate::node::{Ending, preflight, users};
-use crate::session::{Client, ClientRegistry};
+use crate::admin::NodeAdmin;
+use crate::error::salvage_hint;
+use crate::rebalance_throttle::RebalanceThrottle;
+use crate::{Ending, preflight, users};
 
 /// How often the store is checked for failure.
 const TICK: Duration = Duration::from_millis(250);
@@ -152,8 +152,9 @@ mod tests {
     use std::net::SocketAddr;
     use std::sync::atomic::Ordering;
 
+    use annulus_frontend::session::ClientRegistry;
+
     use super::close_idle;
-    use crate::session::ClientRegistry;
 
     #[test]
     fn only_idle_connections_are_closed() {

@@ -4,14 +4,14 @@
 use std::net::{IpAddr, SocketAddr};
 
 use annulus_base::types::{ClusterId, NodeId};
+use annulus_config::{Origin, Settings};
 use annulus_env::Net;
 use annulus_kv::ledger::Secret;
 use annulus_kv::peer;
 use annulus_model::ring::{Candidate, Member, Topology};
 
-use crate::config::{self, Origin, Settings};
-use crate::node::error::Error;
-use crate::node::security::derive_key;
+use crate::error::Error;
+use crate::security::derive_key;
 
 /// The addresses that the node has bound.
 #[derive(Clone, Copy, Debug)]
@@ -174,7 +174,7 @@ pub(super) fn is_given(settings: &Settings, name: &str) -> bool {
 }
 
 fn invalid_setting(settings: &Settings, name: &'static str, what: String) -> Error {
-    config::Error::Unfit { place: settings.place(name).clone(), name, what }.into()
+    annulus_config::Error::Unfit { place: settings.place(name).clone(), name, what }.into()
 }
 
 /// Builds the identity for peer handshakes. `member` is the node's cluster and that cluster's secret, if it has joined
@@ -205,13 +205,13 @@ pub(super) fn peer_identity(
 #[cfg(test)]
 mod tests {
     use annulus_base::types::{ClusterId, NodeId};
+    use annulus_config::{Origin, Settings};
     use annulus_env::sim::SimNet;
     use annulus_kv::ledger::Secret;
     use annulus_model::ring::Topology;
     use futures_util::FutureExt as _;
 
     use super::{BoundAddresses, announced_ip, candidate, check_levels, member_settings, peer_identity};
-    use crate::config::{Origin, Settings};
 
     const MEMBER: Option<(ClusterId, Secret)> = Some((ClusterId([1; 20]), Secret([2; 32])));
 

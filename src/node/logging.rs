@@ -7,6 +7,7 @@
 use std::io::IsTerminal;
 
 use annulus_base::types::plain;
+use annulus_config::Settings;
 use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::fmt::FormatFields;
@@ -14,8 +15,6 @@ use tracing_subscriber::fmt::format::{DefaultFields, Writer};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Layer, Registry, fmt, reload};
-
-use crate::config::Settings;
 
 /// A handle for changing the process's log level.
 #[derive(Clone, Debug)]

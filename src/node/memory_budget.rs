@@ -9,15 +9,15 @@
 
 use std::path::Path;
 
+use annulus_config::{Config, Origin, SMALL_PAIR_BYTES, Settings};
 use annulus_env::Disk;
 use annulus_env::os::MemoryLimit;
 use annulus_kv::peer;
 use annulus_kv::replica::MAX_EDIT_LOG_BYTES;
 use annulus_storage::STAGED_BYTES;
 
-use crate::config::{Config, Origin, SMALL_PAIR_BYTES, Settings};
-use crate::node::cache_mode::table_bytes;
-use crate::node::wiring::repair::HINTS_FOLDER;
+use crate::cache_mode::table_bytes;
+use crate::wiring::repair::HINTS_FOLDER;
 
 const MB: u64 = 1 << 20;
 /// The most memtables that exist at once.
@@ -187,12 +187,12 @@ fn lower(settings: &mut Settings, name: &str, bytes: u64) {
 mod tests {
     use std::path::Path;
 
+    use annulus_config::{Config, Origin, Settings};
     use annulus_env::Disk;
     use annulus_env::os::MemoryLimit;
     use annulus_env::sim::SimDisk;
 
     use super::{HINTS_FOLDER, MB, Role, fit, total_bytes};
-    use crate::config::{Config, Origin, Settings};
 
     /// Returns the resulting memtable and cache sizes in megabytes, and whether everything fits.
     fn fitted(limit: u64, set: &[(&str, &str)]) -> (u64, u64, bool) {

@@ -10,11 +10,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use annulus_env::{BoxFuture, Listener, Unattached};
+use annulus_frontend::server::AcceptBackoff;
 use tokio::sync::{Mutex, mpsc};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::node::security::Security;
-use crate::server::AcceptBackoff;
+use crate::security::Security;
 
 /// Accepted connections that may wait to be served. Further ones wait in the kernel.
 const QUEUE_LENGTH: usize = 64;

@@ -9,13 +9,13 @@ use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 
+use annulus_config::{Listen, Settings};
 use annulus_env::{Env, Listener, Net, SocketFile, UnixSocket};
 
-use crate::config::{Listen, Settings};
-use crate::node::error::Error;
-use crate::node::identity::BoundAddresses;
-use crate::node::peer_listener::PeerListener;
-use crate::node::security::Security;
+use crate::error::Error;
+use crate::identity::BoundAddresses;
+use crate::peer_listener::PeerListener;
+use crate::security::Security;
 
 /// The bound listeners.
 pub(super) struct Ports {
@@ -134,12 +134,12 @@ fn is_covered(address: SocketAddr, bound: &[(usize, Box<dyn Listener>)]) -> bool
 mod tests {
     use std::net::SocketAddr;
 
+    use annulus_config::{Origin, Settings};
     use annulus_env::Net;
     use annulus_env::os::OsNet;
     use annulus_env::sim::SimNet;
 
     use super::listen;
-    use crate::config::{Origin, Settings};
 
     async fn bound(net: &dyn Net, addresses: &str) -> Result<Vec<SocketAddr>, String> {
         let mut settings = Settings::new();

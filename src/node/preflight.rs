@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_base::types::{Epoch, Incarnation, NodeId};
+use annulus_config::Settings;
 use annulus_kv::ledger::{Facts, Ledger};
 use annulus_kv::peer::{CallContext, HandshakeFault, Options, Peer, PeerParts, PeerStatus, PeerTarget, Peers};
 use annulus_kv::topology::{self, TopologyRequest, TopologyResponse};
@@ -18,11 +19,10 @@ use annulus_model::ring::{Candidate, Member, Topology};
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::config::Settings;
-use crate::node::bootstrap::BootstrapInputs;
-use crate::node::data_dir::StartMode;
-use crate::node::error::Error;
-use crate::node::identity::{self, BoundAddresses};
+use crate::bootstrap::BootstrapInputs;
+use crate::data_dir::StartMode;
+use crate::error::Error;
+use crate::identity::{self, BoundAddresses};
 
 /// How long a start waits for addresses that do not answer.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -8,17 +8,17 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
+use annulus_config::{Config, Settings};
 use annulus_env::os;
+use annulus_frontend::status::NodeIdentity;
 use tokio::runtime::Builder;
 
-use crate::config::{Config, Settings};
-use crate::node::error::Error;
-use crate::node::fd_budget::wanted_files;
-use crate::node::logging::LogControl;
-use crate::node::signal::{HangupAction, StopSignals};
-use crate::node::start::Resources;
-use crate::node::{Ending, Node, exit_reason, memory_budget, thread_counts};
-use crate::status::NodeIdentity;
+use crate::error::Error;
+use crate::fd_budget::wanted_files;
+use crate::logging::LogControl;
+use crate::signal::{HangupAction, StopSignals};
+use crate::start::Resources;
+use crate::{Ending, Node, exit_reason, memory_budget, thread_counts};
 
 /// How long a signal during startup waits for the start to complete. A node that already serves clients completes
 /// within this time, and is then shut down gracefully instead of abandoned.

@@ -4,11 +4,11 @@
 //! partitions, makes no node unready. A load balancer would turn it into a complete outage.
 
 use annulus_base::types::NodeNumber;
+use annulus_config::Settings;
 use annulus_model::ring::{Member, Topology};
 
-use crate::config::Settings;
-use crate::node::admin::NodeAdmin;
-use crate::node::status::can_read_some;
+use crate::admin::NodeAdmin;
+use crate::status::can_read_some;
 
 /// Returns why the node is not ready, or `None` if it is.
 pub(super) fn unready_reason(admin: &NodeAdmin, settings: &Settings) -> Option<String> {

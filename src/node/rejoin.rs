@@ -22,9 +22,9 @@ use tokio::task::LocalSet;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::node::bootstrap::BootstrapInputs;
-use crate::node::error::Error;
-use crate::node::{autoscale, data_dir};
+use crate::bootstrap::BootstrapInputs;
+use crate::error::Error;
+use crate::{autoscale, data_dir};
 
 /// Delay after a member has refused the request.
 const RETRY_DELAY: Duration = Duration::from_secs(2);

@@ -11,14 +11,15 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// The reaction to SIGHUP, which a terminal sends when it is closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum HangupAction {
+pub enum HangupAction {
+    /// Keep running.
     Ignore,
     /// Treat it like SIGTERM.
     Stop,
 }
 
 /// The signals that stop a process.
-pub(crate) struct StopSignals {
+pub struct StopSignals {
     interrupt: Signal,
     terminate: Signal,
     hangup: (HangupAction, Signal),
@@ -26,7 +27,7 @@ pub(crate) struct StopSignals {
 
 impl StopSignals {
     /// Installs the signal handlers. Must be called on a runtime.
-    pub(crate) fn new(hangup: HangupAction) -> io::Result<Self> {
+    pub fn new(hangup: HangupAction) -> io::Result<Self> {
         Ok(StopSignals {
             interrupt: signal(SignalKind::interrupt())?,
             terminate: signal(SignalKind::terminate())?,
@@ -35,7 +36,7 @@ impl StopSignals {
     }
 
     /// Waits for the next signal. Returns its name and the exit code of a process that it terminates.
-    pub(crate) async fn next(&mut self) -> (&'static str, u8) {
+    pub async fn next(&mut self) -> (&'static str, u8) {
         let (hangup, hung_up) = &mut self.hangup;
         tokio::select! {
             biased;

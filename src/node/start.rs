@@ -6,7 +6,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_base::types::NodeNumber;
+use annulus_config::{Config, Settings};
 use annulus_env::{Env, Priority, Reactors};
+use annulus_frontend::command::{
+    self, Admin, FeedInbox, PendingMessages, Services, SharedScripts, SlowLog, TokenSigner, Users,
+};
+use annulus_frontend::server::{
+    BufferBudget, ConnectionLimits, HttpServer, Lifecycle, LoadingServer, Server, ServerOptions,
+};
+use annulus_frontend::session::{ClientRegistry, Monitors, SessionLevels, TrackingTable};
+use annulus_frontend::status::NodeIdentity;
 use annulus_kv::coordinator::{Cluster, Coordinator};
 use annulus_kv::ledger::Ledger;
 use annulus_kv::replica::{PurgeFloors, Replica, ReplicaOptions, ReplicaParts, TimeSource};
@@ -17,23 +26,18 @@ use annulus_storage::{Durability, Engine, FOLDER, Options, release_reserve};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::command::{self, Admin, FeedInbox, PendingMessages, Services, SharedScripts, SlowLog, TokenSigner, Users};
-use crate::config::{Config, Settings};
-use crate::node::admin::{AdminParts, NodeAdmin};
-use crate::node::bootstrap::BootstrapInputs;
-use crate::node::cluster_settings::ClusterSettings;
-use crate::node::data_dir::{self, StartMode, StartedIncarnation};
-use crate::node::error::Error;
-use crate::node::identity::{BoundAddresses, announced_ip, candidate, check_levels, member_settings};
-use crate::node::logging::LogControl;
-use crate::node::peer_listener::PeerListener;
-use crate::node::ports::Ports;
-use crate::node::preflight::joiner;
-use crate::node::wiring::peers::{PeerWiring, PeerWiringParts};
-use crate::node::{Node, engine_options, fd_budget, housekeeping, rejoin, users};
-use crate::server::{BufferBudget, ConnectionLimits, HttpServer, Lifecycle, LoadingServer, Server, ServerOptions};
-use crate::session::{ClientRegistry, Monitors, SessionLevels, TrackingTable};
-use crate::status::NodeIdentity;
+use crate::admin::{AdminParts, NodeAdmin};
+use crate::bootstrap::BootstrapInputs;
+use crate::cluster_settings::ClusterSettings;
+use crate::data_dir::{self, StartMode, StartedIncarnation};
+use crate::error::Error;
+use crate::identity::{BoundAddresses, announced_ip, candidate, check_levels, member_settings};
+use crate::logging::LogControl;
+use crate::peer_listener::PeerListener;
+use crate::ports::Ports;
+use crate::preflight::joiner;
+use crate::wiring::peers::{PeerWiring, PeerWiringParts};
+use crate::{Node, engine_options, fd_budget, housekeeping, rejoin, users};
 
 /// How long a node may take to resolve its own address.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);

@@ -6,7 +6,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use annulus_base::types::{DATABASES, Database, NodeNumber, PartitionId};
+use annulus_config::Settings;
 use annulus_env::os;
+use annulus_frontend::command::Admin;
+use annulus_frontend::status::{
+    ClusterStatus, ConnectionStatus, KeyspaceStatus, MemoryBudget, NodeStatus, PartitionStatus, ProcessStatus, Remedy,
+    ScrubStatus, StoreStatus, Warning,
+};
 use annulus_kv::coordinator::ClusterView;
 use annulus_kv::peer::{self, HandshakeFault};
 use annulus_kv::replica::Replica;
@@ -14,15 +20,9 @@ use annulus_model::membership::ClockSkew;
 use annulus_model::quorum::{ConsistencyLevel, QuorumOp, QuorumRequirement, QuorumTopology, QuorumUnavailable};
 use annulus_model::ring::{Member, PartitionPlacement};
 
-use crate::command::Admin;
-use crate::config::Settings;
-use crate::node::admin::NodeAdmin;
-use crate::node::wiring::{discovery, quarantine};
-use crate::node::{autoscale, engine_options};
-use crate::status::{
-    ClusterStatus, ConnectionStatus, KeyspaceStatus, MemoryBudget, NodeStatus, PartitionStatus, ProcessStatus, Remedy,
-    ScrubStatus, StoreStatus, Warning,
-};
+use crate::admin::NodeAdmin;
+use crate::wiring::{discovery, quarantine};
+use crate::{autoscale, engine_options};
 
 /// How long after startup members may take to respond before a warning says that they may have moved.
 const CONNECT_GRACE: Duration = Duration::from_secs(10);

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use annulus_config::{Config, Origin, Settings};
 use annulus_env::sim::{Fault, ManualClock, OperationKind, SimDisk};
 use annulus_env::{Env, Stream, os};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::config::{Config, Origin, Settings};
-use crate::node::{CUT_TIMEOUT, Ending, Error, Node, Resources};
+use crate::{CUT_TIMEOUT, Ending, Error, Node, Resources};
 
 /// Returns the real environment with a simulated disk.
 fn resources(disk: &Arc<SimDisk>) -> Resources {

@@ -1,6 +1,6 @@
 //! Raises the default numbers of threads on a machine with many cores.
 
-use crate::config::{Config, Origin};
+use annulus_config::{Config, Origin};
 
 const MB: u64 = 1 << 20;
 /// Each setting, its threads per core, the memory that each thread requires, and the most that its default grows to. A
@@ -26,8 +26,9 @@ pub(super) fn fit(config: &Config, cores: f64, memory_bytes: Option<u64>) -> Con
 
 #[cfg(test)]
 mod tests {
+    use annulus_config::{Config, Origin, Settings};
+
     use super::fit;
-    use crate::config::{Config, Origin, Settings};
 
     fn threads(name: &str, cores: f64, set: &[(&str, &str)]) -> u64 {
         let mut settings = Settings::new();

@@ -7,6 +7,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use annulus_config::Settings;
+use annulus_frontend::status::UpgradeStatus;
 use annulus_kv::gossip::{Gossip, UpgradeReadiness};
 use annulus_kv::peer::{LocalIdentity, Peers};
 use annulus_kv::replica::{Failure, Replica};
@@ -14,9 +16,6 @@ use annulus_kv::topology::{self, Agreement};
 use annulus_model::membership::ProtocolLevel;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
-
-use crate::config::Settings;
-use crate::status::UpgradeStatus;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The pause after a failed write of the ledger.

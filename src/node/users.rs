@@ -4,13 +4,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use annulus_config::{Origin, Settings};
 use annulus_env::Env;
+use annulus_frontend::command::{AclFileError, Services, UserSettings, Users};
 use annulus_model::ring::Topology;
 use tokio::time::sleep;
 
-use crate::command::{AclFileError, Services, UserSettings, Users};
-use crate::config::{self, Origin, Settings};
-use crate::node::error::Error;
+use crate::error::Error;
 
 /// The pause between two attempts to store the users of the ACL file.
 const IMPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -30,8 +30,10 @@ pub(super) fn user_settings(settings: &Settings) -> UserSettings {
 pub(super) fn open(env: &Env, settings: &Settings, known: Option<&Topology>) -> Result<Arc<Users>, Error> {
     let users = Users::new(user_settings(settings), Arc::clone(&env.disk), Arc::clone(&env.random));
     let users = users.map_err(|error| match error {
-        AclFileError::Io { path, source } => config::Error::File { path, source },
-        AclFileError::Line { path, line, what } => config::Error::Syntax { place: Origin::File { path, line }, what },
+        AclFileError::Io { path, source } => annulus_config::Error::File { path, source },
+        AclFileError::Line { path, line, what } => {
+            annulus_config::Error::Syntax { place: Origin::File { path, line }, what }
+        }
     })?;
     if let Some(topology) = known {
         users.adopt(topology.metadata());

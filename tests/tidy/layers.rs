@@ -16,9 +16,7 @@ const KV: Layers = &[
     &["topology"],
     &["coordinator"],
 ];
-const ROOT: Layers =
-    &[&["session"], &["status"], &["command"], &["server"], &["config"], &["node"], &["cli"], &["main", "allocator"]];
-const UNLAYERED_CRATES: &[&str] = &["base", "env", "storage", "resp", "script", "commit"];
+const FRONTEND: Layers = &[&["session"], &["status"], &["command"], &["server"]];
 
 /// Returns the layers of the crate that `path` is in, and the file's top-level module.
 fn locate(path: &str) -> Option<(Layers, &str)> {
@@ -26,8 +24,8 @@ fn locate(path: &str) -> Option<(Layers, &str)> {
     let (layers, module) = match parts.next()? {
         "model" => (MODEL, parts.next()?),
         "kv" => (KV, parts.next()?),
-        name if UNLAYERED_CRATES.contains(&name) => return None,
-        name => (ROOT, name),
+        "frontend" => (FRONTEND, parts.next()?),
+        _ => return None,
     };
     (module != "lib").then_some((layers, module))
 }
@@ -41,9 +39,7 @@ pub(crate) fn check(source: &Source) -> Vec<String> {
     let mut found = Vec::new();
     for mention in &source.mentions {
         let [root, used, ..] = mention.segments.as_slice() else { continue };
-        // `node` re-exports the command-line tools under their released paths.
-        let is_alias = source.path == "src/node/mod.rs" && used == "cli";
-        let is_allowed = used == module || is_alias || layer_of(used).is_some_and(|layer| layer < own_layer);
+        let is_allowed = used == module || layer_of(used).is_some_and(|layer| layer < own_layer);
         if root == "crate" && !is_allowed {
             found.push(source.at(mention.line, &format!("`{module}` may not use `{used}`")));
         }
@@ -64,7 +60,7 @@ fn only_lower_layers_may_be_used() {
     expect("src/kv/replica/mod.rs", "const X: &str = \"crate::repair\"; // crate::repair", &[]);
     expect("src/model/quorum/mod.rs", "use crate::{causality, ring};", &[]);
     expect("src/model/ring/mod.rs", "use crate::quorum::Level;", &["may not use `quorum`"]);
-    expect("src/command/mod.rs", "use crate::server::Server;", &["may not use `server`"]);
+    expect("src/frontend/command/mod.rs", "use crate::server::Server;", &["may not use `server`"]);
     expect("src/storage/wal/mod.rs", "use crate::engine::Engine;", &[]);
-    expect("src/unknown/mod.rs", "", &["`unknown` is not in the layer table"]);
+    expect("src/kv/unknown/mod.rs", "", &["`unknown` is not in the layer table"]);
 }

@@ -15,9 +15,9 @@ use annulus_base::codec::{Crc64, Reader, put_u32, put_u64};
 use bytes::Bytes;
 use zstd::bulk::{Compressor, Decompressor};
 
-use crate::cli::backup::error::{BackupError, Result};
-use crate::cli::backup::location::{DATA, Location};
-use crate::cli::backup::manifest::Object;
+use crate::backup::error::{BackupError, Result};
+use crate::backup::location::{DATA, Location};
+use crate::backup::manifest::Object;
 
 const HEADER_BYTES: u64 = 16;
 const MAX_BLOCK_BYTES: usize = 256 << 20;

@@ -13,12 +13,12 @@ use sha2::{Digest as _, Sha256};
 use tokio::runtime::Handle;
 use tokio::task::block_in_place;
 
-use crate::cli::backup::blocks::{BlockAddress, BlockReader, BlockWriter, Destination};
-use crate::cli::backup::error::Result;
-use crate::cli::backup::location::{DATA, Location};
-use crate::cli::backup::manifest::Pack;
-use crate::cli::backup::record::{Chunk, ChunkHash};
-use crate::cli::import::ReadAt;
+use crate::backup::blocks::{BlockAddress, BlockReader, BlockWriter, Destination};
+use crate::backup::error::Result;
+use crate::backup::location::{DATA, Location};
+use crate::backup::manifest::Pack;
+use crate::backup::record::{Chunk, ChunkHash};
+use crate::import::ReadAt;
 
 const AVERAGE_CHUNK_BYTES: usize = 32 << 10;
 /// The average doubles after this many chunks of a value, so that the list of a huge value stays short.

@@ -6,6 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use annulus_base::types::{SHARDED_DATABASES, plain};
+use annulus_frontend::command::rdb::FieldTtls;
+use annulus_node::signal::{HangupAction, StopSignals};
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 use indicatif::HumanBytes;
@@ -14,20 +16,18 @@ use tokio::runtime::Builder;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::cli::backup::create::{BackupOptions, RANGES, create};
-use crate::cli::backup::error::{BackupError, Result};
-use crate::cli::backup::export::{create_dump, export};
-use crate::cli::backup::location::{Location, MANIFESTS};
-use crate::cli::backup::manifest::Manifest;
-use crate::cli::backup::progress::{contents, counted, print, print_error, warn};
-use crate::cli::backup::restore::restore;
-use crate::cli::backup::restore_options::{Part, RestoreOptions};
-use crate::cli::backup::retention::{Collected, collect_garbage, expire};
-use crate::cli::backup::snapshot::Snapshot;
-use crate::cli::backup::verify::verify;
-use crate::cli::{Access, access_flags};
-use crate::command::rdb::FieldTtls;
-use crate::node::signal::{HangupAction, StopSignals};
+use crate::backup::create::{BackupOptions, RANGES, create};
+use crate::backup::error::{BackupError, Result};
+use crate::backup::export::{create_dump, export, field_ttls_parser};
+use crate::backup::location::{Location, MANIFESTS};
+use crate::backup::manifest::Manifest;
+use crate::backup::progress::{contents, counted, print, print_error, warn};
+use crate::backup::restore::restore;
+use crate::backup::restore_options::{Part, RestoreOptions};
+use crate::backup::retention::{Collected, collect_garbage, expire};
+use crate::backup::snapshot::Snapshot;
+use crate::backup::verify::verify;
+use crate::{Access, access_flags};
 
 const S3_HELP: &str = "For S3, set AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION. For a service other than \
                        Amazon's, also set AWS_ENDPOINT_URL.";
@@ -74,7 +74,7 @@ pub fn backup_commands() -> [Command; 5] {
                 .help("File to write"),
             at,
             option("field-ttls", "HOW", "What to do with TTLs of hash fields; needed only if there are any")
-                .value_parser(value_parser!(FieldTtls)),
+                .value_parser(field_ttls_parser()),
         ]);
     [
         backup.args(access_flags()).after_help(S3_HELP),

@@ -5,18 +5,18 @@ use std::sync::Arc;
 use annulus_base::types::SLOTS;
 use annulus_env::Random as _;
 use annulus_env::os::OsRandom;
+use annulus_frontend::command::rdb::PagePart;
 use tokio_util::sync::CancellationToken;
 
-use crate::cli::backup::blocks::Destination;
-use crate::cli::backup::error::{BackupError, Result};
-use crate::cli::backup::location::{DATA, LEASES, Location};
-use crate::cli::backup::manifest::{Base64, Inventory, Manifest, SlotRange, StoredUser, new_id, writer_of};
-use crate::cli::backup::parallel::run_jobs;
-use crate::cli::backup::progress::{Progress, warn};
-use crate::cli::backup::range_writer::RangeWriter;
-use crate::cli::backup::retention::{renew_lease, write_lease};
-use crate::cli::backup::snapshot::Snapshot;
-use crate::command::rdb::PagePart;
+use crate::backup::blocks::Destination;
+use crate::backup::error::{BackupError, Result};
+use crate::backup::location::{DATA, LEASES, Location};
+use crate::backup::manifest::{Base64, Inventory, Manifest, SlotRange, StoredUser, new_id, writer_of};
+use crate::backup::parallel::run_jobs;
+use crate::backup::progress::{Progress, warn};
+use crate::backup::range_writer::RangeWriter;
+use crate::backup::retention::{renew_lease, write_lease};
+use crate::backup::snapshot::Snapshot;
 
 /// The number of ranges of slots, and so the most jobs that can run at once.
 pub(super) const RANGES: u16 = 8;

@@ -6,16 +6,16 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use redis_protocol::resp2::types::OwnedFrame;
 
-use crate::cli::backup::chunks::ChunkReader;
-use crate::cli::backup::error::Result;
-use crate::cli::backup::expiry::has_expired;
-use crate::cli::backup::layers::LayerMerge;
-use crate::cli::backup::location::Location;
-use crate::cli::backup::manifest::Manifest;
-use crate::cli::backup::progress::{Progress, counted, print};
-use crate::cli::backup::restore_options::RestoreOptions;
-use crate::cli::client::unexpected_reply;
-use crate::cli::import::{KeySender, WriteMode, display_key};
+use crate::backup::chunks::ChunkReader;
+use crate::backup::error::Result;
+use crate::backup::expiry::has_expired;
+use crate::backup::layers::LayerMerge;
+use crate::backup::location::Location;
+use crate::backup::manifest::Manifest;
+use crate::backup::progress::{Progress, counted, print};
+use crate::backup::restore_options::RestoreOptions;
+use crate::client::unexpected_reply;
+use crate::import::{KeySender, WriteMode, display_key};
 
 /// Keys are looked up when they reach this number or size.
 const BATCH_KEYS: usize = 500;

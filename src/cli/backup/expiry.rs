@@ -3,12 +3,12 @@
 use std::io;
 use std::sync::Arc;
 
+use annulus_frontend::command::rdb::{FieldTtls, HashConverter, REDIS_HASH};
 use parking_lot::Mutex;
 
-use crate::cli::backup::chunks::{ChunkReader, ChunkedValue};
-use crate::cli::backup::record::{Entry, Value};
-use crate::cli::import::ReadAt as _;
-use crate::command::rdb::{FieldTtls, HashConverter, REDIS_HASH};
+use crate::backup::chunks::{ChunkReader, ChunkedValue};
+use crate::backup::record::{Entry, Value};
+use crate::import::ReadAt as _;
 
 /// Whether the TTL of a key has passed.
 pub(super) fn has_ttl_passed(entry: &Entry<'_>, now_ms: u64) -> bool {

@@ -6,29 +6,28 @@ use std::path::{Path, PathBuf};
 use annulus_base::types::SLOTS;
 use annulus_env::os::{OsDisk, OsRandom};
 use annulus_env::{Disk as _, File, OpenMode, Random as _};
-use clap::builder::PossibleValue;
+use annulus_frontend::command::rdb::{Exported, FieldTtls, RdbOutput, RdbWriter, Savepoint, WriteError};
+use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 
-use crate::cli::backup::error::{BackupError, Result};
-use crate::cli::backup::progress::Progress;
-use crate::cli::backup::snapshot::Snapshot;
-use crate::cli::import::display_key;
-use crate::command::rdb::{Exported, FieldTtls, RdbOutput, RdbWriter, Savepoint, WriteError};
+use crate::backup::error::{BackupError, Result};
+use crate::backup::progress::Progress;
+use crate::backup::snapshot::Snapshot;
+use crate::import::display_key;
 
 const READ_BYTES: usize = 1 << 20;
 
-impl clap::ValueEnum for FieldTtls {
-    fn value_variants<'a>() -> &'a [Self] {
-        &[FieldTtls::Redis, FieldTtls::Valkey, FieldTtls::Drop]
-    }
-
-    fn to_possible_value(&self) -> Option<PossibleValue> {
-        let (name, help) = match self {
-            FieldTtls::Redis => ("redis", "Keep them; only Redis 7.4 and later load the file"),
-            FieldTtls::Valkey => ("valkey", "Keep them; only Valkey 9 and later load the file"),
-            FieldTtls::Drop => ("drop", "Make such fields permanent; every server loads the file"),
-        };
-        Some(PossibleValue::new(name).help(help))
-    }
+/// Parses the value of `--field-ttls`.
+pub(super) fn field_ttls_parser() -> impl TypedValueParser<Value = FieldTtls> {
+    let values = [
+        PossibleValue::new("redis").help("Keep them; only Redis 7.4 and later load the file"),
+        PossibleValue::new("valkey").help("Keep them; only Valkey 9 and later load the file"),
+        PossibleValue::new("drop").help("Make such fields permanent; every server loads the file"),
+    ];
+    PossibleValuesParser::new(values).map(|name| match name.as_str() {
+        "redis" => FieldTtls::Redis,
+        "valkey" => FieldTtls::Valkey,
+        _ => FieldTtls::Drop,
+    })
 }
 
 impl From<WriteError> for BackupError {

@@ -4,11 +4,11 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use crate::cli::backup::blocks::BlockReader;
-use crate::cli::backup::error::Result;
-use crate::cli::backup::location::Location;
-use crate::cli::backup::manifest::{Layer, Object, SlotRange};
-use crate::cli::backup::record::{Entry, Record};
+use crate::backup::blocks::BlockReader;
+use crate::backup::error::Result;
+use crate::backup::location::Location;
+use crate::backup::manifest::{Layer, Object, SlotRange};
+use crate::backup::record::{Entry, Record};
 
 pub(super) const MAX_LAYERS: usize = 8;
 

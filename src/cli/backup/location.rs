@@ -18,10 +18,10 @@ use object_store::{GetOptions, GetResultPayload, ObjectStore, ObjectStoreExt as 
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::cli::backup::error::{BackupError, Result};
-use crate::cli::backup::progress::warn;
+use crate::backup::error::{BackupError, Result};
+use crate::backup::progress::warn;
 #[cfg(feature = "s3")]
-use crate::cli::backup::s3;
+use crate::backup::s3;
 
 pub(super) const MANIFESTS: &str = "backups";
 pub(super) const DATA: &str = "data";
@@ -268,7 +268,7 @@ mod s3 {
 
     use object_store::{Error, ObjectStore};
 
-    use crate::cli::backup::error::{BackupError, Result};
+    use crate::backup::error::{BackupError, Result};
 
     pub(super) fn open(place: &str, _sends_checksums: bool) -> Result<Arc<dyn ObjectStore>> {
         Err(BackupError::Refused(format!(

@@ -15,8 +15,8 @@ use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-use crate::cli::backup::error::{BackupError, Result};
-use crate::cli::backup::location::{DATA, Location, MANIFESTS};
+use crate::backup::error::{BackupError, Result};
+use crate::backup::location::{DATA, Location, MANIFESTS};
 
 const MAGIC: &str = "annulus-backup";
 const VERSION: u32 = 3;

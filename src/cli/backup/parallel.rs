@@ -5,7 +5,7 @@ use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
-use crate::cli::backup::error::{BackupError, Result};
+use crate::backup::error::{BackupError, Result};
 
 /// Runs at most `limit` jobs at a time, and returns their results in order. The first error cancels the others, and so
 /// does dropping the future.

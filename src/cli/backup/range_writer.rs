@@ -2,17 +2,17 @@
 
 use std::sync::Arc;
 
+use annulus_frontend::command::rdb::Piece;
 use annulus_kv::coordinator::BackupSibling;
 use annulus_storage::ScanRange;
 
-use crate::cli::backup::blocks::{BlockWriter, Destination};
-use crate::cli::backup::chunks::ChunkWriter;
-use crate::cli::backup::error::Result;
-use crate::cli::backup::expiry::has_ttl_passed;
-use crate::cli::backup::layers::{LayerMerge, Versions, layers_to_keep};
-use crate::cli::backup::manifest::{Layer, SlotRange};
-use crate::cli::backup::record::{Entry, Record, Value};
-use crate::command::rdb::Piece;
+use crate::backup::blocks::{BlockWriter, Destination};
+use crate::backup::chunks::ChunkWriter;
+use crate::backup::error::Result;
+use crate::backup::expiry::has_ttl_passed;
+use crate::backup::layers::{LayerMerge, Versions, layers_to_keep};
+use crate::backup::manifest::{Layer, SlotRange};
+use crate::backup::record::{Entry, Record, Value};
 
 /// Longer values are stored as chunks.
 const MAX_INLINE_BYTES: usize = 32 << 10;

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use annulus_base::codec::{Reader, put_bytes, put_varint};
 use bytes::Bytes;
 
-use crate::cli::backup::blocks::BlockAddress;
+use crate::backup::blocks::BlockAddress;
 
 /// The RDB version whose type codes the values use.
 pub(super) const RDB_VERSION: u16 = 12;

@@ -13,9 +13,9 @@ use redis_protocol::resp2::types::OwnedFrame;
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
-use crate::cli::backup::error::{BackupError, Result};
-use crate::cli::client::ErrorReply;
-use crate::cli::import::{Fence, KeySender, TAKEOVER_DELAY};
+use crate::backup::error::{BackupError, Result};
+use crate::client::ErrorReply;
+use crate::import::{Fence, KeySender, TAKEOVER_DELAY};
 
 /// The name of the key, in database 0.
 pub(super) const MARKER_KEY: &[u8] = annulus_kv::replica::RESTORE_MARKER_KEY;
@@ -43,7 +43,7 @@ pub(super) struct RangeOutcome {
     pub(super) written: u64,
     pub(super) kept: u64,
     pub(super) expired: u64,
-    /// The [ids](crate::cli::import::key_id) of the refused keys, which the next run sends again.
+    /// The [ids](crate::import::key_id) of the refused keys, which the next run sends again.
     pub(super) refused: BTreeSet<u64>,
 }
 

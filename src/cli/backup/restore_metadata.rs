@@ -4,17 +4,17 @@ use std::collections::BTreeSet;
 use std::io;
 
 use annulus_base::types::plain;
+use annulus_frontend::session::DEFAULT_USER;
 use annulus_script::LibrarySource;
 use redis_protocol::resp2::types::OwnedFrame;
 
-use crate::cli::Access;
-use crate::cli::backup::error::{BackupError, Result};
-use crate::cli::backup::manifest::{Base64, Manifest};
-use crate::cli::backup::progress::{print, warn};
-use crate::cli::backup::restore_options::{Part, RestoreOptions};
-use crate::cli::client::unexpected_reply;
-use crate::cli::import::{KeySender, WriteMode, display_key};
-use crate::session::DEFAULT_USER;
+use crate::Access;
+use crate::backup::error::{BackupError, Result};
+use crate::backup::manifest::{Base64, Manifest};
+use crate::backup::progress::{print, warn};
+use crate::backup::restore_options::{Part, RestoreOptions};
+use crate::client::unexpected_reply;
+use crate::import::{KeySender, WriteMode, display_key};
 
 /// Each method does nothing unless its part is selected, and returns how many refused changes it has skipped.
 #[derive(Clone, Copy)]

@@ -10,10 +10,10 @@ use annulus_env::os::OsClock;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Arg, ArgAction, ArgMatches, value_parser};
 
-use crate::cli::backup::error::{BackupError, Result};
-use crate::cli::backup::record::Entry;
-use crate::cli::backup::restore_marker::MARKER_KEY;
-use crate::cli::import::{STAGING_PREFIX, WriteMode};
+use crate::backup::error::{BackupError, Result};
+use crate::backup::record::Entry;
+use crate::backup::restore_marker::MARKER_KEY;
+use crate::import::{STAGING_PREFIX, WriteMode};
 
 /// A kind of thing in a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -13,9 +13,9 @@ use annulus_env::{Clock as _, Disk as _};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::sleep;
 
-use crate::cli::backup::error::{BackupError, Result};
-use crate::cli::backup::location::{DATA, LEASES, Location, MANIFESTS};
-use crate::cli::backup::manifest::{Manifest, is_id, writer_of};
+use crate::backup::error::{BackupError, Result};
+use crate::backup::location::{DATA, LEASES, Location, MANIFESTS};
+use crate::backup::manifest::{Manifest, is_id, writer_of};
 
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
 /// A lease that was not renewed for this long is that of a killed process. S3 allows clocks to differ by half of it.

@@ -10,7 +10,7 @@ use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{ClientConfigKey, ObjectStore, RetryError};
 
-use crate::cli::backup::error::{BackupError, Result};
+use crate::backup::error::{BackupError, Result};
 
 /// Error codes that are transient whatever their HTTP status is.
 const TRANSIENT_CODES: [&str; 6] =

@@ -7,17 +7,17 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use annulus_base::types::plain;
+use annulus_frontend::command::rdb::{PagePart, PageSequence, Piece, checkpoint_slot, shows_import};
 use annulus_storage::ScanRange;
 use redis_protocol::resp2::types::OwnedFrame;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::cli::Access;
-use crate::cli::backup::error::{BackupError, Result};
-use crate::cli::backup::progress::warn;
-use crate::cli::client::{ErrorReply, NodeClient, pairs, unexpected_reply};
-use crate::cli::import::encode_request;
-use crate::command::rdb::{PagePart, PageSequence, Piece, checkpoint_slot, shows_import};
+use crate::Access;
+use crate::backup::error::{BackupError, Result};
+use crate::backup::progress::warn;
+use crate::client::{ErrorReply, NodeClient, pairs, unexpected_reply};
+use crate::import::encode_request;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(60);

@@ -1,13 +1,13 @@
 //! `annulus verify`: reads everything that a restore would read, and checks it.
 
-use crate::cli::backup::chunks::ChunkReader;
-use crate::cli::backup::error::Result;
-use crate::cli::backup::layers::LayerMerge;
-use crate::cli::backup::location::{Location, MANIFESTS};
-use crate::cli::backup::manifest::{Inventory, Manifest, SlotRange};
-use crate::cli::backup::parallel::run_jobs;
-use crate::cli::backup::progress::Progress;
-use crate::cli::backup::record::Value;
+use crate::backup::chunks::ChunkReader;
+use crate::backup::error::Result;
+use crate::backup::layers::LayerMerge;
+use crate::backup::location::{Location, MANIFESTS};
+use crate::backup::manifest::{Inventory, Manifest, SlotRange};
+use crate::backup::parallel::run_jobs;
+use crate::backup::progress::Progress;
+use crate::backup::record::Value;
 
 /// Progress is reported after this many keys.
 const KEYS_PER_STEP: u64 = 1000;

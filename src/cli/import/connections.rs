@@ -6,17 +6,17 @@
 use std::io;
 use std::time::Duration;
 
+use annulus_config::parse_size;
 use annulus_model::quorum::ConsistencyLevel;
 use futures_util::future::try_join_all;
 use redis_protocol::resp2::types::OwnedFrame;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::cli::Access;
-use crate::cli::client::{ErrorReply, NodeClient, pairs, unexpected_reply};
-use crate::cli::import::fence::{FENCED, Fence};
-use crate::cli::import::large::encode_request;
-use crate::cli::import::source::{info_field, parse_slots};
-use crate::config::parse_size;
+use crate::Access;
+use crate::client::{ErrorReply, NodeClient, pairs, unexpected_reply};
+use crate::import::fence::{FENCED, Fence};
+use crate::import::large::encode_request;
+use crate::import::source::{info_field, parse_slots};
 
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// How long a node may take for a batch, and how long [`Connections::query`] retries after the first failure.
@@ -504,8 +504,8 @@ mod tests {
     use tokio::time::Instant;
 
     use super::{Connection, Connections, NO_REPLY, TIMEOUT, error};
-    use crate::cli::Access;
-    use crate::cli::client::NodeClient;
+    use crate::Access;
+    use crate::client::NodeClient;
 
     /// Returns connections to a target with two members, and the first member's end.
     fn target() -> (Connections, DuplexStream) {

@@ -8,18 +8,16 @@
 use std::io;
 
 use annulus_base::types::{DATABASES, ValueKind};
+use annulus_frontend::command::payload::{decode, encode};
+use annulus_frontend::command::rdb::{defer, is_deferred, real};
 use annulus_kv::replica::MAX_TXN_BYTES;
 use annulus_model::causality::ClockSlew;
 use annulus_model::collection::{Element, Hash};
 
-use crate::cli::client::ErrorReply;
-use crate::cli::import::connections::{
-    Connections, error, first_cursor, into_bytes, into_integer, into_items, scan_page,
-};
-use crate::cli::import::large::encode_request;
-use crate::cli::import::rdb::{RdbPair, RdbValue, has_field_ttls};
-use crate::command::payload::{decode, encode};
-use crate::command::rdb::{defer, is_deferred, real};
+use crate::client::ErrorReply;
+use crate::import::connections::{Connections, error, first_cursor, into_bytes, into_integer, into_items, scan_page};
+use crate::import::large::encode_request;
+use crate::import::rdb::{RdbPair, RdbValue, has_field_ttls};
 
 /// Expiries that one script restores.
 const EXPIRIES_PER_SCRIPT: usize = 500;

@@ -3,7 +3,7 @@
 use std::io;
 use std::process::ExitCode;
 
-use crate::cli::import::fence::is_fenced;
+use crate::import::fence::is_fenced;
 
 /// An error that prevents a dump file from being imported.
 #[derive(Debug, thiserror::Error)]

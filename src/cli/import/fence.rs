@@ -9,25 +9,25 @@ use std::time::Duration;
 
 use annulus_env::Random as _;
 use annulus_env::os::OsRandom;
+use annulus_frontend::session::FENCE_LEASE;
 use redis_protocol::resp2::types::OwnedFrame;
 use tokio::time::sleep;
 
-use crate::cli::client::{ErrorReply, unexpected_reply};
-use crate::cli::import::connections::{Connections, error, reply_error};
-use crate::cli::import::large::encode_request;
-use crate::session::FENCE_LEASE;
+use crate::client::{ErrorReply, unexpected_reply};
+use crate::import::connections::{Connections, error, reply_error};
+use crate::import::large::encode_request;
 
 /// How long the commands of a process may run after another has taken its key: the lease, the highest
 /// `request-timeout`, and a margin of one second.
-pub(in crate::cli) const TAKEOVER_DELAY: Duration = FENCE_LEASE.saturating_add(Duration::from_secs(5 + 1));
+pub(crate) const TAKEOVER_DELAY: Duration = FENCE_LEASE.saturating_add(Duration::from_secs(5 + 1));
 /// The code of the last reply on a connection whose fence does not hold.
 pub(super) const FENCED: &str = "FENCED ";
 
 /// The claim of a process: the value of `key` in database 0 starts with `prefix`.
 #[derive(Clone)]
-pub(in crate::cli) struct Fence {
-    pub(in crate::cli) key: Vec<u8>,
-    pub(in crate::cli) prefix: String,
+pub(crate) struct Fence {
+    pub(crate) key: Vec<u8>,
+    pub(crate) prefix: String,
 }
 
 impl Fence {

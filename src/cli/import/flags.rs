@@ -2,16 +2,16 @@
 
 use std::path::PathBuf;
 
+use annulus_config::parse_size;
 use annulus_env::tls::ConnectorOptions;
+use annulus_node::Error;
 use clap::{Arg, ArgAction, ArgMatches, value_parser};
 
-use crate::cli::Access;
-use crate::cli::access::{check_tls_files, flag_text, invalid_flag, password, tls_options};
-use crate::cli::client::host_of;
-use crate::cli::import::live::{Job, LiveImport};
-use crate::cli::import::source::{Source, SourceUrl};
-use crate::config::parse_size;
-use crate::node::error::Error;
+use crate::Access;
+use crate::access::{check_tls_files, flag_text, invalid_flag, password, tls_options};
+use crate::client::host_of;
+use crate::import::live::{Job, LiveImport};
+use crate::import::source::{Source, SourceUrl};
 
 /// Returns the flags that [`LiveImport::from_flags`] reads, apart from `--at` and the node's access flags.
 #[must_use]

@@ -10,6 +10,8 @@ use std::sync::Arc;
 
 use annulus_base::codec::varint_len;
 use annulus_base::types::ValueKind;
+use annulus_frontend::command::payload::{PayloadError, decode_part, kind_of, put_length, verify_footer, with_footer};
+use annulus_frontend::command::rdb::defer;
 use annulus_kv::replica::MAX_TXN_BYTES;
 use annulus_model::collection::list::List;
 use annulus_model::collection::sorted::SortedSet;
@@ -17,12 +19,10 @@ use annulus_model::collection::stream::{self, Stream};
 use annulus_model::collection::{Element, Hash, Set, Unreadable, bucket_bytes};
 use annulus_resp::{Protocol, Reply};
 
-use crate::cli::import::error::RdbError;
-use crate::cli::import::rdb::{RdbValue, has_field_ttls, has_items, is_stream, prefix_bytes, skip_element};
-use crate::cli::import::reader::RdbReader;
-use crate::cli::import::stream_groups::{StreamGroups, id_text};
-use crate::command::payload::{PayloadError, decode_part, kind_of, put_length, verify_footer, with_footer};
-use crate::command::rdb::defer;
+use crate::import::error::RdbError;
+use crate::import::rdb::{RdbValue, has_field_ttls, has_items, is_stream, prefix_bytes, skip_element};
+use crate::import::reader::RdbReader;
+use crate::import::stream_groups::{StreamGroups, id_text};
 
 /// The maximum size in the file, including the type, of a collection that is sent in one RESTORE.
 const RESTORE_BYTES: usize = 16 << 20;
@@ -43,7 +43,7 @@ pub(super) struct LargeValue {
     file_bytes: u64,
     code: u8,
     version: u16,
-    /// Whether the expiries of fields are [deferred](crate::cli::import::deferred_expiry).
+    /// Whether the expiries of fields are [deferred](crate::import::deferred_expiry).
     defers_fields: bool,
     /// Whether it is known to have a field that is too long for RESTORE.
     has_long_field: bool,
@@ -377,7 +377,7 @@ fn expiring_field_request(key: &[u8], (name, value): (&[u8], &[u8]), at: i64) ->
 }
 
 /// Encodes a command in RESP.
-pub(in crate::cli) fn encode_request(words: &[&[u8]]) -> Vec<u8> {
+pub(crate) fn encode_request(words: &[&[u8]]) -> Vec<u8> {
     // With room for the framing, so that the buffer need not grow.
     let mut out = Vec::with_capacity(words.iter().map(|word| word.len() + 16).sum::<usize>() + 64);
     let mut request = Reply::new(&mut out, Protocol::Resp2);

@@ -29,15 +29,15 @@ use std::time::Duration;
 
 use annulus_base::types::plain;
 use annulus_env::os::OsDisk;
+use annulus_node::Error;
 use tokio::runtime::Builder;
 use tokio::time::Instant;
 
-use crate::cli::Access;
-use crate::cli::import::error::RdbError;
-use crate::cli::import::live::checkpoint::CHECKPOINT_KEY;
-use crate::cli::import::rdb::{RdbItem, RdbParser};
-use crate::cli::import::sender::RefusedKeys;
-use crate::node::error::Error;
+use crate::Access;
+use crate::import::error::RdbError;
+use crate::import::live::checkpoint::CHECKPOINT_KEY;
+use crate::import::rdb::{RdbItem, RdbParser};
+use crate::import::sender::RefusedKeys;
 
 pub use flags::live_import_flags;
 pub use live::LiveImport;

@@ -21,15 +21,15 @@ use std::sync::Arc;
 use annulus_base::codec::crc64_redis;
 use annulus_base::types::{SLOTS, ValueKind, hash_slot};
 use annulus_env::Disk;
-use annulus_resp::parse_i64;
-
-use crate::cli::import::error::RdbError;
-use crate::cli::import::large::LargeValue;
-use crate::cli::import::reader::{RdbReader, ReadAt};
-use crate::cli::import::{VALUE_BYTES, display_key};
-use crate::command::payload::{
+use annulus_frontend::command::payload::{
     ARRAY, KEY_METADATA, LAST_REDIS_VERSION, VALKEY_HASH, VALKEY_VERSION, kind_of, with_footer,
 };
+use annulus_resp::parse_i64;
+
+use crate::import::error::RdbError;
+use crate::import::large::LargeValue;
+use crate::import::reader::{RdbReader, ReadAt};
+use crate::import::{VALUE_BYTES, display_key};
 
 const FIRST_CHECKSUM_VERSION: u16 = 5;
 /// Longer keys are refused.
@@ -64,12 +64,12 @@ pub(super) enum RdbItem {
 }
 
 /// A key with its value.
-pub(in crate::cli) struct RdbPair {
+pub(crate) struct RdbPair {
     pub(super) key: Vec<u8>,
     /// The expiry time in milliseconds since the Unix epoch.
     pub(super) expiry: Option<i64>,
     /// Bytes of the value in the dump's format, without compression.
-    pub(in crate::cli) size: u64,
+    pub(crate) size: u64,
     pub(super) value: RdbValue,
 }
 
@@ -94,12 +94,12 @@ impl RdbValue {
 
 impl RdbPair {
     /// Builds a pair from a type byte and a value of this RDB version.
-    pub(in crate::cli) fn from_bytes(key: Vec<u8>, expiry: Option<i64>, value: Vec<u8>, version: u16) -> RdbPair {
+    pub(crate) fn from_bytes(key: Vec<u8>, expiry: Option<i64>, value: Vec<u8>, version: u16) -> RdbPair {
         RdbPair { key, expiry, size: value.len() as u64, value: RdbValue::Payload(with_footer(value, version)) }
     }
 
     /// Like [`RdbPair::from_bytes`], but a large value is read only while it is sent.
-    pub(in crate::cli) fn from_source(
+    pub(crate) fn from_source(
         key: Vec<u8>,
         expiry: Option<i64>,
         (source, size): (Arc<dyn ReadAt>, u64),

@@ -10,7 +10,7 @@ use annulus_base::codec::{Crc64, lzf};
 use annulus_env::{Disk, File, OpenMode};
 use annulus_resp::format_i64;
 
-use crate::cli::import::error::RdbError;
+use crate::import::error::RdbError;
 
 /// Bytes read from the file at once.
 const BUFFER_BYTES: u64 = 256 << 10;
@@ -22,7 +22,7 @@ const INT32: u8 = 0xC2;
 const LZF: u8 = 0xC3;
 
 /// Random access to RDB bytes: a dump file, or one value of a backup.
-pub(in crate::cli) trait ReadAt: Send + Sync {
+pub(crate) trait ReadAt: Send + Sync {
     /// Fills `bytes` from `offset`.
     fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()>;
 }

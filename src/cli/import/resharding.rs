@@ -9,11 +9,11 @@ use std::net::SocketAddr;
 
 use annulus_base::types::plain;
 
-use crate::cli::Access;
-use crate::cli::client::ErrorReply;
-use crate::cli::import::connections::into_bytes;
-use crate::cli::import::error::LiveError;
-use crate::cli::import::source::{Primary, SourceClient, join_address, source_error};
+use crate::Access;
+use crate::client::ErrorReply;
+use crate::import::connections::into_bytes;
+use crate::import::error::LiveError;
+use crate::import::source::{Primary, SourceClient, join_address, source_error};
 
 /// A line of `CLUSTER NODES`.
 struct NodeLine<'a> {

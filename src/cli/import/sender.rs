@@ -6,22 +6,22 @@ use std::time::Duration;
 
 use annulus_base::codec::{Reader, crc64};
 use annulus_base::types::{hash_slot, plain};
+use annulus_frontend::command::payload::{TOO_LARGE_AT_ONCE, read_string, verify_footer};
 use annulus_kv::coordinator::BackupSibling;
 use annulus_resp::TooLarge;
 use redis_protocol::resp2::types::OwnedFrame;
 use tokio::time::{Instant, sleep};
 
-use crate::cli::Access;
-use crate::cli::client::{ErrorReply, unexpected_reply};
-use crate::cli::import::connections::{
+use crate::Access;
+use crate::client::{ErrorReply, unexpected_reply};
+use crate::import::connections::{
     Connections, NO_REPLY, RETRY_DELAY, error, first_cursor, into_bytes, into_size, is_transient, reply_error,
 };
-use crate::cli::import::fence::{Fence, PartsClaim};
-use crate::cli::import::large::{FIELD_OVERHEAD_BYTES, LargeValue, NodeLimits, SendError, SendPlan, encode_request};
-use crate::cli::import::rdb::{RdbPair, RdbValue};
-use crate::cli::import::source::info_field;
-use crate::cli::import::{VALUE_BYTES, display_key};
-use crate::command::payload::{TOO_LARGE_AT_ONCE, read_string, verify_footer};
+use crate::import::fence::{Fence, PartsClaim};
+use crate::import::large::{FIELD_OVERHEAD_BYTES, LargeValue, NodeLimits, SendError, SendPlan, encode_request};
+use crate::import::rdb::{RdbPair, RdbValue};
+use crate::import::source::info_field;
+use crate::import::{VALUE_BYTES, display_key};
 
 /// The maximum size of a collection in a cluster whose `INFO` does not state one.
 const UNSTATED_COLLECTION_LIMIT: usize = 32 << 20;
@@ -47,7 +47,7 @@ const STRING_TYPE: u8 = 0;
 /// The start of a SET without options.
 const PLAIN_SET: &[u8] = b"*3\r\n$3\r\nSET\r\n";
 /// The start of the temporary keys for large collections.
-pub(in crate::cli) const STAGING_PREFIX: &str = "annulus:restoring:";
+pub(crate) const STAGING_PREFIX: &str = "annulus:restoring:";
 /// The tool waits for a command that copies a value as if it moved this many bytes in a second.
 const SLOWEST_COPY_RATE: u64 = 256 << 10;
 /// Its arguments are `keep` or `replace`, then each sibling's value and expiry. Like `SET NX`, it returns nil for a kept key.
@@ -68,7 +68,7 @@ return 1";
 
 /// How keys are written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::cli) enum WriteMode {
+pub(crate) enum WriteMode {
     /// Replaces keys. A large collection is visible while it is built.
     InPlace,
     /// Replaces each key atomically.
@@ -79,17 +79,17 @@ pub(in crate::cli) enum WriteMode {
 
 /// Keys that the node refused.
 #[derive(Debug, Default)]
-pub(in crate::cli) struct RefusedKeys {
+pub(crate) struct RefusedKeys {
     pub(super) count: u64,
     /// Those that have not been printed yet.
-    pub(in crate::cli) lines: Vec<Refusal>,
+    pub(crate) lines: Vec<Refusal>,
 }
 
 /// A refused key. It is displayed as one line, with the reason.
 #[derive(Debug)]
-pub(in crate::cli) struct Refusal {
+pub(crate) struct Refusal {
     /// Its [`key_id`].
-    pub(in crate::cli) id: u64,
+    pub(crate) id: u64,
     line: String,
 }
 
@@ -115,7 +115,7 @@ struct QueuedKey {
 }
 
 /// Sends keys to a node.
-pub(in crate::cli) struct KeySender {
+pub(crate) struct KeySender {
     connections: Connections,
     database: u64,
     /// Fetched when the first large value is reached.
@@ -129,12 +129,12 @@ pub(in crate::cli) struct KeySender {
     mode: WriteMode,
     uses_mset: bool,
     /// The database and printable name of each key that existed under [`WriteMode::Keep`], until the caller takes them.
-    pub(in crate::cli) kept: Vec<(u64, String)>,
-    pub(in crate::cli) refused: RefusedKeys,
+    pub(crate) kept: Vec<(u64, String)>,
+    pub(crate) refused: RefusedKeys,
 }
 
 impl KeySender {
-    pub(in crate::cli) async fn connect(address: &str, access: &Access) -> io::Result<KeySender> {
+    pub(crate) async fn connect(address: &str, access: &Access) -> io::Result<KeySender> {
         Connections::open_target(address, access).await.map(KeySender::new)
     }
 
@@ -155,17 +155,17 @@ impl KeySender {
     }
 
     /// Returns another sender with the same mode and fence, which starts with the node that this one uses.
-    pub(in crate::cli) fn duplicate(&self) -> KeySender {
+    pub(crate) fn duplicate(&self) -> KeySender {
         KeySender { mode: self.mode, uses_mset: self.uses_mset, ..KeySender::new(self.connections.duplicate()) }
     }
 
     /// Sends the following keys and commands on new connections, which have this fence.
-    pub(in crate::cli) fn set_fence(&mut self, fence: Option<Fence>) {
+    pub(crate) fn set_fence(&mut self, fence: Option<Fence>) {
         self.connections.set_fence(fence);
     }
 
     /// Prepares for the keys of a backup, which arrive in the order of their slots.
-    pub(in crate::cli) fn set_mode(&mut self, mode: WriteMode) {
+    pub(crate) fn set_mode(&mut self, mode: WriteMode) {
         self.mode = mode;
         self.uses_mset = true;
         self.connections.order_by_key();
@@ -175,16 +175,12 @@ impl KeySender {
     }
 
     /// Selects the database for the following keys and commands.
-    pub(in crate::cli) fn select(&mut self, database: u64) {
+    pub(crate) fn select(&mut self, database: u64) {
         self.database = database;
     }
 
     /// Sends or queues a pair. `reporter` hears of each part of a large collection.
-    pub(in crate::cli) async fn restore(
-        &mut self,
-        mut pair: RdbPair,
-        reporter: &mut dyn FnMut(&str),
-    ) -> io::Result<()> {
+    pub(crate) async fn restore(&mut self, mut pair: RdbPair, reporter: &mut dyn FnMut(&str)) -> io::Result<()> {
         self.check_field_sizes(&mut pair).await?;
         let label = self.label(&pair.key, pair.size);
         // Zero would mean no expiry.
@@ -247,7 +243,7 @@ impl KeySender {
     }
 
     /// Queues a key whose value is a type byte and the encoding of the RDB `version`. A string needs no checksum.
-    pub(in crate::cli) async fn restore_encoded(
+    pub(crate) async fn restore_encoded(
         &mut self,
         key: &[u8],
         expiry: Option<i64>,
@@ -264,11 +260,7 @@ impl KeySender {
     }
 
     /// Queues a key with concurrent strings, of which GET is to return the last.
-    pub(in crate::cli) async fn restore_siblings(
-        &mut self,
-        key: &[u8],
-        siblings: &[BackupSibling<'_>],
-    ) -> io::Result<()> {
+    pub(crate) async fn restore_siblings(&mut self, key: &[u8], siblings: &[BackupSibling<'_>]) -> io::Result<()> {
         let expiries: Vec<String> = siblings.iter().map(|sibling| sibling.expiry.to_string()).collect();
         let existing = if self.mode == WriteMode::Keep { "keep" } else { "replace" };
         let mut words: Vec<&[u8]> = vec![b"EVAL", SIBLINGS_SCRIPT, b"1", key, existing.as_bytes()];
@@ -566,7 +558,7 @@ impl KeySender {
     }
 
     /// Whether the selected database has a key other than `ignored`. Scans it, because DBSIZE is approximate.
-    pub(in crate::cli) async fn has_keys(&mut self, ignored: Option<&[u8]>) -> io::Result<bool> {
+    pub(crate) async fn has_keys(&mut self, ignored: Option<&[u8]>) -> io::Result<bool> {
         let mut cursor = first_cursor();
         while let Some(keys) = self.connections.scan(self.database, &mut cursor).await? {
             if keys.iter().any(|key| Some(key.as_slice()) != ignored) {
@@ -577,7 +569,7 @@ impl KeySender {
     }
 
     /// Sends an idempotent command, retrying transient errors. Any other error reply becomes an `Err`.
-    pub(in crate::cli) async fn call_with_retry(&mut self, words: &[&[u8]]) -> io::Result<OwnedFrame> {
+    pub(crate) async fn call_with_retry(&mut self, words: &[&[u8]]) -> io::Result<OwnedFrame> {
         match self.send_with_retry(&encode_request(words)).await? {
             OwnedFrame::Error(why) => Err(io::Error::other(ErrorReply::parse(&why))),
             reply => Ok(reply),
@@ -611,7 +603,7 @@ impl KeySender {
     }
 
     /// Sends the batch. Afterwards each key so far is either stored or refused.
-    pub(in crate::cli) async fn flush(&mut self) -> io::Result<()> {
+    pub(crate) async fn flush(&mut self) -> io::Result<()> {
         let uses_mset = self.uses_mset;
         let group = |key: &QueuedKey| (key.label.database, key.is_set, uses_mset && key.request.starts_with(PLAIN_SET));
         let (mut first_failure, mut batch) = (None, std::mem::take(&mut self.batch));
@@ -676,7 +668,7 @@ impl RefusedKeys {
 }
 
 /// Returns a hash by which a restore remembers a key. Markers store it, so it must not change.
-pub(in crate::cli) fn key_id(database: u64, key: &[u8]) -> u64 {
+pub(crate) fn key_id(database: u64, key: &[u8]) -> u64 {
     crc64(key).wrapping_add(database)
 }
 

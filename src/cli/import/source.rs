@@ -8,11 +8,11 @@ use redis_protocol::resp2::types::OwnedFrame;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
-use crate::cli::Access;
-use crate::cli::client::{ErrorReply, NodeClient, host_of};
-use crate::cli::import::connections::into_bytes;
-use crate::cli::import::error::LiveError;
-use crate::cli::import::resharding::check_not_resharding;
+use crate::Access;
+use crate::client::{ErrorReply, NodeClient, host_of};
+use crate::import::connections::into_bytes;
+use crate::import::error::LiveError;
+use crate::import::resharding::check_not_resharding;
 
 /// How long the source may take to accept a connection or to answer a short command.
 const TIMEOUT: Duration = Duration::from_secs(5);

@@ -7,15 +7,15 @@
 use std::collections::BTreeSet;
 
 use annulus_base::types::ValueKind;
+use annulus_frontend::command::payload::{decode, encode, with_footer};
 use annulus_model::causality::ClockSlew;
 use annulus_model::collection::Unreadable;
 use annulus_model::collection::stream::groups::{self, ConsumerGroup, PendingEntry};
 use annulus_model::collection::stream::{Stream, StreamId, stored_bytes};
 
-use crate::cli::import::large::{SendError, SendPlan, encode_request};
-use crate::cli::import::rdb::{skip_groups, stream_counters};
-use crate::cli::import::reader::RdbReader;
-use crate::command::payload::{decode, encode, with_footer};
+use crate::import::large::{SendError, SendPlan, encode_request};
+use crate::import::rdb::{skip_groups, stream_counters};
+use crate::import::reader::RdbReader;
 
 /// The maximum size of the groups in the dump, which allows three million pending entries.
 const MAX_GROUPS_BYTES: usize = 128 << 20;

@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use annulus_env::os;
+use annulus_node::Error;
 use tokio::time::{Instant, sleep};
 
-use crate::cli::client::Access;
-use crate::cli::local::plan::ResizePlan;
-use crate::cli::local::{LocalCluster, MAX_LOCAL_NODES, NodeProcess, POLL_INTERVAL, print_flushed};
-use crate::cli::scale_target::ScaleTarget;
-use crate::node::error::Error;
+use crate::client::Access;
+use crate::local::plan::ResizePlan;
+use crate::local::{LocalCluster, MAX_LOCAL_NODES, NodeProcess, POLL_INTERVAL, print_flushed};
+use crate::scale_target::ScaleTarget;
 
 /// How often the desired node count is polled.
 const TARGET_POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -26,13 +26,13 @@ use std::time::Duration;
 use annulus_env::Disk as _;
 use annulus_env::os::{Child, OsDisk};
 use annulus_env::tls::{Failure, FailureKind};
+use annulus_node::Error;
+use annulus_node::signal::{HangupAction, StopSignals};
 use tokio::runtime::Builder;
 use tokio::time::sleep;
 
-use crate::cli::client::{Access, ErrorReply, NodeClient};
-use crate::cli::local::plan::ResizePlan;
-use crate::node::error::Error;
-use crate::node::signal::{HangupAction, StopSignals};
+use crate::client::{Access, ErrorReply, NodeClient};
+use crate::local::plan::ResizePlan;
 
 /// The maximum number of nodes in a local cluster.
 pub const MAX_LOCAL_NODES: u16 = 9;
@@ -359,8 +359,8 @@ fn print_flushed(text: &str) {
 #[cfg(test)]
 mod tests {
     use super::LocalCluster;
-    use crate::cli::Access;
-    use crate::cli::local::plan::ResizePlan;
+    use crate::Access;
+    use crate::local::plan::ResizePlan;
 
     #[test]
     fn printed_command_starts_a_single_node() {

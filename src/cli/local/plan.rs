@@ -7,9 +7,9 @@ use annulus_env::Disk as _;
 use annulus_env::os::OsDisk;
 use annulus_kv::ledger::Ledger;
 use annulus_model::ring::Topology;
+use annulus_node::Error;
 
-use crate::cli::local::{LocalCluster, MAX_LOCAL_NODES};
-use crate::node::error::Error;
+use crate::local::{LocalCluster, MAX_LOCAL_NODES};
 
 /// The default size of a new cluster.
 const DEFAULT_NODES: u16 = 3;

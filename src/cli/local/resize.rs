@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
+use annulus_node::Error;
 use tokio::time::sleep;
 
-use crate::cli::client::Access;
-use crate::cli::leave::Decommission;
-use crate::cli::local::plan::ResizePlan;
-use crate::cli::local::{LocalCluster, NodeProcess, POLL_INTERVAL, print_flushed};
-use crate::cli::status::fetch_status;
-use crate::node::error::Error;
+use crate::client::Access;
+use crate::leave::Decommission;
+use crate::local::plan::ResizePlan;
+use crate::local::{LocalCluster, NodeProcess, POLL_INTERVAL, print_flushed};
+use crate::status::fetch_status;
 
 /// How often the progress of joining nodes is printed.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use redis_protocol::resp2::types::OwnedFrame;
 
-use crate::cli::client::{Access, NodeClient, pairs, text};
+use crate::client::{Access, NodeClient, pairs, text};
 
 /// Returns `None` if HTTP is off, or the node that serves `clients` does not say.
 pub(super) async fn fetch_url(clients: SocketAddr, access: &Access) -> Option<String> {

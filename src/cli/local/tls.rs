@@ -2,11 +2,11 @@
 
 use std::path::Path;
 
+use annulus_config::{Origin, Settings};
 use annulus_env::tls::{ConnectorOptions, KeyPairFiles, Mode};
 
-use crate::cli::client::Access;
-use crate::cli::local::{LocalCluster, SHARE_FLAG};
-use crate::config::{Origin, Settings};
+use crate::client::Access;
+use crate::local::{LocalCluster, SHARE_FLAG};
 
 const PORT_FLAG: &str = "--tls-port";
 const SENTINEL_PORT_FLAG: &str = "--sentinel-port";

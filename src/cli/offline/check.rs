@@ -7,11 +7,10 @@ use std::sync::Arc;
 use annulus_env::{Disk, OpenMode};
 use annulus_kv::ledger::{self, Ledger, Reading};
 use annulus_kv::replica::{decode_key, inconsistent_collections};
+use annulus_node::Error;
+use annulus_node::data_dir::check_store;
+use annulus_node::wiring::repair::HINTS_FOLDER as HINTS;
 use annulus_storage::{DueEntry, FOLDER, Finding, Inspection, Severity, StoreContents, has_store, inspect};
-
-use crate::node::data_dir::check_store;
-use crate::node::error::Error;
-use crate::node::wiring::repair::HINTS_FOLDER as HINTS;
 
 /// Verifies the data directory `dir`: its ledger, its store, its hints and its large collections.
 ///

@@ -12,10 +12,10 @@ use annulus_env::Env;
 use annulus_kv::ledger::{Facts, Ledger, TopologyValue};
 use annulus_kv::topology;
 use annulus_model::ring::{ChangeError, Topology};
+use annulus_node::Error;
+use annulus_node::data_dir::check_store;
 
-use crate::cli::offline::SalvageMode;
-use crate::node::data_dir::check_store;
-use crate::node::error::Error;
+use crate::offline::SalvageMode;
 
 /// A completed or planned recovery.
 #[derive(Debug)]
@@ -144,7 +144,7 @@ mod tests {
     use annulus_model::ring::{Member, Topology};
 
     use super::recover;
-    use crate::cli::offline::SalvageMode;
+    use crate::offline::SalvageMode;
 
     const DIR: &str = "/data";
 

@@ -15,13 +15,13 @@ use annulus_env::{Disk, Env, OpenMode};
 use annulus_kv::ledger::{Facts, Ledger};
 use annulus_kv::replica::{affected_collections, amend_collections, decode_key, inconsistent_collections, recount};
 use annulus_model::ring::Topology;
+use annulus_node::Error;
+use annulus_node::wiring::repair::{HINTS_FOLDER as HINTS, move_files};
 use annulus_storage::{
     Access, Durability, FOLDER, Inspection, LossKind, LostKeys, Options, SalvagePlan, Salvaged, infer_layout,
 };
 
-use crate::cli::offline::check::{check_collections, check_files, display_key, read_ledger};
-use crate::node::error::Error;
-use crate::node::wiring::repair::{HINTS_FOLDER as HINTS, move_files};
+use crate::offline::check::{check_collections, check_files, display_key, read_ledger};
 
 /// Whether a command changes anything.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,7 +67,7 @@ pub struct Salvage {
 /// Salvages the data directory `dir`, or reports what a salvage would do.
 ///
 /// # Errors
-/// Fails as [`crate::cli::check`] does, with [`Error::LostLedger`] if the ledger is unreadable and may not be replaced, and on disk
+/// Fails as [`crate::check`] does, with [`Error::LostLedger`] if the ledger is unreadable and may not be replaced, and on disk
 /// errors.
 pub fn salvage(env: &Env, dir: &Path, (mode, lost): (SalvageMode, LostLedger)) -> Result<Salvage, Error> {
     let before = check_files(&env.disk, dir)?;
@@ -359,11 +359,11 @@ mod tests {
     use annulus_env::sim::SimMachine;
     use annulus_kv::ledger::{Cause, Ledger};
     use annulus_kv::replica::{PurgeFloors, Replica};
+    use annulus_node::Error;
     use annulus_storage::{Durability, Engine, FOLDER, Options, Update, Verdict};
 
     use super::{HINTS, LostLedger, SalvageMode, salvage};
-    use crate::cli::offline::check;
-    use crate::node::error::Error;
+    use crate::offline::check;
 
     const DIR: &str = "/data";
 

@@ -5,10 +5,9 @@ use std::path::Path;
 use annulus_env::Env;
 use annulus_kv::ledger::{self, Ledger};
 use annulus_kv::replica::{Failure, write_snapshot};
+use annulus_node::Error;
+use annulus_node::data_dir::{check_store, is_inside};
 use annulus_storage::{FOLDER, Inspection, Snapshot};
-
-use crate::node::data_dir::{check_store, is_inside};
-use crate::node::error::Error;
 
 /// Copies the data directory `dir` to `to`, which must be empty or absent, and returns the inspection of the copy.
 ///

@@ -8,6 +8,7 @@ mod report;
 use std::time::Duration;
 
 use annulus_base::types::{NodeId, NodeNumber};
+use annulus_config::Settings;
 use annulus_env::Effort;
 use annulus_kv::gossip::DiskUsage;
 use annulus_kv::topology::{
@@ -17,10 +18,9 @@ use annulus_kv::topology::{
 use annulus_model::membership::{Key, Liveness, SMALL_CLUSTER_MEMBERS};
 use annulus_model::ring::{Member, Topology, TopologyChange};
 
-use crate::config::Settings;
-use crate::node::autoscale::meter::{LoadMeter, LoadSample};
-use crate::node::autoscale::report::{LoadReport, ScalingDecisions};
-use crate::node::wiring::controller::ControllerTask;
+use crate::autoscale::meter::{LoadMeter, LoadSample};
+use crate::autoscale::report::{LoadReport, ScalingDecisions};
+use crate::wiring::controller::ControllerTask;
 
 pub(super) use report::status;
 

@@ -8,13 +8,12 @@
 use std::collections::BTreeMap;
 
 use annulus_base::types::NodeNumber;
+use annulus_frontend::status::ScalingStatus;
 use annulus_kv::gossip::Gossip;
 use annulus_kv::topology::{AutoscaleMode, AutoscaleRules, NodeLoad, ScalingAssessment};
 use annulus_model::membership::{Key, Liveness, MAX_VALUE_BYTES};
 use annulus_model::ring::{MAX_NAME_BYTES, Member, Topology};
 use serde::{Deserialize, Serialize};
-
-use crate::status::ScalingStatus;
 
 /// The most data centres in one report.
 const MAX_DATA_CENTRES: usize = 24;
@@ -79,7 +78,7 @@ impl LoadReport {
 }
 
 /// Combines the reports of all members into the autoscaling status.
-pub(in crate::node) fn status(gossip: &Gossip, topology: &Topology) -> ScalingStatus {
+pub(crate) fn status(gossip: &Gossip, topology: &Topology) -> ScalingStatus {
     let view = gossip.view();
     let report =
         topology.members().iter().filter_map(|member| Some((member, LoadReport::from_gossip(gossip, member)?)));

@@ -12,18 +12,18 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use annulus_base::types::plain;
+use annulus_config::Settings;
+use annulus_frontend::command::{Admin, CACHE_MODE_SETTINGS, ClusterSettingChange, SettingDrift, SettingRefused};
+use annulus_frontend::status::{Remedy, Warning};
 use annulus_kv::replica::Failure;
 use annulus_kv::topology::MetadataUpdate;
 use annulus_model::membership::Key;
 use annulus_model::ring::Metadata;
 use parking_lot::Mutex;
 
-use crate::command::{Admin, CACHE_MODE_SETTINGS, ClusterSettingChange, SettingDrift, SettingRefused};
-use crate::config::Settings;
-use crate::node::admin::NodeAdmin;
-use crate::node::cache_mode::CacheMode;
-use crate::node::cluster_settings::store::{StoredSettings, apply_valid, value_of};
-use crate::status::{Remedy, Warning};
+use crate::admin::NodeAdmin;
+use crate::cache_mode::CacheMode;
+use crate::cluster_settings::store::{StoredSettings, apply_valid, value_of};
 
 /// The cluster-wide settings as this node has applied them.
 pub(super) struct ClusterSettings {

@@ -10,11 +10,11 @@
 use std::collections::BTreeMap;
 
 use annulus_base::types::plain;
+use annulus_config::{Change, SPECS, Settings};
+use annulus_frontend::command::{ClusterSettingChange, RefusedReason, SettingRefused};
 use annulus_model::ring::Metadata;
 
-use crate::command::{ClusterSettingChange, RefusedReason, SettingRefused};
-use crate::config::{Change, SPECS, Settings};
-use crate::node::admin::refusal_reason;
+use crate::admin::refusal_reason;
 
 const PREFIX: &str = "setting/";
 
@@ -143,10 +143,10 @@ fn describe(name: &str, refusal: &SettingRefused) -> String {
 
 #[cfg(test)]
 mod tests {
+    use annulus_config::{Origin, Settings};
     use annulus_model::ring::Metadata;
 
     use super::{overlay, read, value_of, write};
-    use crate::config::{Origin, Settings};
 
     fn change(metadata: &mut Metadata, changes: &[(&str, Option<&str>)]) -> Result<(), String> {
         let changes: Vec<_> =

@@ -8,13 +8,13 @@ mod rate;
 
 use std::sync::atomic::Ordering;
 
+use annulus_frontend::status::{CommandFamily, Stats};
 use annulus_kv::coordinator::Backups;
 use annulus_model::membership::{Key, Liveness};
 
-use crate::node::admin::NodeAdmin;
-use crate::node::rebalance_throttle::latency::{ClientImpact, LatencyGauge};
-use crate::node::rebalance_throttle::rate::AdaptiveRate;
-use crate::status::{CommandFamily, Stats};
+use crate::admin::NodeAdmin;
+use crate::rebalance_throttle::latency::{ClientImpact, LatencyGauge};
+use crate::rebalance_throttle::rate::AdaptiveRate;
 
 /// Each family is measured separately, because writes that wait for the disk would hide a change in read latency.
 const FAMILIES: [CommandFamily; 3] = [CommandFamily::Read, CommandFamily::Write, CommandFamily::Update];

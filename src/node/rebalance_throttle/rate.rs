@@ -2,7 +2,7 @@
 //!
 //! Invariant: the rate has a minimum, so that an overloaded cluster can still add the nodes that relieve it.
 
-use crate::node::rebalance_throttle::latency::ClientImpact;
+use crate::rebalance_throttle::latency::ClientImpact;
 
 /// After this many idle seconds, the next move starts slowly again.
 const RESET_AFTER_SECONDS: u32 = 10;
@@ -32,7 +32,7 @@ impl AdaptiveRate {
 #[cfg(test)]
 mod tests {
     use super::{AdaptiveRate, RESET_AFTER_SECONDS};
-    use crate::node::rebalance_throttle::latency::ClientImpact::{Delayed, Idle, Normal};
+    use crate::rebalance_throttle::latency::ClientImpact::{Delayed, Idle, Normal};
 
     #[test]
     fn rate_adapts_and_never_drops_below_minimum() {

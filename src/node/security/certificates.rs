@@ -6,7 +6,7 @@ use annulus_env::Disk;
 use annulus_env::tls::{Certificate, CertificateFiles, Context, ContextOptions, Endpoint, FileError, format_time};
 use parking_lot::Mutex;
 
-use crate::node::security::reload::Reloader;
+use crate::security::reload::Reloader;
 
 /// A certificate causes a warning in its last 14 days, or in the last quarter of its validity if that is shorter.
 const WARNING_SECONDS: i64 = 14 * 86_400;

@@ -13,16 +13,16 @@ use std::io;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use annulus_config::Settings;
 use annulus_env::Env;
 use annulus_env::tls::{Endpoint, Mode, Service};
+use annulus_frontend::server::TlsService;
+use annulus_frontend::status::{Remedy, SecurityStatus, Warning};
 use annulus_kv::peer::{PeerSecurity, PeerTls};
 use tokio::sync::oneshot;
 
-use crate::config::{self, Settings};
-use crate::node::security::certificates::{Certificates, Loaded, expiry_warning};
-use crate::node::security::secrets::SecretFiles;
-use crate::server::TlsService;
-use crate::status::{Remedy, SecurityStatus, Warning};
+use crate::security::certificates::{Certificates, Loaded, expiry_warning};
+use crate::security::secrets::SecretFiles;
 
 pub(super) use secrets::derive_key;
 
@@ -48,10 +48,10 @@ pub(super) struct TlsChange {
 
 impl Security {
     /// Loads the certificates, and watches their files until the result is dropped. Must be called on a runtime.
-    pub(super) fn start(env: &Env, settings: &Settings) -> Result<Arc<Security>, config::Error> {
+    pub(super) fn start(env: &Env, settings: &Settings) -> Result<Arc<Security>, annulus_config::Error> {
         let loaded = settings.tls_options().map(|options| Loaded::read(&*env.disk, options)).transpose();
-        let loaded =
-            loaded.map_err(|error| config::Error::File { path: error.path, source: io::Error::other(error.what) })?;
+        let loaded = loaded
+            .map_err(|error| annulus_config::Error::File { path: error.path, source: io::Error::other(error.what) })?;
         let certificates = loaded.map(Certificates::new);
         let endpoint = |is_used: bool| -> Option<Arc<Endpoint>> {
             certificates.as_ref().filter(|_| is_used).map(|certificates| Arc::clone(&certificates.endpoint))

@@ -3,7 +3,7 @@
 //! Files are replaced one at a time, and may be read half written. A change therefore counts only once two reads in a row agree, and
 //! contents that cannot be used leave the old ones in effect. They are tried again at every read, because a certificate may become valid.
 
-use crate::status::ReloadStatus;
+use annulus_frontend::status::ReloadStatus;
 
 /// The state of one set of watched files with contents `T`.
 pub(super) struct Reloader<T> {

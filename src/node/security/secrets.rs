@@ -3,14 +3,14 @@
 //! Only the peer handshake depends on `cluster-secret`. Version tokens are signed with the secret that the founder generated, so they
 //! stay valid.
 
+use annulus_config::Settings;
 use annulus_env::Disk;
 use annulus_kv::ledger::Secret;
 use annulus_kv::peer::{ClusterSecrets, PeerSecurity};
 use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
 
-use crate::config::Settings;
-use crate::node::security::reload::Reloader;
+use crate::security::reload::Reloader;
 
 /// Returns the handshake key of a cluster secret.
 pub(crate) fn derive_key(secret: &str) -> Secret {

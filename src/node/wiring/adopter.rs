@@ -65,6 +65,7 @@ mod tests {
     use std::time::Duration;
 
     use annulus_base::types::{Database, Epoch, NodeNumber};
+    use annulus_config::Settings;
     use annulus_env::Env;
     use annulus_env::sim::{Jobs, SimMachine, SteppedPool};
     use annulus_kv::ledger::{Candidacy, Ledger, Membership, Secret, TopologyValue};
@@ -76,9 +77,8 @@ mod tests {
     use annulus_model::ring::Topology;
     use futures_util::FutureExt as _;
 
-    use crate::config::Settings;
-    use crate::node::wiring::adopter::NodeAdopter;
-    use crate::node::{data_dir, engine_options, start};
+    use crate::wiring::adopter::NodeAdopter;
+    use crate::{data_dir, engine_options, start};
 
     const ME: NodeNumber = NodeNumber(2);
     const SECRET: Secret = Secret([5; 32]);

@@ -12,9 +12,9 @@ use annulus_model::membership::Key;
 use annulus_model::ring::{Topology, TopologyChange};
 use tokio::time::{Instant, sleep};
 
-use crate::node::admin::NodeAdmin;
-use crate::node::autoscale::AutoscaleTask;
-use crate::node::wiring::rebalance::{RebalanceReport, collect_progress};
+use crate::admin::NodeAdmin;
+use crate::autoscale::AutoscaleTask;
+use crate::wiring::rebalance::{RebalanceReport, collect_progress};
 
 /// How often the local rebalance progress is checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

@@ -6,7 +6,7 @@ use annulus_kv::gossip::{
 };
 use annulus_kv::hints::HintStats;
 
-use crate::node::admin::NodeAdmin;
+use crate::admin::NodeAdmin;
 
 impl GossipListener for NodeAdmin {
     fn measure(&self) -> NodeMeasurements {

@@ -16,7 +16,7 @@ use annulus_model::membership::{Key, Liveness, ProtocolLevel};
 use annulus_model::ring::TopologyChange;
 use tokio::time::Instant;
 
-use crate::node::wiring::rebalance::RebalanceReport;
+use crate::wiring::rebalance::RebalanceReport;
 
 /// How long the members may take to agree on a change.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);

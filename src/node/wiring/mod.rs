@@ -12,4 +12,4 @@ pub(crate) mod peers;
 pub(crate) mod quarantine;
 mod reactor_balance;
 pub(crate) mod rebalance;
-pub(crate) mod repair;
+pub mod repair;

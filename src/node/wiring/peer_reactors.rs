@@ -23,9 +23,9 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
-use crate::node::peer_listener::PeerListener;
-use crate::node::wiring::peer_service::NodeService;
-use crate::node::wiring::reactor_balance::{FULL_SHARE, ReactorBalance};
+use crate::peer_listener::PeerListener;
+use crate::wiring::peer_service::NodeService;
+use crate::wiring::reactor_balance::{FULL_SHARE, ReactorBalance};
 
 /// The jobs that may wait for one reactor. Further requests stay where they arrived.
 const QUEUE_LENGTH: usize = 128;

@@ -15,6 +15,8 @@
 use std::sync::Arc;
 
 use annulus_base::types::{Epoch, NodeId, NodeNumber};
+use annulus_frontend::command::{ClusterPause, Services, answer_feed_request, encode_piece};
+use annulus_frontend::server::ForwardedService;
 use annulus_kv::coordinator::MemberService;
 use annulus_kv::gossip::Gossip;
 use annulus_kv::peer::{
@@ -29,10 +31,8 @@ use annulus_model::causality::Time;
 use annulus_model::paxos::Decided;
 use tokio::time::Instant;
 
-use crate::command::{ClusterPause, Services, answer_feed_request, encode_piece};
-use crate::node::rejoin;
-use crate::node::wiring::departure;
-use crate::server::ForwardedService;
+use crate::rejoin;
+use crate::wiring::departure;
 
 /// The node's handler for peer requests.
 pub(crate) struct NodeService {
@@ -154,7 +154,7 @@ impl NodeService {
         if let Some(answer) = records.serve(&request.frame).await {
             return answer;
         }
-        let answer = Box::pin(self.commands.serve(request)).await;
+        let answer = self.commands.serve(request).await;
         answer.unwrap_or_else(|| refused(RefusalReason::Malformed, "neither a replica request nor a forwarded command"))
     }
 

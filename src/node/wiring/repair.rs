@@ -14,8 +14,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use annulus_base::types::{NodeNumber, PartitionId};
+use annulus_config::Settings;
 use annulus_env::worker::{Worker, WorkerRunner, WorkerWaker};
 use annulus_env::{Disk, Env, Priority};
+use annulus_frontend::status::{AntiEntropyStatus, HintsStatus};
 use annulus_kv::coordinator::Members;
 use annulus_kv::hints::{self, HintStore, HintWorker};
 use annulus_kv::repair::{
@@ -26,13 +28,11 @@ use annulus_kv::replica::Replica;
 use annulus_kv::topology::CurrentTopology;
 use annulus_model::causality::Hlc;
 
-use crate::config::Settings;
-use crate::node::engine_options;
-use crate::node::error::Error;
-use crate::status::{AntiEntropyStatus, HintsStatus};
+use crate::engine_options;
+use crate::error::Error;
 
 /// The folder of the hint store in the data directory.
-pub(crate) const HINTS_FOLDER: &str = "hints";
+pub const HINTS_FOLDER: &str = "hints";
 
 /// The folder to which a corrupt hint store is moved. Its previous contents are deleted.
 pub(crate) const DAMAGED_HINTS_FOLDER: &str = "hints.damaged";
@@ -240,7 +240,7 @@ fn open_hints(env: &Env, data: &Path, parts: impl Fn() -> hints::HintStoreParts)
 }
 
 /// Moves all files from the folder `from` to the folder `to`, after deleting the files already there.
-pub(crate) fn move_files(disk: &dyn Disk, from: &Path, to: &Path) -> io::Result<()> {
+pub fn move_files(disk: &dyn Disk, from: &Path, to: &Path) -> io::Result<()> {
     disk.make_dir(to)?;
     disk.list(to)?.iter().try_for_each(|name| disk.remove(&to.join(name)))?;
     disk.list(from)?.iter().try_for_each(|name| disk.rename(&from.join(name), &to.join(name)))?;

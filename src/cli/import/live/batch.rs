@@ -6,15 +6,15 @@ use std::ops::Range;
 use annulus_base::types::{Args, Span};
 use annulus_env::Clock as _;
 use annulus_env::os::OsClock;
+use annulus_frontend::command::resolve;
 use annulus_resp::{RequestLimits, Scanned, Scanner};
 
-use crate::cli::import::display_key;
-use crate::cli::import::error::LiveError;
-use crate::cli::import::large::encode_request;
-use crate::cli::import::live::checkpoint::{Checkpoint, Requests};
-use crate::cli::import::live::shard::Shard;
-use crate::cli::import::live::translate::{Translation, check_database, translate};
-use crate::command::resolve;
+use crate::import::display_key;
+use crate::import::error::LiveError;
+use crate::import::large::encode_request;
+use crate::import::live::checkpoint::{Checkpoint, Requests};
+use crate::import::live::shard::Shard;
+use crate::import::live::translate::{Translation, check_database, translate};
 
 /// How much of a stream is read for one batch, unless its first command is longer. A batch takes no further stream once it
 /// has this size.

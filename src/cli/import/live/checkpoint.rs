@@ -18,16 +18,16 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::cli::client::unexpected_reply;
-use crate::cli::import::connections::{Connections, RETRY_DELAY, error, is_transient, reply_error};
-use crate::cli::import::error::LiveError;
-use crate::cli::import::fence::{Fence, TAKEOVER_DELAY};
-use crate::cli::import::large::encode_request;
-use crate::cli::import::live::console::Console;
-use crate::cli::import::source::Slots;
+use crate::client::unexpected_reply;
+use crate::import::connections::{Connections, RETRY_DELAY, error, is_transient, reply_error};
+use crate::import::error::LiveError;
+use crate::import::fence::{Fence, TAKEOVER_DELAY};
+use crate::import::large::encode_request;
+use crate::import::live::console::Console;
+use crate::import::source::Slots;
 
 /// The name of the key, in database 0.
-pub(in crate::cli) const CHECKPOINT_KEY: &[u8] = IMPORT_CHECKPOINT_KEY;
+pub(crate) const CHECKPOINT_KEY: &[u8] = IMPORT_CHECKPOINT_KEY;
 /// How long a transaction that is not atomic may take.
 const INCOMPLETE_TIMEOUT: Duration = Duration::from_secs(60);
 /// After a stop signal, how long a node that fails is retried.
@@ -36,15 +36,15 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The value of the key.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(in crate::cli::import) struct Checkpoint {
+pub(in crate::import) struct Checkpoint {
     /// Identifies the process that is importing. One that resumes takes over, and the other stops.
     run: u64,
     is_incomplete: bool,
     /// Whether the import is being finished although a snapshot or a batch was applied only in part.
     pub(super) is_partial: bool,
-    pub(in crate::cli::import) phase: Phase,
+    pub(in crate::import) phase: Phase,
     /// One for each primary, in the order of their slots.
-    pub(in crate::cli::import) positions: Vec<Position>,
+    pub(in crate::import) positions: Vec<Position>,
     /// The number of keys, libraries and commands that were refused.
     pub(super) refused: u64,
     /// Descriptions of the first of them.
@@ -55,7 +55,7 @@ pub(in crate::cli::import) struct Checkpoint {
 
 /// What an import is doing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::cli::import) enum Phase {
+pub(in crate::import) enum Phase {
     #[default]
     Loading,
     Following,
@@ -65,18 +65,18 @@ pub(in crate::cli::import) enum Phase {
 
 /// How much of one primary's stream is applied.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::cli::import) struct Position {
+pub(in crate::import) struct Position {
     pub(super) slots: Slots,
     /// The replication id.
     pub(super) id: String,
-    pub(in crate::cli::import) offset: u64,
+    pub(in crate::import) offset: u64,
     /// The database that the stream has selected there.
     pub(super) database: u64,
 }
 
 impl Checkpoint {
     /// Parses the reply to a GET of the key.
-    pub(in crate::cli::import) fn parse(reply: &OwnedFrame) -> Result<Option<Checkpoint>, LiveError> {
+    pub(in crate::import) fn parse(reply: &OwnedFrame) -> Result<Option<Checkpoint>, LiveError> {
         let foreign = || {
             let key = CHECKPOINT_KEY.escape_ascii();
             LiveError::Refused(format!("the key `{key}` in Annulus is not a checkpoint of this version; delete it"))

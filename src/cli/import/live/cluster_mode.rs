@@ -1,8 +1,8 @@
 //! Compares how the source and Annulus present themselves to clients. Some clients choose their key names by that.
 
-use crate::cli::client::pairs;
-use crate::cli::import::live::Session;
-use crate::cli::import::source::Slots;
+use crate::client::pairs;
+use crate::import::live::Session;
+use crate::import::source::Slots;
 
 impl Session<'_> {
     /// Prints the command that makes `cluster-mode` match the source, if it does not. `slots` are those of any of the

@@ -14,7 +14,7 @@ const LINE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The output, shared by all tasks.
 #[derive(Clone)]
-pub(in crate::cli::import) struct Console {
+pub(in crate::import) struct Console {
     bar: ProgressBar,
     interval: Duration,
     last_status: Arc<Mutex<Instant>>,
@@ -28,7 +28,7 @@ impl Console {
         Console { bar, interval, last_status: Arc::new(Mutex::new(Instant::now())) }
     }
 
-    pub(in crate::cli::import) fn status(&self, line: impl FnOnce() -> String) {
+    pub(in crate::import) fn status(&self, line: impl FnOnce() -> String) {
         let mut last = self.last_status.lock();
         if last.elapsed() < self.interval {
             return;
@@ -38,12 +38,12 @@ impl Console {
         if self.bar.is_hidden() { self.error(&line()) } else { self.bar.set_message(line()) }
     }
 
-    pub(in crate::cli::import) fn event(&self, line: &str) {
+    pub(in crate::import) fn event(&self, line: &str) {
         // A closed pipe is not an error.
         self.bar.suspend(|| drop(writeln!(std::io::stdout(), "{line}")));
     }
 
-    pub(in crate::cli::import) fn warn(&self, text: &str) {
+    pub(in crate::import) fn warn(&self, text: &str) {
         self.error(&format!("warning: {text}"));
     }
 

@@ -8,14 +8,14 @@ use annulus_base::types::{DATABASES, plain};
 use indicatif::HumanBytes;
 use tokio::time::Instant;
 
-use crate::cli::import::connections::{error, first_cursor};
-use crate::cli::import::error::LiveError;
-use crate::cli::import::large::encode_request;
-use crate::cli::import::live::batch::{Batch, BatchRules, CommandId, Prelude, TOO_LARGE};
-use crate::cli::import::live::checkpoint::{CHECKPOINT_KEY, Checkpoint, Outcome, Phase, Position, Requests};
-use crate::cli::import::live::spool::Spool;
-use crate::cli::import::live::{Session, refusal_error};
-use crate::cli::import::source::Source;
+use crate::import::connections::{error, first_cursor};
+use crate::import::error::LiveError;
+use crate::import::large::encode_request;
+use crate::import::live::batch::{Batch, BatchRules, CommandId, Prelude, TOO_LARGE};
+use crate::import::live::checkpoint::{CHECKPOINT_KEY, Checkpoint, Outcome, Phase, Position, Requests};
+use crate::import::live::spool::Spool;
+use crate::import::live::{Session, refusal_error};
+use crate::import::source::Source;
 
 const MAX_BATCH_COMMANDS: usize = 2048;
 /// Slow batches do not shrink below this size, because most of their time is then spent on round trips.

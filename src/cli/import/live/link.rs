@@ -23,15 +23,15 @@ use annulus_env::Stream;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
-use crate::cli::client::ErrorReply;
-use crate::cli::import::connections::{is_transient, reply_error};
-use crate::cli::import::error::LiveError;
-use crate::cli::import::large::encode_request;
-use crate::cli::import::live::console::Console;
-use crate::cli::import::live::shard::Shard;
-use crate::cli::import::live::spool::{Spool, spool_error, temporary_file};
-use crate::cli::import::reader::RdbReader;
-use crate::cli::import::source::{SourceClient, source_error};
+use crate::client::ErrorReply;
+use crate::import::connections::{is_transient, reply_error};
+use crate::import::error::LiveError;
+use crate::import::large::encode_request;
+use crate::import::live::console::Console;
+use crate::import::live::shard::Shard;
+use crate::import::live::spool::{Spool, spool_error, temporary_file};
+use crate::import::reader::RdbReader;
+use crate::import::source::{SourceClient, source_error};
 
 /// The link counts as broken after this much silence. It is the default of Redis's `repl-timeout`.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);

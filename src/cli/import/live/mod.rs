@@ -27,6 +27,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
+use annulus_node::signal::{HangupAction, StopSignals};
 use indicatif::HumanBytes;
 use tokio::runtime::Builder;
 use tokio::sync::Notify;
@@ -34,21 +35,20 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::cli::Access;
-use crate::cli::import::connections::{Connections, into_bytes};
-use crate::cli::import::deferred_expiry::restore_all;
-use crate::cli::import::error::LiveError;
-use crate::cli::import::live::batch::MAX_COMMAND_BYTES;
-use crate::cli::import::live::checkpoint::{Checkpoint, Phase, Requests, Target};
-use crate::cli::import::live::console::Console;
-use crate::cli::import::live::follower::Follower;
-use crate::cli::import::live::link::{Link, next_snapshot_delay};
-use crate::cli::import::live::refusals::{Refusals, list_refusals};
-use crate::cli::import::live::shard::Shard;
-use crate::cli::import::live::spool::{Spool, spool_error, temporary_file};
-use crate::cli::import::source::{Primary, Source, info_field};
-use crate::cli::import::verify::verify;
-use crate::node::signal::{HangupAction, StopSignals};
+use crate::Access;
+use crate::import::connections::{Connections, into_bytes};
+use crate::import::deferred_expiry::restore_all;
+use crate::import::error::LiveError;
+use crate::import::live::batch::MAX_COMMAND_BYTES;
+use crate::import::live::checkpoint::{Checkpoint, Phase, Requests, Target};
+use crate::import::live::console::Console;
+use crate::import::live::follower::Follower;
+use crate::import::live::link::{Link, next_snapshot_delay};
+use crate::import::live::refusals::{Refusals, list_refusals};
+use crate::import::live::shard::Shard;
+use crate::import::live::spool::{Spool, spool_error, temporary_file};
+use crate::import::source::{Primary, Source, info_field};
+use crate::import::verify::verify;
 
 /// How often an idle import looks at its state.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -1,8 +1,8 @@
 //! The first refused keys and commands of an import. The checkpoint stores them, so that a later process can list them.
 
-use crate::cli::import::connections::{Connections, into_size};
-use crate::cli::import::live::checkpoint::Checkpoint;
-use crate::cli::import::live::console::Console;
+use crate::import::connections::{Connections, into_size};
+use crate::import::live::checkpoint::Checkpoint;
+use crate::import::live::console::Console;
 
 /// The size of all lines. Every batch writes them twice.
 const MAX_BYTES: usize = 8 << 10;

@@ -12,20 +12,18 @@ use annulus_env::Clock as _;
 use annulus_env::os::OsClock;
 use redis_protocol::resp2::types::OwnedFrame;
 
-use crate::cli::Access;
-use crate::cli::client::ErrorReply;
-use crate::cli::import::connections::{
-    Connections, Cursor, first_cursor, into_bytes, into_integer, is_unknown_command,
-};
-use crate::cli::import::error::LiveError;
-use crate::cli::import::large::encode_request;
-use crate::cli::import::live::Session;
-use crate::cli::import::live::checkpoint::Requests;
-use crate::cli::import::rdb::{RdbItem, RdbParser};
-use crate::cli::import::resharding::stray_keys_error;
-use crate::cli::import::source::{Primary, Source, databases_with_keys, info_field, source_error};
-use crate::cli::import::verify::{libraries, verify};
-use crate::cli::import::{Imported, KeySender, display_key};
+use crate::Access;
+use crate::client::ErrorReply;
+use crate::import::connections::{Connections, Cursor, first_cursor, into_bytes, into_integer, is_unknown_command};
+use crate::import::error::LiveError;
+use crate::import::large::encode_request;
+use crate::import::live::Session;
+use crate::import::live::checkpoint::Requests;
+use crate::import::rdb::{RdbItem, RdbParser};
+use crate::import::resharding::stray_keys_error;
+use crate::import::source::{Primary, Source, databases_with_keys, info_field, source_error};
+use crate::import::verify::{libraries, verify};
+use crate::import::{Imported, KeySender, display_key};
 
 /// The size of the values that are requested at once. Both the source and this process hold them in memory.
 const BATCH_BYTES: u64 = 8 << 20;

@@ -10,13 +10,13 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
-use crate::cli::Access;
-use crate::cli::import::error::LiveError;
-use crate::cli::import::live::console::Console;
-use crate::cli::import::live::spool::Spool;
-use crate::cli::import::reader::RdbReader;
-use crate::cli::import::resharding::ClusterNodes;
-use crate::cli::import::source::{Primary, Slots, SourceClient, info_field, source_error};
+use crate::Access;
+use crate::import::error::LiveError;
+use crate::import::live::console::Console;
+use crate::import::live::spool::Spool;
+use crate::import::reader::RdbReader;
+use crate::import::resharding::ClusterNodes;
+use crate::import::source::{Primary, Slots, SourceClient, info_field, source_error};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 /// With more samples than this, every second one is dropped.

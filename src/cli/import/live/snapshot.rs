@@ -3,17 +3,17 @@
 use annulus_base::types::DATABASES;
 use redis_protocol::resp2::types::OwnedFrame;
 
-use crate::cli::import::connections::{Connections, is_unknown_command};
-use crate::cli::import::deferred_expiry::defer_pair;
-use crate::cli::import::error::{LiveError, RdbError};
-use crate::cli::import::large::encode_request;
-use crate::cli::import::live::Session;
-use crate::cli::import::live::checkpoint::{Checkpoint, Phase, Position, Requests};
-use crate::cli::import::live::shard::Shard;
-use crate::cli::import::rdb::{RdbItem, RdbParser};
-use crate::cli::import::reader::RdbReader;
-use crate::cli::import::verify::libraries;
-use crate::cli::import::{Imported, KeySender, MAX_BUFFERED_REFUSALS, VALUE_BYTES};
+use crate::import::connections::{Connections, is_unknown_command};
+use crate::import::deferred_expiry::defer_pair;
+use crate::import::error::{LiveError, RdbError};
+use crate::import::large::encode_request;
+use crate::import::live::Session;
+use crate::import::live::checkpoint::{Checkpoint, Phase, Position, Requests};
+use crate::import::live::shard::Shard;
+use crate::import::rdb::{RdbItem, RdbParser};
+use crate::import::reader::RdbReader;
+use crate::import::verify::libraries;
+use crate::import::{Imported, KeySender, MAX_BUFFERED_REFUSALS, VALUE_BYTES};
 
 impl Session<'_> {
     /// Fails if the import would have to delete something and may not.

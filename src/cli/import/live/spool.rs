@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use annulus_env::os::{OsDisk, OsRandom};
 use annulus_env::{Disk as _, File, OpenMode, Random as _};
 
-use crate::cli::import::error::LiveError;
+use crate::import::error::LiveError;
 
 const SEGMENT_BYTES: u64 = 64 << 20;
 

@@ -5,11 +5,11 @@
 //! such as NX or IFEQ, has held and is dropped.
 
 use annulus_base::types::DATABASES;
+use annulus_frontend::command::rdb::defer;
 use annulus_resp::parse_i64;
 
-use crate::cli::import::deferred_expiry::defer_fields;
-use crate::cli::import::large::encode_request;
-use crate::command::rdb::defer;
+use crate::import::deferred_expiry::defer_fields;
+use crate::import::large::encode_request;
 
 /// Does the work of XDELEX, XACKDEL and XNACK.
 const STREAM_SCRIPT: &str = include_str!("stream_commands.lua");

@@ -14,17 +14,15 @@ use std::time::Duration;
 use annulus_base::types::DATABASES;
 use tokio::time::{Instant, sleep};
 
-use crate::cli::import::connections::{
-    Connections, first_cursor, into_bytes, into_integer, into_items, is_unknown_command,
-};
-use crate::cli::import::display_key;
-use crate::cli::import::error::{EXIT_UNFINISHED, LiveError};
-use crate::cli::import::large::encode_request;
-use crate::cli::import::live::checkpoint::{CHECKPOINT_KEY, Checkpoint, Phase};
-use crate::cli::import::live::console::Console;
-use crate::cli::import::resharding::stray_keys_error;
-use crate::cli::import::source::{Primary, Source, databases_with_keys, info_field, source_error};
-use crate::cli::import::verify::summary::{Side, Summary, map_field};
+use crate::import::connections::{Connections, first_cursor, into_bytes, into_integer, into_items, is_unknown_command};
+use crate::import::display_key;
+use crate::import::error::{EXIT_UNFINISHED, LiveError};
+use crate::import::large::encode_request;
+use crate::import::live::checkpoint::{CHECKPOINT_KEY, Checkpoint, Phase};
+use crate::import::live::console::Console;
+use crate::import::resharding::stray_keys_error;
+use crate::import::source::{Primary, Source, databases_with_keys, info_field, source_error};
+use crate::import::verify::summary::{Side, Summary, map_field};
 
 /// Mismatches that are kept before they are checked again.
 const MAX_SUSPECTS: usize = 10_000;

@@ -10,18 +10,18 @@ use std::io;
 
 use annulus_env::Clock as _;
 use annulus_env::os::OsClock;
+use annulus_frontend::command::rdb::real;
 use annulus_resp::parse_double;
 use redis_protocol::resp2::types::OwnedFrame;
 
-use crate::cli::client::unexpected_reply;
-use crate::cli::import::connections::{
+use crate::client::unexpected_reply;
+use crate::import::connections::{
     Connections, Cursor, checked, error, into_bytes, into_integer, into_items, into_strings, is_unknown_command,
     scan_page,
 };
-use crate::cli::import::deferred_expiry::field_expiries_request;
-use crate::cli::import::display_key;
-use crate::cli::import::large::encode_request;
-use crate::command::rdb::real;
+use crate::import::deferred_expiry::field_expiries_request;
+use crate::import::display_key;
+use crate::import::large::encode_request;
 
 /// Keys whose first page is read at the same time, and keys whose later pages are.
 const FIRST_PAGES: usize = 256;

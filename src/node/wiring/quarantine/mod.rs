@@ -30,6 +30,7 @@ use std::time::Duration;
 
 use annulus_base::types::{Epoch, Incarnation, NodeNumber, PartitionId};
 use annulus_env::Pool;
+use annulus_frontend::status::HintsStatus;
 use annulus_kv::coordinator::{Cluster, Quarantine};
 use annulus_kv::gossip::Gossip;
 use annulus_kv::ledger::SuspectData;
@@ -43,8 +44,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
-use crate::node::wiring::quarantine::report::QuarantineReport;
-use crate::status::HintsStatus;
+use crate::wiring::quarantine::report::QuarantineReport;
 
 /// Polling intervals: the initial and maximum ones while confirmations or repairs are outstanding, and the usual one.
 const POLL_MIN: Duration = Duration::from_millis(2);

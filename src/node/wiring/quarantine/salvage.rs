@@ -12,7 +12,7 @@ use annulus_kv::replica::{Failure, Replica};
 use annulus_model::ring::{Member, Topology};
 use tokio::time::{Instant, sleep};
 
-use crate::node::wiring::quarantine::{MonitorState, POLL_MAX, QuarantineMonitor, REPLY_TIMEOUT, leave_no_majority};
+use crate::wiring::quarantine::{MonitorState, POLL_MAX, QuarantineMonitor, REPLY_TIMEOUT, leave_no_majority};
 
 /// How long the other members may take to gossip that they know of the quarantine.
 const ACKNOWLEDGEMENT_TIMEOUT: Duration = Duration::from_secs(20);

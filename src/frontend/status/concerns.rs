@@ -1,0 +1,124 @@
+//! What needs an operator's attention and what to do about it, for RING, `annulus status --json` and the status page.
+
+use annulus_model::ring::Topology;
+use serde::{Deserialize, Serialize};
+
+use crate::status::{ClusterStatus, MemberHealth, NodeStatus};
+
+const SALVAGE: &str = "check the disk, then stop the node and run `annulus salvage`, or replace the node";
+
+/// What an operator does about a [`Warning`].
+#[derive(Clone, Copy, Debug)]
+pub enum Remedy {
+    FreeDisk,
+    EnlargeBlockCache,
+    RestoreReplicas,
+    MatchPeers,
+    CorrectFile,
+    RenewCertificate,
+    ResolveDrift,
+    LowerLevel,
+    AgreeOnCacheMode,
+    RaiseCacheLimit,
+    AwaitRepair,
+    SyncClocks,
+    Scale,
+    KillScript,
+}
+
+impl Remedy {
+    /// Returns a warning with this remedy for each of `texts`.
+    pub fn warnings(self, texts: impl IntoIterator<Item = String>) -> Vec<Warning> {
+        texts.into_iter().map(|text| Warning { text, remedy: self }).collect()
+    }
+
+    fn text(self) -> &'static str {
+        match self {
+            Remedy::FreeDisk => "free or add disk space, delete keys, or add a node",
+            Remedy::EnlargeBlockCache => "raise `cache-bytes` or add memory, then restart the node; or add a node",
+            Remedy::RestoreReplicas => {
+                "start or reconnect the missing replicas; if they are lost for good, use `annulus recover`"
+            }
+            Remedy::MatchPeers => {
+                "give both nodes the same cluster secret, matching TLS settings and compatible releases"
+            }
+            Remedy::CorrectFile => "correct the file; it is read again without a restart",
+            Remedy::RenewCertificate => "replace the file; it is read again without a restart",
+            Remedy::ResolveDrift => {
+                "compare with `RING CONFIG DRIFT`, then change the value or use `RING CONFIG RESET`"
+            }
+            Remedy::LowerLevel => {
+                "choose a lower consistency level, or raise the replication factor with `RING REPLICAS`"
+            }
+            Remedy::AgreeOnCacheMode => "set `max-data-bytes` and `maxmemory-policy` together with `RING CONFIG SET`",
+            Remedy::RaiseCacheLimit => {
+                "raise `max-data-bytes`, or choose a `maxmemory-policy` that can evict these keys"
+            }
+            Remedy::AwaitRepair => {
+                "keep all replicas running until anti-entropy completes; if it is slow, raise `repair-bandwidth`"
+            }
+            Remedy::SyncClocks => "check that NTP runs on every machine",
+            Remedy::Scale => "see `RING SCALE` and `RING HOTKEYS`, then add nodes or change the autoscale settings",
+            Remedy::KillScript => "wait for it to end, or kill it through any node, which discards its changes",
+        }
+    }
+}
+
+/// A condition that a node reports about itself.
+#[derive(Clone, Debug)]
+pub struct Warning {
+    pub text: String,
+    pub remedy: Remedy,
+}
+
+/// A problem with its remedy.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Concern {
+    pub text: String,
+    pub remedy: String,
+    /// Whether it makes commands fail.
+    pub is_critical: bool,
+}
+
+impl Concern {
+    pub(crate) fn warning(text: &str, remedy: &str) -> Concern {
+        Concern { text: text.to_owned(), remedy: remedy.to_owned(), is_critical: false }
+    }
+
+    fn critical(text: &str, remedy: &str) -> Concern {
+        Concern { is_critical: true, ..Concern::warning(text, remedy) }
+    }
+}
+
+impl NodeStatus {
+    /// Returns this node's own problems, most important first.
+    pub(crate) fn concerns(&self) -> Vec<Concern> {
+        let failure = self.failure.iter().map(|text| Concern::critical(text, "fix the disk, then restart the node"));
+        let refusals = self.refusals.iter().map(|it| Concern::critical(&it.text, it.remedy.text()));
+        let damage = self.store.damage.first().map(|text| Concern::critical(text, SALVAGE));
+        let warnings = self.warnings.iter().map(|it| Concern::warning(&it.text, it.remedy.text()));
+        failure.chain(refusals).chain(damage).chain(warnings).collect()
+    }
+}
+
+impl ClusterStatus {
+    /// Returns one concern for each state other than `up` that members are in.
+    pub(crate) fn concerns(&self, topology: &Topology) -> Vec<Concern> {
+        let remedies = [
+            (MemberHealth::Down, "start the node again; if it is lost for good, replace it or use `RING REMOVE`"),
+            (MemberHealth::Suspected, "check that the node runs, and look at its load and its network"),
+            (MemberHealth::Unreachable, "check that the node runs, and that its peer port can be reached"),
+        ];
+        let mut concerns = Vec::new();
+        for (health, remedy) in remedies {
+            let members = topology.members().iter().filter(|member| self.state(member.id) == health);
+            let mut names: Vec<&str> = members.map(|member| member.name.as_str()).collect();
+            names.sort_unstable();
+            if !names.is_empty() && topology.is_multi_node() {
+                let verb = if names.len() == 1 { "is" } else { "are" };
+                concerns.push(Concern::warning(&format!("{} {verb} {}", names.join(", "), health.name()), remedy));
+            }
+        }
+        concerns
+    }
+}
