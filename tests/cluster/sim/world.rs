@@ -124,6 +124,8 @@ pub(crate) struct World {
 impl World {
     /// A world without hosts, in which messages take 0.1 to 2 ms.
     pub(crate) fn new(seed: u64) -> World {
+        // Its time is simulated, so it can yield to tests of real processes. A failure only makes those slower.
+        let _ = rustix::process::setpriority_process(None, 19);
         let network = Arc::new(Network::new(seed ^ 0x6e65_7477));
         World { seed, order: Rng(seed), network, hosts: BTreeMap::new(), events: EventLog::default() }
     }
