@@ -47,6 +47,8 @@ fn upgraded_cluster_regroups_only_on_command_and_loses_no_update() {
     cluster.expect_ok(0, "RING FINALIZE");
     let preview = cluster.ask(0, "RING PLAN REGROUP");
     assert!(preview.contains(&format!("replica sets: {spread} -> 2")), "{preview}");
+    let with_node = cluster.ask(0, "RING PLAN ADD regroup");
+    assert!(with_node.contains("\r\nregroup\r\n"), "{with_node}");
     cluster.world.advance(15 * SECOND);
     assert_eq!(number(&mut cluster, "RING", "replica-sets"), spread);
     cluster.expect_ok(0, "RING REGROUP");

@@ -211,6 +211,32 @@ fn publish_adds_one_round_trip_to_a_script_that_discards_the_count() {
     assert_eq!(heard, [3 * (2 * 3 + 1), 3 * 3, 3]);
 }
 
+#[test]
+fn lookup_on_a_slow_member_delays_no_other_transaction() {
+    const SLOW_ROUND_TRIP: Duration = Duration::from_millis(120);
+    let mut trio = Trio::found(100);
+    for near in [0, 1] {
+        trio.inject(Fault::Delay(near, 2, SLOW_ROUND_TRIP.as_millis() as u64 / 2));
+    }
+    trio.world.advance(Duration::from_secs(10));
+    let time_mset = |trio: &mut Trio, tag: usize| {
+        let begun = trio.world.elapsed();
+        trio.expect_ok(0, &format!("MSET {{{tag}}}x 1 {{{tag}}}y 1"));
+        trio.world.elapsed() - begun
+    };
+    // The tag's partition has one of the near nodes as its executor.
+    let tag = (0..20).find(|tag| time_mset(&mut trio, *tag) < SLOW_ROUND_TRIP / 2).unwrap();
+    let times = [(); 4].map(|()| {
+        let publisher = trio.send(0, &format!("MULTI\nMSET {{{tag}}}a 1 {{{tag}}}b 1\nPUBLISH news x\nEXEC"));
+        trio.world.advance(SLOW_ROUND_TRIP / 6);
+        let time = time_mset(&mut trio, tag);
+        assert!(trio.await_reply(&publisher).unwrap().ends_with(":0\r\n"));
+        time
+    });
+    // The first lookup overlaps the locking, and shows that the member is slow.
+    assert_eq!(times.map(|time| time > SLOW_ROUND_TRIP / 2), [true, false, false, false], "{times:?}");
+}
+
 /// Sends `lines` to the second node and calls `meanwhile`. Returns all output after the last QUEUED, without the lengths.
 fn exec_output(trio: &mut Trio, name: &'static str, lines: String, meanwhile: impl FnOnce(&mut Trio)) -> String {
     trio.world.add_host(name, move |host| {
