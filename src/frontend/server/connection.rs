@@ -98,7 +98,7 @@ pub(super) struct Reactor {
     pub(super) last_http_warning: Cell<Option<Duration>>,
     pub(super) last_buffers_warning: Cell<Option<Duration>>,
     pub(super) scripting: ScriptRuntime,
-    pub(super) forward_batcher: ForwardBatcher,
+    pub(super) forward_batcher: Arc<ForwardBatcher>,
     pub(super) page_queues: PageQueues,
     pub(super) key_queues: Arc<KeyQueues>,
 }

@@ -26,7 +26,7 @@ use crate::server::accept_backoff::AcceptBackoff;
 use crate::server::buffer_budget::BufferBudget;
 use crate::server::buffer_pool::BufferPool;
 use crate::server::connection::{Connection, ConnectionLimits, Reactor};
-use crate::server::forward::{ForwardBatcher, PageQueues};
+use crate::server::forward::PageQueues;
 use crate::server::pause_detector::PauseDetector;
 use crate::server::pipeline::sampling::KeySampler;
 use crate::server::scripts::ScriptRuntime;
@@ -85,11 +85,13 @@ impl Server {
         let busy = TaskTracker::new();
         let running = TaskTracker::new();
         let key_queues = Arc::default();
+        let forward_batcher = Arc::default();
         let signals: Vec<Arc<Notify>> = (0..reactors.count()).map(|_| Arc::default()).collect();
         let senders = signals.iter().zip(residents).enumerate().map(|(index, (signal, resident))| {
             let (sender, receiver) = mpsc::channel(HANDOFF_QUEUE_LEN);
             let (env, services, options) = (env.clone(), Arc::clone(&services), options.clone());
             let (signal, key_queues) = (Arc::clone(signal), Arc::clone(&key_queues));
+            let forward_batcher = Arc::clone(&forward_batcher);
             let shared = ShutdownSync {
                 busy: (busy.token(), busy.clone()),
                 resident,
@@ -106,7 +108,7 @@ impl Server {
                     commit,
                     pool: BufferPool::default(),
                     key_sampler: KeySampler::default(),
-                    forward_batcher: ForwardBatcher::default(),
+                    forward_batcher,
                     page_queues: PageQueues::default(),
                     key_queues,
                     limits: options.limits,

@@ -41,6 +41,7 @@ mod large_frames;
 mod latency;
 mod options;
 mod outbound;
+mod pacing;
 #[expect(clippy::module_inception, reason = "`peer` is one peer, `peers` is all of them")]
 mod peer;
 mod peers;
@@ -62,6 +63,7 @@ pub(crate) use event::PeerObserver;
 pub use identity::{LocalIdentity, PeerIdentity, RemoteNode};
 pub(crate) use latency::LatencyHistogram;
 pub use options::Options;
+pub use pacing::Pacing;
 pub use peer::{Peer, PeerParts, PeerStatus, PeerTarget};
 pub use peers::Peers;
 pub use responsiveness::Responsiveness;

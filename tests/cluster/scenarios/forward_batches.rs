@@ -5,6 +5,7 @@ use std::time::Duration;
 use crate::scenarios::anti_entropy::coordinator_counter;
 use crate::scenarios::schedules::preference_list;
 use crate::sim::client::PendingReply;
+use crate::sim::cluster::Overrides;
 use crate::sim::faults::{Fault, NAMES};
 use crate::sim::machine::PauseKind;
 use crate::sim::trio::Trio;
@@ -14,7 +15,11 @@ const CLIENTS: usize = 200;
 
 /// Three nodes, and a hash tag whose keys node 1 leads.
 fn found(seed: u64) -> (Trio, String) {
-    let mut trio = Trio::found(seed);
+    found_with(seed, &[])
+}
+
+fn found_with(seed: u64, overrides: Overrides) -> (Trio, String) {
+    let mut trio = Trio::found_with(seed, overrides);
     trio.world.advance(10 * SECOND);
     let tag = (0..200).map(|tag| format!("{{{tag}}}")).find(|tag| preference_list(&mut trio, tag)[0] == 1).unwrap();
     trio.ask(0, &format!("INCR {tag}"));
@@ -96,6 +101,27 @@ fn commands_for_a_leader_that_has_been_silent_are_batched() {
         assert_eq!(answers, vec![format!(":{round}\r\n"); CLIENTS]);
         assert!(batched > CLIENTS as u64 * 3 / 4, "{batched} in round {round}");
     }
+}
+
+#[test]
+fn reactors_share_a_batch_while_the_leader_is_slow() {
+    let (mut trio, tag) = found_with(637, &[("reactors", "4")]);
+    // The connections take turns among the reactors, so the last three have one each.
+    let count_batched = |trio: &mut Trio| {
+        let before = coordinator_counter(trio, 0, "convoyed");
+        let asked = [0, 1, 2, 3].map(|client| {
+            let pending = trio.send(0, &format!("INCR {tag}{client}"));
+            trio.world.advance(Duration::from_millis(if client == 0 { 30 } else { 4 }));
+            pending
+        });
+        asked.iter().for_each(|pending| assert!(trio.await_reply(pending).unwrap().starts_with(':')));
+        coordinator_counter(trio, 0, "convoyed") - before
+    };
+    assert_eq!(count_batched(&mut trio), 0);
+    trio.inject(Fault::Delay(0, 1, 40));
+    trio.inject(Fault::Delay(1, 2, 40));
+    (0..30).for_each(|_| drop(trio.ask(0, &format!("INCR {tag}"))));
+    assert_eq!(count_batched(&mut trio), 3);
 }
 
 #[test]

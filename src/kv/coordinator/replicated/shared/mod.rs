@@ -3,7 +3,7 @@
 //!
 //! The operations of a round complete together, so one that may take longer runs alone (`admission.rs`). Only the local
 //! replica is checked for that, so one that meets a lock elsewhere leaves the round (`isolation.rs`). Under load, a round of
-//! writes waits for the previous one (`pacing.rs`).
+//! writes waits for the previous one ([`Pacing`]).
 //!
 //! Invariant: a round is closed before its query is sent, so that query is not older than any of its operations. For the
 //! same reason it uses no piggybacked read.
@@ -12,7 +12,6 @@
 
 mod admission;
 mod isolation;
-mod pacing;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,8 +24,8 @@ use tokio::time::{Instant, timeout};
 use crate::coordinator::cluster::ClusterStats;
 use crate::coordinator::replicated::SegmentRun;
 use crate::coordinator::replicated::shared::admission::RoundKey;
-use crate::coordinator::replicated::shared::pacing::Pacing;
 use crate::coordinator::{Batch, CommitQueue, Coordinator};
+use crate::peer::Pacing;
 use crate::replica::Failure;
 use crate::thresholds::Threshold;
 
@@ -124,7 +123,7 @@ impl Drop for RoundGuard {
         let (mut state, mut is_idle) = (self.queue.rounds.state.lock(), false);
         state.close(&self.round);
         if let Some(since) = self.running_since.filter(|_| self.round.key.is_paced) {
-            is_idle = state.pacing.finish(since.elapsed());
+            is_idle = state.pacing.finish(Some(since.elapsed()));
         }
         drop(state);
         self.round.ended.notify_waiters();

@@ -1,7 +1,7 @@
-//! Lets rounds of writes grow with the load.
+//! Lets rounds of writes and batches of forwarded commands grow with the load.
 //!
-//! A round costs a message and an fsync on each replica that it reaches, so in a large cluster small rounds cost nearly
-//! as much per write as none. A round therefore waits for the running ones, but no longer than rounds have recently spent
+//! A round costs a message and an fsync on each replica that it reaches, so small rounds cost nearly as much per write
+//! as single writes. A round therefore waits for the running ones, but no longer than rounds have recently spent
 //! in queues. An idle cluster has no such delay, and neither has one that is only far apart.
 
 use std::time::Duration;
@@ -10,9 +10,9 @@ use std::time::Duration;
 const MIN_DELAY: Duration = Duration::from_millis(1);
 const MAX_DELAY: Duration = Duration::from_millis(20);
 
-/// The paced rounds of one reactor.
+/// The state of a sequence of paced rounds.
 #[derive(Default)]
-pub(super) struct Pacing {
+pub struct Pacing {
     running: usize,
     /// The time of the fastest round. It rises slowly, to follow a lasting change.
     fastest: Option<Duration>,
@@ -22,20 +22,25 @@ pub(super) struct Pacing {
 
 impl Pacing {
     /// How long a new round waits, unless the running ones end sooner.
-    pub(super) fn delay(&self) -> Option<Duration> {
+    #[must_use]
+    pub fn delay(&self) -> Option<Duration> {
         (self.running > 0 && self.queueing >= MIN_DELAY).then_some(self.queueing)
     }
 
-    pub(super) fn start(&mut self) {
+    /// Records the start of a round.
+    pub fn start(&mut self) {
         self.running += 1;
     }
 
-    /// Records the end of a round that took `time`, and returns whether it was the last one running.
-    pub(super) fn finish(&mut self, time: Duration) -> bool {
-        let fastest =
-            self.fastest.map_or(time, |fastest| time.min(fastest + fastest / 4096 + Duration::from_nanos(100)));
-        self.fastest = Some(fastest);
-        self.queueing = (7 * self.queueing + time.saturating_sub(2 * fastest).min(MAX_DELAY)) / 8;
+    /// Records the end of a round, and its `time` unless that says nothing about the load. Returns whether it was the
+    /// last one running.
+    pub fn finish(&mut self, time: Option<Duration>) -> bool {
+        if let Some(time) = time {
+            let fastest =
+                self.fastest.map_or(time, |fastest| time.min(fastest + fastest / 4096 + Duration::from_nanos(100)));
+            self.fastest = Some(fastest);
+            self.queueing = (7 * self.queueing + time.saturating_sub(2 * fastest).min(MAX_DELAY)) / 8;
+        }
         self.running -= 1;
         self.running == 0
     }
@@ -53,7 +58,7 @@ mod tests {
         for time in times_ms.iter().flat_map(|time| [*time; 50]) {
             assert_eq!(pacing.delay(), None, "nothing to wait for");
             pacing.start();
-            assert!(pacing.finish(Duration::from_millis(time)));
+            assert!(pacing.finish(Some(Duration::from_millis(time))));
         }
         pacing.start();
         pacing.delay().map(|delay| delay.as_millis())
