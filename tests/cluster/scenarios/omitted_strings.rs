@@ -199,6 +199,23 @@ fn siblings_move_only_for_a_transaction_that_keeps_or_reads_them() {
 }
 
 #[test]
+fn ttl_change_in_a_transaction_keeps_the_hidden_result_of_another() {
+    for nodes in [3, 5] {
+        let (mut cluster, executor) = found(nodes, ROOMY);
+        let key = find_key(&mut cluster, |list| list.contains(&executor) == (nodes == 3));
+        let hidden = "a".repeat(Threshold::GrantedStringBytes.get() + 1);
+        cluster.expect_ok(executor, &format!("MSET {key} {hidden} other 1"));
+        assert!(cluster.ask(executor, &format!("VSET {key} '' b")).ends_with(":2\r\n"));
+        for change in ["EXPIRE K 1000", "PERSIST K"] {
+            let replies = cluster.ask(executor, &for_each(change, &[key.clone(), "other".into()]));
+            assert!(replies.ends_with(":1\r\n:1\r\n"), "{replies}");
+            let versions = cluster.ask(executor, &format!("VGET {key}"));
+            assert!(versions.contains(&hidden) && versions.contains("\r\nb\r\n"), "{change} on {nodes}: {versions}");
+        }
+    }
+}
+
+#[test]
 fn transaction_that_reads_an_omitted_string_finishes_beside_its_writers() {
     let (mut cluster, executor) = found(5, ROOMY);
     let key = find_key(&mut cluster, |list| !list.contains(&executor));

@@ -385,7 +385,7 @@ impl Replica {
             return self.apply_build(&mut OverlayCells { overlay, replica: self }, (operation, recipe, params), work);
         }
         let (leader, last_user) = self.use_key(overlay, &cell);
-        if operation.action.needs_string() {
+        if operation.action.needs_string() || overlay.would_keep_omitted_sibling(&cell, &operation.action) {
             self.supply_value(overlay, &cell);
         }
         let base = overlay.attempt.unit.base_rule(&cell, last_user, &operation.action);

@@ -38,11 +38,22 @@ impl Action {
     }
 }
 
+fn has_one_version(record: &[u8]) -> bool {
+    RecordView::decode(record).is_ok_and(|record| record.versions().count() == 1)
+}
+
 impl Overlay {
     /// The attempt's record of `cell`, if its grant has omitted strings that are still missing.
     fn partial_record(&self, cell: &[u8]) -> Option<&[u8]> {
         self.keys.get(cell).filter(|key| !key.omitted.is_empty())?;
         self.visible(cell)
+    }
+
+    /// Whether `action` decides which siblings of `cell` stay while some are references, which it would take for chunked strings.
+    pub(super) fn would_keep_omitted_sibling(&self, cell: &[u8], action: &Action) -> bool {
+        self.omitted_keys > 0
+            && matches!(action, Action::Change(..))
+            && self.partial_record(cell).is_some_and(|record| !has_one_version(record))
     }
 
     /// Puts an omitted string of `cell` into all its records.
@@ -88,7 +99,7 @@ impl Overlay {
             let Some(record) = self.partial_record(cell) else { return false };
             let may_omit = self.keys.get(cell).is_some_and(|key| key.is_in_sync)
                 && (self.may_commit_omitted || !self.is_written(cell))
-                && RecordView::decode(record).is_ok_and(|record| record.versions().count() == 1);
+                && has_one_version(record);
             !may_omit && !OmittedString::in_record(record).is_empty()
         };
         let needed: Vec<Vec<u8>> = self.attempt.cells().filter(is_needed).map(<[u8]>::to_vec).collect();
