@@ -261,6 +261,7 @@
 //! | a long transaction moves to a log of its own, and reserves its keys | `long_script_delays_only_transactions_on_its_keys`, `long_script_on_a_hot_key_delays_no_other_key`, `transactions_on_a_reserved_key_keep_their_order` |
 //! | a grant omits a long string, which is fetched only if it is needed | `commands_that_need_no_value_move_none`, `omitted_strings_are_fetched_once_from_one_replica`, `string_is_read_after_its_ttl_was_changed_without_it` |
 //! | a grant omits siblings too, and a committed record keeps them whole | `siblings_move_only_for_a_transaction_that_keeps_or_reads_them` |
+//! | a read of a collection that its node does not store runs elsewhere | `every_node_reads_chunked_collections`, `xread_blocks_on_every_node` |
 //! | a replica fetches a string that a committed record omits | `replica_that_lacks_an_omitted_string_gets_it` |
 //! | a string that was replaced before its fetch is granted whole | `transaction_that_reads_an_omitted_string_finishes_beside_its_writers` |
 //! | a replica defers the grant of a cold key | `cold_keys_delay_only_their_own_transaction` |

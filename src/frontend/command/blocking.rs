@@ -126,6 +126,14 @@ impl Command {
         self.flags.has(CommandFlags::FIRST_NON_EMPTY) && self.numkeys_index == 0 && args.count() == 3
     }
 
+    /// Whether it is an XREAD of one stream.
+    #[must_use]
+    pub(crate) fn is_single_stream_read(&self, args: Args<'_>) -> bool {
+        self.flags.has(CommandFlags::STREAMS)
+            && self.flags.has(CommandFlags::READONLY)
+            && self.key_indexes(args).count() == 1
+    }
+
     /// Rewrites the command to use only the key at argument `key`. A command that needs all its keys is copied
     /// unchanged.
     #[must_use]

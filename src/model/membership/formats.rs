@@ -58,6 +58,8 @@ impl ProtocolLevel {
     pub const TYPED_ERRORS: ProtocolLevel = ProtocolLevel(3);
     /// A blocked consumer's node asks a replica in one request whether its group has new entries.
     pub const GROUP_PROBE: ProtocolLevel = ProtocolLevel(3);
+    /// An XREAD of one stream is forwarded to a replica.
+    pub const FORWARDED_XREAD: ProtocolLevel = ProtocolLevel(3);
     /// A replica fetches several small collections with one request.
     pub const BATCHED_CATCH_UPS: ProtocolLevel = ProtocolLevel(3);
     /// A forwarded pipeline marks where each of its commands and `MULTI` blocks begins.

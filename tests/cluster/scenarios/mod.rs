@@ -85,6 +85,7 @@ pub(crate) mod read_only;
 mod readiness;
 pub(crate) mod rebalance;
 pub(crate) mod receipts;
+mod remote_collections;
 mod repair_cost;
 mod replacing_writes;
 pub(crate) mod replication_factor;

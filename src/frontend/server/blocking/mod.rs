@@ -18,6 +18,7 @@
 mod level_2;
 mod order;
 pub(crate) mod retry;
+mod stream_ids;
 mod wait;
 
 use std::ops::Range;
@@ -134,11 +135,11 @@ impl Connection {
             return Ok(());
         }
         self.publish_before_blocking(work).await;
+        let Some(carried) = self.stream_ids(work, resolved, spans.clone()).await else { return Ok(()) };
         if self.session.tracking.is_some() {
             let services = &self.reactor.services;
             services.tracking.begin_blocking(self.session.client.id, services.push_limits());
         }
-        let carried = std::mem::take(&mut work.batch.phase_state().bytes);
         let begun = self.reactor.clock.monotonic();
         let waited = self.wait_for_elements(work, (resolved, spans), &carried).await;
         let elapsed = self.reactor.clock.monotonic().saturating_sub(begun);

@@ -524,7 +524,9 @@ fn plan(stage: &mut ExecContext<'_>, args: Args<'_>, is_only: bool) -> Dispositi
     }
     let resolved = match resolve_internal(args) {
         Ok(resolved) if is_single_key(resolved.command, args.count()) => resolved,
-        Ok(resolved) if resolved.command.is_single_pop(args) => resolved,
+        Ok(resolved) if resolved.command.is_single_pop(args) || resolved.command.is_single_stream_read(args) => {
+            resolved
+        }
         Ok(_) => return Disposition::WrongNode,
         Err(error) => {
             return match Envelope::decode(args) {

@@ -292,6 +292,28 @@ impl ExecContext<'_> {
         }
     }
 
+    /// Like [`ExecContext::run`], for a read in a cluster. Returns `false`, without a reply, if it needs the chunks of a collection
+    /// that this node does not store.
+    pub(crate) async fn try_read_here(&mut self, command: &ParsedCommand<'_>) -> bool {
+        let first = self.batch.len();
+        let levels = self.session.levels;
+        let Some(mut run) = self.begin(command, NO_LIMIT) else { return true };
+        let services = self.services;
+        loop {
+            services.coordinator.execute(ExecMode::Each, self.batch, command.args.buffer(), run.operations.end).await;
+            if matches!(self.batch.failure(run.operations.start, run.operations.end), Some(Failure::NotFirst)) {
+                self.output.truncate(run.reply_start);
+                self.batch.discard_from(first);
+                self.session.levels = levels;
+                return false;
+            }
+            if self.step_within(&mut run, command, NO_LIMIT) == FinishResult::Done {
+                self.finish(&run);
+                return true;
+            }
+        }
+    }
+
     /// Runs an already planned command to completion.
     pub(crate) async fn resume(&mut self, mut run: RunningCommand, part: &ParsedCommand<'_>, max_bytes: usize) {
         let (input, services) = (part.args.buffer(), self.services);

@@ -41,17 +41,15 @@ impl Reactor {
         // Locks need a majority, which a read at these levels must not depend on.
         let is_weak = is_read && matches!(levels.read, ConsistencyLevel::One | ConsistencyLevel::LocalOne);
         let locking = ClusterTxn::new(commands, TxnKind::Command, levels);
-        if !is_weak {
-            self.run_on_executor(stage, cluster, locking).await;
-        } else if is_single_key(part.resolved.command, part.args.count()) {
+        if is_weak && is_single_key(part.resolved.command, part.args.count()) {
             self.read_on_replica(stage, part).await;
-        } else {
-            stage.run(part, NO_LIMIT).await;
+        } else if !is_weak || !stage.try_read_here(part).await {
+            self.run_on_executor(stage, cluster, locking).await;
         }
     }
 
     /// Runs a read of one key without locks, on a replica of the key: no other node can read the chunks of a collection.
-    async fn read_on_replica(&self, stage: &mut ExecContext<'_>, part: &ParsedCommand<'_>) {
+    pub(super) async fn read_on_replica(&self, stage: &mut ExecContext<'_>, part: &ParsedCommand<'_>) {
         let Some(run) = stage.begin(part, NO_LIMIT) else { return };
         let coordinator = &self.services.coordinator;
         let epoch = coordinator.epoch();

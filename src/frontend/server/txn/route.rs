@@ -17,6 +17,7 @@ use std::time::Duration;
 use annulus_base::types::PartitionId;
 use annulus_kv::coordinator::{AcceptedAttempt, Cluster, ConsistencyLevels, ForwardRetry, LogRole};
 use annulus_kv::replica::{Failure, GLOBAL_LOG};
+use annulus_model::membership::ProtocolLevel;
 use annulus_model::quorum::ConsistencyLevel;
 use tokio::time::Instant;
 
@@ -262,12 +263,17 @@ impl Reactor {
         let flags = part.resolved.command.flags;
         let mut levels = stage.session_levels();
         if flags.has(CommandFlags::READONLY) && !part.is_script() {
+            if part.resolved.command.is_single_stream_read(part.args)
+                && !self.services.is_below_level(ProtocolLevel::FORWARDED_XREAD)
+            {
+                return self.read_on_replica(stage, part).await;
+            }
             let is_weak = matches!(levels.read, ConsistencyLevel::One | ConsistencyLevel::LocalOne);
             let is_plain_read = !needs_whole_store(part) && part.resolved.command.key_indexes(part.args).count() < 2;
             // A blocking XREAD goes on to wait for entries after the ids that it has found on this node.
             let blocks = flags.has(CommandFlags::BLOCKING) && part.resolved.command.blocking_spec(part.args).is_some();
-            if is_weak || is_plain_read || blocks {
-                return stage.run(part, NO_LIMIT).await;
+            if (is_weak || is_plain_read || blocks) && stage.try_read_here(part).await {
+                return;
             }
             levels.write = ConsistencyLevel::Quorum;
         }
@@ -276,6 +282,8 @@ impl Reactor {
         }
         let txn = ClusterTxn::new(slice::from_ref(part), TxnKind::Command, levels);
         self.run_in_cluster(stage, cluster, txn).await;
+        // The ids of an XREAD could be those of an attempt that was rolled back.
+        stage.batch.phase_state().bytes.clear();
     }
 }
 

@@ -233,7 +233,7 @@ impl<'a> SegmentRun<'a> {
     }
 
     /// Answers a read from the chunks, given the `merged` record of a majority. Returns [`Failure::Moved`] if the replicas
-    /// have to be read again.
+    /// have to be read again, and [`Failure::NotFirst`] if another node has to answer.
     pub(super) async fn read_large(&mut self, turn: CurrentOp, merged: &RecordView<'_>) -> Result<Outcome, Failure> {
         if self.needs_remote_string(&turn, merged) {
             return self.read_remote_string(turn, merged).await;
@@ -269,9 +269,9 @@ impl<'a> SegmentRun<'a> {
             let (dot, kept) = (own.map(|own| own.dot), self.batch.arena_bytes());
             let is_held = dot == held.map(|held| held.dot);
             if !is_held && !descends_from(own, held) {
-                let is_yielded =
-                    self.batch.is_routed && self.cluster.yields(self.cluster.view().placement(turn.local.partition));
-                return Err(if is_yielded { Failure::NotFirst } else { Failure::Moved });
+                // Reading again helps only if this node's own replica is catching up.
+                let is_replica = self.cluster.coordinates(self.cluster.view().placement(turn.local.partition));
+                return Err(if is_replica { Failure::Moved } else { Failure::NotFirst });
             }
             let limit = READ_LIMIT_FACTOR * reserved_bytes.max(Threshold::FreeReadBytes.get());
             self.batch.begin_limited_read(limit);
