@@ -205,7 +205,7 @@ thresholds! {
     MinIngestBytes: 16, 4 << 20;
 
     // Uploads.
-    /// A longer string is an upload even if it fits the limit for pairs, because copying it whole would delay other clients.
+    /// On a standalone node, a longer string is an upload even if it fits the limit for pairs: copying it would delay other clients.
     UploadedStringBytes: 1 << 20, 4 << 20;
 }
 

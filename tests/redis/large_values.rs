@@ -124,8 +124,7 @@ fn nodes_with_little_memory_receive_large_values() {
     nodes[2].signal(Signal::KILL);
     nodes[2].wait_until_it_ends();
     let mut client = nodes[0].connect();
-    // Unlike SET, MSET stores the value whole.
-    expect(&mut client, &[b"MSET", b"string", &one], OK);
+    expect(&mut client, &[b"SET", b"string", &one], OK);
     expect(&mut client, &[b"HSET", b"hash", b"field", &two], ":1\r\n");
     expect(&mut client, &[b"RPUSH", b"list", &one[..3 << 20]], ":1\r\n");
     nodes[2].start_again(&small);
@@ -148,9 +147,9 @@ fn nodes_with_little_memory_receive_large_values() {
 }
 
 #[test]
-fn a_string_above_4_mb_is_uploaded_unless_its_level_is_weak() {
-    let (mut nodes, value) = (cluster(&[]), value_of(1, (4 << 20) + 1));
-    let mut client = nodes[0].connect();
+fn a_single_node_uploads_a_string_above_4_mb() {
+    let (node, value) = (Server::with(&[]), value_of(1, (4 << 20) + 1));
+    let mut client = node.connect();
     let has_uploaded = |client: &mut Connection, bytes: usize| {
         assert!(client.line("INFO everything").contains(&format!("uploaded_bytes:{bytes}\r\n")));
     };
@@ -159,14 +158,20 @@ fn a_string_above_4_mb_is_uploaded_unless_its_level_is_weak() {
     has_uploaded(&mut client, 0);
     expect(&mut client, &[b"SET", b"a", &value], OK);
     has_uploaded(&mut client, value.len());
-    expect_value(&mut nodes[1].connect(), &[b"GET", b"a"], &value);
-    for node in &mut nodes[1..] {
-        node.signal(Signal::KILL);
-        node.wait_until_it_ends();
+    expect_value(&mut client, &[b"GET", b"a"], &value);
+}
+
+#[test]
+fn a_string_above_4_mb_remains_as_a_sibling() {
+    let (single, nodes) = (Server::with(&[]), cluster(&[]));
+    let value = value_of(1, (4 << 20) + 1);
+    for server in [&single, &nodes[0]] {
+        let mut client = server.connect();
+        expect(&mut client, &[b"SET", b"a", &value], OK);
+        assert!(client.call(&[b"VSET", b"a", b"", b"small"]).ends_with(b":2\r\n"));
+        client.check(&[("APPEND a er", ":7\r\n"), ("EXPIRE a 1000", ":1\r\n")]);
+        assert!(client.call(&[b"VGET", b"a"]).ends_with(&[&value[..], b"\r\n"].concat()));
     }
-    client.check(&[("CONSISTENCY READ ONE WRITE ONE", OK)]);
-    expect(&mut client, &[b"SET", b"c", &value], OK);
-    expect_value(&mut client, &[b"GET", b"c"], &value);
 }
 
 #[test]

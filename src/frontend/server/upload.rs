@@ -83,9 +83,11 @@ impl Connection {
         Ok(())
     }
 
-    /// Whether to upload a value that could also be kept in memory. That of a field would copy its hash.
+    /// Whether to upload a value that could also be kept in memory. That of a field would copy its hash. In a cluster, only a
+    /// whole string is sure to remain as a sibling, and can be read from another replica if one fails.
     fn prefers_upload(&self, begun: Args<'_>) -> bool {
-        is_string_next(begun) && self.reactor.services.coordinator.favours_uploads(self.session.levels.write().0)
+        let coordinator = &self.reactor.services.coordinator;
+        is_string_next(begun) && coordinator.is_standalone() && coordinator.replica().engine().check_space().is_ok()
     }
 
     /// The error that a request which begins so is certain to get. A client that may not write must not fill the disk.

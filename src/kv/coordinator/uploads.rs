@@ -5,23 +5,12 @@ use std::sync::atomic::Ordering;
 
 use annulus_base::types::Database;
 use annulus_model::collection::string::chunks_of;
-use annulus_model::quorum::ConsistencyLevel;
 
 use crate::coordinator::Coordinator;
 use crate::replica::{Failure, Upload, upload_lost};
 use crate::wire::Blob;
 
 impl Coordinator {
-    /// Whether an upload is now as likely to succeed as a whole value that is written at `level`. It needs this node's disk, a
-    /// majority, and the disk of every lock holder, and each of its pages takes a round trip.
-    #[must_use]
-    pub fn favours_uploads(&self, level: ConsistencyLevel) -> bool {
-        self.replica.engine().check_space().is_ok()
-            && self.cluster().is_none_or(|cluster| {
-                level.is_global_quorum() && cluster.unfit_nodes().is_none() && cluster.view().topology.dcs().len() == 1
-            })
-    }
-
     /// Begins an upload of `bytes` for a key. Returns it with its handle, which may be used once all pages are written.
     #[must_use]
     pub fn begin_upload(&self, key: (Database, &[u8]), bytes: usize) -> (Arc<Upload>, Vec<u8>) {
