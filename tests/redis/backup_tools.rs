@@ -61,6 +61,18 @@ fn copies_taken_during_an_import_have_real_ttls() {
     }
 }
 
+#[test]
+fn a_copy_taken_during_a_restore_warns() {
+    let (source, temp_dir) = (Server::start(), tempfile::tempdir().expect("a temporary directory"));
+    let [backups, dump] = ["backups", "dump.rdb"].map(|name| temp_dir.path().join(name).display().to_string());
+    for is_restoring in [false, true] {
+        for save in [&["backup", "--to", &backups][..], &["export", &dump]] {
+            assert_eq!(run_at(&source, save).contains("a restore is running or was interrupted"), is_restoring);
+        }
+        source.connect().line("SET annulus:unfinished-restore {}");
+    }
+}
+
 /// Starts a proxy for `server` that stops a request just before `text`. Returns its address, and a channel with a handle
 /// for each such request. Dropping the handle lets the rest pass, and dropping the channel all later requests.
 pub(crate) fn delaying_proxy(server: &Server, text: &'static str) -> (String, Receiver<Sender<()>>) {

@@ -143,6 +143,9 @@ async fn with_snapshot<T>(
             if interrupt.run_until_cancelled(snapshot.detect_import()).await.ok_or(BackupError::Interrupted)?? {
                 warn("a live import is unfinished, so this copy may lack data of its source");
             }
+            if interrupt.run_until_cancelled(snapshot.detect_restore()).await.ok_or(BackupError::Interrupted)?? {
+                warn("a restore is running or was interrupted, so this copy may lack keys of that backup");
+            }
             job(&snapshot, &interrupt).await
         };
         let result = tokio::select! {

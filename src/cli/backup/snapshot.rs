@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use annulus_base::types::plain;
+use annulus_base::types::{hash_slot, plain};
 use annulus_frontend::command::rdb::{PagePart, PageSequence, Piece, checkpoint_slot, shows_import};
 use annulus_storage::ScanRange;
 use redis_protocol::resp2::types::OwnedFrame;
@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 use crate::Access;
 use crate::backup::error::{BackupError, Result};
 use crate::backup::progress::warn;
+use crate::backup::restore_marker::MARKER_KEY;
 use crate::client::{ErrorReply, NodeClient, pairs, unexpected_reply};
 use crate::import::encode_request;
 
@@ -90,17 +91,29 @@ impl Snapshot {
 
     /// Returns whether the snapshot was taken during a live import. If so, later readers correct its expiries.
     pub(super) async fn detect_import(&self) -> Result<bool> {
-        let slot = checkpoint_slot().0;
+        let is_found = self.search_slot(checkpoint_slot().0, shows_import).await?;
+        self.has_unfinished_import.store(is_found, Ordering::Relaxed);
+        Ok(is_found)
+    }
+
+    /// Returns whether the snapshot was taken during a restore.
+    pub(super) async fn detect_restore(&self) -> Result<bool> {
+        let is_marker = |piece: &Piece| piece.database == 0 && piece.key == MARKER_KEY;
+        let decide = |pieces: &[Piece]| pieces.iter().find(|it| is_marker(it) || it.database > 0).map(is_marker);
+        self.search_slot(hash_slot(MARKER_KEY).0, decide).await
+    }
+
+    /// Reads the pages of `slot` until `decide` has an answer.
+    async fn search_slot(&self, slot: u16, decide: impl Fn(&[Piece]) -> Option<bool>) -> Result<bool> {
         let mut reader = self.read((slot, slot));
         let is_found = loop {
             let Some(pieces) = reader.next().await? else { break false };
-            if let Some(is_found) = shows_import(&pieces) {
+            if let Some(is_found) = decide(&pieces) {
                 break is_found;
             }
         };
         // These keys will be read again.
         self.keys_with_siblings.store(0, Ordering::Relaxed);
-        self.has_unfinished_import.store(is_found, Ordering::Relaxed);
         Ok(is_found)
     }
 

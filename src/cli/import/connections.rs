@@ -140,33 +140,23 @@ impl Connections {
         self.open.clear();
     }
 
-    /// Sends `count` requests in order, and returns their replies.
+    /// Sends `count` requests in order, and returns their replies. They must do no harm if they run late.
     pub(super) async fn pipeline(
         &mut self,
         database: u64,
         requests: &[u8],
         count: usize,
     ) -> io::Result<Vec<OwnedFrame>> {
-        self.pipeline_slow(database, (requests, count), Duration::ZERO).await
-    }
-
-    /// Like [`Connections::pipeline`], for requests that may take `extra` time.
-    pub(super) async fn pipeline_slow(
-        &mut self,
-        database: u64,
-        (requests, count): (&[u8], usize),
-        extra: Duration,
-    ) -> io::Result<Vec<OwnedFrame>> {
         let replies = match self.grow(1).await {
-            Ok(()) => self.open[0].pipeline_slow(database, (requests, count), extra).await,
+            Ok(()) => self.open[0].pipeline(database, requests, count).await,
             Err(error) => Err(error),
         };
         self.fail_over(replies, count)
     }
 
-    /// Like [`Connections::pipeline_slow`], for requests that do harm if they run late. It fails if the node neither
-    /// replies nor closes the connection, because that node may run them when it recovers.
-    pub(super) async fn pipeline_in_order(
+    /// Like [`Connections::pipeline`], for writes of keys, which may take `extra` time. It fails if the node neither replies nor
+    /// closes the connection, because that node may run them when it recovers, over the writes of clients.
+    pub(super) async fn write(
         &mut self,
         database: u64,
         (requests, count): (&[u8], usize),
@@ -175,27 +165,21 @@ impl Connections {
         if let Err(error) = self.grow(1).await {
             return self.fail_over(Err(error), count);
         }
-        match self.open[0].pipeline_slow(database, (requests, count), extra).await {
-            Err(error) if error.kind() == io::ErrorKind::TimedOut => {
-                self.open.clear();
-                Err(error)
-            }
-            replies => self.fail_over(replies, count),
-        }
+        let replies = self.open[0].pipeline_slow(database, (requests, count), extra).await;
+        self.fail_over_unless_hung(replies, count)
     }
 
-    /// Sends requests that may run in any order, and returns their replies in the order given.
+    /// Like [`Connections::write`], for requests that may run in any order. Returns their replies in the order given.
     pub(super) async fn spread(&mut self, database: u64, requests: &[&[u8]]) -> io::Result<Vec<OwnedFrame>> {
         let wanted = requests.len().div_ceil(REQUESTS_PER_CONNECTION).clamp(1, MAX_CONNECTIONS);
-        let sent = async {
-            self.grow(wanted).await?;
-            let shares = self.open.iter_mut().zip(requests.chunks(requests.len().div_ceil(wanted).max(1)));
-            let sent = shares
-                .map(async |(connection, share)| connection.pipeline(database, &share.concat(), share.len()).await);
-            Ok(try_join_all(sent).await?.into_iter().flatten().collect())
-        };
-        let replies = sent.await;
-        self.fail_over(replies, requests.len())
+        if let Err(error) = self.grow(wanted).await {
+            return self.fail_over(Err(error), requests.len());
+        }
+        let shares = self.open.iter_mut().zip(requests.chunks(requests.len().div_ceil(wanted).max(1)));
+        let sent =
+            shares.map(async |(connection, share)| connection.pipeline(database, &share.concat(), share.len()).await);
+        let replies = try_join_all(sent).await.map(|replies| replies.into_iter().flatten().collect());
+        self.fail_over_unless_hung(replies, requests.len())
     }
 
     /// Sends independent, idempotent requests, and repeats those that fail with a transient error. Other error
@@ -300,6 +284,20 @@ impl Connections {
         }
         self.cluster_id = found;
         Ok(())
+    }
+
+    fn fail_over_unless_hung(
+        &mut self,
+        replies: io::Result<Vec<OwnedFrame>>,
+        count: usize,
+    ) -> io::Result<Vec<OwnedFrame>> {
+        match replies {
+            Err(error) if error.kind() == io::ErrorKind::TimedOut => {
+                self.open.clear();
+                Err(error)
+            }
+            replies => self.fail_over(replies, count),
+        }
     }
 
     fn fail_over(&mut self, replies: io::Result<Vec<OwnedFrame>>, count: usize) -> io::Result<Vec<OwnedFrame>> {
@@ -518,20 +516,23 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn parts_go_to_another_member_only_if_the_first_has_closed_the_connection() {
+    async fn writes_go_to_another_member_only_if_the_first_has_closed_the_connection() {
         let part = (&b"RPUSH list a\r\n"[..], 1);
         let (mut hung, _node) = target();
-        let failure = hung.pipeline_in_order(0, part, Duration::ZERO).await.unwrap_err();
+        let failure = hung.write(0, part, Duration::ZERO).await.unwrap_err();
         assert_eq!(failure.kind(), io::ErrorKind::TimedOut);
+
+        let (mut hung, _node) = target();
+        assert_eq!(hung.spread(0, &[part.0]).await.unwrap_err().kind(), io::ErrorKind::TimedOut);
 
         let (mut dead, node) = target();
         drop(node);
-        let replies = dead.pipeline_in_order(0, part, Duration::ZERO).await.unwrap();
+        let replies = dead.write(0, part, Duration::ZERO).await.unwrap();
         assert!(error(&replies[0]).is_some_and(|why| why.starts_with(NO_REPLY)));
         assert_eq!(dead.addresses[0], "second");
 
         let (mut hung, _node) = target();
-        let replies = hung.pipeline(0, b"SET key a\r\n", 1).await.unwrap();
+        let replies = hung.pipeline(0, b"GET key\r\n", 1).await.unwrap();
         assert!(error(&replies[0]).is_some_and(|why| why.starts_with(NO_REPLY)));
         assert_eq!(hung.addresses[0], "second");
     }

@@ -393,7 +393,7 @@ impl KeySender {
         let request = encode_request(&[command.as_bytes(), staging, key]);
         let (extra, mut first_failure) = (Duration::from_secs(size / SLOWEST_COPY_RATE), None);
         loop {
-            let replies = self.connections.pipeline_slow(self.database, (&request, 1), extra).await;
+            let replies = self.connections.write(self.database, (&request, 1), extra).await;
             let reply = replies.and_then(|mut it| it.pop().ok_or_else(unexpected_reply)).map_err(SendError::Failed)?;
             if reply == OwnedFrame::Integer(0) {
                 self.record_kept(key);
@@ -534,7 +534,7 @@ impl KeySender {
             }
             let begun = Instant::now();
             let extra = self.copy_time(&batch);
-            let sent = self.connections.pipeline_in_order(self.database, (&batch, count), extra);
+            let sent = self.connections.write(self.database, (&batch, count), extra);
             let replies = sent.await.map_err(SendError::Failed)?;
             if begun.elapsed() > BATCH_TIME {
                 *window = count.div_ceil(2);
@@ -580,7 +580,7 @@ impl KeySender {
     async fn send_with_retry(&mut self, request: &[u8]) -> io::Result<OwnedFrame> {
         let (extra, mut first_failure) = (self.copy_time(request), None);
         loop {
-            let mut replies = self.connections.pipeline_slow(self.database, (request, 1), extra).await?;
+            let mut replies = self.connections.write(self.database, (request, 1), extra).await?;
             let reply = replies.pop().ok_or_else(unexpected_reply)?;
             match error(&reply) {
                 Some(why) if should_retry(why, &mut first_failure) => sleep(RETRY_DELAY).await,
@@ -615,7 +615,7 @@ impl KeySender {
                 let requests: Vec<&[u8]> = keys.iter().map(|key| key.request.as_slice()).collect();
                 replies.append(&mut match group(&keys[0]) {
                     (database, _, true) => self.send_as_mset(database, &requests).await?,
-                    (database, true, _) => self.connections.pipeline(database, &requests.concat(), keys.len()).await?,
+                    (database, true, _) => self.write(database, &requests.concat(), keys.len()).await?,
                     (database, false, _) => self.connections.spread(database, &requests).await?,
                 });
             }
@@ -645,12 +645,16 @@ impl KeySender {
             let mut mset = format!("*{}\r\n$4\r\nMSET\r\n", 1 + 2 * sets.len()).into_bytes();
             mset.reserve(sets.iter().map(|set| set.len()).sum());
             sets.iter().for_each(|set| mset.extend_from_slice(&set[PLAIN_SET.len()..]));
-            match self.connections.pipeline(database, &mset, 1).await?.pop().ok_or_else(unexpected_reply)? {
+            match self.write(database, &mset, 1).await?.pop().ok_or_else(unexpected_reply)? {
                 OwnedFrame::Error(why) => self.uses_mset = !why.starts_with("NOPERM "),
                 reply => return Ok(vec![reply; sets.len()]),
             }
         }
-        self.connections.pipeline(database, &sets.concat(), sets.len()).await
+        self.write(database, &sets.concat(), sets.len()).await
+    }
+
+    async fn write(&mut self, database: u64, requests: &[u8], count: usize) -> io::Result<Vec<OwnedFrame>> {
+        self.connections.write(database, (requests, count), Duration::ZERO).await
     }
 }
 
