@@ -86,7 +86,7 @@ pub(crate) use server::slowlog::SlowBatch;
 pub use server::slowlog::SlowLog;
 pub(crate) use streamed::StreamedReply;
 pub(crate) use streamed::remote::FIRST_PAGE_TIMEOUT;
-pub(crate) use streams::probe::{GROUP_PROBE, resolve_internal};
+pub(crate) use streams::probe::{GROUP_PROBE, LAST_ID_PROBE, resolve_internal};
 pub(crate) use table::{Command, CommandFlags, FinishFn, KeyRange, PlanFn};
 pub use token::TokenSigner;
 pub(crate) use uploads::{is_string_next, may_upload_next};

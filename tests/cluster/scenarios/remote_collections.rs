@@ -63,6 +63,21 @@ fn every_node_reads_chunked_collections() {
 }
 
 #[test]
+fn xread_of_many_streams_blocks_within_a_few_round_trips() {
+    let mut cluster = found(&[]);
+    let others = String::from_iter((0..200).map(|stream| format!(" other{stream}")));
+    let read = format!("XREAD BLOCK 0 STREAMS{others} x1{}", " $".repeat(201));
+    for node in cluster.nodes() {
+        // The first transaction on these keys may wait for a takeover.
+        assert_eq!(cluster.ask(node, &read.replace("BLOCK 0", "BLOCK 1")), "*-1\r\n");
+        let blocked = cluster.send(node, &read);
+        cluster.world.advance(SECOND / 10);
+        cluster.ask(0, "XADD x1 * f new");
+        assert!(cluster.await_reply(&blocked).unwrap().ends_with("new\r\n"));
+    }
+}
+
+#[test]
 fn xread_blocks_on_every_node() {
     for overrides in [&[][..], LEVEL_2] {
         let mut cluster = found(overrides);

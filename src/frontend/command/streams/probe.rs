@@ -1,4 +1,4 @@
-//! A pseudo-command that tells a blocked consumer whether XREADGROUP would reply, without delivering anything.
+//! Pseudo-commands for clients that are blocked on a stream. They are not in the command table, so no client can send them.
 
 use std::iter::once;
 
@@ -11,25 +11,28 @@ use crate::command::collections::try_read;
 use crate::command::context::PlanContext;
 use crate::command::error::Result;
 use crate::command::lookup::{ResolvedCommand, resolve};
-use crate::command::streams::{params, stream_of};
+use crate::command::streams::{encoded_reply, finish, ids, params, plan_read_op, stream_of};
 use crate::command::table::{Command, CommandFlags, KeyRange};
 
-/// Takes a key and a group. Replies 0 if the group has no new entries, and 1 if it has some or does not exist. It is not in the
-/// command table, so no client can send it.
+/// Takes a key and a group. Replies 0 if the group has no new entries, and 1 if it has some or does not exist. It delivers
+/// nothing.
 pub(crate) static GROUP_PROBE: Command =
     Command::new("probe-group", 3, CommandFlags::READONLY, (plan, |finishing| finishing.reply_answer(0)))
         .keys(KeyRange::ONE);
+
+/// Takes a key. Replies with only the field `last-generated-id` of XINFO STREAM, whose other fields may be large.
+pub(crate) static LAST_ID_PROBE: Command =
+    Command::new("probe-last-id", 2, CommandFlags::READONLY, (plan_last_id, finish)).keys(KeyRange::ONE);
 
 /// Like [`resolve`], for the single commands that a node sends to another or to itself.
 #[inline]
 pub(crate) fn resolve_internal(args: Args<'_>) -> Result<ResolvedCommand> {
     resolve(args).or_else(|error| {
-        if args.get(0) != GROUP_PROBE.name.as_bytes() || !GROUP_PROBE.accepts(args.count()) {
-            return Err(error);
-        }
+        let is_named = |probe: &&Command| args.get(0) == probe.name.as_bytes() && probe.accepts(args.count());
+        let probe = [&GROUP_PROBE, &LAST_ID_PROBE].into_iter().find(is_named).ok_or(error)?;
         // It is never counted, so any index will do.
         let mut resolved = resolve(once(&b"ping"[..]).collect::<OwnedArgs>().args())?;
-        resolved.command = &GROUP_PROBE;
+        resolved.command = probe;
         Ok(resolved)
     })
 }
@@ -47,5 +50,18 @@ fn would_reply(current: Option<Current<'_>>, inputs: &Inputs<'_>, _: &mut Vec<u8
         // The last ID alone does not tell, because its entry may have been deleted.
         let has_entries = stream.last() > group.last && entries(&stream.after(group.last, 1)?).count() > 0;
         Ok(Answer::Integer(has_entries.into()))
+    })
+}
+
+fn plan_last_id(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
+    plan_read_op(planning, args, last_id)
+}
+
+fn last_id(current: Option<Current<'_>>, inputs: &Inputs<'_>, arena: &mut Vec<u8>) -> Answer {
+    encoded_reply(inputs, arena, |reply| {
+        reply.map(1);
+        reply.bulk(b"last-generated-id");
+        ids::reply(reply, stream_of(current, inputs)?.last());
+        Ok(())
     })
 }

@@ -220,7 +220,7 @@ impl Connection {
     }
 
     /// Runs a command that is not counted in the statistics; its reply replaces the output.
-    pub(super) async fn run_once(&mut self, work: &mut BufferSet, part: &ParsedCommand<'_>) -> CommandVerdict {
+    async fn run_once(&mut self, work: &mut BufferSet, part: &ParsedCommand<'_>) -> CommandVerdict {
         self.clear_batch(work);
         let BufferSet { batch, output, .. } = work;
         let reactor = &*self.reactor;

@@ -136,7 +136,7 @@ impl Reactor {
 
     /// Forwards one command, and follows changes of its key's leader, which may be this node, until the request timeout.
     /// The receiver does not check its permissions again.
-    async fn forward_checked(
+    pub(super) async fn forward_checked(
         &self,
         target: &ForwardRoute,
         session: &Session,

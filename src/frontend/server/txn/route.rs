@@ -263,17 +263,17 @@ impl Reactor {
         let flags = part.resolved.command.flags;
         let mut levels = stage.session_levels();
         if flags.has(CommandFlags::READONLY) && !part.is_script() {
-            if part.resolved.command.is_single_stream_read(part.args)
-                && !self.services.is_below_level(ProtocolLevel::FORWARDED_XREAD)
-            {
-                return self.read_on_replica(stage, part).await;
-            }
             let is_weak = matches!(levels.read, ConsistencyLevel::One | ConsistencyLevel::LocalOne);
             let is_plain_read = !needs_whole_store(part) && part.resolved.command.key_indexes(part.args).count() < 2;
             // A blocking XREAD goes on to wait for entries after the ids that it has found on this node.
             let blocks = flags.has(CommandFlags::BLOCKING) && part.resolved.command.blocking_spec(part.args).is_some();
             if (is_weak || is_plain_read || blocks) && stage.try_read_here(part).await {
                 return;
+            }
+            if part.resolved.command.is_single_stream_read(part.args)
+                && !self.services.is_below_level(ProtocolLevel::FORWARDED_XREAD)
+            {
+                return self.read_on_replica(stage, part).await;
             }
             levels.write = ConsistencyLevel::Quorum;
         }
