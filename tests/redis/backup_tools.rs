@@ -69,6 +69,8 @@ fn a_copy_taken_during_a_restore_warns() {
         for save in [&["backup", "--to", &backups][..], &["export", &dump]] {
             assert_eq!(run_at(&source, save).contains("a restore is running or was interrupted"), is_restoring);
         }
+        let restored = run_at(&Server::start(), &["restore", "--from", &backups]);
+        assert_eq!(restored.contains("this backup was taken during a restore"), is_restoring, "{restored}");
         source.connect().line("SET annulus:unfinished-restore {}");
     }
 }

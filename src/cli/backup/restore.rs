@@ -27,7 +27,7 @@ use crate::backup::manifest::{Manifest, SlotRange};
 use crate::backup::parallel::run_jobs;
 use crate::backup::progress::{Progress, contents, counted, print};
 use crate::backup::record::{Entry, RDB_VERSION, Value};
-use crate::backup::restore_marker::{MARKER_KEY, RangeOutcome, RestoreMarker};
+use crate::backup::restore_marker::{MARKER_KEY, RangeOutcome, RestoreMarker, is_marker};
 use crate::backup::restore_metadata::MetadataRestore;
 use crate::backup::restore_options::{Part, RestoreOptions};
 use crate::backup::verify::verify;
@@ -304,6 +304,9 @@ impl Restore {
             let is_new = versions.position[..] > resumed_at[..];
             if let Some(entry) = versions.latest_entry() {
                 keys += 1;
+                if is_marker(&entry) {
+                    self.progress.warn("this backup was taken during a restore, so it may lack keys of that one");
+                }
                 let is_due = is_new || state.outcome.refused.remove(&key_id(entry.database, entry.key));
                 if is_due && self.options.selects(&entry) {
                     if self.options.is_live() && has_expired(&entry, &chunks, self.options.now_ms())? {

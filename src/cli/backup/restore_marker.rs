@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
 use crate::backup::error::{BackupError, Result};
+use crate::backup::record::Entry;
 use crate::client::ErrorReply;
 use crate::import::{Fence, KeySender, TAKEOVER_DELAY};
 
@@ -21,6 +22,11 @@ use crate::import::{Fence, KeySender, TAKEOVER_DELAY};
 pub(super) const MARKER_KEY: &[u8] = annulus_kv::replica::RESTORE_MARKER_KEY;
 /// How long a restore that has failed tries to find out whether another has taken over.
 const EXPLAIN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Whether `entry` shows that its backup was taken during a restore.
+pub(super) fn is_marker(entry: &Entry<'_>) -> bool {
+    (entry.database, entry.key) == (0, MARKER_KEY)
+}
 
 /// The value of the key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -12,7 +12,7 @@ use clap::{Arg, ArgAction, ArgMatches, value_parser};
 
 use crate::backup::error::{BackupError, Result};
 use crate::backup::record::Entry;
-use crate::backup::restore_marker::MARKER_KEY;
+use crate::backup::restore_marker::is_marker;
 use crate::import::{STAGING_PREFIX, WriteMode};
 
 /// A kind of thing in a backup.
@@ -127,8 +127,7 @@ impl RestoreOptions {
 
     pub(super) fn selects(&self, entry: &Entry<'_>) -> bool {
         // A backup that was taken during a restore contains the keys of that restore.
-        let is_internal =
-            (entry.database, entry.key) == (0, MARKER_KEY) || entry.key.starts_with(STAGING_PREFIX.as_bytes());
+        let is_internal = is_marker(entry) || entry.key.starts_with(STAGING_PREFIX.as_bytes());
         !is_internal
             && (self.databases.is_empty() || self.databases.contains(&entry.database))
             && (self.patterns.is_empty() || self.patterns.iter().any(|glob| glob_match(glob.as_bytes(), entry.key)))
