@@ -14,11 +14,13 @@ pub(super) const VALUE_BUFFERS: [(&str, u64); 2] = [("memtable-bytes", 4), ("que
 
 impl Settings {
     /// Returns whether `max-pair-bytes` was left to its default.
+    #[doc(hidden)]
     pub fn has_default_pair_limit(&self) -> bool {
         *self.place("max-pair-bytes") == Origin::Default
     }
 
     /// Returns the size of the largest value, without the room for its key.
+    #[doc(hidden)]
     pub fn max_value_bytes(&self) -> u64 {
         let pair = self.bytes("max-pair-bytes");
         if pair > SMALL_PAIR_BYTES { (pair - KEY_BYTES).max(SMALL_PAIR_BYTES) } else { pair }

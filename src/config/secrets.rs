@@ -101,6 +101,7 @@ impl Settings {
     }
 
     /// Returns the [`whitespace_warning`] of each secret that was read from its own file.
+    #[doc(hidden)]
     pub fn whitespace_warnings(&self) -> Vec<String> {
         let warning = |(secret, file): (&str, &str)| {
             let path = self.place(secret).file().filter(|path| *path == Path::new(self.text(file)))?;
@@ -110,6 +111,7 @@ impl Settings {
     }
 
     /// Returns these settings with the current contents of the files that the cluster secrets were read from.
+    #[doc(hidden)]
     pub fn with_reread_cluster_secrets(&self, disk: &dyn Disk) -> Result<Settings, Error> {
         let mut settings = self.clone();
         for (secret, file) in [CURRENT, PREVIOUS] {

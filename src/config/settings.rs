@@ -62,6 +62,7 @@ impl Settings {
     }
 
     /// Returns the values that were given for Redis's settings without a counterpart.
+    #[doc(hidden)]
     pub fn kept(&self) -> &[(&'static str, String)] {
         &self.kept
     }
@@ -176,16 +177,19 @@ impl Settings {
     }
 
     /// Returns the port at which the node is only a Sentinel.
+    #[doc(hidden)]
     pub fn sentinel_port(&self) -> Option<u16> {
         Some(self.count("sentinel-port") as u16).filter(|port| *port > 0)
     }
 
     /// Returns the path of the Unix socket for clients.
+    #[doc(hidden)]
     pub fn unix_socket(&self) -> Option<&str> {
         Some(self.text("unixsocket")).filter(|path| !path.is_empty())
     }
 
     /// Returns the permissions of that socket, or `None` if the umask decides.
+    #[doc(hidden)]
     pub fn unix_socket_mode(&self) -> Result<Option<u16>, Error> {
         let mode = u16::from_str_radix(&self.count("unixsocketperm").to_string(), 8);
         let mode = mode.map_err(|_| self.conflict("unixsocketperm", "it must be an octal number, such as 770"))?;

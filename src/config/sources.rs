@@ -144,11 +144,13 @@ impl Settings {
     }
 
     /// Returns the keyspace events that are enabled.
+    #[doc(hidden)]
     pub fn event_classes(&self) -> EventClasses {
         EventClasses::parse(self.text("notify-keyspace-events")).unwrap_or_default()
     }
 
     /// Returns the partitions of a new cluster.
+    #[doc(hidden)]
     pub fn layout(&self) -> Result<PartitionLayout, Error> {
         PartitionLayout::new(self.count("partitions") as u16).map_err(|what| self.conflict("partitions", what))
     }
