@@ -14,7 +14,7 @@ const REFUSALS: [&str; 5] = ["UNAVAILABLE ", "LOADING ", "BUSY ", "EXECABORT ", 
 const LIMITS: [&str; 3] = ["max-pair-bytes", "max-string-bytes", "keys-reply-max"];
 const INTERRUPTIONS: [&str; 3] = ["TIMEOUT ", "MISCONF ", "ERR the server is shutting down"];
 const READS: &str = "GET MGET STRLEN EXISTS TYPE PTTL KEYS LRANGE LLEN LINDEX HGET HGETALL HLEN SMEMBERS SISMEMBER SCARD \
-                     SINTER ZRANGE ZSCORE ZCARD XRANGE XLEN XPENDING HPTTL TIME RANDOM SPIN";
+                     SINTER ZRANGE ZSCORE ZCARD XRANGE XREAD XLEN XPENDING HPTTL TIME RANDOM SPIN";
 
 /// A Redis command, or one of these:
 ///
@@ -44,7 +44,7 @@ impl Command {
         match self.name() {
             "KEYS" => Vec::new(),
             "XGROUP" => arguments.skip(1).take(1).collect(),
-            "XREADGROUP" => arguments.rev().skip(1).take(1).collect(),
+            "XREAD" | "XREADGROUP" => arguments.rev().skip(1).take(1).collect(),
             "MGET" | "DEL" | "EXISTS" | "SINTER" | "SUNIONSTORE" => arguments.collect(),
             "MSET" | "MSETNX" => arguments.step_by(2).collect(),
             "RENAME" | "COPY" | "LMOVE" | "BLMOVE" | "SMOVE" => arguments.take(2).collect(),

@@ -394,6 +394,7 @@ impl Execution<'_> {
                 }
                 self.update(from, &["SREM", member])?
             }
+            ["SINTER", key] => unordered(&self.members(key)?),
             ["SINTER", one, other] => unordered(self.members(one)?.intersection(&self.members(other)?)),
             ["SUNIONSTORE", to, one, other] => {
                 let union = &self.members(one)? | &self.members(other)?;
@@ -401,11 +402,9 @@ impl Execution<'_> {
                 self.update(to, &Vec::from_iter(["SADD"].into_iter().chain(union.iter().map(String::as_str))))?
             }
             ["XGROUP", "CREATE", key, ref rest @ ..] => self.update(key, &[&words[..1], rest].concat())?,
+            ["XREAD", "STREAMS", key, "0"] => stream_reply(key, self.update(key, &["XREAD"])?),
             ["XREADGROUP", "GROUP", "g", consumer, "COUNT", count, "STREAMS", key, id] => {
-                match self.update(key, &["XREADGROUP", consumer, count, id])? {
-                    entries @ Expected::Array(_) => Expected::Array(vec![Expected::Array(vec![bulk(key), entries])]),
-                    nothing => nothing,
-                }
+                stream_reply(key, self.update(key, &["XREADGROUP", consumer, count, id])?)
             }
             [name, key, ref ttl @ .., "FIELDS", "1", field] => {
                 Expected::Array(vec![self.field_command(name, key, field, ttl.first().copied())?])
@@ -460,6 +459,13 @@ impl Execution<'_> {
             self.put(key, entry);
         }
         Ok(reply)
+    }
+}
+
+fn stream_reply(key: &str, found: Expected) -> Expected {
+    match found {
+        entries @ Expected::Array(_) => Expected::Array(vec![Expected::Array(vec![bulk(key), entries])]),
+        nothing => nothing,
     }
 }
 

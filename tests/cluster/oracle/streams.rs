@@ -46,7 +46,8 @@ impl Stream {
                 integer(excess)
             }
             ["XLEN"] => integer(self.entries.len() - self.trimmed),
-            ["XRANGE", "-", "+"] => self.list(self.trimmed..self.entries.len()),
+            ["XREAD"] if self.trimmed == self.entries.len() => NIL,
+            ["XREAD"] | ["XRANGE", "-", "+"] => self.list(self.trimmed..self.entries.len()),
             ["XGROUP", ..] if self.group.is_some() => return Err("BUSYGROUP"),
             ["XGROUP", "g", "0", "MKSTREAM"] => {
                 self.group = Some(Group::default());

@@ -60,7 +60,8 @@ static FAMILIES: [Family; 7] = [
         feature: Some(Feature::Sets),
         letter: 'e',
         read: "SMEMBERS K",
-        templates: "SADD K M,SADD K M M E,SREM K M,SPOP K,SISMEMBER K M,SCARD K,SMOVE K J M,SINTER K J,SUNIONSTORE K K J",
+        templates: "SADD K M,SADD K M M E,SREM K M,SPOP K,SISMEMBER K M,SCARD K,SMOVE K J M,SINTER K J,\
+                    SINTER K,SUNIONSTORE K K J",
         optional: &[],
     },
     Family {
@@ -74,7 +75,7 @@ static FAMILIES: [Family; 7] = [
         feature: Some(Feature::Streams),
         letter: 'x',
         read: "XRANGE K - +",
-        templates: "XADD K * f E,XADD K * f E,XTRIM K MAXLEN 2,XLEN K",
+        templates: "XADD K * f E,XADD K * f E,XTRIM K MAXLEN 2,XLEN K,XREAD STREAMS K 0",
         optional: &[],
     },
     Family {
