@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use postcard::ser_flavors::Size;
+use postcard::ser_flavors::{Flavor, Size};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// Bytes that are copied as a whole, where serde would encode them one by one.
@@ -32,9 +32,32 @@ pub(crate) fn put_slice<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S:
     serializer.serialize_bytes(bytes)
 }
 
+/// `postcard::to_extend` copies byte by byte unless it is optimised. With a long value, the node then seems to hang.
+struct Appender<'a>(&'a mut Vec<u8>);
+
+impl Flavor for Appender<'_> {
+    type Output = ();
+
+    #[inline]
+    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+        self.0.push(byte);
+        Ok(())
+    }
+
+    #[inline]
+    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
+        self.0.extend_from_slice(bytes);
+        Ok(())
+    }
+
+    fn finalize(self) -> postcard::Result<()> {
+        Ok(())
+    }
+}
+
 /// Appends the encoding of `value`.
 pub(crate) fn append(out: &mut Vec<u8>, value: &impl Serialize) {
-    *out = postcard::to_extend(value, std::mem::take(out)).expect("encoding into memory cannot fail");
+    postcard::serialize_with_flavor(value, Appender(out)).expect("encoding into memory cannot fail");
 }
 
 /// Returns `out` with the encoding of `value`. It measures that first, so that a long one is not moved as it grows.
