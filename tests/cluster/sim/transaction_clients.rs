@@ -95,7 +95,7 @@ pub(crate) struct Probe {
 pub(crate) enum ProbeJob {
     /// Reads every key of every group, writes all in one transaction, then writes each.
     UseAllKeys,
-    /// Deletes the keys of the current group in one transaction.
+    /// Writes the keys of the current group, because a missing one gets no tombstone. Then deletes them in one transaction.
     DeleteAllKeys,
 }
 
@@ -324,7 +324,7 @@ impl Clients {
                 let reads = KEYS.map(read_command).map(single).into_iter();
                 reads.chain([multi(writes().into())]).chain(writes().map(single)).collect()
             }
-            ProbeJob::DeleteAllKeys => vec![multi(vec![format!("DEL {}", KEYS.join(" "))])],
+            ProbeJob::DeleteAllKeys => vec![multi(writes().into()), multi(vec![format!("DEL {}", KEYS.join(" "))])],
         }
     }
 }
