@@ -205,7 +205,8 @@ impl ReadQuorum {
             ReadPhase::Writing => !self.up_to_date.contains(index),
             ReadPhase::Done => false,
         };
-        if self.failed.contains(index) || !is_awaited {
+        // A member that has failed before may have been asked for its record since.
+        if self.failed.without(self.fetching).contains(index) || !is_awaited {
             return QuorumAction::Wait;
         }
         self.failed.insert(index);

@@ -324,6 +324,24 @@ fn ignored_write_back_goes_to_another_member() {
 }
 
 #[test]
+fn member_that_fails_twice_is_replaced() {
+    let old = blind_set(&empty_record(), (1, 5));
+    let new = blind_set(&old, (2, 9));
+    let three = list_members(&[1, 2, 3]);
+    let requirement = QuorumRequirement::new(ConsistencyLevel::Quorum, lists(&three, None));
+    let mut read = ReadQuorum::new(requirement, NOW, &nodes(&[1, 2, 3]));
+    let mut replicas = Replicas::new(vec![old, new.clone(), new.clone()]);
+    let _ = read.begin();
+    replicas.answer(&mut read, QuorumRequest { node: node(1), form: ResponseForm::Record });
+    replicas.apply(read.failed(node(2)));
+    replicas.answer(&mut read, QuorumRequest { node: node(2), form: ResponseForm::Digest });
+    assert_eq!(replicas.asks.pop(), Some(QuorumRequest { node: node(2), form: ResponseForm::Record }));
+    replicas.apply(read.failed(node(2)));
+    replicas.run(&mut read);
+    assert_eq!((replicas.done.is_some(), read.merged()), (true, Some(&new)));
+}
+
+#[test]
 fn slow_member_is_hedged_and_later_repaired() {
     let record = blind_set(&empty_record(), (1, 5));
     let (mut replicas, mut read) =
