@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus::env::os;
-use annulus::storage::{
+use annulus_env::os;
+use annulus_storage::{
     CountDelta, Depth, Durability, Engine, Fetched, Filter, FilterDecision, Options, Read, ScanLimit, ScanRange,
     Update, Verdict,
 };
