@@ -62,6 +62,19 @@ def sample(events: Events) -> dict[str, float]:
     return {**figures, "memory_mb": memory / 1e6, "disk_mb": disk / 1e6, "disk_per_live_byte": disk / events.traffic.live_bytes()}
 
 
+def cpu_ticks() -> list[int]:
+    """The machine's user, nice, system, idle, iowait, irq, softirq and steal time."""
+    return [int(word) for word in pathlib.Path("/proc/stat").read_text().split()[1:9]]
+
+
+def cpu_shares(before: list[int], after: list[int]) -> dict[str, float]:
+    """The shares of the time between two readings that the machine used, and that its host gave to others."""
+    ticks = [new - old for old, new in zip(before, after, strict=True)]
+    _, _, _, idle, iowait, _, _, steal = ticks
+    total = max(1, sum(ticks))
+    return {"cpu_busy": (total - idle - iowait - steal) / total, "cpu_stolen": steal / total}
+
+
 def run_event(name: str, event: Callable[[], dict]) -> dict:
     """The figures of an event, or why it failed. The run goes on, because the verification may tell more."""
     say(f"{name} begins")
@@ -78,7 +91,7 @@ def run_event(name: str, event: Callable[[], dict]) -> dict:
 def observe(events: Events, total: float, out: pathlib.Path, found: dict) -> list[dict]:
     """Samples for `total` seconds, or longer if the events need that. Puts the figures of each event into `found`."""
     rows, pending, name, running = [], events.schedule(), "", None
-    start, seconds, end = time.monotonic(), 0.0, total
+    start, seconds, end, ticks = time.monotonic(), 0.0, total, cpu_ticks()
     with concurrent.futures.ThreadPoolExecutor(1) as pool:
         try:
             while seconds < end or pending or name:
@@ -86,7 +99,8 @@ def observe(events: Events, total: float, out: pathlib.Path, found: dict) -> lis
                 is_done, figures = name and running.done(), sample(events)
                 length = time.monotonic() - start - seconds
                 seconds += length
-                rows.append({"seconds": seconds, "length": length, "rate": figures["calls"] / length, "event": name, **figures})
+                before, ticks = ticks, cpu_ticks()
+                rows.append({"seconds": seconds, "length": length, "rate": figures["calls"] / length, "event": name, **figures, **cpu_shares(before, ticks)})
                 save(rows, out)
                 if is_done:
                     found[name] = running.result()
