@@ -23,14 +23,15 @@ def plot(rows: list[dict]) -> str:
     """One panel for each figure over time, with the events shaded."""
     width, height, step, end = 760, 100, 135, rows[-1]["seconds"]
     parts = [
-        f'<svg xmlns="http://www.w3.org/2000/svg" width="{width + 80}" height="{step * len(PANELS) + 30}" font-family="sans-serif" font-size="12">',
-        '<rect width="100%" height="100%" fill="white"/><g transform="translate(60 0)">',
+        f'<svg xmlns="http://www.w3.org/2000/svg" width="{width + 80}" height="{step * len(PANELS) + 44}" font-family="sans-serif" font-size="12">',
+        '<rect width="100%" height="100%" fill="white"/><g transform="translate(60 14)">',
     ]
-    for event in dict.fromkeys(row["event"] for row in rows if row["event"]):
+    for number, event in enumerate(dict.fromkeys(row["event"] for row in rows if row["event"])):
         during = [row for row in rows if row["event"] == event]
         left, right = (during[0]["seconds"] - during[0]["length"]) / end * width, during[-1]["seconds"] / end * width
         parts.append(f'<rect x="{left:.1f}" y="18" width="{right - left:.1f}" height="{step * len(PANELS) - 18}" fill="#fde68a"/>')
-        parts.append(f'<text x="{left:.1f}" y="14">{event}</text>')
+        # Two lines, because an event can start right after another.
+        parts.append(f'<text x="{left:.1f}" y="{number % 2 * 14}">{event}</text>')
     for number, (name, title) in enumerate(PANELS.items(), 1):
         base, most = number * step, max(row[name] for row in rows) or 1
         points = " ".join(f"{row['seconds'] / end * width:.1f},{base - row[name] / most * height:.1f}" for row in rows)
