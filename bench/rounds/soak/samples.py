@@ -69,11 +69,11 @@ def cpu_ticks() -> list[int]:
 
 
 def cpu_shares(before: list[int], after: list[int]) -> dict[str, float]:
-    """The shares of the time between two readings that the machine used, and that its host gave to others."""
+    """CPU utilisation and steal time between two readings, from 0 to 1."""
     ticks = [new - old for old, new in zip(before, after, strict=True)]
     _, _, _, idle, iowait, _, _, steal = ticks
     total = max(1, sum(ticks))
-    return {"cpu_busy": (total - idle - iowait - steal) / total, "cpu_stolen": steal / total}
+    return {"cpu_busy": (total - idle - iowait - steal) / total, "cpu_steal": steal / total}
 
 
 def run_event(name: str, event: Callable[[], dict]) -> dict:
