@@ -17,7 +17,7 @@
 //!           0 u8, or 1 u8 | boot u64 | may lose u8                                         since version 6
 //!           count, varint | count x (node u16, last incarnation u64, previous u64)  nodes ascending   since version 6
 //!           formats of the protocol level u64                                              since version 6
-//!           count, varint | count x (intact partition u16)                     ascending   in version 9, unless both are empty
+//!           count, varint | count x (intact partition u16)                     ascending   since version 9, unless both are empty
 //!           count, varint | count x (partition u16) | count x (floor LSN u64)  ascending   likewise
 //! ```
 //!
@@ -29,8 +29,8 @@
 //! copy has sequence number 0; before version 6 every shutdown counts as clean; before version 7 no ballot was
 //! promised.
 //!
-//! Versions 8 and 9 are written at protocol levels 2 and 3, so that older releases refuse a directory whose data they may not
-//! understand. Version 8 has the body of version 7.
+//! Versions 8 to 10 are written at protocol levels 2 to 4, so that older releases refuse a directory whose data they may not
+//! understand. Version 8 has the body of version 7, and version 10 that of version 9.
 
 use std::collections::BTreeSet;
 
@@ -51,7 +51,7 @@ use crate::ledger::{
 const MAGIC: [u8; 8] = *b"annulus\x1a";
 
 /// The newest format version that this code reads and writes.
-pub(super) const VERSION: u32 = 9;
+pub(super) const VERSION: u32 = 10;
 
 /// The first version with votes on the next topology.
 const WITH_ACCEPTOR: u32 = 2;

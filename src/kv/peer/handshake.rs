@@ -263,8 +263,11 @@ fn supported_level(flags: u8) -> ProtocolLevel {
 fn expect_level(remote: &RemoteNode, required: ProtocolLevel) -> Result<(), HandshakeError> {
     let RemoteNode { node, level, .. } = *remote;
     let text = if level < ProtocolLevel::OLDEST_PEER {
-        let (release, steps) =
-            if level < ProtocolLevel::OLDEST { ("0.1.0", "0.2.0, to 0.3.0") } else { ("0.2.0", "0.3.0") };
+        let (release, steps) = match level.0 {
+            0 => ("0.1.0", "0.2.0, to 0.3.0, to 0.4.0"),
+            1 => ("0.2.0", "0.3.0, to 0.4.0"),
+            _ => ("0.3.0", "0.4.0"),
+        };
         format!(
             "node {node} runs release {release}, which cannot be a peer of the new version: either upgrade node by node to \
              {steps} and then to the new version, or stop all nodes and start them all on the new version"

@@ -30,10 +30,10 @@ pub struct ProtocolLevel(pub u8);
 impl ProtocolLevel {
     /// The level of 0.2.0. A cluster whose data is that old, or older, runs at this level until it rises.
     pub const OLDEST: ProtocolLevel = ProtocolLevel(1);
-    /// The level of 0.3.0, the oldest release that may be a peer.
-    pub const OLDEST_PEER: ProtocolLevel = ProtocolLevel(2);
+    /// The level of 0.4.0, the oldest release that may be a peer.
+    pub const OLDEST_PEER: ProtocolLevel = ProtocolLevel(3);
     /// The level of this release.
-    pub const LATEST: ProtocolLevel = ProtocolLevel(3);
+    pub const LATEST: ProtocolLevel = ProtocolLevel(4);
 
     /// The commands and options that Redis 7.2 and 7.4 added, such as field TTLs.
     pub const REDIS_7_4: ProtocolLevel = ProtocolLevel(2);
@@ -182,14 +182,14 @@ mod tests {
     const ME: NodeId = NodeId([1; 20]);
     const FIRST: u64 = 0x0fff_ffff_ffff;
     const SECOND: u64 = 0x1fff_ffff_ffff;
-    const THIRD: u64 = 0x3fff_ffff_ffff;
+    const FOURTH: u64 = 0x7fff_ffff_ffff;
 
     fn node() -> Membership {
         let options = Options { me: ME, incarnation: Incarnation(1), interval: Duration::from_secs(1) };
         Membership::new(options, Duration::ZERO)
     }
 
-    /// The node's value as 0.3.0 decodes it: the formats that are read, and those that are agreed.
+    /// The node's value as 0.4.0 decodes it: the formats that are read, and those that are agreed.
     fn published(node: &mut Membership) -> (u64, u64) {
         node.publish_formats();
         postcard::from_bytes(node.value(ME, Key::FORMATS).unwrap()).unwrap()
@@ -200,7 +200,7 @@ mod tests {
         for stored in [0, 0x03ff_ffff, FIRST] {
             let mut node = node();
             node.restore_formats(stored);
-            assert_eq!(published(&mut node), (THIRD, stored));
+            assert_eq!(published(&mut node), (FOURTH, stored));
             assert_eq!(node.protocol_level(), ProtocolLevel::OLDEST);
         }
     }
@@ -210,7 +210,7 @@ mod tests {
         let mut node = node();
         node.hold_upgrade();
         assert_eq!(published(&mut node), (FIRST, 0));
-        for (stored, used, level) in [(SECOND, SECOND, 2), (FIRST, SECOND, 2), (u64::MAX, THIRD, 3)] {
+        for (stored, used, level) in [(SECOND, SECOND, 2), (FIRST, SECOND, 2), (u64::MAX, FOURTH, 4)] {
             node.restore_formats(stored);
             assert_eq!(published(&mut node), (used, used));
             assert_eq!(node.protocol_level(), ProtocolLevel(level));
