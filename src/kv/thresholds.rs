@@ -69,6 +69,8 @@ thresholds! {
     BatchBytes: 32, 256 << 10;
     /// A run of pipelined commands takes no further unit once it names this many keys.
     RunKeys: 1, 4096;
+    /// A run that fetches or logs more bytes of values than this for each of its units executes them one by one.
+    RunUnitBytes: 1, 64 << 10;
     /// The commands of different connections that are forwarded together.
     ForwardedCommands: 1, 64;
     /// A larger command is forwarded alone.

@@ -24,7 +24,7 @@ pub enum CommandVerdict {
     WrongType = 4,
     /// Nothing was done: a watched key has changed.
     Changed = 5,
-    /// Nothing was done: the keys of this transaction could not be locked. Only release 0.2.0 sent this.
+    /// Nothing was done: the commands of this pipeline cost less one by one. Release 0.4.0 halves the run instead.
     Sequential = 6,
     /// Nothing was done: another member has to run this transaction.
     NotLeader = 7,

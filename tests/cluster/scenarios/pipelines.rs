@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use crate::scenarios::ordering::BY_SLOT;
+use crate::scenarios::ordering::{BY_SLOT, statistic};
+use crate::sim::cluster::Cluster;
+use crate::sim::cluster_shape::SETTLE_TIME;
 use crate::sim::faults::NAMES;
 use crate::sim::machine::PauseKind;
 use crate::sim::trio::Trio;
@@ -122,5 +124,53 @@ fn pipelined_expire_waits_for_a_write_of_another_key() {
         while !pipeline.is_finished() && trio.ask(1, &format!("TTL flag{key}")) == ":-1\r\n" {}
         assert_eq!(trio.get(1, &format!("count{key}")).as_deref(), Some("1"), "count{key}");
         assert_eq!(trio.await_reply(&pipeline).as_deref(), Some(":1\r\n:1\r\n"));
+    }
+}
+
+const LARGE_BYTES: usize = 4_200_000;
+
+/// Returns a cluster with a string and a list of `LARGE_BYTES`.
+fn with_large_values(nodes: usize) -> Cluster {
+    let mut cluster = Cluster::with_nodes(nodes, 614, &[("reactors", "4"), ("memtable-bytes", "64MB")]);
+    cluster.world.advance(SETTLE_TIME);
+    let elements = vec!["e".repeat(LARGE_BYTES / 100); 100].join(" ");
+    for command in [format!("SET string {}", "s".repeat(LARGE_BYTES)), format!("RPUSH list {elements}")] {
+        let pending = cluster.send_long(0, &command);
+        assert!(!cluster.await_reply(&pending).unwrap().starts_with('-'));
+    }
+    cluster.world.advance(Duration::from_secs(1));
+    cluster
+}
+
+/// Returns the replies, and the bytes that the nodes and the client have sent for them.
+fn ask_counting(cluster: &mut Cluster, node: usize, commands: &[&str]) -> (String, usize) {
+    let before = cluster.world.network.sent_bytes();
+    let replies = cluster.ask(node, &commands.join("\n"));
+    cluster.world.advance(Duration::from_millis(500));
+    (replies, cluster.world.network.sent_bytes() - before)
+}
+
+#[test]
+fn large_replies_of_a_pipeline_stay_out_of_the_log() {
+    for (nodes, read) in [(3, "LRANGE list 0 -1"), (5, "GET string")] {
+        let mut cluster = with_large_values(nodes);
+        for node in cluster.nodes() {
+            let (value, alone) = ask_counting(&mut cluster, node, &[read]);
+            let (replies, mixed) = ask_counting(&mut cluster, node, &["INCR count", read, "INCR count", read]);
+            let expected = format!(":{}\r\n{value}:{}\r\n{value}", 2 * node + 1, 2 * node + 2);
+            assert!(value.len() > LARGE_BYTES && replies == expected, "{read} through {node}: {replies:.100}");
+            assert!(mixed < 3 * alone, "{read} through {node} takes {alone} bytes, and the pipeline {mixed}");
+        }
+    }
+}
+
+#[test]
+fn many_small_commands_share_a_transaction_with_one_large_read() {
+    let mut cluster = with_large_values(3);
+    let commands = [vec!["GET string"], vec!["INCR count"; 200]].concat();
+    for node in cluster.nodes() {
+        let (replies, _) = ask_counting(&mut cluster, node, &commands);
+        assert!(replies.ends_with(&format!(":{}\r\n", 200 * (node + 1))));
+        assert_eq!(statistic(&mut cluster, node, "pipeline_splits"), 0);
     }
 }

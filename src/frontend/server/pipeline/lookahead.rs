@@ -48,6 +48,8 @@ impl Request {
 pub(super) struct Run {
     pub(super) requests: Vec<Request>,
     pub(super) units: Vec<Unit>,
+    /// If so, it cannot be grouped again, because its scripts would start again.
+    pub(super) was_killed: bool,
 }
 
 /// A part of a run that cannot be split.

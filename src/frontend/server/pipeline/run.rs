@@ -6,7 +6,7 @@
 //! | --- | --- |
 //! | a size limit, or a quick one such as `UNAVAILABLE` | the requests stay in the input, and the next run is half as long |
 //! | slow, because some keys do not answer | their commands get the error, and the others run again |
-//! | slow for any other reason | the requests stay in the input, and execute without sharing a transaction |
+//! | slow for any other reason, or the values are large | the requests stay in the input, and execute without sharing a transaction |
 //! | a size limit of a lone `MGET`, `MSET`, `DEL` or the like | it stays in the input, and runs in parts |
 //! | `SCRIPT KILL` | the scripts get the error, and the other commands run again |
 
@@ -27,7 +27,7 @@ use crate::server::connection::{Connection, ConnectionClosed, Reactor};
 use crate::server::pipeline::command::{ExecContext, NO_LIMIT, ParsedCommand};
 use crate::server::pipeline::group::has_independent_keys;
 use crate::server::pipeline::lookahead::{Request, Run, Unit, UnitKind, key_count};
-use crate::server::txn::{FailureCause, TxnOutcome};
+use crate::server::txn::{FailureCause, OnFailure, TxnOutcome};
 use crate::session::{ReplyMode, SessionLevels};
 
 /// A failure is slow if it takes this fraction of the request timeout. Ten halvings reach a single command.
@@ -135,8 +135,15 @@ impl Connection {
             is_counted: true,
         };
         let may_run_in_parts = matches!(&run.requests[..], [_]) && commands.iter().any(has_independent_keys);
+        let on_failure = if may_run_in_parts {
+            OnFailure::RunInParts
+        } else if run.was_killed {
+            OnFailure::Reply
+        } else {
+            OnFailure::Split
+        };
         let outcome = match reactor.prepare_run(exec.session.database, &commands, read).await {
-            Ok(()) => Box::pin(reactor.run_pipelined(&mut exec, &commands, &run.unit_starts(), may_run_in_parts)).await,
+            Ok(()) => Box::pin(reactor.run_pipelined(&mut exec, &commands, &run.unit_starts(), on_failure)).await,
             Err((error, cause)) => {
                 exec.is_counted = commands.len() == 1 && !(may_run_in_parts && cause == FailureCause::TooLarge);
                 commands.iter().for_each(|command| exec.refuse(command, &error));
@@ -171,6 +178,10 @@ impl Connection {
                 FailureCause::TooLarge | FailureCause::Refused => true,
                 FailureCause::Unavailable => elapsed < timeout / SLOW_FAILURE_DIVISOR,
                 FailureCause::Busy => false,
+                FailureCause::CheaperApart => {
+                    self.run_limits.separate_units = run.units.len();
+                    return Ok(None);
+                }
             };
             if is_halved {
                 self.run_limits.max_units = run.units.len() / 2;
@@ -189,6 +200,7 @@ impl Connection {
             let has_script = |unit: &Unit| run.commands_of(unit).iter().any(|it| it.has(CommandFlags::RUNS_SCRIPT));
             let have_scripts: Vec<bool> = run.units.iter().map(has_script).collect();
             let error = attempt.error();
+            run.was_killed = true;
             attempt = self.attempt_without(work, run, &have_scripts, &error).await?;
         }
         Ok(Some(attempt))

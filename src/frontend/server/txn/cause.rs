@@ -10,6 +10,8 @@ use crate::server::txn::runner::Abort;
 pub(in crate::server) enum FailureCause {
     /// The transaction as a whole exceeds a size limit.
     TooLarge,
+    /// See [`Abort::CheaperApart`].
+    CheaperApart,
     /// One of its commands was refused, for example by a limit of its own.
     Refused,
     /// A script or a disk holds up its executor.
@@ -20,7 +22,7 @@ pub(in crate::server) enum FailureCause {
 
 /// What a transaction's caller does if it fails without effect.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum OnFailure {
+pub(in crate::server) enum OnFailure {
     /// Passes the errors to the client.
     Reply,
     /// Tries its commands again in smaller groups.
@@ -40,6 +42,7 @@ impl FailureCause {
     pub(super) fn of_abort(abort: &Abort) -> FailureCause {
         match abort {
             Abort::TooLarge => FailureCause::TooLarge,
+            Abort::CheaperApart => FailureCause::CheaperApart,
             Abort::Refused(error) if error.kind() == ErrorKind::TxnLimit => FailureCause::TooLarge,
             Abort::Refused(_) | Abort::Killed => FailureCause::Refused,
             Abort::Failure(failure) | Abort::Unknown(failure) => FailureCause::of_failure(failure),
@@ -65,6 +68,7 @@ impl FailureCause {
     pub(super) fn verdict(self) -> CommandVerdict {
         match self {
             FailureCause::TooLarge => CommandVerdict::TooLarge,
+            FailureCause::CheaperApart => CommandVerdict::Sequential,
             FailureCause::Refused => CommandVerdict::Refused,
             FailureCause::Busy => CommandVerdict::Busy,
             FailureCause::Unavailable => CommandVerdict::Failed,

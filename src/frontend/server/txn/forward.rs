@@ -20,7 +20,6 @@ use crate::server::txn::cause::FailureCause;
 use crate::server::txn::encode::{DecodedTxn, Destination, TxnHeader, decode_exec, encode_exec};
 use crate::server::txn::exec::queued_commands;
 use crate::server::txn::keys::txn_keys;
-use crate::server::txn::policy::COMMAND_TOO_LARGE;
 use crate::server::txn::route::{ClusterTxn, TxnKind, TxnSource};
 use crate::server::txn::runner::TxnOutcome;
 use crate::server::txn::script::{for_forwarding, inline_sources, is_cached};
@@ -124,7 +123,7 @@ impl ExecContext<'_> {
             CommandVerdict::NeedsLongLog => return TxnOutcome::TooLongFor(log),
             CommandVerdict::NotLeader => return TxnOutcome::NotLeader,
             CommandVerdict::UnknownScript => return txn.refuse(self, &NO_SCRIPT, FailureCause::Refused),
-            CommandVerdict::Sequential => return txn.refuse(self, &COMMAND_TOO_LARGE, FailureCause::TooLarge),
+            CommandVerdict::Sequential => TxnOutcome::Failed(FailureCause::CheaperApart),
             CommandVerdict::Done | CommandVerdict::Nothing => TxnOutcome::Done,
             CommandVerdict::TooLarge => TxnOutcome::Failed(FailureCause::TooLarge),
             CommandVerdict::Refused | CommandVerdict::WrongType => TxnOutcome::Failed(FailureCause::Refused),

@@ -9,6 +9,7 @@ use futures_util::FutureExt as _;
 
 use crate::command::take_messages;
 use crate::server::pipeline::command::{ExecContext, ParsedCommand};
+use crate::server::txn::cause::OnFailure;
 use crate::server::txn::keys::{reads_values, txn_keys};
 use crate::server::txn::policy::MAX_TXN_REPLY_BYTES;
 use crate::server::txn::publish::ChannelLookup;
@@ -18,6 +19,8 @@ use crate::server::txn::{local, watch};
 
 /// How many commands share one time slice for scripts.
 const COMMANDS_PER_SLICE: usize = 32;
+/// A run with fewer units may use as many bytes as one with this many, because giving up wastes a round of locking.
+const MIN_COUNTED_UNITS: usize = 16;
 
 /// Makes one attempt on the executor of `log`. Without a log, the transaction has outgrown another scope, and its keys decide.
 pub(super) async fn attempt(
@@ -123,6 +126,10 @@ async fn take_turn(
     if matches!(result, Err(Abort::Killed)) {
         return Ok(result);
     }
+    if is_cheaper_apart(txn, &turn, stage.output.len()) {
+        stage.batch.discard_from(first);
+        return Ok(Err(Abort::CheaperApart));
+    }
     let result = result.and_then(|outcome| stage.check_receivers(outcome));
     let commits = matches!(result, Ok(TxnOutcome::Done));
     state.messages = if commits { take_messages(txn.scripts.services(), stage.batch) } else { None };
@@ -140,6 +147,18 @@ async fn take_turn(
             if matches!(result, Err(Abort::Long)) { result } else { Err(Abort::Restart) }
         }
     })
+}
+
+/// Whether a run of a pipeline should give up its transaction. A value that it reads passes through the executor, and the reply
+/// to another node is stored in the log. On its own, a read needs neither.
+fn is_cheaper_apart(txn: &Txn<'_>, turn: &TxnTurn, reply_bytes: usize) -> bool {
+    if txn.on_failure != OnFailure::Split {
+        return false;
+    }
+    let units = txn.unit_starts.iter().filter(|starts| **starts).count();
+    let logged_bytes = if txn.id.is_some() { reply_bytes } else { 0 };
+    let max_bytes = units.max(MIN_COUNTED_UNITS) * Threshold::RunUnitBytes.get();
+    units > 1 && logged_bytes + turn.missing_value_bytes() > max_bytes
 }
 
 /// Runs the commands on the reactor, and lets its other tasks run between groups of scripts. Gives up once they have read or

@@ -54,7 +54,7 @@ use crate::server::buffer_pool::{BufferSet, RequestEntry, RequestStep};
 use crate::server::connection::Connection;
 use crate::server::pipeline::command::{ExecContext, ParsedCommand};
 
-pub(super) use cause::FailureCause;
+pub(super) use cause::{FailureCause, OnFailure};
 pub(super) use encode::TxnHeader;
 pub(super) use keys::{is_multi_key_read_txn, needs_whole_store, touches_keys};
 pub(super) use policy::MAX_TXN_REPLY_BYTES;

@@ -94,7 +94,7 @@ impl TxnScope {
             (Local, _) => RetryExclusive,
 
             (Keyless, _) => RetryLocking,
-            (Locking(_), Abort::TooLarge) => Fail(COMMAND_TOO_LARGE),
+            (Locking(_), Abort::TooLarge | Abort::CheaperApart) => Fail(COMMAND_TOO_LARGE),
             (Locking(_), _) => Fail(TOO_MANY_RESTARTS),
         }
     }

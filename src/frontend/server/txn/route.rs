@@ -43,6 +43,7 @@ const MAX_LOST_ATTEMPTS: u32 = 4;
 /// What a client has sent. The numbers are part of the wire format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TxnKind {
+    /// One command, or commands of a pipeline that cannot be grouped again.
     Command = 0,
     Exec = 1,
     /// Consecutive commands of a pipeline.
@@ -155,12 +156,13 @@ impl Reactor {
         exec: &mut ExecContext<'_>,
         commands: &[ParsedCommand<'_>],
         unit_starts: &[bool],
-        may_run_in_parts: bool,
+        on_failure: OnFailure,
     ) -> TxnOutcome {
+        let kind = if on_failure == OnFailure::Reply { TxnKind::Command } else { TxnKind::Pipeline };
         let mut txn = ClusterTxn {
             unit_starts,
-            may_run_in_parts,
-            ..ClusterTxn::new(commands, TxnKind::Pipeline, exec.session_levels())
+            may_run_in_parts: on_failure == OnFailure::RunInParts,
+            ..ClusterTxn::new(commands, kind, exec.session_levels())
         };
         if commands.iter().all(|command| command.resolved.command.flags.has(CommandFlags::READONLY)) {
             txn.levels.write = ConsistencyLevel::Quorum;

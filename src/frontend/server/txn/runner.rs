@@ -87,6 +87,8 @@ pub(in crate::server) enum Abort {
     Restart,
     /// The values of the keys are too large to keep under locks.
     TooLarge,
+    /// The units of a pipeline use such large values that they cost less one by one.
+    CheaperApart,
     /// Key locks do not suffice: a script ran out of time or used a whole database, or a standalone node has to read chunks from disk.
     NeedsExclusive,
     /// A command would keep other clients waiting, and has to run on a thread of its own.

@@ -57,6 +57,12 @@ impl TxnTurn {
         self.overlay.bytes()
     }
 
+    /// Bytes of the omitted strings that its attempt has lacked.
+    #[must_use]
+    pub fn missing_value_bytes(&self) -> usize {
+        self.overlay.plan_value_fetches(self.overlay.attempt.missing_values.iter().map(Vec::as_slice), 0).bytes
+    }
+
     /// Returns the outcome of a request about whole databases, or `None` if the attempt has to run again.
     fn run_global(
         &mut self,
