@@ -11,10 +11,10 @@ from harness.report import Report
 from harness.servers import ROOT
 
 TARGET = ROOT / "compat" / "target"
-# Release 0.3.0.
-LAST_RELEASE = "394d36a"
-# Releases whose data this version opens, but whose nodes it refuses as peers: two of 0.1.0, and 0.2.0.
-OLDER_RELEASES = ("e15610a", "7fd1cce", "a195fac")
+# Release 0.4.0.
+LAST_RELEASE = "64e2523a"
+# Releases whose data this version opens, but whose nodes it refuses as peers: two of 0.1.0, 0.2.0 and 0.3.0.
+OLDER_RELEASES = ("e15610a", "7fd1cce", "a195fac", "394d36a")
 # Changes to the release profile that make the build quick. The dev profile would optimise the dependencies.
 PROFILE = ("debug=false", 'lto="off"', "codegen-units=16", "opt-level=0", "strip=true")
 

@@ -115,7 +115,7 @@ def reused_values_of_the_first_chart_keep_the_defaults() -> None:
     values = {"auth": {"existingSecret": "secrets"}, "backup": {"enabled": True, "existingClaim": "backups"}, "scaler": {"enabled": True}}
     with tempfile.TemporaryDirectory() as directory:
         chart = pathlib.Path(shutil.copytree(CHART, f"{directory}/annulus"))
-        (chart / "values.yaml").write_text(run("git", "-C", ROOT, "show", f"{OLDER_RELEASES[-1]}:deploy/helm/annulus/values.yaml"))
+        (chart / "values.yaml").write_text(run("git", "-C", ROOT, "show", f"{OLDER_RELEASES[2]}:deploy/helm/annulus/values.yaml"))
         expect(render(values, chart=chart), render(values), "the objects")
     pod = only(render({"stopWaitSeconds": 0}), "StatefulSet")["spec"]["template"]["spec"]
     expect((pod["containers"][0]["lifecycle"]["preStop"]["exec"]["command"][-1], pod["terminationGracePeriodSeconds"]), ("0", 30), "no wait")

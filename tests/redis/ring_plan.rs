@@ -37,7 +37,7 @@ fn plan_reports_moves_and_changes_nothing() {
 }
 
 #[test]
-fn new_cluster_has_groups_unless_it_is_spread_or_held() {
+fn new_cluster_has_groups_unless_it_is_spread() {
     let has_groups = |server: &Server| {
         let mut client = server.connect();
         let shown = ["RING", "CONFIG GET placement"].map(|line| client.line(line).contains("\r\n$6\r\ngroups\r\n"));
@@ -45,9 +45,7 @@ fn new_cluster_has_groups_unless_it_is_spread_or_held() {
         shown[0]
     };
     assert!(has_groups(&Server::start()));
-    let held = Server::with(&["--upgrade-hold", "yes"]);
-    let refusal = held.connect().line("RING REGROUP");
-    assert!(refusal.starts_with("-ERR RING REGROUP needs protocol level 3") && !has_groups(&held), "{refusal}");
+    assert!(has_groups(&Server::with(&["--upgrade-hold", "yes"])));
     let spread = Server::with(&["--placement", "spread"]);
     assert!(spread.connect().line("RING PLAN REGROUP").contains("replica sets: 1 -> 1") && !has_groups(&spread));
     assert_eq!(spread.connect().line("RING REGROUP"), "+OK\r\n");

@@ -4,7 +4,7 @@
 //! `compat/upgrade` generates the fixtures. `tests/data/RELEASE.txt` has the release's replies. `RELEASE.tar.gz` has a
 //! standalone node that was killed with SSTables and an unflushed WAL, from 0.3.0 on its backup, and a member of a three-node cluster
 //! that stores hints for another member. `RELEASE-cluster.*` has all three members of a cluster: the third missed writes, and the others
-//! were killed while they committed transactions. `RELEASE-held-cluster.*` has the same at protocol level 1.
+//! were killed while they committed transactions. `RELEASE-held-cluster.*` has the same at the protocol level before the release's own.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -18,11 +18,16 @@ use crate::bootstrap::{all_are_connected, cluster_info, wait_at_most, wait_until
 use crate::command_line::annulus;
 use crate::server::{Connection, Server, bulks};
 
-const RELEASES: [&str; 4] = ["e15610a", "7fd1cce", "a195fac", LAST_RELEASE];
-/// Release 0.3.0.
-const LAST_RELEASE: &str = "394d36a";
-/// That release with `upgrade-hold`, which has only a cluster.
-const HELD_RELEASE: &str = "394d36a-held";
+const RELEASES: [&str; 5] = ["e15610a", "7fd1cce", "a195fac", RELEASE_0_3_0, LAST_RELEASE];
+const RELEASE_0_3_0: &str = "394d36a";
+/// Release 0.4.0.
+const LAST_RELEASE: &str = "64e2523a";
+/// Clusters of those two releases with `upgrade-hold`.
+const HELD_AT_LEVEL_1: &str = "394d36a-held";
+const HELD_AT_LEVEL_2: &str = "64e2523a-held";
+/// The protocol level of this version, and the version of its ledger.
+const LEVEL: &str = "4";
+const LEDGER_VERSION: u8 = 10;
 /// Long enough for anti-entropy, which takes over once the fixtures' hints are too old.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(120);
 const HOLD: &[&str] = &["--upgrade-hold", "yes"];
@@ -159,7 +164,8 @@ fn reaper_field(server: &Server, name: &str) -> Option<i64> {
 
 #[test]
 fn expiry_index_of_earlier_releases_is_built_once() {
-    for release in RELEASES {
+    // The last release has an index.
+    for release in RELEASES.into_iter().filter(|release| *release != LAST_RELEASE) {
         let mut server = old_node(release, "alone");
         server.start_again(&[]);
         let keyspace = server.connect().line("INFO keyspace");
@@ -181,15 +187,18 @@ fn expiry_index_of_earlier_releases_is_built_once() {
 }
 
 #[test]
-fn backup_of_the_last_release_is_restored_whole() {
-    let location = tempfile::tempdir().expect("a temporary directory");
-    unpack(LAST_RELEASE, "backup", location.path());
-    let server = Server::start();
-    let from = location.path().to_str().expect("a short path");
-    let at = format!("127.0.0.1:{}", server.port());
-    let (code, text) = annulus(&["restore", "--from", from, "--at", &at, "--parts", "keys,functions,users,settings"]);
-    assert_eq!(code, Some(0), "{text}");
-    assert_eq!(differences(LAST_RELEASE, "alone", &mut server.connect()), [""; 0]);
+fn backups_of_earlier_releases_are_restored_whole() {
+    for release in [RELEASE_0_3_0, LAST_RELEASE] {
+        let location = tempfile::tempdir().expect("a temporary directory");
+        unpack(release, "backup", location.path());
+        let server = Server::start();
+        let from = location.path().to_str().expect("a short path");
+        let at = format!("127.0.0.1:{}", server.port());
+        let (code, text) =
+            annulus(&["restore", "--from", from, "--at", &at, "--parts", "keys,functions,users,settings"]);
+        assert_eq!(code, Some(0), "{text}");
+        assert_eq!(differences(release, "alone", &mut server.connect()), [""; 0]);
+    }
 }
 
 #[test]
@@ -247,7 +256,7 @@ fn level(node: &Server) -> String {
     cluster_info(node, "cluster_protocol_level")
 }
 
-/// The format version of the node's ledger. Release 0.2.0 reads up to 7, and 0.3.0 up to 8.
+/// The format version of the node's ledger. Release 0.2.0 reads up to 7, 0.3.0 up to 8, and 0.4.0 up to 9.
 fn ledger_version(node: &Server) -> u8 {
     std::fs::read(node.data().join("ledger")).expect("every node has one")[8]
 }
@@ -284,26 +293,26 @@ fn check_second_level(nodes: &[Server]) {
 
 #[test]
 fn clusters_of_earlier_releases_open_whole_when_all_nodes_start() {
-    for release in RELEASES.into_iter().chain([HELD_RELEASE]) {
+    for release in RELEASES.into_iter().chain([HELD_AT_LEVEL_1, HELD_AT_LEVEL_2]) {
         let nodes = old_cluster(release, &[]);
         check_cluster(release, &nodes);
-        wait_until("that the level rises", || nodes.iter().all(|node| level(node) == "3"));
+        wait_until("that the level rises", || nodes.iter().all(|node| level(node) == LEVEL));
         check_second_level(&nodes);
     }
 }
 
 #[test]
 fn cluster_that_is_held_at_the_first_level_opens_whole_and_rises_to_the_latest() {
-    let nodes = old_cluster(HELD_RELEASE, HOLD);
-    check_cluster(HELD_RELEASE, &nodes);
+    let nodes = old_cluster(HELD_AT_LEVEL_1, HOLD);
+    check_cluster(HELD_AT_LEVEL_1, &nodes);
     for node in &nodes {
         assert_eq!((level(node).as_str(), ledger_version(node)), ("1", 7));
     }
     nodes[1].connect().check(&[("RING FINALIZE", OK)]);
-    wait_until("that the level rises", || nodes.iter().all(|node| level(node) == "3"));
-    assert_eq!(nodes.each_ref().map(ledger_version), [9; 3]);
+    wait_until("that the level rises", || nodes.iter().all(|node| level(node) == LEVEL));
+    assert_eq!(nodes.each_ref().map(ledger_version), [LEDGER_VERSION; 3]);
     check_second_level(&nodes);
-    let found = differences(&format!("{HELD_RELEASE}-cluster"), "cluster", &mut nodes[2].connect());
+    let found = differences(&format!("{HELD_AT_LEVEL_1}-cluster"), "cluster", &mut nodes[2].connect());
     assert!(found.iter().all(|difference| difference.starts_with("database ")), "{found:?}");
 }
 
@@ -314,15 +323,15 @@ fn one_member_holds_an_upgrade_until_ring_finalize() {
     for node in &nodes {
         node.wait_until_it_logs(&held);
         wait_until("that INFO shows the hold", || cluster_info(node, "cluster_upgrade_held") == "1");
-        assert_eq!((level(node).as_str(), ledger_version(node)), ("2", 8));
+        assert_eq!((level(node).as_str(), ledger_version(node)), ("3", 9));
     }
     check_cluster(LAST_RELEASE, &nodes);
     check_second_level(&nodes);
     let metrics = nodes[0].http("/metrics");
-    assert!(metrics.contains("\nannulus_cluster_protocol_level 2\n"), "{metrics}");
+    assert!(metrics.contains("\nannulus_cluster_protocol_level 3\n"), "{metrics}");
     assert!(metrics.contains("\nannulus_cluster_upgrade_held 1\n"), "{metrics}");
     let (_, status) = annulus(&["status", "--at", &format!("127.0.0.1:{}", nodes[0].port())]);
-    assert!(status.contains(", protocol level 2\n") && status.contains(&held), "{status}");
+    assert!(status.contains(", protocol level 3\n") && status.contains(&held), "{status}");
 
     let absent = cluster_info(&nodes[2], "node_name");
     kill(&mut nodes[2]);
@@ -335,17 +344,17 @@ fn one_member_holds_an_upgrade_until_ring_finalize() {
     nodes[1].connect().check(&[("RING FINALIZE", OK), ("RING FINALIZE", OK)]);
     nodes.iter().for_each(|node| node.wait_until_it_logs("the protocol level has risen"));
     nodes.iter_mut().for_each(kill);
-    assert_eq!(nodes.each_ref().map(ledger_version), [9; 3]);
+    assert_eq!(nodes.each_ref().map(ledger_version), [LEDGER_VERSION; 3]);
     nodes[0].start_again(HOLD);
-    assert_eq!([level(&nodes[0]), cluster_info(&nodes[0], "cluster_upgrade_held")], ["3", "0"]);
+    assert_eq!([level(&nodes[0]), cluster_info(&nodes[0], "cluster_upgrade_held")], [LEVEL, "0"]);
 }
 
 #[test]
 fn standalone_node_rises_at_its_first_start_unless_it_is_held() {
-    for (release, stored) in [("a195fac", ("1", 7)), (LAST_RELEASE, ("2", 8))] {
+    for (release, stored) in [("a195fac", ("1", 7)), (RELEASE_0_3_0, ("2", 8)), (LAST_RELEASE, ("3", 9))] {
         let mut automatic = old_node(release, "alone");
         automatic.start_again(&[]);
-        assert_eq!(level(&automatic), "3");
+        assert_eq!(level(&automatic), LEVEL);
         let mut held = old_node(release, "alone");
         held.start_again(HOLD);
         held.wait_until_it_logs("held until RING FINALIZE");
@@ -354,7 +363,7 @@ fn standalone_node_rises_at_its_first_start_unless_it_is_held() {
         assert!(user.line("RING FINALIZE").starts_with("-NOPERM"));
         assert_eq!((level(&held).as_str(), ledger_version(&held)), stored);
         held.connect().check(&[("RING FINALIZE", OK)]);
-        assert_eq!((level(&held).as_str(), ledger_version(&held)), ("3", 9));
+        assert_eq!((level(&held).as_str(), ledger_version(&held)), (LEVEL, LEDGER_VERSION));
     }
 }
 

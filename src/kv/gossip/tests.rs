@@ -166,18 +166,18 @@ fn upgrade_relies_only_on_current_reports_of_the_connected_process() {
         exchange(&gossip, &mut two);
     };
     let readiness = |remote| gossip.upgrade_readiness(remote, Epoch(1));
-    gossip.observe(&peer::PeerEvent::Connected(remote(1, 3)));
-    assert_eq!(readiness(remote(1, 3)), UpgradeReadiness::Unknown);
+    gossip.observe(&peer::PeerEvent::Connected(remote(1, 4)));
+    assert_eq!(readiness(remote(1, 4)), UpgradeReadiness::Unknown);
     report(peer_state(2, 1), 1);
-    assert_eq!(readiness(remote(1, 3)), UpgradeReadiness::Ready);
-    assert_eq!(readiness(remote(2, 2)), UpgradeReadiness::Old, "it was rolled back");
-    assert_eq!(readiness(remote(3, 3)), UpgradeReadiness::Unknown, "it may have been restarted with the hold");
+    assert_eq!(readiness(remote(1, 4)), UpgradeReadiness::Ready);
+    assert_eq!(readiness(remote(2, 3)), UpgradeReadiness::Old, "it was rolled back");
+    assert_eq!(readiness(remote(3, 4)), UpgradeReadiness::Unknown, "it may have been restarted with the hold");
     let mut holding = peer_state(2, 3);
     holding.hold_upgrade();
     report(holding, 1);
-    assert_eq!(readiness(remote(3, 3)), UpgradeReadiness::Holding);
+    assert_eq!(readiness(remote(3, 4)), UpgradeReadiness::Holding);
     report(peer_state(2, 4), 2);
-    assert_eq!(readiness(remote(4, 3)), UpgradeReadiness::Unknown, "an old node may have joined");
+    assert_eq!(readiness(remote(4, 4)), UpgradeReadiness::Unknown, "an old node may have joined");
 }
 
 #[test]

@@ -143,9 +143,11 @@ fn encoding_matches_the_golden_file() {
 fn each_level_has_the_version_of_its_release() {
     let at_level = |level| Facts { formats: ProtocolLevel(level).formats(), ..sample() };
     assert_eq!(format::encode(&at_level(1), SEQUENCE)[8..12], 7_u32.to_le_bytes());
-    for (level, golden) in
-        [(2, include_str!("../../../tests/data/ledger-8.txt")), (3, include_str!("../../../tests/data/ledger-9.txt"))]
-    {
+    for (level, golden) in [
+        (2, include_str!("../../../tests/data/ledger-8.txt")),
+        (3, include_str!("../../../tests/data/ledger-9.txt")),
+        (4, include_str!("../../../tests/data/ledger-10.txt")),
+    ] {
         let bytes = format::encode(&at_level(level), SEQUENCE);
         let written: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         assert_eq!(written, golden.trim());

@@ -5,13 +5,13 @@ use crate::sim::cluster::{Cluster, Overrides};
 use crate::sim::cluster_shape::SETTLE_TIME;
 use crate::sim::faults::{Fault, node_name};
 
-const LEVELS: [Overrides; 2] = [&[("reactors", "4")], &[("reactors", "4"), ("upgrade-hold", "yes")]];
+const SETTINGS: Overrides = &[("reactors", "4")];
 const READ_GROUP: &str = "XREADGROUP GROUP g c BLOCK 0 STREAMS k >";
 
 fn on_each_level(check: impl Fn(&mut Cluster)) {
-    for overrides in LEVELS {
+    for found in [Cluster::with_nodes, Cluster::at_second_level] {
         for nodes in [3, 5] {
-            let mut cluster = Cluster::with_nodes(nodes, 6790, overrides);
+            let mut cluster = found(nodes, 6790, SETTINGS);
             cluster.world.advance(SETTLE_TIME);
             check(&mut cluster);
         }

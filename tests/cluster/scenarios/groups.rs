@@ -38,8 +38,8 @@ fn count_until_placed(cluster: &mut Cluster, rounds: &mut usize, sets: u64) {
 
 #[test]
 fn upgraded_cluster_regroups_only_on_command_and_loses_no_update() {
-    let (mut cluster, mut rounds) =
-        (Cluster::with_nodes(6, 7101, &[("placement", "groups"), ("upgrade-hold", "yes")]), 0);
+    let mut cluster = Cluster::at_second_level(6, 7101, &[("placement", "groups")]);
+    let mut rounds = 0;
     count(&mut cluster, &mut rounds);
     let spread = number(&mut cluster, "RING", "replica-sets");
     assert!(spread > 10 && cluster.ask(1, "RING REGROUP").starts_with("-ERR RING REGROUP needs protocol level 3"));

@@ -62,7 +62,10 @@ fn back_up(cluster: &mut Cluster, earlier: &Backup) -> Backup {
 
 /// Returns a cluster with `keys` keys, and its first backup.
 fn found(keys: usize, overrides: Overrides) -> (Cluster, Backup) {
-    let mut cluster = Cluster::found_with(6901, overrides);
+    fill(Cluster::found_with(6901, overrides), keys)
+}
+
+fn fill(mut cluster: Cluster, keys: usize) -> (Cluster, Backup) {
     cluster.world.advance(5 * SECOND);
     for first in (0..keys).step_by(100) {
         let pairs = Vec::from_iter((first..first + 100).map(|number| format!("key:{number} old")));
@@ -201,7 +204,7 @@ fn backup_reads_everything_after_the_clocks_were_stepped() {
 }
 
 #[test]
-fn backup_reads_everything_while_the_upgrade_is_held() {
-    let (mut cluster, first) = found(KEYS, &[("upgrade-hold", "yes")]);
+fn backup_reads_everything_at_level_2() {
+    let (mut cluster, first) = fill(Cluster::at_second_level(3, 6901, &[]), KEYS);
     assert_eq!(back_up(&mut cluster, &first).read, KEYS);
 }

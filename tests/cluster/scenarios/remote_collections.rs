@@ -5,11 +5,13 @@ use crate::sim::cluster::{Cluster, Overrides};
 use crate::sim::cluster_shape::SETTLE_TIME;
 
 const ELEMENTS: usize = 300;
-const LEVEL_2: Overrides = &[("upgrade-hold", "yes")];
+
+type Founder = fn(usize, u64, Overrides) -> Cluster;
+const LEVELS: [Founder; 2] = [Cluster::with_nodes, Cluster::at_second_level];
 
 /// Five nodes with chunked collections of each type. The streams' last IDs are `300-0`.
-fn found(overrides: Overrides) -> Cluster {
-    let mut cluster = Cluster::with_nodes(5, 7201, overrides);
+fn found(founder: Founder) -> Cluster {
+    let mut cluster = founder(5, 7201, &[]);
     cluster.world.advance(SETTLE_TIME);
     let elements = |before: &str| String::from_iter((0..ELEMENTS).map(|index| format!(" {before}{index:040}")));
     for key in 1..=2 {
@@ -47,8 +49,8 @@ fn every_node_reads_chunked_collections() {
         "ZUNION 1 z1",
         "ZINTER 2 z1 z2",
     ];
-    for overrides in [&[][..], LEVEL_2] {
-        let mut cluster = found(overrides);
+    for founder in LEVELS {
+        let mut cluster = found(founder);
         for read in reads {
             let in_multi = cluster.ask(0, &format!("MULTI\n{read}\nEXEC"));
             let expected = in_multi.strip_prefix("+OK\r\n+QUEUED\r\n*1\r\n").unwrap();
@@ -64,7 +66,7 @@ fn every_node_reads_chunked_collections() {
 
 #[test]
 fn xread_of_many_streams_blocks_within_a_few_round_trips() {
-    let mut cluster = found(&[]);
+    let mut cluster = found(Cluster::with_nodes);
     let others = String::from_iter((0..200).map(|stream| format!(" other{stream}")));
     let read = format!("XREAD BLOCK 0 STREAMS{others} x1{}", " $".repeat(201));
     for node in cluster.nodes() {
@@ -79,8 +81,8 @@ fn xread_of_many_streams_blocks_within_a_few_round_trips() {
 
 #[test]
 fn xread_blocks_on_every_node() {
-    for overrides in [&[][..], LEVEL_2] {
-        let mut cluster = found(overrides);
+    for founder in LEVELS {
+        let mut cluster = found(founder);
         let reads = ["x1 $", "x1 300", "x2 x1 $ $", "x2 x1 300-0 $", "x2 absent x1 $ $ 300"];
         let mut blocked = Vec::new();
         for node in cluster.nodes() {

@@ -8,6 +8,8 @@ use crate::sim::faults::{Fault, node_name};
 use crate::sim::machine::CrashKind;
 
 const HOLD: &[(&str, &str)] = &[("upgrade-hold", "yes")];
+const HELD: u8 = 3;
+const LATEST: u8 = 4;
 const NEWER_COMMANDS: &str = "MSETEX 2 a 1 b 2 EX 900,INCREX n,XDELEX s IDS 1 1,XACKDEL s g IDS 1 1,ZRANK z m WITHSCORE,\
                               HSCAN h 0 NOVALUES,XREAD STREAMS s +,CLUSTER SLOT-STATS SLOTSRANGE 0 9";
 const GOSSIP_TIME: Duration = Duration::from_secs(5);
@@ -34,12 +36,12 @@ fn settle(cluster: &mut Cluster) {
 #[test]
 fn new_cluster_has_the_latest_level_which_a_later_hold_does_not_lower() {
     let mut cluster = Cluster::with_nodes(3, 5101, &[]);
-    expect_level(&mut cluster, &[0], 3);
+    expect_level(&mut cluster, &[0], LATEST);
     cluster.set_overrides(HOLD);
     cluster.join(0);
     settle(&mut cluster);
     restart(&mut cluster, 0);
-    expect_level(&mut cluster, &[0, 1, 2, 3], 3);
+    expect_level(&mut cluster, &[0, 1, 2, 3], LATEST);
 }
 
 #[test]
@@ -50,11 +52,11 @@ fn one_member_holds_the_level_through_restarts_and_joins() {
     cluster.join(0);
     settle(&mut cluster);
     restart(&mut cluster, 1);
-    expect_level(&mut cluster, &[0, 1, 2, 3], 2);
+    expect_level(&mut cluster, &[0, 1, 2, 3], HELD);
     assert!(cluster.ask(3, "RING").contains(&format!("by upgrade-hold on: {}\r", node_name(2))));
     restart(&mut cluster, 2);
     settle(&mut cluster);
-    expect_level(&mut cluster, &[0, 1, 2, 3], 3);
+    expect_level(&mut cluster, &[0, 1, 2, 3], LATEST);
 }
 
 #[test]
@@ -110,10 +112,10 @@ fn newer_commands_are_refused_at_the_first_level() {
 }
 
 #[test]
-fn no_command_is_refused_while_the_second_level_is_held() {
+fn no_command_is_refused_while_the_upgrade_is_held() {
     let mut cluster = Cluster::with_nodes(3, 5108, HOLD);
     settle(&mut cluster);
-    expect_level(&mut cluster, &[0, 1, 2], 2);
+    expect_level(&mut cluster, &[0, 1, 2], HELD);
     for node in 0..3 {
         assert!(cluster.ask(node, "INFO server").contains("redis_version:7.4.0"));
         for line in NEWER_COMMANDS.split(',') {
@@ -135,21 +137,21 @@ fn level_does_not_rise_while_a_member_is_down() {
     restart(&mut cluster, 2);
     let reply = cluster.ask(1, "RING FINALIZE");
     assert!(reply.starts_with("-UNAVAILABLE") && reply.contains(&format!("reported: {};", node_name(0))), "{reply}");
-    expect_level(&mut cluster, &[1, 2], 2);
+    expect_level(&mut cluster, &[1, 2], HELD);
     cluster.inject(Fault::Start(0));
     settle(&mut cluster);
-    expect_level(&mut cluster, &[0, 1, 2], 3);
+    expect_level(&mut cluster, &[0, 1, 2], LATEST);
 }
 
 #[test]
 fn finalized_level_survives_a_power_failure_of_all_nodes() {
     let mut cluster = Cluster::with_nodes(3, 5104, HOLD);
     settle(&mut cluster);
-    expect_level(&mut cluster, &[0, 1, 2], 2);
+    expect_level(&mut cluster, &[0, 1, 2], HELD);
     cluster.expect_ok(1, "RING FINALIZE");
     (0..3).for_each(|node| cluster.inject(Fault::Die(node, CrashKind::Power)));
     cluster.inject(Fault::Start(2));
     cluster.world.advance(GOSSIP_TIME);
-    expect_level(&mut cluster, &[2], 3);
+    expect_level(&mut cluster, &[2], LATEST);
     cluster.expect_ok(2, "RING FINALIZE");
 }

@@ -22,6 +22,7 @@ type Hello = [u8; HELLO_BYTES];
 const RELEASE_0_1_0: [u8; 2] = [0, 2];
 const RELEASE_0_2_0: u8 = 2 | 8 | 16;
 const RELEASE_0_3_0: u8 = RELEASE_0_2_0 | 32;
+const RELEASE_0_4_0: u8 = RELEASE_0_2_0 | 64;
 
 fn hello(identity: &PeerIdentity, release: u8) -> Hello {
     let cluster = match identity.cluster {
@@ -90,11 +91,15 @@ fn expect_refusal(result: Result<(), (u8, String)>, parts: &[&str]) {
 
 #[test]
 fn older_releases_are_refused_with_both_ways_to_upgrade() {
-    let from_first = "runs release 0.1.0, which cannot be a peer of the new version: either upgrade node by node to 0.2.0, to 0.3.0 and";
-    let from_second =
-        "runs release 0.2.0, which cannot be a peer of the new version: either upgrade node by node to 0.3.0 and";
-    for (release, way) in [(RELEASE_0_1_0[0], from_first), (RELEASE_0_1_0[1], from_first), (RELEASE_0_2_0, from_second)]
-    {
+    for (release, name, steps) in [
+        (RELEASE_0_1_0[0], "0.1.0", "0.2.0, to 0.3.0, to 0.4.0"),
+        (RELEASE_0_1_0[1], "0.1.0", "0.2.0, to 0.3.0, to 0.4.0"),
+        (RELEASE_0_2_0, "0.2.0", "0.3.0, to 0.4.0"),
+        (RELEASE_0_3_0, "0.3.0", "0.4.0"),
+    ] {
+        let way = &*format!(
+            "runs release {name}, which cannot be a peer of the new version: either upgrade node by node to {steps} and"
+        );
         let ways = [way, "stop all nodes and start them all on the new version"];
         run(async {
             let net = SimNet::default();
@@ -117,14 +122,14 @@ fn last_release_is_accepted_until_the_level_rises() {
         run(async {
             let net = SimNet::default();
             let server = TestServer::start(&net, "10.0.0.2:1", identity(2), Options::default()).await;
-            server.local.require_level(ProtocolLevel(2));
+            server.local.require_level(ProtocolLevel(3));
             let mut stream = net.connect(server.address).await.unwrap();
-            initiate(&mut *stream, &own, RELEASE_0_3_0).await.unwrap();
-            wait_until(|| server.acceptor.lowest_level() == ProtocolLevel(2)).await;
+            initiate(&mut *stream, &own, RELEASE_0_4_0).await.unwrap();
+            wait_until(|| server.acceptor.lowest_level() == ProtocolLevel(3)).await;
             server.local.require_level(ProtocolLevel::LATEST);
             assert_eq!(timeout(AT_ONCE, stream.read(&mut [0])).await.unwrap().unwrap(), 0);
             let mut stream = net.connect(server.address).await.unwrap();
-            expect_refusal(initiate(&mut *stream, &own, RELEASE_0_3_0).await, &["has risen to level 3"]);
+            expect_refusal(initiate(&mut *stream, &own, RELEASE_0_4_0).await, &["has risen to level 4"]);
             TestClient::connected(net, server.address, Options::default()).await;
         });
     }
@@ -138,12 +143,12 @@ fn connects_to_the_last_release_until_the_level_rises() {
         let (parts, _events) = parts(net, identity(1), Options::default());
         let peer = Peer::start(parts.clone(), PeerTarget { node: None, address: listener.local_address() });
         let mut stream = listener.accept().await.unwrap().attach().unwrap();
-        respond(&mut *stream, &identity(2), RELEASE_0_3_0).await.unwrap();
-        wait_until(|| peer.remote().is_some_and(|remote| remote.level == ProtocolLevel(2))).await;
+        respond(&mut *stream, &identity(2), RELEASE_0_4_0).await.unwrap();
+        wait_until(|| peer.remote().is_some_and(|remote| remote.level == ProtocolLevel(3))).await;
         parts.local.require_level(ProtocolLevel::LATEST);
         timeout(AT_ONCE, wait_until(|| !peer.is_connected())).await.unwrap();
         let mut stream = listener.accept().await.unwrap().attach().unwrap();
-        expect_refusal(respond(&mut *stream, &identity(2), RELEASE_0_3_0).await, &["has risen to level 3"]);
+        expect_refusal(respond(&mut *stream, &identity(2), RELEASE_0_4_0).await, &["has risen to level 4"]);
     });
 }
 
@@ -153,7 +158,7 @@ fn unauthenticated_initiator_gets_no_proof() {
         let net = SimNet::default();
         let server = TestServer::start(&net, "10.0.0.2:1", identity(2), Options::default()).await;
         let mut stream = net.connect(server.address).await.unwrap();
-        let hello = hello(&identity(1), RELEASE_0_3_0);
+        let hello = hello(&identity(1), RELEASE_0_4_0);
         stream.write_all(&hello).await.unwrap();
         read_status(&mut *stream).await.unwrap();
         stream.read_exact(&mut [0; HELLO_BYTES]).await.unwrap();
@@ -170,7 +175,7 @@ fn reflected_proof_is_refused() {
         let net = SimNet::default();
         let server = TestServer::start(&net, "10.0.0.2:1", identity(2), Options::default()).await;
         // The initiator's hello and nonce are identical both times; only the responder's nonce differs.
-        let hello = hello(&identity(1), RELEASE_0_3_0);
+        let hello = hello(&identity(1), RELEASE_0_4_0);
         let mut proofs = Vec::new();
         for _ in 0..2 {
             let mut stream = net.connect(server.address).await.unwrap();

@@ -215,7 +215,7 @@ fn keys_expire_after_a_power_loss_at_any_point() {
 
 #[test]
 fn old_store_is_indexed_by_one_resumable_scan() {
-    let mut node = at_level(ProtocolLevel::OLDEST_PEER);
+    let mut node = at_level(ProtocolLevel(2));
     set_keys(&node, "old", 0..1000, Some(HOUR_MS));
     set_keys(&node, "soon", 0..1, Some(1000));
     remove_entries(&node);
@@ -243,7 +243,7 @@ fn old_store_is_indexed_by_one_resumable_scan() {
 
 #[test]
 fn keys_written_after_a_rollback_are_indexed() {
-    let mut node = at_level(ProtocolLevel::OLDEST_PEER);
+    let mut node = at_level(ProtocolLevel(2));
     set_keys(&node, "before", 0..600, Some(1000));
     assert_eq!(after(&mut node, 20_000), (0, 0));
     set_keys(&node, "rolled back", 0..50, Some(1000));
@@ -258,7 +258,7 @@ fn keys_written_after_a_rollback_are_indexed() {
 
 #[test]
 fn old_store_on_a_full_disk_frees_its_expired_keys() {
-    let mut node = at_level(ProtocolLevel::OLDEST_PEER);
+    let mut node = at_level(ProtocolLevel(2));
     set_keys(&node, "{k}due", 0..10, Some(1000));
     set_keys(&node, "{k}later", 0..10, Some(HOUR_MS));
     remove_entries(&node);
