@@ -83,8 +83,16 @@ pub(super) fn listpack(bytes: &[u8], visit: Visitor<'_>) -> Option<()> {
         if let Some(length) = length {
             visit(reader.bytes(length).ok()?)?;
         }
-        reader.bytes(backlen_bytes(reader.offset() - start)).ok()?;
+        skip_backlen(reader.offset() - start, &mut reader)?;
     }
+}
+
+/// Skips the trailing length of an element. Redis 7 pads lengths such as 16,383 with a leading zero byte, whereas Redis
+/// 8.8 and Valkey 9 do not.
+fn skip_backlen(length: usize, reader: &mut Reader<'_>) -> Option<()> {
+    let is_padded = reader.u8().ok()? == 0;
+    let width = if is_padded { backlen_bytes(length) } else { length.ilog2() as usize / 7 + 1 };
+    reader.bytes(width - 1).ok().map(drop)
 }
 
 /// Builds a listpack.
@@ -170,7 +178,7 @@ impl ListpackWriter {
     }
 }
 
-/// Returns the size of the trailing length of an element.
+/// Returns the size of the trailing length of an element, as Redis 7 writes it.
 fn backlen_bytes(length: usize) -> usize {
     match length {
         0..=127 => 1,
