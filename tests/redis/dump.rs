@@ -85,3 +85,52 @@ fn payloads_of_redis_8_and_valkey_9_are_restored() {
     let refused = b"-ERR the payload contains an array (type 28), which is not supported\r\n";
     assert_eq!(client.call(&[b"RESTORE", b"a", b"0", ARRAY]), refused);
 }
+
+#[test]
+fn payloads_are_judged_by_their_type_and_not_their_version() {
+    const NAMES: &[u8] = b"\0\x12\x12\0\0\0\x02\0\x83age\x04\x84name\x05\xff";
+    const VALUES: &[u8] = b"\x10\x10\0\0\0\x03\0\x07\x01\x2a\x01\x83ada\x04\xff";
+    let server = Server::start();
+    let mut client = server.connect();
+    let unchecked = |body: &[u8], version: u16| [body, &version.to_le_bytes(), &[0; 8]].concat();
+    let checked = |body: &[u8], version: u16| {
+        let mut payload = [body, &version.to_le_bytes()].concat();
+        payload.extend(annulus_base::codec::crc64_redis(&payload).to_le_bytes());
+        payload
+    };
+    let plain = b"\x04\x02\x03age\xc0\x2a\x04name\x03ada";
+    let array = b"\x1f\x01\x02\x03age\x04name\xc0\x2a\x03ada";
+    for payload in [
+        checked(plain, 15),
+        checked(plain, 30),
+        checked(plain, 81),
+        checked(&[b"\x1d", NAMES, VALUES].concat(), 15),
+        checked(&[b"\x1f", NAMES, b"\xc0\x2a\x03ada"].concat(), 15),
+        // As Redis 8.10 replicates HIMPORT.
+        unchecked(array, 15),
+    ] {
+        assert_eq!(client.call(&[b"RESTORE", b"h", b"0", &payload]), b"+OK\r\n", "{payload:?}");
+        client.check(&[("HMGET h age name", "*2\r\n$2\r\n42\r\n$3\r\nada\r\n"), ("DEL h", ":1\r\n")]);
+    }
+    assert_eq!(
+        client.call(&[b"RESTORE", b"h", b"0", &checked(&VALKEY_HASH[..VALKEY_HASH.len() - 10], 81)]),
+        b"+OK\r\n"
+    );
+    client.check(&[("HPEXPIRETIME h FIELDS 2 a b", "*2\r\n:4102444800000\r\n:-1\r\n")]);
+    for (payload, expected) in [
+        (unchecked(plain, 10), "version or checksum are wrong"),
+        (checked(b"\x17\x01\x02/a\x01\x01f\x011", 81), "a path hash (type 23), which is not supported"),
+        (checked(b"\x21\0", 16), "unknown type 33, which is not supported"),
+        (checked(array, 82), "unknown type 31, which is not supported"),
+        // Only a file has the templates that these refer to.
+        (checked(&[b"\x1e", VALUES].concat(), 15), "Bad data format"),
+        (checked(b"\x20\x07\xc0\x2a\x03ada", 15), "Bad data format"),
+        (checked(&[&b"\x1d\x01\x01\x03age"[..], VALUES].concat(), 15), "Bad data format"),
+        (checked(&[&b"\x1d\x01\x03\x01a\x01b\x01c"[..], VALUES].concat(), 15), "Bad data format"),
+        (checked(&[&b"\x1d\x01\x02\x01a\x01a"[..], VALUES].concat(), 15), "Bad data format"),
+    ] {
+        let reply = String::from_utf8_lossy(&client.call(&[b"RESTORE", b"bad", b"0", &payload])).into_owned();
+        assert!(reply.starts_with("-ERR ") && reply.contains(expected), "{payload:?}: {reply}");
+    }
+    client.check(&[("EXISTS bad", ":0\r\n")]);
+}

@@ -1,12 +1,14 @@
 //! Tests of `annulus import`, with dumps from real servers that have a key of each type. `compat/import --keep`
-//! regenerates the newer dumps.
+//! regenerates the newer dumps. Those of Redis 8.10 and Valkey 9.2 are built here, because conda-forge lacks these servers.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
+
+use annulus_base::types::hash_slot;
 
 use crate::backup_tools::delaying_proxy;
 use crate::bootstrap::{start_cluster, wait_until};
@@ -20,7 +22,12 @@ const DUMP: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/redis-7.0.rd
 const RESTORE_BYTES: usize = 16 << 20;
 
 fn import(server: &Server, dump: &str) -> (Option<i32>, String) {
-    annulus(&["import", dump, "--at", &format!("127.0.0.1:{}", server.port()), "--requirepass", "secret"])
+    let at = format!("127.0.0.1:{}", server.port());
+    without_origin(annulus(&["import", dump, "--at", &at, "--requirepass", "secret"]))
+}
+
+fn without_origin((code, text): (Option<i32>, String)) -> (Option<i32>, String) {
+    (code, text.split_inclusive('\n').filter(|line| !line.starts_with("the dump was saved by ")).collect())
 }
 
 #[test]
@@ -123,6 +130,10 @@ fn invalid_library_is_refused_by_name() {
 }
 
 fn import_bytes(port: u16, dump: &[u8]) -> (Option<i32>, String) {
+    without_origin(import_with_origin(port, dump))
+}
+
+fn import_with_origin(port: u16, dump: &[u8]) -> (Option<i32>, String) {
     let file = tempfile::NamedTempFile::new().expect("a temporary file");
     std::fs::write(file.path(), dump).expect("it can be written");
     annulus(&["import", file.path().to_str().expect("a short path"), "--at", &format!("127.0.0.1:{port}")])
@@ -161,6 +172,10 @@ fn dumped(client: &mut Connection, key: &str) -> Vec<u8> {
     reply[start..reply.len() - 12].to_vec()
 }
 
+fn sample(name: &str) -> Vec<u8> {
+    std::fs::read(DUMP.replace("redis-7.0", name)).expect("the file is here")
+}
+
 #[test]
 fn newer_dumps_import_except_unsupported_types() {
     const VECTORS: &str = "  vectors: values of the module vectorset are not supported [database 0, ";
@@ -172,8 +187,7 @@ fn newer_dumps_import_except_unsupported_types() {
         ("valkey-9.1", 14, &[], "$3\r\nbob"),
     ] {
         client.line("FLUSHALL");
-        let dump = std::fs::read(DUMP.replace("redis-7.0", name)).expect("the file is here");
-        let (code, text) = import_bytes(server.port(), &dump);
+        let (code, text) = import_bytes(server.port(), &sample(name));
         assert_eq!(code, Some(i32::from(!refused.is_empty())), "{name}: {text}");
         assert!(text.starts_with(&format!("{keys} keys imported\n1 function library imported\n")), "{name}: {text}");
         assert!(refused.iter().all(|line| text.contains(line)), "{name}: {text}");
@@ -216,14 +230,184 @@ fn header_decides_how_opcodes_and_types_are_read() {
 
     for (header, code, expected) in [
         ("VALKEY080", 24, "contains key `new` of unknown type 24"),
-        ("REDIS0014", 29, "contains key `new` of unknown type 29"),
-        ("VALKEY081", 0, "has unsupported RDB version 81"),
-        ("REDIS0080", 0, "has unsupported RDB version 80"),
+        ("VALKEY081", 29, "contains key `new` of unknown type 29"),
+        ("REDIS0016", 33, "contains key `new` of unknown type 33"),
+        ("VALKEY081", 242, "contains the unknown opcode 242 at byte 20"),
+        ("REDIS0015", 32, "is damaged: a hash refers to a missing template"),
+        ("VCS\x01\x01\0\x01", 0, "is compressed as a whole"),
     ] {
         let (code, text) = import_bytes(server.port(), &dump_of(header, &[foo.clone(), record(code, "new", b"\0")]));
         assert!(code == Some(2) && text.contains(expected), "{text}");
     }
     client.check(&[("EXISTS foo", ":0\r\n")]);
+}
+
+#[test]
+fn any_version_is_imported_and_path_hashes_are_listed() {
+    let server = Server::start();
+    let mut client = server.connect();
+    let text = record(0, "text", &string(b"hello"));
+    let hash = record(4, "hash", b"\x01\x01a\x011");
+    for header in ["REDIS0015", "REDIS0023", "VALKEY081", "VALKEY095"] {
+        let imported = import_bytes(server.port(), &dump_of(header, &[text.clone(), hash.clone()]));
+        assert_eq!(imported, (Some(0), "2 keys imported\n".to_owned()), "{header}");
+        client.check(&[("GET text", "$5\r\nhello\r\n"), ("HGET hash a", "$1\r\n1\r\n"), ("FLUSHALL", "+OK\r\n")]);
+    }
+    let paths = record(23, "paths", b"\x02\x02/a\x02\x01f\x011\x01g\xc0\x02\x02/b\x01\x01f\x013");
+    let ttl = record(22, "ttl", &[&b"\x01\x01a\x011"[..], &4_102_444_800_000u64.to_le_bytes()].concat());
+    let (code, text) = import_bytes(server.port(), &dump_of("VALKEY081", &[paths, ttl]));
+    let expected = "1 key imported\n1 key refused:\n  paths: path hashes are not supported [database 0, 21 bytes]\n";
+    assert_eq!((code, text.as_str()), (Some(1), expected));
+    client.check(&[("HPEXPIRETIME ttl FIELDS 1 a", "*1\r\n:4102444800000\r\n"), ("DBSIZE", ":1\r\n")]);
+}
+
+/// A template of Redis 8.10.
+fn template(id: usize, names: &[String]) -> Vec<u8> {
+    let strings: Vec<_> = names.iter().map(|name| string(name.as_bytes())).collect();
+    [vec![242], length(id), length(names.len()), strings.concat()].concat()
+}
+
+#[test]
+fn template_hashes_are_imported() {
+    const NAMES: &[u8] = b"\0\x12\x12\0\0\0\x02\0\x83age\x04\x84name\x05\xff";
+    // The id 7, the number 42 and a name.
+    const VALUES: &[u8] = b"\x10\x10\0\0\0\x03\0\x07\x01\x2a\x01\x83ada\x04\xff";
+    const PLAIN_NAMES: &[u8] = b"\x01\x02\x03age\x04name";
+    const PLAIN_VALUES: &[u8] = b"\xc0\x2a\x03ada";
+    let server = Server::start();
+    let mut client = server.connect();
+    let records = [
+        template(0, &["other".to_owned()]),
+        template(7, &["age".to_owned(), "name".to_owned()]),
+        record(29, "0", &[NAMES, VALUES].concat()),
+        record(29, "1", &[PLAIN_NAMES, VALUES].concat()),
+        record(30, "2", VALUES),
+        record(31, "3", &[NAMES, PLAIN_VALUES].concat()),
+        record(31, "4", &[PLAIN_NAMES, PLAIN_VALUES].concat()),
+        [&b"\xfc"[..], &4_102_444_800_000u64.to_le_bytes()].concat(),
+        record(32, "5", &[b"\x07", PLAIN_VALUES].concat()),
+    ];
+    let imported = import_bytes(server.port(), &dump_of("REDIS0015", &records));
+    assert_eq!(imported, (Some(0), "6 keys imported\n".to_owned()));
+    for key in 0..6 {
+        let values = "*2\r\n$2\r\n42\r\n$3\r\nada\r\n";
+        client.check(&[(&format!("HMGET {key} age name"), values), (&format!("HLEN {key}"), ":2\r\n")]);
+    }
+    client.check(&[("PEXPIRETIME 5", ":4102444800000\r\n"), ("FLUSHALL", "+OK\r\n")]);
+
+    let records = [template(7, &["age".to_owned()]), record(0, "text", b"\x011"), record(30, "2", VALUES)];
+    let (code, text) = import_bytes(server.port(), &dump_of("REDIS0015", &records));
+    assert!(code == Some(2) && text.contains("does not have one value for each field"), "{text}");
+    client.check(&[("DBSIZE", ":0\r\n")]);
+}
+
+#[test]
+fn large_template_hashes_arrive_whole_or_in_parts() {
+    let server = Server::with(&["--max-pair-bytes", "256KB", "--max-string-bytes", "2MB"]);
+    let mut client = server.connect();
+    // By key: the number of fields, and the size of each value.
+    let hashes = [("whole", 300, 4000), ("parts", 1100, 16_000), ("long-field", 2, 300_000)];
+    let mut records = Vec::new();
+    for (id, (key, count, bytes)) in hashes.into_iter().enumerate() {
+        let names: Vec<_> = (0..count).map(|number| format!("f{number}")).collect();
+        let values: Vec<_> = (0..count).map(|number| string(element(number, bytes).as_bytes())).collect();
+        records.extend([template(id, &names), record(32, key, &[length(id), values.concat()].concat())]);
+    }
+    let (code, text) = import_bytes(server.port(), &dump_of("REDIS0015", &records));
+    assert!(code == Some(0) && text.ends_with("3 keys imported\n"), "{text}");
+    for (key, count, bytes) in hashes {
+        assert_eq!(client.number(&format!("HLEN {key}")), count as i64);
+        for number in [0, count / 2, count - 1] {
+            assert!(client.line(&format!("HGET {key} f{number}")).contains(&element(number, bytes)), "{key} {number}");
+        }
+    }
+    let calls = client.line("INFO commandstats");
+    assert!(calls.contains("cmdstat_restore:calls=1,"), "{calls}");
+}
+
+#[test]
+fn output_of_redis_cli_is_imported_from_a_file_or_a_pipe() {
+    let server = Server::start();
+    let mut client = server.connect();
+    let dump = sample("redis-8.8-piped");
+    assert_eq!(import_bytes(server.port(), &dump), (Some(0), "2 keys imported\n".to_owned()));
+    client.check(&[("GET text", "$5\r\nhello\r\n"), ("FLUSHALL", "+OK\r\n")]);
+
+    let pipe = |bytes: &[u8]| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_annulus"));
+        command.args(["import", "-", "--at", &format!("127.0.0.1:{}", server.port())]);
+        let mut process =
+            command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("it starts");
+        process.stdin.take().expect("a pipe").write_all(bytes).expect("it reads its input");
+        let output = process.wait_with_output().expect("it ends");
+        (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
+    };
+    for (bytes, expected) in [
+        (&dump[..dump.len() - 50], "standard input is truncated"),
+        (&dump.repeat(2)[..], "bytes of unknown data after the end marker"),
+    ] {
+        let (code, text) = pipe(bytes);
+        assert!(code == Some(2) && text.contains(expected), "{text}");
+    }
+    client.check(&[("DBSIZE", ":0\r\n")]);
+    assert_eq!(pipe(&dump), (Some(0), String::new()));
+    client.check(&[("GET text", "$5\r\nhello\r\n")]);
+}
+
+#[test]
+fn listpack_element_of_16_383_bytes_is_read_with_and_without_padding() {
+    let server = Server::start();
+    let mut client = server.connect();
+    let (code, text) = import_bytes(server.port(), &sample("valkey-9.1-cluster"));
+    assert_eq!(code, Some(0), "{text}");
+    let entries = client.line("XRANGE stream - +");
+    assert!(entries.contains(&format!("$16378\r\n{}\r\n", "x".repeat(16_378))) && entries.ends_with("last\r\n"));
+    // DUMP pads the length, as Redis 7 does.
+    let value = dumped(&mut client, "stream");
+    let (code, text) = import_bytes(server.port(), &dump_of("REDIS0010", &[record(value[0], "copy", &value[1..])]));
+    assert_eq!(code, Some(0), "{text}");
+    assert!(client.line("XRANGE copy - +") == entries);
+}
+
+#[test]
+fn origin_and_age_are_printed() {
+    let server = Server::start();
+    let first_line = |dump: &[u8]| import_with_origin(server.port(), dump).1.lines().next().expect("a line").to_owned();
+    for (name, origin, version) in [("redis-7.0", "Redis 7.0.", 10), ("valkey-9.1", "Valkey 9.1.0 ", 80)] {
+        let line = first_line(&sample(name));
+        assert!(line.starts_with(&format!("the dump was saved by {origin}")), "{line}");
+        assert!(line.ends_with(&format!("(RDB version {version})")), "{line}");
+    }
+    let now = SystemTime::UNIX_EPOCH.elapsed().expect("it is after 1970").as_secs() as i64;
+    let field = |name: &str, value: &str| [vec![250], string(name.as_bytes()), string(value.as_bytes())].concat();
+    for (hours, age) in [(-80, "3 days ago"), (80, "3 days ahead of this machine's clock")] {
+        let fields = [field("redis-ver", "8.10.0"), field("ctime", &(now + hours * 3600).to_string())];
+        let expected = format!("the dump was saved by Redis 8.10.0 {age} (RDB version 15)");
+        assert_eq!(first_line(&dump_of("REDIS0015", &fields)), expected);
+    }
+    let expected = "the dump was saved by an unnamed server at an unknown time (RDB version 6)";
+    assert_eq!(first_line(&dump_of("REDIS0006", &[])), expected);
+}
+
+#[test]
+fn partial_dumps_are_imported_with_a_warning() {
+    let server = Server::start();
+    let with_slots_below = |end: u16| {
+        let keys = (0..1500).map(|number| format!("user:{number}")).filter(|key| hash_slot(key.as_bytes()).0 < end);
+        dump_of("REDIS0010", &keys.map(|key| record(0, &key, b"\x011")).collect::<Vec<_>>())
+    };
+    for (dump, warning) in [
+        (sample("redis-8.8-aof-base"), "warning: this is the base file of an AOF"),
+        (sample("redis-8.8-cluster"), "warning: a node of a cluster saved this dump"),
+        (sample("valkey-9.1-cluster"), "warning: a node of a cluster saved this dump"),
+        (dump_of("REDIS0012", &[b"\xf4\x05\x01\0".to_vec()]), "warning: a node of a cluster saved this dump"),
+        (with_slots_below(8192), "slots have no key, so a node of a cluster seems to have saved this dump"),
+    ] {
+        let (code, text) = import_bytes(server.port(), &dump);
+        assert!(code == Some(0) && text.contains(warning) && text.ends_with("see the warning above\n"), "{text}");
+    }
+    let (code, text) = import_bytes(server.port(), &with_slots_below(16_384));
+    assert!(code == Some(0) && text.ends_with("1500 keys imported\n") && !text.contains("warning"), "{text}");
 }
 
 #[test]

@@ -11,10 +11,10 @@ pub(super) enum RdbError {
     #[error("is not an RDB file (no REDIS or VALKEY header); create one with SAVE or `redis-cli --rdb FILE`")]
     NotRdb,
     #[error(
-        "has unsupported RDB version {version}; supported are Redis up to 8.8 (version 14) and Valkey up to 9.1 \
-         (version 80)"
+        "is compressed as a whole, as by Valkey's `rdbcompression lz4`; save it again after `CONFIG SET rdbcompression \
+         yes`"
     )]
-    UnsupportedVersion { version: u16 },
+    Compressed,
     #[error("is truncated: it ends after {bytes} bytes, before its last key; copy it again")]
     Truncated { bytes: u64 },
     #[error("is damaged: {what}, at byte {at}")]
@@ -22,10 +22,12 @@ pub(super) enum RdbError {
     #[error("is damaged: checksum mismatch")]
     Checksum,
     #[error(
-        "has data after the end marker, so it is an append-only file; create an RDB file with SAVE or `redis-cli \
+        "has commands after the end marker, so it is an append-only file; create an RDB file with SAVE or `redis-cli \
          --rdb FILE`"
     )]
-    TrailingData,
+    AppendOnly,
+    #[error("has {bytes} bytes of unknown data after the end marker; if it is several dumps, import each by itself")]
+    TrailingData { bytes: u64 },
     #[error(
         "contains data of module {module} in key `{key}`, which only that module can read; delete such keys before \
          creating the dump"
@@ -33,11 +35,19 @@ pub(super) enum RdbError {
     Module { module: String, key: String },
     #[error(
         "contains key `{key}` of unknown type {code} at byte {at}, so the rest cannot be parsed; either the file is \
-         damaged, or that key must be deleted before creating the dump"
+         damaged, or a newer server wrote it. Delete that key before creating the dump, or use `annulus import --from \
+         URL --scan`, which skips it"
     )]
     UnknownType { key: String, code: u8, at: u64 },
+    #[error(
+        "contains the unknown opcode {code} at byte {at}, so the rest cannot be parsed; either the file is damaged, or \
+         a newer server wrote it. `annulus import --from URL --scan` needs no dump"
+    )]
+    UnknownOpcode { code: u8, at: u64 },
     #[error("cannot be read: {0}")]
     File(io::Error),
+    #[error("cannot be copied to a temporary file: {0}; choose another directory with TMPDIR")]
+    Spool(io::Error),
 }
 
 impl From<io::Error> for RdbError {

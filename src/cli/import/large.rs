@@ -35,7 +35,7 @@ const PART_BYTES: u64 = 256 << 10;
 /// Elements in one command.
 const COMMAND_ELEMENTS: usize = 1000;
 /// The maximum size of one element or listpack, unless the limits of the node allow more.
-const PIECE_BYTES: usize = 32 << 20;
+pub(super) const PIECE_BYTES: usize = 32 << 20;
 
 /// The location of a large value in the file.
 pub(super) struct LargeValue {

@@ -13,14 +13,18 @@ mod deferred_expiry;
 mod error;
 mod fence;
 mod flags;
+#[cfg(test)]
+mod fuzz;
 mod large;
 mod live;
+mod origin;
 mod rdb;
 mod reader;
 mod resharding;
 mod sender;
 mod source;
 mod stream_groups;
+mod templates;
 mod verify;
 
 use std::io;
@@ -28,7 +32,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use annulus_base::types::plain;
-use annulus_env::os::OsDisk;
+use annulus_env::Clock as _;
+use annulus_env::os::{OsClock, OsDisk};
 use annulus_node::Error;
 use tokio::runtime::Builder;
 use tokio::time::Instant;
@@ -36,7 +41,9 @@ use tokio::time::Instant;
 use crate::Access;
 use crate::import::error::RdbError;
 use crate::import::live::checkpoint::CHECKPOINT_KEY;
+use crate::import::origin::DumpOrigin;
 use crate::import::rdb::{RdbItem, RdbParser};
+use crate::import::reader::RdbReader;
 use crate::import::sender::RefusedKeys;
 
 pub use flags::live_import_flags;
@@ -58,7 +65,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// A request to import a dump file.
 #[derive(Clone, Debug)]
 pub struct Import {
-    /// The path of the dump file.
+    /// The path of the dump file, or `-` for standard input.
     pub dump: PathBuf,
     /// The client address of a node (`HOST:PORT`).
     pub place: String,
@@ -74,6 +81,7 @@ pub struct Imported {
     libraries: u64,
     refused_libraries: Vec<String>,
     left_out: Vec<String>,
+    may_be_partial: bool,
 }
 
 /// A rate-limited progress reporter.
@@ -106,13 +114,20 @@ impl Import {
     /// # Errors
     /// As for [`Import::run`].
     pub fn run_with(&self, access: &Access, print: &mut dyn FnMut(&str)) -> Result<Imported, Error> {
-        let bad_dump = |error: RdbError| Error::Dump { path: self.dump.clone(), what: error.to_string() };
+        let is_piped = self.dump.as_os_str() == "-";
+        let path = if is_piped { PathBuf::from("standard input") } else { self.dump.clone() };
+        let bad_dump = |error: RdbError| Error::Dump { path: path.clone(), what: error.to_string() };
+        let file = if is_piped { RdbReader::spool(&mut io::stdin()) } else { RdbReader::open(&OsDisk, &self.dump) };
+        let file = file.map_err(bad_dump)?;
         let failed = |source| Error::Machine { tried: "import failed", source };
         let runtime = Builder::new_current_thread().enable_all().build().map_err(failed)?;
         runtime.block_on(async {
             let mut progress = ImportProgress { print, last_report: Instant::now() };
-            self.verify(&mut progress).map_err(bad_dump)?;
-            let mut imported = Imported::default();
+            let origin = verify_dump(&file, &mut progress).map_err(bad_dump)?;
+            (progress.print)(&origin.describe(OsClock::new().wall_ms()));
+            let warnings = origin.warnings();
+            warnings.iter().for_each(|warning| (progress.print)(&format!("warning: {warning}")));
+            let mut imported = Imported { may_be_partial: !warnings.is_empty(), ..Imported::default() };
             let mut sender = KeySender::connect(&self.place, access).await.map_err(failed)?;
             if sender.has_key(CHECKPOINT_KEY).await.map_err(failed)? {
                 (progress.print)(
@@ -120,7 +135,7 @@ impl Import {
                      `annulus import --finish`",
                 );
             }
-            let mut dump = RdbParser::open(&OsDisk, &self.dump, VALUE_BYTES).map_err(bad_dump)?;
+            let mut dump = RdbParser::new(file, VALUE_BYTES).map_err(bad_dump)?;
             loop {
                 let mut reporter = |line: &str| progress.report(|| line.to_owned());
                 match dump.next().map_err(bad_dump)? {
@@ -136,14 +151,19 @@ impl Import {
             Ok(imported)
         })
     }
+}
 
-    /// Verifies the whole file.
-    fn verify(&self, progress: &mut ImportProgress<'_>) -> Result<(), RdbError> {
-        let mut dump = RdbParser::open(&OsDisk, &self.dump, 0)?;
-        while !matches!(dump.next()?, RdbItem::End) {
-            progress.report(|| format!("{} % checked", dump.percent()));
+/// Verifies the whole file, and returns what it says about itself.
+fn verify_dump(file: &RdbReader, progress: &mut ImportProgress<'_>) -> Result<DumpOrigin, RdbError> {
+    let mut dump = RdbParser::new(file.at(0), 0)?;
+    loop {
+        match dump.next()? {
+            RdbItem::End => return Ok(dump.origin),
+            RdbItem::Database(number) => dump.origin.note_database(number),
+            RdbItem::Pair(pair) => dump.origin.note_key(&pair.key),
+            RdbItem::Library(_) | RdbItem::Skipped(_) => {}
         }
-        Ok(())
+        progress.report(|| format!("{} % checked", dump.percent()));
     }
 }
 
@@ -194,6 +214,9 @@ impl Imported {
                 text.push_str(&format!("  ({printed} of them are listed above)\n"));
             }
             self.refused.lines.iter().for_each(|line| text.push_str(&format!("  {line}\n")));
+        }
+        if self.may_be_partial {
+            text.push_str("the dump may have only a part of the data; see the warning above\n");
         }
         text
     }

@@ -3,35 +3,42 @@
 //! ```text
 //! REDIS + 4 digits, or VALKEY + 3 digits (version) | item .. | 255 (end) | CRC-64, or 0 (since version 5)
 //! 254 database | 251 table sizes | 250 auxiliary field | 244 slot sizes | 245 function library | 247 module data
-//! 243 in Valkey: name and slot ranges of a migration to this server
+//! 243 in Valkey: name and slot ranges of a migration to this server | 242 in Redis: a template of hashes
 //! key: [253 expiry in seconds, 252 in milliseconds] | [248 idle time] | [249 frequency]
 //!      | [243 in Redis: module metadata] | type | key | value
 //! ```
 //!
 //! Values are only scanned for their end here. Small ones become the payload of a RESTORE; `large` reads the others
-//! again.
+//! again. A dump of any version is read, up to the first unknown type or opcode.
 //!
 //! Source: Redis 7.0 `rdb.c`; for later versions, dumps from the real servers and third-party descriptions.
 
 use std::io;
 use std::ops::RangeInclusive;
-use std::path::Path;
 use std::sync::Arc;
 
 use annulus_base::codec::crc64_redis;
 use annulus_base::types::{SLOTS, ValueKind, hash_slot};
-use annulus_env::Disk;
 use annulus_frontend::command::payload::{
-    ARRAY, KEY_METADATA, LAST_REDIS_VERSION, VALKEY_HASH, VALKEY_VERSION, kind_of, with_footer,
+    ARRAY, KEY_METADATA, VALKEY_HASH, VALKEY_PATH_HASH, VALKEY_VERSION, kind_of, with_footer,
 };
 use annulus_resp::parse_i64;
 
 use crate::import::error::RdbError;
-use crate::import::large::LargeValue;
+use crate::import::large::{LargeValue, PIECE_BYTES};
+use crate::import::origin::DumpOrigin;
 use crate::import::reader::{RdbReader, ReadAt};
+use crate::import::templates::{self, Templates};
 use crate::import::{VALUE_BYTES, display_key};
 
 const FIRST_CHECKSUM_VERSION: u16 = 5;
+/// Nodes of release 0.4.0 refuse a payload of a later Redis version. None of the later types is sent.
+const LAST_PAYLOAD_VERSION: u16 = 14;
+/// Opcodes count down from 255, and types up from 0.
+const FIRST_OPCODE: u8 = 200;
+const PLAIN_HASH: u8 = 4;
+/// The hex digits that end a diskless transfer. `redis-cli --rdb -` cannot remove them from its output.
+const TRANSFER_MARK_BYTES: usize = 40;
 /// Longer keys are refused.
 const MAX_KEY_BYTES: u64 = 1 << 20;
 const MAX_LIBRARY_BYTES: u64 = 32 << 20;
@@ -43,8 +50,12 @@ const SLOT_IMPORT: u8 = 243;
 /// A dump file that is being parsed.
 pub(super) struct RdbParser {
     bytes: RdbReader,
+    /// The version of the payloads, which is [`VALKEY_VERSION`] for all of Valkey's own.
     version: u16,
     limit: usize,
+    templates: Templates,
+    /// What the items so far say about the dump.
+    pub(super) origin: DumpOrigin,
     /// Slots that were being migrated to the server. Its keys in them are incomplete copies.
     migrating: Vec<RangeInclusive<u64>>,
     /// In a snapshot for a replica, the database in which the replication stream continues.
@@ -117,26 +128,30 @@ impl RdbPair {
 }
 
 impl RdbParser {
-    /// Opens the dump at `path`. Values of at most `limit` uncompressed bytes are returned as payloads.
-    pub(super) fn open(disk: &dyn Disk, path: &Path, limit: usize) -> Result<RdbParser, RdbError> {
-        RdbParser::new(RdbReader::open(disk, path)?, limit)
-    }
-
-    /// Like [`RdbParser::open`], for a reader at the start of a dump.
+    /// Starts parsing a dump. Values of at most `limit` uncompressed bytes are returned as payloads.
     pub(super) fn new(mut bytes: RdbReader, limit: usize) -> Result<RdbParser, RdbError> {
         let head = bytes.array::<9>().map_err(|error| match error {
             RdbError::Truncated { .. } => RdbError::NotRdb,
             error => error,
         })?;
-        let (digits, known) = match head.strip_prefix(b"VALKEY") {
-            Some(digits) => (digits, VALKEY_VERSION..=VALKEY_VERSION),
-            None => (head.strip_prefix(b"REDIS").ok_or(RdbError::NotRdb)?, 0..=LAST_REDIS_VERSION),
-        };
-        let version: u16 = String::from_utf8_lossy(digits).parse().map_err(|_| RdbError::NotRdb)?;
-        if !known.contains(&version) {
-            return Err(RdbError::UnsupportedVersion { version });
+        if head.starts_with(b"VCS") {
+            return Err(RdbError::Compressed);
         }
-        Ok(RdbParser { bytes, version, limit, migrating: Vec::new(), stream_database: 0 })
+        let digits = head.strip_prefix(b"VALKEY").or(head.strip_prefix(b"REDIS")).ok_or(RdbError::NotRdb)?;
+        let version: u16 = String::from_utf8_lossy(digits).parse().map_err(|_| RdbError::NotRdb)?;
+        Ok(RdbParser::after_header(bytes, version, head.starts_with(b"VALKEY"), limit))
+    }
+
+    fn after_header(bytes: RdbReader, version: u16, is_valkey: bool, limit: usize) -> RdbParser {
+        RdbParser {
+            bytes,
+            version: if is_valkey { VALKEY_VERSION } else { version.min(LAST_PAYLOAD_VERSION) },
+            limit,
+            templates: Templates::default(),
+            origin: DumpOrigin::new(version),
+            migrating: Vec::new(),
+            stream_database: 0,
+        }
     }
 
     /// Parses a reply to DUMP: `[243 module metadata] | type | value | version | CRC-64`.
@@ -148,9 +163,6 @@ impl RdbParser {
         if ![0, crc64_redis(checked)].contains(&u64::from_le_bytes(*checksum)) {
             return Err(RdbError::Checksum);
         }
-        if version > LAST_REDIS_VERSION && version != VALKEY_VERSION {
-            return Err(RdbError::UnsupportedVersion { version });
-        }
         let size = body.len() as u64;
         let mut bytes = RdbReader::new(Arc::new(payload), size, 0);
         let mut code = bytes.u8()?;
@@ -158,8 +170,14 @@ impl RdbParser {
             skip_key_metadata(&mut bytes)?;
             code = bytes.u8()?;
         }
-        let mut parser = RdbParser { bytes, version, limit: VALUE_BYTES, migrating: Vec::new(), stream_database: 0 };
-        parser.pair((key.len() as u64 <= MAX_KEY_BYTES).then_some(key), code, expiry)
+        let mut parser = RdbParser::after_header(bytes, version, version >= VALKEY_VERSION, VALUE_BYTES);
+        // Unlike in a file, the end of the value is known without parsing it.
+        let why = match parser.pair((key.len() as u64 <= MAX_KEY_BYTES).then(|| key.clone()), code, expiry) {
+            Err(RdbError::UnknownType { code, .. }) => format!("values of the unknown type {code} are not supported"),
+            Err(RdbError::Module { module, .. }) => unsupported_module(&module),
+            parsed => return parsed,
+        };
+        Ok(RdbItem::Pair(RdbPair { key, expiry, size, value: RdbValue::Refused(why) }))
     }
 
     /// Returns how much of the file has been read, in percent.
@@ -180,6 +198,7 @@ impl RdbParser {
                 250 => {
                     let name = bytes.read_string(MAX_AUXILIARY_BYTES)?.unwrap_or_default();
                     let value = bytes.read_string(MAX_AUXILIARY_BYTES)?.unwrap_or_default();
+                    self.origin.note_field(&name, &value);
                     if name == b"repl-stream-db" {
                         self.stream_database = parse_i64(&value).map_or(0, |number| number.max(0) as u64);
                     }
@@ -196,7 +215,10 @@ impl RdbParser {
                     let code = bytes.read_string(MAX_LIBRARY_BYTES)?;
                     return code.map(RdbItem::Library).ok_or_else(|| bytes.corrupt("a function library exceeds 32 MB"));
                 }
-                244 => bytes.skip_lengths(3)?,
+                244 => {
+                    self.origin.note_slot_sizes();
+                    bytes.skip_lengths(3)?;
+                }
                 SLOT_IMPORT if self.version == VALKEY_VERSION => {
                     bytes.skip_string()?;
                     for _ in 0..bytes.read_length()? {
@@ -207,6 +229,8 @@ impl RdbParser {
                     }
                 }
                 KEY_METADATA => skip_key_metadata(bytes)?,
+                templates::OPCODE if self.version != VALKEY_VERSION => self.templates.read(bytes)?,
+                code @ FIRST_OPCODE.. => return Err(RdbError::UnknownOpcode { code, at: bytes.offset() - 1 }),
                 code => {
                     let key = bytes.read_string(MAX_KEY_BYTES)?;
                     return self.pair(key, code, expiry);
@@ -217,32 +241,12 @@ impl RdbParser {
 
     /// Parses the value of `key`, which is `None` if it is too long.
     fn pair(&mut self, key: Option<Vec<u8>>, code: u8, expiry: Option<i64>) -> Result<RdbItem, RdbError> {
-        let (bytes, version) = (&mut self.bytes, self.version);
         let is_key_too_long = key.is_none();
         let key = key.unwrap_or_else(|| b"(a key of more than 1 MB)".to_vec());
-        let (offset, start) = (bytes.offset(), bytes.uncompressed_offset());
-        let last_type = if version == VALKEY_VERSION { VALKEY_HASH } else { ARRAY };
-        if code == 8 || code > last_type {
-            return Err(RdbError::UnknownType { key: display_key(&key), code, at: offset });
+        let (size, mut value) = self.value(&key, code)?;
+        if is_key_too_long {
+            value = RdbValue::Refused(format!("the key is longer than {MAX_KEY_BYTES} bytes"));
         }
-        bytes.start_capture(&[code], self.limit);
-        let unsupported = match code {
-            6 => return Err(RdbError::Module { module: module_name(bytes.read_length()?), key: display_key(&key) }),
-            7 => {
-                let module = module_name(bytes.read_length()?);
-                skip_module(bytes)?;
-                Some(format!("values of the module {module} are not supported"))
-            }
-            ARRAY => skip_array(bytes).map(|()| Some("arrays are not supported".to_owned()))?,
-            _ => skip_value(bytes, code, version).map(|()| None)?,
-        };
-        let size = bytes.uncompressed_offset() - start;
-        let value = match (unsupported, bytes.captured()) {
-            (Some(why), _) => RdbValue::Refused(why),
-            _ if is_key_too_long => RdbValue::Refused(format!("the key is longer than {MAX_KEY_BYTES} bytes")),
-            (None, Some(body)) if size < self.limit as u64 => RdbValue::Payload(with_footer(body, version)),
-            _ => RdbValue::Large(Box::new(LargeValue::new(bytes.at(offset), bytes.offset() - offset, code, version))),
-        };
         if self.migrating.iter().any(|slots| slots.contains(&u64::from(hash_slot(&key).0))) {
             let what = "keys of slots that were being migrated to this server; import the dump of their owner";
             return Ok(RdbItem::Skipped(what.to_owned()));
@@ -250,7 +254,36 @@ impl RdbParser {
         Ok(RdbItem::Pair(RdbPair { key, expiry, size, value }))
     }
 
-    /// Verifies the checksum and that nothing follows it.
+    /// Parses a value of the type `code`, and returns it with its uncompressed size.
+    fn value(&mut self, key: &[u8], code: u8) -> Result<(u64, RdbValue), RdbError> {
+        let bytes = &mut self.bytes;
+        let is_valkey = self.version == VALKEY_VERSION;
+        let last_type = if is_valkey { VALKEY_PATH_HASH } else { templates::LAST_TYPE };
+        if code == 8 || code > last_type {
+            return Err(RdbError::UnknownType { key: display_key(key), code, at: bytes.offset() });
+        }
+        let start = bytes.uncompressed_offset();
+        let why = match code {
+            6 => return Err(RdbError::Module { module: module_name(bytes.read_length()?), key: display_key(key) }),
+            7 => {
+                let module = module_name(bytes.read_length()?);
+                skip_module(bytes)?;
+                unsupported_module(&module)
+            }
+            VALKEY_PATH_HASH if is_valkey => {
+                skip_path_hash(bytes).map(|()| "path hashes are not supported".to_owned())?
+            }
+            ARRAY => skip_array(bytes).map(|()| "arrays are not supported".to_owned())?,
+            templates::FIRST_TYPE.. => match self.templates.plain_hash(bytes, code)? {
+                Some(mut hash) => return scan_value(&mut hash, PLAIN_HASH, self.version, self.limit),
+                None => format!("its listpack exceeds the read limit ({PIECE_BYTES})"),
+            },
+            _ => return scan_value(bytes, code, self.version, self.limit),
+        };
+        Ok((bytes.uncompressed_offset() - start, RdbValue::Refused(why)))
+    }
+
+    /// Verifies the checksum and that no data follows it.
     fn end(&mut self) -> Result<(), RdbError> {
         let is_checked = self.version >= FIRST_CHECKSUM_VERSION;
         let checksum = self.bytes.checksum();
@@ -258,8 +291,21 @@ impl RdbParser {
         if found != 0 && found != checksum {
             return Err(RdbError::Checksum);
         }
-        if self.bytes.offset() < self.bytes.size() { Err(RdbError::TrailingData) } else { Ok(()) }
+        let left = self.bytes.size() - self.bytes.offset();
+        if left == 0 {
+            return Ok(());
+        }
+        if matches!(self.bytes.at(self.bytes.offset()).u8()?, b'*' | b'#') {
+            return Err(RdbError::AppendOnly);
+        }
+        let is_mark = left == TRANSFER_MARK_BYTES as u64
+            && self.bytes.array::<TRANSFER_MARK_BYTES>()?.iter().all(u8::is_ascii_hexdigit);
+        if is_mark { Ok(()) } else { Err(RdbError::TrailingData { bytes: left }) }
     }
+}
+
+fn unsupported_module(module: &str) -> String {
+    format!("values of the module {module} are not supported")
 }
 
 /// Returns whether the type code is that of a stream.
@@ -280,6 +326,20 @@ pub(super) fn has_items(code: u8) -> bool {
 /// Returns the number of bytes before a value's count or string. They store the earliest expiry of a hash's fields.
 pub(super) fn prefix_bytes(code: u8) -> u64 {
     if matches!(code, 24 | 25) { 8 } else { 0 }
+}
+
+/// Scans a value of the type `code`. Returns its uncompressed size, and a payload if that is below `limit`.
+fn scan_value(bytes: &mut RdbReader, code: u8, version: u16, limit: usize) -> Result<(u64, RdbValue), RdbError> {
+    let offset = bytes.offset();
+    let start = bytes.uncompressed_offset();
+    bytes.start_capture(&[code], limit);
+    skip_value(bytes, code, version)?;
+    let size = bytes.uncompressed_offset() - start;
+    let value = match bytes.captured() {
+        Some(body) if size < limit as u64 => RdbValue::Payload(with_footer(body, version)),
+        _ => RdbValue::Large(Box::new(LargeValue::new(bytes.at(offset), bytes.offset() - offset, code, version))),
+    };
+    Ok((size, value))
 }
 
 /// Skips a value of the type `code`.
@@ -385,6 +445,16 @@ fn skip_array(bytes: &mut RdbReader) -> Result<(), RdbError> {
     Ok(())
 }
 
+/// Skips a path hash: a count, and for each path its name, a count, and fields with their values.
+fn skip_path_hash(bytes: &mut RdbReader) -> Result<(), RdbError> {
+    for _ in 0..bytes.read_length()? {
+        bytes.skip_string()?;
+        let fields = bytes.read_length()?;
+        bytes.skip_strings(fields.saturating_mul(2))?;
+    }
+    Ok(())
+}
+
 fn skip_key_metadata(bytes: &mut RdbReader) -> Result<(), RdbError> {
     for _ in 0..bytes.read_length()? {
         bytes.skip(4)?;
@@ -416,23 +486,17 @@ fn module_name(id: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::path::Path;
-
     use annulus_base::codec::crc64_redis;
-    use annulus_env::OpenMode;
-    use annulus_env::sim::SimMachine;
 
     use super::{RdbItem, RdbParser, RdbValue};
+    use crate::import::reader::RdbReader;
 
     const LIMIT: usize = 100;
 
     /// Parses a file with these bytes. Returns its items, keys with their payload lengths, or the error.
     fn parse_all(bytes: &[u8]) -> Result<Vec<String>, String> {
-        let machine = SimMachine::new(1);
-        let (disk, path) = (machine.env().disk, Path::new("dump.rdb"));
-        let file = disk.open(path, OpenMode::CreateNew).expect("a new file");
-        file.write_at(bytes, 0).expect("room");
-        let mut dump = RdbParser::open(&*disk, path, LIMIT).map_err(|error| error.to_string())?;
+        let mut dump =
+            RdbParser::new(RdbReader::from_bytes(bytes.to_vec()), LIMIT).map_err(|error| error.to_string())?;
         let mut found = Vec::new();
         loop {
             found.push(match dump.next().map_err(|error| error.to_string())? {
@@ -502,9 +566,8 @@ mod tests {
         assert_eq!(parse_all(&unchecked).map(|found| found.len()), Ok(2), "a checksum of 0 is none");
         for (bytes, expected) in [
             (damaged, "is damaged: checksum"),
-            (build_dump(b"0015", &pairs), "has unsupported RDB version 15"),
             (b"appendonly no\n".to_vec(), "is not an RDB file"),
-            ([&dump[..], b"*1\r\n"].concat(), "has data after the end marker"),
+            ([&dump[..], b"*1\r\n"].concat(), "has commands after the end marker"),
             (build_dump(b"0010", &[b"\x08\x01a\x01x"]), "contains key `a` of unknown type 8 at byte"),
             (
                 build_dump(b"0010", &[b"\x06\x01a\x81\0\0\0\0\0\0\0\0\0"]),

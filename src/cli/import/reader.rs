@@ -2,12 +2,14 @@
 //!
 //! The reader can capture the bytes that it passes, up to a limit, so that a value is copied without being decoded.
 
-use std::io;
+use std::io::{self, Read};
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
 use annulus_base::codec::{Crc64, lzf};
-use annulus_env::{Disk, File, OpenMode};
+use annulus_env::os::{OsDisk, OsRandom};
+use annulus_env::{Disk, File, OpenMode, Random as _};
 use annulus_resp::format_i64;
 
 use crate::import::error::RdbError;
@@ -41,6 +43,14 @@ impl ReadAt for Vec<u8> {
     }
 }
 
+/// Creates a file that is deleted when it is closed.
+pub(super) fn temporary_file(dir: &Path) -> io::Result<Box<dyn File>> {
+    let path = dir.join(format!("annulus-import-{:016x}", OsRandom.next_u64()));
+    let file = OsDisk.open(&path, OpenMode::CreateNew)?;
+    OsDisk.remove(&path)?;
+    Ok(file)
+}
+
 /// A buffered, checksumming reader of a dump file.
 pub(super) struct RdbReader {
     file: Arc<dyn ReadAt>,
@@ -70,6 +80,29 @@ impl RdbReader {
         let file = disk.open(path, OpenMode::Read)?;
         let size = file.len()?;
         Ok(RdbReader::new(Arc::new(file), size, 0))
+    }
+
+    /// Copies `input` to a temporary file, because a dump is read more than once.
+    pub(super) fn spool(input: &mut dyn Read) -> Result<RdbReader, RdbError> {
+        let file = temporary_file(&std::env::temp_dir()).map_err(RdbError::Spool)?;
+        let mut piece = Vec::new();
+        let mut size = 0;
+        while (&mut *input).take(BUFFER_BYTES).read_to_end(&mut piece)? > 0 {
+            file.write_at(&piece, size).map_err(RdbError::Spool)?;
+            size += piece.len() as u64;
+            piece.clear();
+        }
+        Ok(RdbReader::new(Arc::new(file), size, 0))
+    }
+
+    pub(super) fn from_bytes(bytes: Vec<u8>) -> RdbReader {
+        let size = bytes.len() as u64;
+        RdbReader::new(Arc::new(bytes), size, 0)
+    }
+
+    /// An independent reader of a part of the same file.
+    pub(super) fn part(&self, range: Range<u64>) -> RdbReader {
+        RdbReader::new(Arc::clone(&self.file), range.end, range.start)
     }
 
     /// An independent reader of the same file, starting at `offset`.
@@ -217,6 +250,13 @@ impl RdbReader {
             first => self.decode_length(first)?,
         };
         self.skip(count)
+    }
+
+    /// Skips `count` strings, and returns where they lie in the file.
+    pub(super) fn skip_strings(&mut self, count: u64) -> Result<Range<u64>, RdbError> {
+        let start = self.offset();
+        (0..count).try_for_each(|_| self.skip_string())?;
+        Ok(start..self.offset())
     }
 
     /// Reads a string of at most `limit` bytes. Skips a longer one and returns `None`.

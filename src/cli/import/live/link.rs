@@ -29,8 +29,8 @@ use crate::import::error::LiveError;
 use crate::import::large::encode_request;
 use crate::import::live::console::Console;
 use crate::import::live::shard::Shard;
-use crate::import::live::spool::{Spool, spool_error, temporary_file};
-use crate::import::reader::RdbReader;
+use crate::import::live::spool::{Spool, spool_error};
+use crate::import::reader::{RdbReader, temporary_file};
 use crate::import::source::{SourceClient, source_error};
 
 /// The link counts as broken after this much silence. It is the default of Redis's `repl-timeout`.
@@ -43,7 +43,7 @@ const READ_BYTES: usize = 256 << 10;
 const MAX_LINE_BYTES: u64 = 4096;
 const MARK_BYTES: usize = 40;
 /// Valkey sends a snapshot only in a format that the replica's version reads.
-const VALKEY_VERSION: &str = "9.1.0";
+const VALKEY_VERSION: &str = "9.2.0";
 
 type Socket = BufReader<Box<dyn Stream>>;
 

@@ -46,7 +46,8 @@ use crate::import::live::follower::Follower;
 use crate::import::live::link::{Link, next_snapshot_delay};
 use crate::import::live::refusals::{Refusals, list_refusals};
 use crate::import::live::shard::Shard;
-use crate::import::live::spool::{Spool, spool_error, temporary_file};
+use crate::import::live::spool::{Spool, spool_error};
+use crate::import::reader::temporary_file;
 use crate::import::source::{Primary, Source, info_field};
 use crate::import::verify::verify;
 

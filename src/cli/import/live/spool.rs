@@ -7,20 +7,12 @@ use std::collections::VecDeque;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use annulus_env::os::{OsDisk, OsRandom};
-use annulus_env::{Disk as _, File, OpenMode, Random as _};
+use annulus_env::File;
 
 use crate::import::error::LiveError;
+use crate::import::reader::temporary_file;
 
 const SEGMENT_BYTES: u64 = 64 << 20;
-
-/// Creates a file that is deleted when it is closed.
-pub(super) fn temporary_file(dir: &Path) -> io::Result<Box<dyn File>> {
-    let path = dir.join(format!("annulus-import-{:016x}", OsRandom.next_u64()));
-    let file = OsDisk.open(&path, OpenMode::CreateNew)?;
-    OsDisk.remove(&path)?;
-    Ok(file)
-}
 
 pub(super) fn spool_error(dir: &Path, error: &io::Error) -> LiveError {
     LiveError::Failed(format!("cannot spool to {}: {error}; choose another directory with --spool-dir", dir.display()))

@@ -8,6 +8,8 @@
 //! 24 hash         first expiry, count, then expiry, field, value: 0 for none, else milliseconds after the first + 1      22 without the first
 //! 25 hash         first expiry, listpack of fields, values and expiries                                                 23 without the first
 //! 22 of Valkey    count, then field, value, expiry as i64: -1 for none
+//! 29 hash         names, listpack of a template's id and the values       names: 0, listpack | 1, count, strings
+//! 31 hash         names, values
 //! ```
 //!
 //! All these types are read. Only the plain ones are written, which every Redis reads, plus type 24 for hashes with
@@ -24,7 +26,10 @@ use annulus_model::collection::{Element, ElementSet, Hash, Set, Unreadable, has_
 use annulus_resp::parse_i64;
 
 use crate::command::keys::dump::packed::{self, Visitor};
-use crate::command::keys::dump::payload::{PayloadError, put_length, put_string, read_len, read_string};
+use crate::command::keys::dump::payload::{
+    PACKED_NAMES, PLAIN_NAMES, PayloadError, TEMPLATE_ARRAY, TEMPLATE_LISTPACK, put_length, put_string, read_len,
+    read_string,
+};
 use crate::command::keys::dump::streams;
 
 const LIST: u8 = 1;
@@ -125,6 +130,10 @@ struct DecodedElements {
 }
 
 impl DecodedElements {
+    fn new(limit: usize) -> DecodedElements {
+        DecodedElements { bytes: Vec::new(), count: 0, limit, expiries: Vec::new() }
+    }
+
     fn push(&mut self, element: &[u8]) -> Option<()> {
         put_bytes(&mut self.bytes, element);
         self.count += 1;
@@ -156,7 +165,7 @@ pub(super) fn kind_of(code: u8) -> Option<ValueKind> {
     match code {
         LIST | 10 | 14 | 18 => Some(ValueKind::List),
         SET | 11 | 20 => Some(ValueKind::Set),
-        HASH | 9 | 13 | 16 | 22..=25 => Some(ValueKind::Hash),
+        HASH | 9 | 13 | 16 | 22..=25 | TEMPLATE_LISTPACK | TEMPLATE_ARRAY => Some(ValueKind::Hash),
         SORTED_SET | SORTED_SET_TEXT_SCORES | 12 | 17 => Some(ValueKind::SortedSet),
         streams::STREAM_V1 | streams::STREAM_V2 | streams::STREAM_V3 | streams::STREAM_V4 | streams::STREAM_V5 => {
             Some(ValueKind::Stream)
@@ -174,7 +183,7 @@ pub(super) fn read(
     reader: &mut Reader<'_>,
     (limit, slew): (usize, ClockSlew),
 ) -> Result<(ValueKind, Vec<u8>), PayloadError> {
-    let mut decoded = DecodedElements { bytes: Vec::new(), count: 0, limit, expiries: Vec::new() };
+    let mut decoded = DecodedElements::new(limit);
     let kind = kind_of(code).ok_or(PayloadError::Type(code))?;
     if kind == ValueKind::Stream {
         return streams::read(code, reader, limit).map(|value| (kind, value));
@@ -192,6 +201,7 @@ pub(super) fn read(
             decoder(&packed, &mut |element| decoded.push(element)).ok_or_else(|| decoded.error())?;
         }
         None if code == 14 || code == 18 => read_quicklist(code, reader, &mut decoded)?,
+        None if code >= TEMPLATE_LISTPACK => read_template_hash(code, reader, &mut decoded)?,
         None if code >= 22 => read_hash_with_ttls(code, reader, &mut decoded)?,
         None => read_plain(code, reader, &mut decoded)?,
     }
@@ -262,12 +272,45 @@ fn read_hash_with_ttls(code: u8, reader: &mut Reader<'_>, decoded: &mut DecodedE
     Ok(())
 }
 
+/// Reads a hash whose field names precede all its values.
+fn read_template_hash(code: u8, reader: &mut Reader<'_>, decoded: &mut DecodedElements) -> Result<(), PayloadError> {
+    let limit = decoded.limit;
+    let mut template = DecodedElements::new(limit);
+    match read_len(reader)? {
+        PACKED_NAMES => {
+            let packed = read_string(reader, limit)?;
+            packed::listpack(&packed, &mut |name| template.push(name)).ok_or_else(|| template.error())?;
+        }
+        PLAIN_NAMES => read_plain(LIST, reader, &mut template)?,
+        _ => return Err(PayloadError::Format),
+    }
+    let mut names = template.iter();
+    if code == TEMPLATE_ARRAY {
+        for name in names {
+            let value = read_string(reader, limit)?;
+            decoded.push(name).and_then(|()| decoded.push(&value)).ok_or_else(|| decoded.error())?;
+        }
+        return Ok(());
+    }
+    let packed = read_string(reader, limit)?;
+    let mut is_id = true;
+    let mut visit = |value: &[u8]| {
+        if std::mem::take(&mut is_id) {
+            return Some(());
+        }
+        decoded.push(names.next()?)?;
+        decoded.push(value)
+    };
+    let is_complete = packed::listpack(&packed, &mut visit).is_some() && names.next().is_none();
+    if is_complete { Ok(()) } else { Err(decoded.error()) }
+}
+
 /// Reads Valkey's hash with field TTLs.
 pub(super) fn read_valkey_hash(
     reader: &mut Reader<'_>,
     (limit, slew): (usize, ClockSlew),
 ) -> Result<Vec<u8>, PayloadError> {
-    let mut decoded = DecodedElements { bytes: Vec::new(), count: 0, limit, expiries: Vec::new() };
+    let mut decoded = DecodedElements::new(limit);
     for _ in 0..read_len(reader)? {
         for _ in 0..2 {
             let word = read_string(reader, limit)?;

@@ -193,6 +193,14 @@ fn error_line(error: &PayloadError, limit: usize) -> CommandError {
         PayloadError::Type(payload::ARRAY) => {
             CommandError::new(ErrorKind::Limit, "ERR the payload contains an array (type 28), which is not supported")
         }
+        PayloadError::Type(payload::VALKEY_PATH_HASH) => CommandError::new(
+            ErrorKind::Limit,
+            "ERR the payload contains a path hash (type 23), which is not supported",
+        ),
+        PayloadError::UnknownType(kind) => {
+            let line = format!("ERR the payload contains a value of unknown type {kind}, which is not supported");
+            CommandError::built(ErrorKind::Limit, line)
+        }
         PayloadError::Type(kind) => {
             let line = format!("ERR the payload contains a module value (type {kind}), which is not supported");
             CommandError::built(ErrorKind::Limit, line)

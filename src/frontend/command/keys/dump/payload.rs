@@ -7,8 +7,11 @@
 //!         0xC3 packed length, length, packed bytes                         LZF
 //! ```
 //!
-//! Integers and plain strings are written. LZF is read as well, and so are versions up to those of Redis 8.8 and Valkey
-//! 9.1. The other types are in `collections.rs`. As in Redis, bytes between the value and the footer are ignored.
+//! Integers and plain strings are written. LZF is read as well. The other types are in `collections.rs`. As in Redis,
+//! bytes between the value and the footer are ignored.
+//!
+//! A new encoding always gets a new type code, so any version is read. The version only tells whether the codes are
+//! those of Redis or of Valkey.
 //!
 //! Source: Redis 7.0 `rdb.c`, `cluster.c` (`createDumpPayload`, `verifyDumpPayload`).
 
@@ -20,20 +23,30 @@ use annulus_model::causality::ClockSlew;
 use annulus_model::collection::Unreadable;
 use annulus_resp::{format_i64, parse_i64};
 
-use crate::command::keys::dump::{collections, streams};
+use crate::command::keys::dump::{collections, packed, streams};
 
 /// The RDB version that Redis 7.0 writes, and the newest that it reads.
 const VERSION: u16 = 10;
 /// The RDB version of Redis 7.4 and 8.0, which is written for hashes with field TTLs.
 const FIELD_TTL_VERSION: u16 = 12;
-/// The newest Redis RDB version that is read: that of Redis 8.8.
-pub const LAST_REDIS_VERSION: u16 = 14;
-/// The RDB version of Valkey 9.0 and 9.1. From 22 on, its type codes differ from those of Redis.
+/// The RDB version of Redis 8.8, from which on a payload may have 0 for a checksum. Redis 8.10 replicates HIMPORT so.
+const OPTIONAL_CHECKSUM_VERSION: u16 = 14;
+/// The RDB version of Valkey 9.0. In it and in later ones, the type codes from 22 on differ from those of Redis.
 pub const VALKEY_VERSION: u16 = 80;
-/// Valkey's hash with field TTLs, the last type that it has.
+/// Valkey's hash with field TTLs.
 pub const VALKEY_HASH: u8 = 22;
+/// The path hash of Valkey 9.2, which has no counterpart here.
+pub const VALKEY_PATH_HASH: u8 = 23;
 /// The array type of Redis 8.8, which has no counterpart here.
 pub const ARRAY: u8 = 28;
+/// A template hash of Redis 8.10 that has its field names with it, and its values in a listpack.
+pub const TEMPLATE_LISTPACK: u8 = 29;
+/// The same with a string for each value.
+pub const TEMPLATE_ARRAY: u8 = 31;
+/// Precedes the field names of a template hash if they are in a listpack.
+pub const PACKED_NAMES: u64 = 0;
+/// Precedes them if they are a count and strings.
+pub const PLAIN_NAMES: u64 = 1;
 /// Precedes the type of a key to which modules have attached metadata, since Redis 8.6.
 pub const KEY_METADATA: u8 = 243;
 /// Part of RESTORE's error for [`PayloadError::TooLarge`]. Tools of other releases recognise it, so it must not change.
@@ -51,12 +64,14 @@ const LENGTH_64: u8 = 0x81;
 /// Why a payload could not be decoded.
 #[derive(Debug, PartialEq, Eq)]
 pub enum PayloadError {
-    /// It is too short, has an unknown version or has a wrong checksum.
+    /// It is too short or has a wrong checksum.
     Footer,
     /// The value is malformed.
     Format,
     /// The value has this unsupported type.
     Type(u8),
+    /// The value has a type that no known server has, in a version that is newer than theirs.
+    UnknownType(u8),
     /// The value would exceed the size limit.
     TooLarge {
         /// Length in bytes.
@@ -199,15 +214,37 @@ fn read_value(
     version: u16,
     bounds: (usize, ClockSlew),
 ) -> Result<(ValueKind, Cow<'_, [u8]>), PayloadError> {
-    let (mut reader, is_valkey) = (Reader::new(body), version == VALKEY_VERSION);
+    let (mut reader, is_valkey) = (Reader::new(body), version >= VALKEY_VERSION);
     let (kind, value) = match read_type(&mut reader)? {
         TYPE_STRING => return Ok((ValueKind::String, read_string(&mut reader, bounds.0)?)),
         VALKEY_HASH if is_valkey => (ValueKind::Hash, collections::read_valkey_hash(&mut reader, bounds)?),
-        code if is_valkey && code > VALKEY_HASH => return Err(PayloadError::Format),
-        code @ (1..=7 | 9..=ARRAY) => collections::read(code, &mut reader, bounds)?,
-        _ => return Err(PayloadError::Format),
+        VALKEY_PATH_HASH if is_valkey => return Err(PayloadError::Type(VALKEY_PATH_HASH)),
+        code if is_valkey && code > VALKEY_PATH_HASH => return Err(unknown_type(code, version)),
+        code @ (1..=7 | 9..=TEMPLATE_LISTPACK | TEMPLATE_ARRAY) => collections::read(code, &mut reader, bounds)?,
+        code => return Err(unknown_type(code, version)),
     };
     Ok((kind, Cow::Owned(value)))
+}
+
+fn unknown_type(code: u8, version: u16) -> PayloadError {
+    if is_newer_version(version) { PayloadError::UnknownType(code) } else { PayloadError::Format }
+}
+
+/// Returns whether an RDB version is newer than those of Redis 8.10 and Valkey 9.2, and so may have unknown types.
+fn is_newer_version(version: u16) -> bool {
+    !matches!(version, 0..=15 | VALKEY_VERSION..=81)
+}
+
+/// Returns the number of elements in a listpack, and their encoding as strings. Returns `None` if it is malformed.
+pub fn unpack(listpack: &[u8]) -> Option<(u64, Vec<u8>)> {
+    let mut count = 0;
+    let mut strings = Vec::with_capacity(listpack.len());
+    packed::listpack(listpack, &mut |element| {
+        count += 1;
+        put_string(element, &mut strings);
+        Some(())
+    })?;
+    Some((count, strings))
 }
 
 /// Verifies the footer, and returns the payload without it and the version.
@@ -215,9 +252,10 @@ pub fn verify_footer(payload: &[u8]) -> Option<(&[u8], u16)> {
     let (body, footer) = payload.split_at_checked(payload.len().checked_sub(FOOTER_BYTES)?)?;
     let mut footer = Reader::new(footer);
     let version = footer.u16().ok()?;
-    let is_known = version <= LAST_REDIS_VERSION || version == VALKEY_VERSION;
+    let checksum = footer.u64().ok()?;
+    let is_unchecked = checksum == 0 && version >= OPTIONAL_CHECKSUM_VERSION;
     let (covered, _) = payload.split_at_checked(payload.len().checked_sub(8)?)?;
-    (is_known && footer.u64().ok()? == crc64_redis(covered)).then_some((body, version))
+    (is_unchecked || checksum == crc64_redis(covered)).then_some((body, version))
 }
 
 /// Reads a string. A compressed one may not expand beyond `limit`.
@@ -408,11 +446,8 @@ mod tests {
     #[test]
     fn invalid_payloads_are_rejected() {
         let good = encode(ValueKind::String, b"hello").expect("a string is always one");
-        for version in [1, 9, 10, 11, 12, 13, 14, 80] {
+        for version in [1, 9, 10, 11, 12, 13, 14, 15, 79, 80, 81, 82] {
             assert_eq!(decode(&payload_of(b"\0\x02hi", version), LIMIT).as_deref(), Ok(&b"hi"[..]));
-        }
-        for version in [15, 79, 81] {
-            assert_eq!(decode(&payload_of(b"\0\x02hi", version), LIMIT), Err(PayloadError::Footer));
         }
         assert_eq!(decode(&good[..FOOTER_BYTES - 1], LIMIT), Err(PayloadError::Footer));
         for index in 0..good.len() {
