@@ -242,7 +242,7 @@ fn import_command() -> Command {
              3. Press Ctrl-C, or run the same command with --finish. The import applies the last writes, and says when it\n     \
              is safe to switch clients. SIGTERM only pauses it.",
         )
-        .arg(dump.help("RDB file: the dump.rdb of a redis-server, or the output of `redis-cli --rdb FILE`"))
+        .arg(dump.help("RDB file: a dump.rdb, the output of `redis-cli --rdb FILE`, or - for standard input"))
         .arg(address_arg().default_value("127.0.0.1:6379").help("Client address of the node: HOST:PORT"))
         .args(live_import_flags())
         .group(
