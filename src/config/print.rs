@@ -8,16 +8,33 @@ use crate::value::{Kind, Value};
 
 /// The width of a comment, in columns.
 const WIDTH: usize = 100;
-/// The settings whose defaults follow other settings, which an explicit value would not.
-const DERIVED: [&str; 2] = ["max-pair-bytes", "max-string-bytes"];
+/// The settings whose defaults follow the machine or other settings, which an explicit value would not.
+const AUTOMATIC: [&str; 6] =
+    ["max-pair-bytes", "max-string-bytes", "memtable-bytes", "cache-bytes", "read-threads", "compaction-threads"];
+/// The settings that a node takes from its cluster, or from `annulus local`, unless they are given.
+const INHERITED: [&str; 7] = ["replicas", "partitions", "placement", "zone", "dc", "weight", "nodes-per-machine"];
 
-/// Returns a valid configuration file with every setting, its default and its description.
+impl Spec {
+    /// Returns whether the default is computed at startup, from [`Spec::default`], the machine and other settings.
+    #[must_use]
+    pub fn is_automatic(&self) -> bool {
+        AUTOMATIC.contains(&self.name)
+    }
+}
+
+/// Returns whether a node can behave differently if the setting is given with its default value.
+fn depends_on_origin(spec: &Spec) -> bool {
+    spec.is_automatic() || INHERITED.contains(&spec.name)
+}
+
+/// Returns a valid configuration file with every setting, its default and its description. It means the same as no file.
 #[must_use]
 pub fn print() -> String {
     let mut text = String::from(
         "# All Annulus settings with their defaults. Every line is optional. Usage: annulus serve --config FILE\n\
          # Each is also a flag of `annulus serve` (--max-clients 5) and a variable (ANNULUS_MAX_CLIENTS=5).\n\
-         # Flags override variables, which override the file. [live]: CONFIG SET can change it at run time.\n",
+         # Flags override variables, which override the file. [live]: CONFIG SET can change it at run time.\n\
+         # A setting is commented out if the node chooses its value, or takes it from its cluster, unless you set it.\n",
     );
     let mut group = "";
     for spec in SPECS {
@@ -30,7 +47,7 @@ pub fn print() -> String {
         for line in wrap(&meaning(spec), WIDTH) {
             let _ = writeln!(text, "# {line}");
         }
-        let comment = if DERIVED.contains(&spec.name) { "# " } else { "" };
+        let comment = if depends_on_origin(spec) { "# " } else { "" };
         let _ = writeln!(text, "{comment}{} = {}", spec.name, default_as_toml(spec));
     }
     text
@@ -100,7 +117,7 @@ mod tests {
         for spec in SPECS {
             assert_eq!(settings.value(spec.name), defaults.value(spec.name));
             let is_set = settings.place(spec.name) != defaults.place(spec.name);
-            assert_eq!(is_set, !super::DERIVED.contains(&spec.name), "{} is printed", spec.name);
+            assert_eq!(is_set, !super::depends_on_origin(spec), "{} is printed", spec.name);
         }
     }
 }

@@ -541,7 +541,7 @@ pub static SPECS: &[Spec] = &[
         Kind::Bytes(KB, 512 * MB),
         "512MB",
         "Maximum size of a string, or of the value of a hash field. Those above max-pair-bytes go to disk in chunks, and \
-         need no memory of their size. If you set only max-pair-bytes, that limits them too.",
+         need no memory of their size. The default is 512MB, or max-pair-bytes if you set that.",
     ),
     Spec::new(
         "collection-inline-max",
@@ -599,14 +599,14 @@ pub static SPECS: &[Spec] = &[
         Kind::Bytes(MB, 16 * GB),
         "64MB",
         "Size of a memtable, which buffers recent writes until they are flushed to an SSTable. Up to five exist at a \
-         time. The default shrinks on a machine with too little memory.",
+         time. The default is 64MB, and shrinks on a machine with too little memory.",
     ),
     Spec::new(
         "cache-bytes",
         Kind::Bytes(MB, 1024 * GB),
         "128MB",
-        "Size of the cache for SSTable blocks, filters and indexes. The default grows to a quarter of the memory that \
-         the other budgets leave, and shrinks on a machine with too little.",
+        "Size of the cache for SSTable blocks, filters and indexes. The default grows from 128MB to a quarter of the \
+         memory that the other budgets leave, and shrinks on a machine with too little.",
     ),
     Spec::new(
         "reactors",
@@ -625,15 +625,15 @@ pub static SPECS: &[Spec] = &[
         "read-threads",
         Kind::Number(1, 256),
         "6",
-        "Number of threads for reads that wait for the disk. The default grows to two per core, at most 64 and \
+        "Number of threads for reads that wait for the disk. The default grows from 6 to two per core, at most 64 and \
          one per 128 MB of memory.",
     ),
     Spec::new(
         "compaction-threads",
         Kind::Number(1, 16),
         "1",
-        "Number of threads among which a large compaction is divided. The default grows to one per four cores, at \
-         most 4 and one per GB of memory.",
+        "Number of threads among which a large compaction is divided. The default grows from 1 to one per four \
+         cores, at most 4 and one per GB of memory.",
     ),
     Spec::new(
         "nodes-per-machine",

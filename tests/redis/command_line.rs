@@ -206,3 +206,25 @@ fn reactor_nap_is_accepted_with_a_warning() {
     server.wait_until_it_logs("reactor-nap no longer has any effect");
     assert_eq!(server.connect().call(&[b"PING"]), b"+PONG\r\n");
 }
+
+#[test]
+fn printed_settings_mean_the_same_as_the_defaults() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let file = directory.path().join("annulus.toml");
+    let (_, printed) = annulus(&["config", "--print"]);
+    std::fs::write(&file, &printed).expect("a new file");
+    let inherited = "--dc west --zone rack7 --weight 50 --replicas 2 --partitions 2048 --placement spread";
+    let mut server = Server::with(&inherited.split(' ').collect::<Vec<_>>());
+    let mut restart = |flags: &[&str]| {
+        server.signal(rustix::process::Signal::TERM);
+        server.wait_until_it_ends();
+        server.start_again(flags);
+        let warnings = server.log().lines().filter(|line| line.contains("WARN")).count();
+        (server.connect().line("CONFIG GET *"), warnings)
+    };
+    assert_eq!(restart(&["--config", file.to_str().expect("a short path")]), restart(&[]));
+    // Whether these differ from their printed values depends on the machine.
+    for name in ["memtable-bytes", "cache-bytes", "read-threads", "compaction-threads", "nodes-per-machine"] {
+        assert!(printed.contains(&format!("\n# {name} = ")), "{name}: {printed}");
+    }
+}

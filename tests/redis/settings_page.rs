@@ -21,7 +21,11 @@ fn reference() -> String {
             group = heading(spec);
             let _ = writeln!(text, "\n### {group}\n\n{TABLE_HEAD}");
         }
-        let default = if spec.default.is_empty() { "empty".to_owned() } else { format!("`{}`", spec.default) };
+        let default = match spec.default {
+            _ if spec.is_automatic() => "automatic".to_owned(),
+            "" => "empty".to_owned(),
+            default => format!("`{default}`"),
+        };
         let live = if spec.change == Change::WhileRunning { "yes" } else { "no" };
         let description = spec.meaning.replace('|', "\\|");
         let _ = writeln!(text, "| `{}` | {default} | {live} | {description} |", spec.name);
