@@ -246,3 +246,37 @@ fn fence_closes_a_connection_unless_its_user_can_read_the_prefix() {
     server.connect().check(&[("HELLO 2 FENCE claim", "-ERR Syntax error in HELLO option 'FENCE'\r\n")]);
     assert!(server.connect().line("HELLO 2 FENCE claim mine").starts_with("-NOAUTH"));
 }
+
+#[test]
+fn keep_spares_the_last_backup_with_keys() {
+    let node = Server::start();
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let backups = directory.path().to_str().expect("a short path");
+    let back_up = |change: &str| {
+        node.connect().line(change);
+        let output = run_at(&node, &["backup", "--to", backups, "--keep", "2"]);
+        let (_, listing) = annulus(&["backups", "--from", backups]);
+        let keys: Vec<&str> = listing.lines().skip(1).filter_map(|row| row.split_whitespace().nth(1)).collect();
+        (keys.join(" "), output.contains("is kept in spite of --keep"))
+    };
+    back_up("SET a 1");
+    back_up("SET b 1");
+    assert_eq!(back_up("FLUSHALL"), ("2 0".to_owned(), false));
+    assert_eq!(back_up("PING"), ("2 0 0".to_owned(), true));
+    assert_eq!(back_up("PING"), ("2 0 0".to_owned(), true));
+    assert_eq!(back_up("SET c 1"), ("0 1".to_owned(), false));
+}
+
+#[test]
+fn near_miss_of_a_url_gets_a_warning() {
+    let node = Server::start();
+    let is_warned = |to| run_at(&node, &["backup", "--to", to]).contains("is taken as a local directory");
+    for to in ["s3:/bucket", "s3:bucket", "S3:/bucket/path", "s3//bucket", "me@host:/backups"] {
+        assert!(is_warned(to), "{to}");
+    }
+    for to in ["./s3:/bucket", "s3/bucket", "s3", "daily-12:30"] {
+        assert!(!is_warned(to), "{to}");
+    }
+    let (code, output) = annulus(&["backups", "--from", "s3:/bucket"]);
+    assert!(code == Some(2) && output.contains("write s3://BUCKET/PATH"), "{output}");
+}

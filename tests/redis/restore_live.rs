@@ -180,3 +180,49 @@ fn ambiguous_requests_change_nothing() {
     }
     node.connect().check(&[("EXISTS cart", ":0\r\n")]);
 }
+
+#[test]
+fn changed_default_user_is_restored() {
+    for other_users in ["PING", "ACL SETUSER app on >word"] {
+        let node = Server::start();
+        run(&node, other_users);
+        let (backup, _) = back_up(&node, &[]);
+        run(&node, "ACL SETUSER default -get >new");
+        restore(&node, path(&backup), "--pass new --existing keep --parts users", 0, "is restored");
+        assert!(node.connect().line("PING").starts_with("-NOAUTH"));
+        restore(&node, path(&backup), "--pass new --existing replace --parts users", 0, "is restored");
+        run(&node, "GET a; CONFIG SET requirepass own");
+        run(&node, "AUTH own; GET a");
+    }
+}
+
+#[test]
+fn default_user_is_restored_from_a_backup_that_leaves_it_out() {
+    let node = Server::start();
+    run(&node, "ACL SETUSER default -get");
+    restore(&node, VERSION_3, "--parts users", 0, "is restored");
+    run(&node, "GET a");
+}
+
+#[test]
+fn advice_for_a_kept_key_overwrites_only_that_key() {
+    let node = Server::start();
+    let keys = ["cart[1]", "cart1", "a*", "a?", "ab", r"b\c", "bc"];
+    let set_all = |value: &str| {
+        let sets = keys.map(|key| format!("SET {key} {value}")).join("; ");
+        run(&node, &format!("{sets}; SELECT 1; {sets}"));
+    };
+    set_all("old");
+    let (backup, _) = back_up(&node, &[]);
+    set_all("new");
+    let output = restore(&node, path(&backup), "--existing keep", 0, "kept: cart[1] [database 0]");
+    let advice = output.lines().find_map(|line| line.split_once("to overwrite it, use ")).expect("advice").1;
+    for key in ["cart[1]", "a*", "a?", r"b\c"] {
+        restore(&node, path(&backup), &advice.replace(" N", " 0").replace("KEY", key), 0, ": 1 key written");
+    }
+    let mut client = node.connect();
+    let read_all = format!("MGET {}", keys.join(" "));
+    assert_eq!(bulks(&client.line(&read_all)), ["old", "new", "old", "old", "new", "old", "new"]);
+    client.line("SELECT 1");
+    assert_eq!(bulks(&client.line(&read_all)), ["new"; 7]);
+}

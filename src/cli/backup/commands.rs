@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use annulus_base::types::{SHARDED_DATABASES, plain};
+use annulus_frontend::command::BUILT_IN_DEFAULT;
 use annulus_frontend::command::rdb::FieldTtls;
 use annulus_node::signal::{HangupAction, StopSignals};
 use clap::builder::NonEmptyStringValueParser;
@@ -20,7 +21,7 @@ use crate::backup::create::{BackupOptions, RANGES, create};
 use crate::backup::error::{BackupError, Result};
 use crate::backup::export::{create_dump, export, field_ttls_parser};
 use crate::backup::location::{Location, MANIFESTS};
-use crate::backup::manifest::Manifest;
+use crate::backup::manifest::{Manifest, StoredUser};
 use crate::backup::progress::{contents, counted, print, print_error, warn};
 use crate::backup::restore::restore;
 use crate::backup::restore_options::{Part, RestoreOptions};
@@ -46,7 +47,7 @@ pub fn backup_commands() -> [Command; 5] {
     let backup = Command::new("backup").about("Back up a running cluster, storing only what changed").args([
         at.clone(),
         location("to"),
-        option("keep", "N", "Afterwards, delete all but the N latest backups of this cluster")
+        option("keep", "N", "Afterwards, delete all but this cluster's N latest backups and its latest with keys")
             .value_parser(value_parser!(u32).range(1..)),
         switch("full", "Share nothing with earlier backups"),
         option("jobs", "N", "Parallel reads, 1 to 8; more delay clients more [default: 1, or 4 with --no-throttle]")
@@ -195,8 +196,15 @@ async fn run_backup(flags: &ArgMatches) -> Result<()> {
     print(&format!("{}; wrote {written} in {seconds:.1} s", summary(&manifest, "complete")));
     let Some(keep) = flags.get_one::<u32>("keep") else { return Ok(()) };
     let prune = async {
-        for id in expire(&location, &manifest, *keep as usize).await? {
+        let expired = expire(&location, &manifest, *keep as usize).await?;
+        for id in expired.deleted {
             print(&format!("deleted backup {id}"));
+        }
+        if let Some(id) = expired.spared {
+            warn(&format!(
+                "backup {id} is kept in spite of --keep, because no later one has keys. If the cluster is meant to be \
+                 empty, delete it with `annulus backups --delete`"
+            ));
         }
         free_space(&location).await
     };
@@ -274,28 +282,12 @@ async fn run_restore(flags: &ArgMatches) -> Result<()> {
     let manifest = &restored.manifest;
     let id = &manifest.id;
     let seconds = begun.elapsed().as_secs_f64();
-    let mut omitted = Vec::new();
-    for (part, is_empty) in [(Part::Users, manifest.users.is_empty()), (Part::Settings, manifest.settings.is_empty())] {
-        let name = part.name();
-        let is_missing = if part == Part::Settings { !manifest.has_settings() } else { is_empty };
-        if is_missing && options.has(part) {
-            warn(&format!("backup {id} has no {name}"));
-        } else if !is_empty && !options.has(part) && options.fills_new_cluster() {
-            omitted.push(name);
-        }
-    }
-    if !omitted.is_empty() {
-        print_error(&format!(
-            "note: the backup also has {}. To restore them, run the command again with: --backup {id} --parts {} \
-             --existing replace",
-            omitted.join(" and "),
-            omitted.join(",")
-        ));
-    }
+    report_unrestored_parts(manifest, &options);
     if restored.kept > 0 {
-        print_error(
-            "note: a kept key gets nothing from the backup; to overwrite it, use --existing replace --match KEY",
-        );
+        print_error(&format!(
+            "note: a kept key gets nothing from the backup; to overwrite it, use --backup {id} --existing replace --db N \
+             --name KEY"
+        ));
     }
     if restored.expired > 0 {
         print_error("note: an expired key is not restored, and the cluster's key of that name is left as it is");
@@ -308,13 +300,43 @@ async fn run_restore(flags: &ArgMatches) -> Result<()> {
         format!("backup {id} is restored, without keys; took {seconds:.1} s")
     } else {
         if restored.written + restored.kept + restored.expired == 0 {
-            warn("this run found no key to restore; check --backup, --db and --match");
+            warn("this run found no key to restore; check --backup, --db, --match and --name");
         }
         let written = counted(restored.written, "key");
         let expired = if restored.expired > 0 { format!(", {} expired", restored.expired) } else { String::new() };
         format!("backup {id} is restored: {written} written, {} kept{expired}; took {seconds:.1} s", restored.kept)
     });
     Ok(())
+}
+
+/// Names the users and settings that were asked for but are not in the backup, or the reverse.
+fn report_unrestored_parts(manifest: &Manifest, options: &RestoreOptions) {
+    let id = &manifest.id;
+    if options.has(Part::Users) && manifest.users.is_empty() {
+        warn(&format!(
+            "backup {id} has no users, so `default` is unchanged too. To make it that of a new cluster, run: ACL SETUSER \
+             default reset {}",
+            BUILT_IN_DEFAULT.escape_ascii()
+        ));
+    }
+    if options.has(Part::Settings) && !manifest.has_settings() {
+        warn(&format!("backup {id} has no settings"));
+    }
+    let mut omitted = Vec::new();
+    if !options.has(Part::Users) && manifest.users.iter().any(|user| *user != StoredUser::built_in_default()) {
+        omitted.push(Part::Users.name());
+    }
+    if !options.has(Part::Settings) && !manifest.settings.is_empty() {
+        omitted.push(Part::Settings.name());
+    }
+    if options.fills_new_cluster() && !omitted.is_empty() {
+        print_error(&format!(
+            "note: the backup also has {}. To restore them, run the command again with: --backup {id} --parts {} \
+             --existing replace",
+            omitted.join(" and "),
+            omitted.join(",")
+        ));
+    }
 }
 
 async fn run_export(flags: &ArgMatches) -> Result<()> {

@@ -84,8 +84,11 @@ async fn write_objects(
     progress: &Progress,
 ) -> Result<Manifest> {
     let Destination { location, id, .. } = &**destination;
-    let users = snapshot.metadata("users").await?.into_iter().flatten();
-    let users = users.map(|[name, rules]| StoredUser { name: Base64(name), rules: Base64(rules) }).collect();
+    let user = |[name, rules]: [Vec<u8>; 2]| StoredUser { name: Base64(name), rules: Base64(rules) };
+    let users = match snapshot.metadata("users").await? {
+        Some(listed) => StoredUser::with_default(listed.into_iter().map(user).collect()),
+        None => Vec::new(),
+    };
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let settings = snapshot.metadata("settings").await?;
     let has_default_settings = settings.as_ref().is_some_and(Vec::is_empty);

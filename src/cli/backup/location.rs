@@ -60,6 +60,15 @@ pub(super) struct Listed {
     pub(super) modified_ms: u64,
 }
 
+/// Returns whether a relative path is more likely a mistyped URL or remote path, such as `s3:/bucket` or `host:/backups`.
+fn resembles_url(path: &str) -> bool {
+    let end = path.find(|character: char| !character.is_ascii_alphanumeric() && !"+-.@".contains(character));
+    let (scheme, rest) = path.split_at(end.unwrap_or(path.len()));
+    let is_s3 = scheme.eq_ignore_ascii_case("s3") && rest.starts_with([':', ';']);
+    let is_known = ["s3", "gs", "http", "https"].iter().any(|known| scheme.eq_ignore_ascii_case(known));
+    is_s3 || (is_known && rest.starts_with("//")) || (!scheme.is_empty() && rest.starts_with(":/"))
+}
+
 impl Location {
     /// Opens a location. A directory must exist.
     pub(super) fn open(text: &str) -> Result<Location> {
@@ -74,6 +83,12 @@ impl Location {
             }
             Some(_) => Err(BackupError::Refused(format!("{text} is neither a directory nor s3://BUCKET/PATH"))),
             None => {
+                if resembles_url(text) {
+                    warn(&format!(
+                        "{text} is taken as a local directory. For a bucket, write s3://BUCKET/PATH; for this directory, \
+                         write ./{text}"
+                    ));
+                }
                 let unusable = |error: &dyn fmt::Display| BackupError::Refused(error.to_string());
                 OsDisk.list(text.as_ref()).map_err(|error| unusable(&error))?;
                 let store = LocalFileSystem::new_with_prefix(text).map_err(|error| unusable(&error))?;

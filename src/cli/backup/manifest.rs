@@ -10,6 +10,8 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use annulus_frontend::command::BUILT_IN_DEFAULT;
+use annulus_frontend::session::DEFAULT_USER;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
@@ -50,6 +52,21 @@ pub(super) struct StoredUser {
     pub(super) name: Base64,
     /// As in an ACL file, with the hashes of passwords.
     pub(super) rules: Base64,
+}
+
+impl StoredUser {
+    /// The default user of a cluster that has never changed it. A node does not list it.
+    pub(super) fn built_in_default() -> StoredUser {
+        StoredUser { name: Base64(DEFAULT_USER.to_vec()), rules: Base64(BUILT_IN_DEFAULT.to_vec()) }
+    }
+
+    /// Completes the users that a node has listed.
+    pub(super) fn with_default(mut users: Vec<StoredUser>) -> Vec<StoredUser> {
+        if users.iter().all(|user| user.name.0 != DEFAULT_USER) {
+            users.push(StoredUser::built_in_default());
+        }
+        users
+    }
 }
 
 /// Text that is stored in base64, because it need not be UTF-8.
@@ -140,6 +157,11 @@ impl SlotRange {
 impl Manifest {
     pub(super) fn keys(&self) -> u64 {
         self.ranges.iter().map(|range| range.keys).sum()
+    }
+
+    /// Returns the users, or none if they are unknown. Releases up to 0.4.0 leave out an unchanged default user.
+    pub(super) fn all_users(&self) -> Vec<StoredUser> {
+        if self.users.is_empty() { Vec::new() } else { StoredUser::with_default(self.users.clone()) }
     }
 
     /// Whether the backup could read the settings, so that any which it lacks had no cluster-wide value.

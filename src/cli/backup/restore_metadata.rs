@@ -110,8 +110,8 @@ impl MetadataRestore<'_> {
         let listed = self.list_kept(target, &[b"ACL", b"USERS"]).await?;
         let kept = names(listed.iter());
         let own = access.user.as_ref().map_or(DEFAULT_USER, |name| name.as_bytes());
-        let mut users: Vec<_> =
-            self.manifest.users.iter().filter(|user| !self.keeps(&kept, "user", &user.name.0)).collect();
+        let mut users = self.manifest.all_users();
+        users.retain(|user| !self.keeps(&kept, "user", &user.name.0));
         users.sort_by_key(|user| user.name.0 == own);
         let mut skipped = 0;
         for user in users {

@@ -51,7 +51,7 @@ pub(super) struct RestoreOptions {
 }
 
 impl RestoreOptions {
-    pub(super) fn flags() -> [Arg; 7] {
+    pub(super) fn flags() -> [Arg; 8] {
         let flag = |name: &'static str, help: &'static str| Arg::new(name).long(name).help(help);
         [
             flag("existing", "Restore into a cluster that is in use, and keep or replace what exists there")
@@ -65,7 +65,11 @@ impl RestoreOptions {
                 .value_name("PATTERN")
                 .value_parser(NonEmptyStringValueParser::new())
                 .action(ArgAction::Append),
-            flag("parts", "What to restore [default: keys,functions; with --db or --match, keys]")
+            flag("name", "Only the key with exactly this name, beside those of --match; may be repeated")
+                .value_name("KEY")
+                .allow_hyphen_values(true)
+                .action(ArgAction::Append),
+            flag("parts", "What to restore [default: keys,functions; with --db, --match or --name, keys]")
                 .value_name("LIST")
                 .value_parser(Part::ALL.map(Part::name))
                 .value_delimiter(',')
@@ -95,14 +99,15 @@ impl RestoreOptions {
             is_dry_run: flags.get_flag("dry-run"),
             parts: Part::ALL.into_iter().filter(|part| named.contains(part.name())).collect(),
             databases: flags.get_many::<u64>("db").into_iter().flatten().copied().collect(),
-            patterns: texts("match"),
+            patterns: texts("name").iter().map(|name| literal_pattern(name)).chain(texts("match")).collect(),
             clock: Arc::default(),
         };
         if options.parts.is_empty() {
             options.parts = if options.is_filtered() { vec![Part::Keys] } else { vec![Part::Keys, Part::Functions] };
         }
         if options.is_filtered() && !options.has(Part::Keys) {
-            return Err(BackupError::Refused("--db and --match select keys, so --parts must include keys".to_owned()));
+            let why = "--db, --match and --name select keys, so --parts must include keys";
+            return Err(BackupError::Refused(why.to_owned()));
         }
         Ok(options)
     }
@@ -152,4 +157,16 @@ impl RestoreOptions {
     pub(super) fn now_ms(&self) -> u64 {
         self.clock.wall_ms()
     }
+}
+
+/// Returns the pattern that matches only `name`.
+fn literal_pattern(name: &str) -> String {
+    let mut pattern = String::new();
+    for character in name.chars() {
+        if matches!(character, '*' | '?' | '[' | '\\') {
+            pattern.push('\\');
+        }
+        pattern.push(character);
+    }
+    pattern
 }

@@ -35,13 +35,26 @@ pub(super) async fn renew_lease(location: &Location, id: &str) -> Infallible {
     }
 }
 
-/// Deletes the manifests of all but the `keep` latest backups of the cluster of `own`, which always stays. Returns their
-/// ids.
-pub(super) async fn expire(location: &Location, own: &Manifest, keep: usize) -> Result<Vec<String>> {
+/// The outcome of [`expire`], as ids of backups.
+pub(super) struct Expired {
+    pub(super) deleted: Vec<String>,
+    /// The latest backup with keys, if only that has saved it.
+    pub(super) spared: Option<String>,
+}
+
+/// Deletes the manifests of all but the `keep` latest backups of the cluster of `own`, which always stays. The latest backup
+/// with keys stays too: scheduled backups go on after a FLUSHALL.
+pub(super) async fn expire(location: &Location, own: &Manifest, keep: usize) -> Result<Expired> {
     let mut ids = Vec::new();
+    let mut latest_with_keys = (own.keys() > 0).then(|| own.id.clone());
     for id in Manifest::list(location).await? {
         match Manifest::load(location, &id).await {
-            Ok(manifest) if manifest.cluster == own.cluster && id != own.id => ids.push(id),
+            Ok(manifest) if manifest.cluster == own.cluster && id != own.id => {
+                if manifest.keys() > 0 {
+                    latest_with_keys = latest_with_keys.max(Some(id.clone()));
+                }
+                ids.push(id);
+            }
             Ok(_) | Err(BackupError::Damaged { .. }) => {}
             Err(error) => return Err(error),
         }
@@ -49,10 +62,11 @@ pub(super) async fn expire(location: &Location, own: &Manifest, keep: usize) -> 
     ids.truncate((ids.len() + 1).saturating_sub(keep));
     // A later backup can have finished first.
     ids.retain(|id| *id < own.id);
+    let spared = ids.iter().position(|id| Some(id) == latest_with_keys.as_ref()).map(|index| ids.remove(index));
     for id in &ids {
         location.delete(MANIFESTS, id).await?;
     }
-    Ok(ids)
+    Ok(Expired { deleted: ids, spared })
 }
 
 /// The outcome of [`collect_garbage`].

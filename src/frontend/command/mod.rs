@@ -51,7 +51,7 @@ mod table;
 mod token;
 mod uploads;
 
-pub use acl::{AclFileError, UserSettings, Users};
+pub use acl::{AclFileError, BUILT_IN_DEFAULT, UserSettings, Users};
 pub(crate) use acl::{DenialContext, DenialSource};
 pub use admin::{Admin, ClusterSettingChange, RefusedReason, Setting, SettingDrift, SettingRefused, Tunables};
 pub(crate) use blocking::{BlockingSpec, OwnedArgs};

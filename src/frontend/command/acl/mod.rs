@@ -25,7 +25,7 @@ mod users;
 
 pub use file::AclFileError;
 pub(crate) use log::{DenialContext, DenialSource};
-pub use users::{UserSettings, Users};
+pub use users::{BUILT_IN_DEFAULT, UserSettings, Users};
 
 use annulus_resp::Reply;
 

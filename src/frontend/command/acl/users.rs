@@ -26,7 +26,7 @@ const USER_PREFIX: &[u8] = b"user/";
 const STORED_KEY: &[u8] = b"users";
 
 /// The default user, while no other is stored.
-pub(super) const BUILT_IN_DEFAULT: &[u8] = b"on requirepass ~* &* +@all";
+pub const BUILT_IN_DEFAULT: &[u8] = b"on requirepass ~* &* +@all";
 
 /// The description of each user, by name.
 pub(super) type Descriptions = BTreeMap<Vec<u8>, Vec<u8>>;
