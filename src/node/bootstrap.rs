@@ -58,7 +58,7 @@ impl BootstrapInputs<'_> {
             }
             match self.reopen() {
                 Ok(ledger) => return self.refuse_duplicate(&ledger.facts()).await.map(|()| ledger),
-                Err(Error::Left { .. }) if self.is_replacement_down().await? => {
+                Err(Error::Left { .. } | Error::Removed { .. }) if self.is_replacement_down().await? => {
                     let aside = data_dir::archive(&Ledger::open(Arc::clone(&self.env.disk), self.dir)?)?;
                     tracing::warn!(
                         aside = %aside.display(),
@@ -116,11 +116,10 @@ impl BootstrapInputs<'_> {
         if let Some(known) = &facts.topology
             && Topology::decode(&known.bytes).map_err(topology::Error::from)?.was_removed(facts.node_id)
         {
-            let (path, suspect_data) = (self.dir.to_owned(), facts.suspect_data.map(|suspect_data| suspect_data.cause));
-            return Err(if suspect_data == Some(Cause::GivenUp) {
-                Error::GivenUp { path }
+            return Err(if facts.suspect_data.is_some_and(|suspect_data| suspect_data.cause == Cause::GivenUp) {
+                Error::GivenUp { path: self.dir.to_owned() }
             } else {
-                Error::Left { path }
+                Error::for_former_member(&*self.env.disk, self.dir)
             });
         }
         if facts.topology.is_none() {

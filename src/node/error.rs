@@ -130,12 +130,22 @@ pub enum Error {
     /// A client sent SHUTDOWN while the node was starting.
     #[error("stopped by SHUTDOWN before it served clients")]
     Asked,
-    /// The node has left its cluster.
+    /// The node has handed over its data and left its cluster.
     #[error(
         "this node has left its cluster, and its data has moved to other nodes: {path} can be deleted",
         path = path.display()
     )]
     Left {
+        /// The data directory.
+        path: PathBuf,
+    },
+    /// The node was removed from its cluster, and is not known to have handed over its data.
+    #[error(
+        "this node has left its cluster without a recorded handover, as when it is removed while down or cut off: writes \
+         that only this node had exist nowhere else. Keep {path} until you know that none is missing",
+        path = path.display()
+    )]
+    Removed {
         /// The data directory.
         path: PathBuf,
     },
@@ -218,7 +228,7 @@ impl Error {
     #[must_use]
     pub fn exit_code(&self) -> ExitCode {
         match self {
-            Error::Asked | Error::Left { .. } => ExitCode::SUCCESS,
+            Error::Asked | Error::Left { .. } | Error::Removed { .. } => ExitCode::SUCCESS,
             Error::Config(_)
             | Error::Empty { .. }
             | Error::NoData { .. }

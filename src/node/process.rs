@@ -18,7 +18,7 @@ use crate::fd_budget::wanted_files;
 use crate::logging::LogControl;
 use crate::signal::{HangupAction, StopSignals};
 use crate::start::Resources;
-use crate::{Ending, Node, exit_reason, memory_budget, thread_counts};
+use crate::{Ending, Node, exit_reason, handover, memory_budget, thread_counts};
 
 /// How long a signal during startup waits for the start to complete. A node that already serves clients completes
 /// within this time, and is then shut down gracefully instead of abandoned.
@@ -93,8 +93,8 @@ async fn serve(resources: Resources, config: &Config) -> Result<ExitCode, Error>
         node = &mut starting => (node, None),
     };
     let mut node = match node {
-        Err(over @ (Error::Asked | Error::Left { .. })) => {
-            tracing::info!("{over}");
+        Err(over @ (Error::Asked | Error::Left { .. } | Error::Removed { .. })) => {
+            log_exit(&over);
             return Ok(ExitCode::SUCCESS);
         }
         node => node?,
@@ -110,6 +110,10 @@ async fn serve(resources: Resources, config: &Config) -> Result<ExitCode, Error>
             (Ending::Asked, name)
         }
     };
+    let has_left = matches!(ending, Ending::Left);
+    if has_left && node.has_handed_over() {
+        handover::record(&*disk, &data);
+    }
     let stopped = tokio::select! {
         biased;
         stopped = node.stop() => stopped,
@@ -119,7 +123,6 @@ async fn serve(resources: Resources, config: &Config) -> Result<ExitCode, Error>
             return Ok(ExitCode::from(code));
         }
     };
-    let has_left = matches!(ending, Ending::Left);
     let ended = match ending {
         Ending::Failed(reason) => Err(Error::Failed { reason }),
         Ending::Twin => Err(Error::Twin { node: id, path: data.clone() }),
@@ -133,7 +136,7 @@ async fn serve(resources: Resources, config: &Config) -> Result<ExitCode, Error>
             let source = os::reexec();
             return Err(Error::Machine { tried: "cannot re-execute the program; restart it manually", source });
         }
-        Ending::Left => stopped.inspect(|()| tracing::info!("{}", Error::Left { path: data.clone() })),
+        Ending::Left => stopped.inspect(|()| log_exit(&Error::for_former_member(&*disk, &data))),
     };
     let how = match &ended {
         Err(error) => error.to_string(),
@@ -142,6 +145,14 @@ async fn serve(resources: Resources, config: &Config) -> Result<ExitCode, Error>
     };
     exit_reason::write(&*disk, &data, &how);
     ended.inspect(|()| tracing::info!("stopped")).map(|()| ExitCode::SUCCESS)
+}
+
+/// Logs why the process exits with 0.
+fn log_exit(reason: &Error) {
+    match reason {
+        Error::Removed { .. } => tracing::warn!("{reason}"),
+        _ => tracing::info!("{reason}"),
+    }
 }
 
 /// Returns why the process restarts, worded for the next start's log and for the current log.

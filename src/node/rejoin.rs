@@ -34,7 +34,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 pub(super) async fn open_ledger(bootstrap: &BootstrapInputs<'_>) -> Result<Ledger, Error> {
     let BootstrapInputs { env, settings, dir, progress, .. } = *bootstrap;
     let left = match bootstrap.open_ledger().await {
-        Err(left @ Error::Left { .. }) if !settings.join().is_empty() => left,
+        Err(left @ (Error::Left { .. } | Error::Removed { .. })) if !settings.join().is_empty() => left,
         opened => return opened,
     };
     let old = Ledger::open(Arc::clone(&env.disk), dir)?;
@@ -44,9 +44,15 @@ pub(super) async fn open_ledger(bootstrap: &BootstrapInputs<'_>) -> Result<Ledge
         // The node was replaced, and could not join under this name.
         return Err(left);
     }
+    let clear = if matches!(left, Error::Removed { .. }) {
+        tracing::warn!("{left}");
+        "move away the contents of"
+    } else {
+        "empty"
+    };
     let waiting = format!(
         "this node has left its cluster, and will join as a new node when autoscaling needs one in {}; to add it now, \
-         empty {} and restart it",
+         {clear} {} and restart it",
         candidate.dc,
         dir.display()
     );

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use annulus_base::types::NodeNumber;
-use annulus_env::Env;
+use annulus_env::{Disk, Env};
 use annulus_kv::ledger::{Facts, Ledger, TopologyValue};
 use annulus_kv::topology;
 use annulus_model::ring::{ChangeError, Topology};
@@ -42,7 +42,7 @@ pub fn recover(env: &Env, dir: &Path, lost: &[String], mode: SalvageMode) -> Res
     }
     let reading = Ledger::read(&*env.disk, dir)?;
     check_store(&*env.disk, dir, &reading.facts)?;
-    let mut recovery = Recovery::plan(&reading.facts, dir, lost)?;
+    let mut recovery = Recovery::plan(&reading.facts, &*env.disk, dir, lost)?;
     drop(reading);
     if mode == SalvageMode::Write {
         let ledger = Ledger::open(Arc::clone(&env.disk), dir)?;
@@ -57,13 +57,13 @@ pub fn recover(env: &Env, dir: &Path, lost: &[String], mode: SalvageMode) -> Res
 }
 
 impl Recovery {
-    fn plan(facts: &Facts, dir: &Path, names: &[String]) -> Result<Recovery, Error> {
+    fn plan(facts: &Facts, disk: &dyn Disk, dir: &Path, names: &[String]) -> Result<Recovery, Error> {
         let refused = |what: String| Err(Error::NotRecovered(what));
         let known = facts.topology.as_ref().map(|value| Topology::decode(&value.bytes)).transpose();
         let Some(before) = known.map_err(topology::Error::from)? else {
             return refused("this node has always been standalone: there is no cluster to recover".to_owned());
         };
-        let Some(me) = before.member_by_id(facts.node_id) else { return Err(Error::Left { path: dir.to_owned() }) };
+        let Some(me) = before.member_by_id(facts.node_id) else { return Err(Error::for_former_member(disk, dir)) };
         let mut lost = BTreeSet::new();
         for name in names {
             let member = before.find_member(name).map_err(|error| Error::NotRecovered(error.to_string()))?;
