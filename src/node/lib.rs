@@ -20,6 +20,7 @@ mod engine_options;
 mod error;
 mod exit_reason;
 mod fd_budget;
+mod handover;
 mod housekeeping;
 mod identity;
 mod logging;
@@ -84,7 +85,7 @@ pub enum Ending {
     Twin,
     /// The standalone node has admitted other nodes and must restart in cluster mode.
     Accompanied,
-    /// The node has left its cluster, and other members now store its data.
+    /// The node is no longer a member. [`Node::has_handed_over`] says whether other members have all its data.
     Left,
     /// A node with the same name or address has replaced this one. This node must restart, and rejoins if the
     /// replacement is down.
