@@ -258,7 +258,8 @@ fn address_arg() -> Arg {
 }
 
 fn flag(spec: &'static Spec) -> Arg {
-    let default = if spec.default.is_empty() { String::new() } else { format!(" [default: {}]", spec.default) };
+    let default = if spec.is_automatic() { "automatic" } else { spec.default };
+    let default = if default.is_empty() { String::new() } else { format!(" [default: {default}]") };
     let arg = Arg::new(spec.name)
         .long(spec.name)
         .value_name(spec.kind.placeholder())
@@ -313,10 +314,12 @@ fn status(flags: &ArgMatches) -> ExitCode {
 fn leave(flags: &ArgMatches) -> ExitCode {
     let dir = flags.get_one::<PathBuf>("data").expect("the flag has a default");
     let left = Access::from_flags(flags).and_then(|access| {
-        let place = flags.get_one::<String>("at").cloned().map_or_else(|| Decommission::place_of(dir), Ok)?;
-        let decommission =
-            Decommission { place, password: String::new(), nodes: Vec::new(), is_forced: flags.get_flag("force") };
-        decommission.run_with(&access, &mut |line| print_output(&format!("{line}\n")))
+        let is_forced = flags.get_flag("force");
+        let mut report = |line: &str| print_output(&format!("{line}\n"));
+        let Some(place) = flags.get_one::<String>("at").cloned() else {
+            return Decommission::run_on_data(dir, is_forced, &access, &mut report);
+        };
+        Decommission { place, password: String::new(), nodes: Vec::new(), is_forced }.run_with(&access, &mut report)
     });
     match left {
         Ok(()) => ExitCode::SUCCESS,

@@ -81,6 +81,11 @@ impl ErrorReply {
         ErrorReply::code_of(error) == Some(ErrorCode::Unavailable)
     }
 
+    /// Returns whether `error` is the reply of a node that is starting.
+    pub(crate) fn is_loading(error: &io::Error) -> bool {
+        ErrorReply::code_of(error) == Some(ErrorCode::Loading)
+    }
+
     /// Returns whether `error` is a reply of a node that has finished starting.
     pub(crate) fn is_from_serving_node(error: &io::Error) -> bool {
         ErrorReply::code_of(error).is_some_and(|code| code != ErrorCode::Loading)
@@ -110,8 +115,9 @@ impl fmt::Display for ErrorReply {
 impl std::error::Error for ErrorReply {}
 
 impl NodeClient {
-    /// Connects to a node at `HOST:PORT`, and authenticates if `access` has a user or a password.
-    pub(crate) async fn connect_with(address: &str, access: &Access) -> io::Result<NodeClient> {
+    /// Connects to any server at `HOST:PORT`, and authenticates if `access` has a user or a password. This is for the source of
+    /// an import; a connection to Annulus comes from [`Target::connect`](crate::target::Target::connect).
+    pub(crate) async fn connect_unchecked(address: &str, access: &Access) -> io::Result<NodeClient> {
         let connector = access.tls.as_ref().map(|options| Connector::load(&OsDisk, options));
         let connector = connector.transpose().map_err(io::Error::other)?;
         let mut stream = connect(address).await?;

@@ -1,10 +1,11 @@
 //! `annulus leave`: decommissions nodes, prints progress, and exits when other members store their data.
 //!
 //! The command connects as an ordinary client, so the node may be on another machine. The remaining members confirm
-//! that the node has left and has not merely crashed.
+//! that the node has left. Only the node itself knows whether it has handed over its data.
 
+use std::collections::BTreeSet;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use annulus_env::os::OsDisk;
@@ -14,8 +15,9 @@ use annulus_node::Error;
 use tokio::runtime::Builder;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::client::{Access, ErrorReply, NodeClient};
+use crate::client::{Access, ErrorReply};
 use crate::status::{ClusterStatus, fetch_status};
+use crate::target::Target;
 
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -36,7 +38,8 @@ pub struct Decommission {
 }
 
 impl Decommission {
-    /// Returns the client address of the node whose data directory is `dir`.
+    /// Returns the client address of the node whose data directory is `dir`. Another node may have that address by now, which
+    /// [`Decommission::run_on_data`] checks.
     ///
     /// # Errors
     /// Fails if the directory belongs to no node, or the node has already left its cluster.
@@ -49,7 +52,7 @@ impl Decommission {
         let topology = known.map_err(annulus_kv::topology::Error::from)?;
         match topology.as_ref().and_then(|topology| topology.member_by_id(facts.node_id)) {
             Some(member) => Ok(member.clients.to_string()),
-            None => Err(Error::Left { path: PathBuf::from(dir) }),
+            None => Err(Error::for_former_member(&OsDisk, dir)),
         }
     }
 
@@ -66,15 +69,34 @@ impl Decommission {
     /// # Errors
     /// Fails if the nodes cannot leave, or if no node reports progress any more.
     pub fn run_with(&self, access: &Access, report: &mut dyn FnMut(&str)) -> Result<(), Error> {
+        self.run_on(&Target::first_cluster(access), report)
+    }
+
+    /// Like [`Decommission::run_with`], for the node whose data directory is `dir`.
+    ///
+    /// # Errors
+    /// Also fails, without removing any node, if another node has the address that is recorded in `dir`.
+    pub fn run_on_data(
+        dir: &Path,
+        is_forced: bool,
+        access: &Access,
+        report: &mut dyn FnMut(&str),
+    ) -> Result<(), Error> {
+        let place = Decommission::place_of(dir)?;
+        let decommission = Decommission { place, password: String::new(), nodes: Vec::new(), is_forced };
+        decommission.run_on(&Target::node_of(dir, access)?, report)
+    }
+
+    fn run_on(&self, target: &Target, report: &mut dyn FnMut(&str)) -> Result<(), Error> {
         let failed = |source| Error::Machine { tried: "cannot query the cluster", source };
         let runtime = Builder::new_current_thread().enable_all().build().map_err(failed)?;
-        runtime.block_on(self.run_async(access, report))
+        runtime.block_on(self.run_async(target, report))
     }
 
     /// Implements [`Decommission::run`] on an existing runtime.
-    pub(crate) async fn run_async(&self, access: &Access, report: &mut dyn FnMut(&str)) -> Result<(), Error> {
+    pub(crate) async fn run_async(&self, target: &Target, report: &mut dyn FnMut(&str)) -> Result<(), Error> {
         let refused = |source| Error::Machine { tried: "cannot decommission", source };
-        let first = status_in_time(&self.place, access).await.map_err(refused)?;
+        let first = status_in_time(&self.place, target).await.map_err(refused)?;
         let members: Vec<String> = first.node_values("name").collect();
         let mut leavers =
             if self.nodes.is_empty() { vec![own_name(&first).map_err(refused)?] } else { self.nodes.clone() };
@@ -87,15 +109,17 @@ impl Decommission {
         let mut words = vec!["RING", "REMOVE"];
         words.extend(leavers.iter().map(String::as_str));
         words.extend(self.is_forced.then_some("FORCE"));
-        self.execute(access, &words).await.map_err(refused)?;
+        self.execute(target, &words).await.map_err(refused)?;
+        let cluster = target.with_members(first.node_values("id"));
         // The remaining members know when the others have left.
         let addresses = first.node_values("clients").zip(first.node_values("name"));
         let others = addresses.filter(|(_, name)| !is_leaver(name)).map(|(place, _)| place);
         // Their addresses may be unreachable from here, so also keep the address that has already worked.
         let mut addresses: Vec<String> = std::iter::once(self.place.clone()).chain(others).collect();
         let (mut printed, mut left, mut last_reply) = (Vec::new(), Vec::new(), Instant::now());
+        let mut down = down_nodes(&first);
         while left.len() < leavers.len() {
-            let status = match status_in_time(&addresses[0], access).await {
+            let status = match status_in_time(&addresses[0], &cluster).await {
                 Ok(status) => status,
                 Err(source) if last_reply.elapsed() >= UNREACHABLE_TIMEOUT => {
                     let tried = "the decommission continues, but no node is reachable to report its progress";
@@ -114,20 +138,24 @@ impl Decommission {
             let members: Vec<String> = status.node_values("name").collect();
             for gone in leavers.iter().filter(|name| !members.contains(name)) {
                 if !left.contains(gone) {
+                    if down.contains(gone) {
+                        report(&format!("warning: {gone} was down, so it may have writes that no other node has"));
+                    }
                     report(&format!("{gone} has left the cluster"));
                     left.push(gone.clone());
                 }
             }
+            down = down_nodes(&status);
             sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
 
     /// Executes a command. Retries while it is unavailable, so that freshly started nodes can discover each other.
-    async fn execute(&self, access: &Access, words: &[&str]) -> io::Result<()> {
+    async fn execute(&self, target: &Target, words: &[&str]) -> io::Result<()> {
         let mut waited = Duration::ZERO;
         loop {
-            let asking = async { NodeClient::connect_with(&self.place, access).await?.call(words).await };
+            let asking = async { target.connect(&self.place).await?.call(words).await };
             match timeout(REPLY_TIMEOUT, asking).await.unwrap_or_else(|_| Err(timed_out(&self.place))) {
                 Err(error) if ErrorReply::is_unavailable(&error) && waited < REPLY_TIMEOUT => {
                     sleep(POLL_INTERVAL).await;
@@ -139,8 +167,13 @@ impl Decommission {
     }
 }
 
-async fn status_in_time(place: &str, access: &Access) -> io::Result<ClusterStatus> {
-    timeout(REPLY_TIMEOUT, fetch_status(place, access)).await.unwrap_or_else(|_| Err(timed_out(place)))
+async fn status_in_time(place: &str, target: &Target) -> io::Result<ClusterStatus> {
+    timeout(REPLY_TIMEOUT, fetch_status(place, target)).await.unwrap_or_else(|_| Err(timed_out(place)))
+}
+
+fn down_nodes(status: &ClusterStatus) -> BTreeSet<String> {
+    let nodes = status.node_values("state").zip(status.node_values("name"));
+    nodes.filter(|(state, _)| state == "down").map(|(_, name)| name).collect()
 }
 
 /// Returns the name of the contacted node.

@@ -12,6 +12,7 @@ mod reference;
 mod scale_target;
 mod scaler;
 mod status;
+mod target;
 
 pub use access::access_flags;
 pub use backup::{backup_commands, run_backup_command};

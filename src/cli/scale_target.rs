@@ -8,7 +8,8 @@ use std::time::Duration;
 use serde_json::{Map, Value};
 use tokio::time::timeout;
 
-use crate::client::{Access, NodeClient, object, pairs, text, unexpected_reply};
+use crate::client::{object, pairs, text, unexpected_reply};
+use crate::target::Target;
 
 const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -28,8 +29,8 @@ pub(crate) struct ScaleTarget {
 
 impl ScaleTarget {
     /// Queries the node at a `HOST:PORT` address.
-    pub(crate) async fn fetch(address: &str, access: &Access) -> io::Result<ScaleTarget> {
-        let asking = async { NodeClient::connect_with(address, access).await?.call(&["RING", "SCALE"]).await };
+    pub(crate) async fn fetch(address: &str, target: &Target) -> io::Result<ScaleTarget> {
+        let asking = async { target.connect(address).await?.call(&["RING", "SCALE"]).await };
         let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, format!("{address} is not responding"));
         match pairs(timeout(REPLY_TIMEOUT, asking).await.map_err(timed_out)??) {
             Value::Object(reply) => Ok(ScaleTarget::parse(&reply)),

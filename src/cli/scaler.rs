@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::client::Access;
 use crate::scale_target::ScaleTarget;
+use crate::target::Target;
 
 /// How often the cluster is polled.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -110,6 +111,7 @@ impl Scaler {
     async fn poll_loop(&self, access: &Access) {
         let (mut states, mut addresses, begun) =
             (BTreeMap::<String, DcState>::new(), self.places.clone(), Instant::now());
+        let cluster = Target::first_cluster(access);
         let mut last_message = String::new();
         let mut report = |what: String| {
             if std::mem::replace(&mut last_message, what) != last_message {
@@ -117,7 +119,7 @@ impl Scaler {
             }
         };
         loop {
-            match ScaleTarget::fetch(&addresses[0], access).await {
+            match ScaleTarget::fetch(&addresses[0], &cluster).await {
                 Ok(target) if target.mode == "on" => {
                     report(format!("polling {}: {}", addresses[0], self.command));
                     for (dc, (wanted, names)) in &target.dcs {

@@ -10,7 +10,8 @@ use redis_protocol::resp2::types::OwnedFrame;
 use serde_json::{Map, Value};
 use tokio::runtime::Builder;
 
-use crate::client::{Access, NodeClient, object, pairs, text, unexpected_reply};
+use crate::client::{Access, object, pairs, text, unexpected_reply};
+use crate::target::Target;
 
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The field of the RING reply that has one map for each data centre.
@@ -42,15 +43,16 @@ pub fn cluster_status(address: &str, password: &str) -> Result<ClusterStatus, Er
 pub fn cluster_status_with(address: &str, access: &Access) -> Result<ClusterStatus, Error> {
     let failed = |source| Error::Machine { tried: "cannot query the node", source };
     let runtime = Builder::new_current_thread().enable_all().build().map_err(failed)?;
+    let target = Target::any_node(access);
     let asking = async {
         let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, format!("{address} is not responding"));
-        tokio::time::timeout(REPLY_TIMEOUT, fetch_status(address, access)).await.map_err(timed_out)?
+        tokio::time::timeout(REPLY_TIMEOUT, fetch_status(address, &target)).await.map_err(timed_out)?
     };
     runtime.block_on(asking).map_err(failed)
 }
 
-pub(crate) async fn fetch_status(address: &str, access: &Access) -> io::Result<ClusterStatus> {
-    let mut client = NodeClient::connect_with(address, access).await?;
+pub(crate) async fn fetch_status(address: &str, target: &Target) -> io::Result<ClusterStatus> {
+    let mut client = target.connect(address).await?;
     let Value::Object(mut ring) = pairs(client.call(&["RING"]).await?) else { return Err(unexpected_reply()) };
     for field in [DC_LOSS_FIELD, REMEDIES_FIELD] {
         if let Some(Value::Array(maps)) = ring.get_mut(field) {

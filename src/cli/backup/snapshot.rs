@@ -19,6 +19,7 @@ use crate::backup::progress::warn;
 use crate::backup::restore_marker::MARKER_KEY;
 use crate::client::{ErrorReply, NodeClient, pairs, unexpected_reply};
 use crate::import::encode_request;
+use crate::target::Target;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -46,7 +47,7 @@ pub(super) struct Snapshot {
     nodes: Vec<String>,
     /// The index of the node that answered last.
     live_node: AtomicUsize,
-    access: Access,
+    target: Target,
     /// The keys read so far whose further concurrent values were left out.
     pub(super) keys_with_siblings: AtomicU64,
     has_unfinished_import: AtomicBool,
@@ -57,10 +58,15 @@ impl Snapshot {
     /// `interrupt`, because only its reply allows the snapshot to be released.
     pub(super) async fn start(place: &str, access: &Access, interrupt: &CancellationToken) -> Result<Arc<Snapshot>> {
         let failed = |why: &str| BackupError::Failed(format!("cannot start a snapshot at {place}: {}", plain(why)));
-        let mut client = connect(place, access).await.map_err(|error| failed(&error.to_string()))?;
+        let target = Target::first_cluster(access);
         let begun = Instant::now();
         let (libraries, reply) = loop {
-            match call(&mut client, &[b"BACKUP", b"START"]).await.map_err(|error| failed(&error.to_string()))? {
+            let reply = match connect(place, &target).await {
+                Ok(mut client) => call(&mut client, &[b"BACKUP", b"START"]).await,
+                Err(error) if ErrorReply::is_loading(&error) => Ok(OwnedFrame::Error(error.to_string())),
+                Err(error) => Err(error),
+            };
+            match reply.map_err(|error| failed(&error.to_string()))? {
                 OwnedFrame::Error(why) if is_transient(&why) && begun.elapsed() < START_RETRY_TIME => {
                     interrupt.run_until_cancelled(sleep(RETRY_DELAY)).await.ok_or(BackupError::Interrupted)?;
                 }
@@ -81,7 +87,7 @@ impl Snapshot {
                 libraries: libraries?,
                 nodes: std::iter::once(place).chain(others.filter(|node| *node != place)).map(str::to_owned).collect(),
                 live_node: AtomicUsize::new(0),
-                access: access.clone(),
+                target: target.clone(),
                 keys_with_siblings: AtomicU64::new(0),
                 has_unfinished_import: AtomicBool::new(false),
             })
@@ -123,7 +129,7 @@ impl Snapshot {
         let mut last_error = String::new();
         for node in self.nodes.iter().cycle().skip(self.live_node.load(Ordering::Relaxed)).take(RECORD_ATTEMPTS) {
             let done =
-                async { call(&mut connect(node, &self.access).await?, &[b"BACKUP", b"DONE", time.as_bytes()]).await };
+                async { call(&mut connect(node, &self.target).await?, &[b"BACKUP", b"DONE", time.as_bytes()]).await };
             last_error = match timeout(2 * CONNECT_TIMEOUT, done).await {
                 // Release 0.2.0 keeps no such record.
                 Ok(Ok(OwnedFrame::Error(why))) if !why.starts_with("ERR unknown subcommand") => {
@@ -162,7 +168,7 @@ impl Snapshot {
     pub(super) async fn end(&self) {
         for node in &self.nodes {
             let end = async {
-                call(&mut connect(node, &self.access).await?, &[b"BACKUP", b"END", self.token.as_bytes()]).await
+                call(&mut connect(node, &self.target).await?, &[b"BACKUP", b"END", self.token.as_bytes()]).await
             };
             if matches!(timeout(CONNECT_TIMEOUT, end).await, Ok(Ok(OwnedFrame::SimpleString(_)))) {
                 return;
@@ -264,19 +270,19 @@ impl SnapshotReader<'_> {
 
     /// Sends a command to any live node. The only error replies that it returns are [`UNSUPPORTED_ERRORS`].
     async fn call_with_retry(&mut self, words: &[&[u8]]) -> Result<OwnedFrame> {
-        let Snapshot { nodes, access, .. } = self.snapshot;
+        let Snapshot { nodes, target, .. } = self.snapshot;
         let (begun, mut denials) = (Instant::now(), 0);
         loop {
             let node = &nodes[self.node];
             let attempt = async {
                 let mut client = match self.client.take() {
                     Some(client) => client,
-                    None => connect(node, access).await?,
+                    None => connect(node, target).await?,
                 };
                 call(&mut client, words).await.map(|reply| (reply, client))
             };
             let (why, may_retry) = match attempt.await {
-                // This node may have been wiped, or its address may now belong to another cluster.
+                // This node may have been wiped.
                 Ok((OwnedFrame::Error(why), _)) if why.starts_with("NOBACKUP ") => {
                     denials += 1;
                     (plain(&why).into_owned(), denials < nodes.len())
@@ -366,8 +372,8 @@ fn is_transient(error: &str) -> bool {
     TRANSIENT_ERRORS.iter().any(|code| error.starts_with(code))
 }
 
-async fn connect(place: &str, access: &Access) -> io::Result<NodeClient> {
-    timeout(CONNECT_TIMEOUT, NodeClient::connect_with(place, access)).await.map_err(|_| timed_out())?
+async fn connect(place: &str, target: &Target) -> io::Result<NodeClient> {
+    timeout(CONNECT_TIMEOUT, target.connect(place)).await.map_err(|_| timed_out())?
 }
 
 async fn call(client: &mut NodeClient, words: &[&[u8]]) -> io::Result<OwnedFrame> {

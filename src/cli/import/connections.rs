@@ -16,7 +16,8 @@ use crate::Access;
 use crate::client::{ErrorReply, NodeClient, pairs, unexpected_reply};
 use crate::import::fence::{FENCED, Fence};
 use crate::import::large::encode_request;
-use crate::import::source::{info_field, parse_slots};
+use crate::import::source::parse_slots;
+use crate::target::Target;
 
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// How long a node may take for a batch, and how long [`Connections::query`] retries after the first failure.
@@ -37,14 +38,11 @@ const TRANSIENT_ERRORS: [&str; 6] =
 pub(super) struct Connections {
     /// The node in use, then those that may replace it.
     addresses: Vec<String>,
-    /// The cluster of the first node that has named one.
-    cluster_id: Option<String>,
-    access: Access,
+    has_listed_members: bool,
+    server: Server,
     uses_quorums: bool,
     /// Whether only the requests on one key have to stay in order.
     orders_by_key: bool,
-    /// Whether the server is the node that is written to.
-    is_target: bool,
     /// Whether a transaction may be open between two calls, so that a connection must not be replaced unnoticed.
     holds_transactions: bool,
     /// The claim of the process on the cluster.
@@ -52,6 +50,14 @@ pub(super) struct Connections {
     /// The claim of an attempt on one collection.
     parts_fence: Option<Fence>,
     open: Vec<Connection>,
+}
+
+#[derive(Clone)]
+enum Server {
+    /// The server that is read.
+    Source(Access),
+    /// The cluster that is written to.
+    Target(Target),
 }
 
 struct Connection {
@@ -63,14 +69,13 @@ struct Connection {
 }
 
 impl Connections {
-    fn new(address: &str, access: &Access) -> Connections {
+    fn new(address: &str, server: Server) -> Connections {
         Connections {
             addresses: vec![address.to_owned()],
-            cluster_id: None,
-            access: access.clone(),
+            has_listed_members: false,
+            server,
             uses_quorums: false,
             orders_by_key: false,
-            is_target: false,
             holds_transactions: false,
             fence: None,
             parts_fence: None,
@@ -78,32 +83,42 @@ impl Connections {
         }
     }
 
+    fn to_target(address: &str, access: &Access) -> Connections {
+        Connections::new(address, Server::Target(Target::first_cluster(access)))
+    }
+
+    fn is_target(&self) -> bool {
+        matches!(self.server, Server::Target(_))
+    }
+
     async fn connected(mut self) -> io::Result<Connections> {
-        self.grow(1).await?;
-        Ok(self)
+        match self.grow(1).await {
+            // The first request waits for a node that is starting.
+            Err(error) if self.is_target() && ErrorReply::is_loading(&error) => Ok(self),
+            grown => grown.map(|()| self),
+        }
     }
 
     pub(super) async fn open(address: &str, access: &Access) -> io::Result<Connections> {
-        Connections::new(address, access).connected().await
+        Connections::new(address, Server::Source(access.clone())).connected().await
     }
 
     /// Opens connections that outlive their node. When one breaks, its requests are answered with `TIMEOUT`, and the
     /// next requests go to another member.
     pub(super) async fn open_target(address: &str, access: &Access) -> io::Result<Connections> {
-        Connections { is_target: true, ..Connections::new(address, access) }.connected().await
+        Connections::to_target(address, access).connected().await
     }
 
     /// Like [`Connections::open_target`], but they read and write at `QUORUM`, whatever the cluster's defaults are.
     pub(super) async fn open_target_at_quorum(address: &str, access: &Access) -> io::Result<Connections> {
-        Connections { is_target: true, uses_quorums: true, ..Connections::new(address, access) }.connected().await
+        Connections { uses_quorums: true, ..Connections::to_target(address, access) }.connected().await
     }
 
     /// Returns independent connections to the same nodes, which are opened when needed.
     pub(super) fn duplicate(&self) -> Connections {
         Connections {
             addresses: self.addresses.clone(),
-            cluster_id: self.cluster_id.clone(),
-            access: self.access.clone(),
+            server: self.server.clone(),
             fence: self.fence.clone(),
             parts_fence: None,
             open: Vec::new(),
@@ -216,7 +231,7 @@ impl Connections {
         let Some(at) = cursor.take() else { return Ok(None) };
         let words: [&[u8]; 6] = [b"SCAN", &at, b"COUNT", b"1000", b"SCOPE", b"CLUSTER"];
         let mut reply = None;
-        if self.is_target {
+        if self.is_target() {
             reply = self.query(database, &[encode_request(&words)]).await?.pop();
         }
         // A node that does not know SCOPE always scans the whole cluster.
@@ -240,16 +255,14 @@ impl Connections {
             }
         }
         while self.open.len() < count {
-            let mut connection = Connection::open(&self.addresses[0], &self.access).await?;
-            if self.is_target {
-                self.check_cluster(&mut connection).await?;
-            }
+            let mut connection = Connection::open(&self.addresses[0], &self.server).await?;
+            self.list_members(&mut connection).await?;
             if self.uses_quorums {
                 connection.use_quorums().await?;
-            } else if self.is_target {
+            } else if self.is_target() {
                 connection.raise_weak_levels().await?;
             }
-            if self.is_target {
+            if self.is_target() {
                 connection.set_ordering(b"SLOT").await?;
             }
             if self.orders_by_key {
@@ -266,15 +279,12 @@ impl Connections {
         Ok(())
     }
 
-    /// Learns the members from the first node, and makes sure that later ones belong to the same cluster: behind a
-    /// forwarded port, a member's address may lead elsewhere.
-    async fn check_cluster(&mut self, connection: &mut Connection) -> io::Result<()> {
-        let found = connection.cluster_id().await?;
-        if found == self.cluster_id {
+    /// Learns the members from the first node, provided that they can be recognised: behind a forwarded port, a member's
+    /// address may lead elsewhere.
+    async fn list_members(&mut self, connection: &mut Connection) -> io::Result<()> {
+        let Server::Target(target) = &self.server else { return Ok(()) };
+        if self.has_listed_members || !target.knows_cluster() {
             return Ok(());
-        }
-        if self.cluster_id.is_some() {
-            return Err(io::Error::other("it is not ready, or belongs to another cluster"));
         }
         let members = connection.members(&self.addresses[0]).await?;
         for member in members {
@@ -282,7 +292,7 @@ impl Connections {
                 self.addresses.push(member);
             }
         }
-        self.cluster_id = found;
+        self.has_listed_members = true;
         Ok(())
     }
 
@@ -306,7 +316,7 @@ impl Connections {
                 || ErrorReply::text_of(error).is_some_and(|why| !is_transient(why))
         };
         match replies {
-            Err(error) if self.is_target && !is_refusal(&error) => {
+            Err(error) if self.is_target() && !is_refusal(&error) => {
                 let reply = OwnedFrame::Error(format!("{NO_REPLY}{}: {error}", self.addresses[0]));
                 self.open.clear();
                 self.addresses.rotate_left(1);
@@ -318,8 +328,11 @@ impl Connections {
 }
 
 impl Connection {
-    async fn open(address: &str, access: &Access) -> io::Result<Connection> {
-        let connected = timeout(CONNECT_TIMEOUT, NodeClient::connect_with(address, access)).await;
+    async fn open(address: &str, server: &Server) -> io::Result<Connection> {
+        let connected = match server {
+            Server::Source(access) => timeout(CONNECT_TIMEOUT, NodeClient::connect_unchecked(address, access)).await,
+            Server::Target(target) => timeout(CONNECT_TIMEOUT, target.connect(address)).await,
+        };
         let client = connected.map_err(|_| timed_out())??;
         Ok(Connection { client, database: 0, used_at: Instant::now(), reply_timeout: TIMEOUT })
     }
@@ -333,16 +346,6 @@ impl Connection {
             Err(error) if error.kind() == io::ErrorKind::TimedOut => Err(error),
             reply => Ok(reply.is_ok()),
         }
-    }
-
-    /// Returns the id of the node's cluster, unless the node is not ready or the user may not ask.
-    async fn cluster_id(&mut self) -> io::Result<Option<String>> {
-        let reply = self.send_one(&[b"INFO", b"cluster"]).await?;
-        if error(&reply).is_some_and(|why| is_transient(why) || why.starts_with("NOPERM ")) {
-            return Ok(None);
-        }
-        let info = into_bytes(reply)?;
-        Ok(info_field(&String::from_utf8_lossy(&info), "cluster_id").map(str::to_owned))
     }
 
     /// Returns the client addresses of the members, as far as the user may ask for them.
@@ -509,7 +512,7 @@ mod tests {
     fn target() -> (Connections, DuplexStream) {
         let (near, far) = tokio::io::duplex(1024);
         let client = NodeClient::from_stream(Box::new(near));
-        let mut target = Connections { is_target: true, ..Connections::new("first", &Access::default()) };
+        let mut target = Connections::to_target("first", &Access::default());
         target.addresses.push("second".to_owned());
         target.open.push(Connection { client, database: 0, used_at: Instant::now(), reply_timeout: TIMEOUT });
         (target, far)

@@ -178,7 +178,7 @@ pub(super) struct SourceClient {
 
 impl SourceClient {
     pub(super) async fn connect(address: &str, access: &Access) -> io::Result<SourceClient> {
-        let client = timeout(TIMEOUT, NodeClient::connect_with(address, access)).await??;
+        let client = timeout(TIMEOUT, NodeClient::connect_unchecked(address, access)).await??;
         Ok(SourceClient { client, address: address.to_owned() })
     }
 

@@ -12,6 +12,7 @@ use crate::client::Access;
 use crate::local::plan::ResizePlan;
 use crate::local::{LocalCluster, MAX_LOCAL_NODES, NodeProcess, POLL_INTERVAL, print_flushed};
 use crate::scale_target::ScaleTarget;
+use crate::target::Target;
 
 /// How often the desired node count is polled.
 const TARGET_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -92,7 +93,8 @@ impl LocalCluster {
     async fn apply_target(&self, running: &mut Vec<NodeProcess>, state: &mut AutoscaleState, access: &Access) {
         let mut found = None;
         for node in running.iter().filter(|node| !node.has_exited) {
-            let target = ScaleTarget::fetch(&self.client_address(node.number).to_string(), access).await;
+            let Ok(own) = Target::node_of(&self.node_data(node.number), access) else { continue };
+            let target = ScaleTarget::fetch(&self.client_address(node.number).to_string(), &own).await;
             found = target.ok().filter(|target| !target.mode.is_empty());
             if found.is_some() {
                 break;

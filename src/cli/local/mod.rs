@@ -31,8 +31,9 @@ use annulus_node::signal::{HangupAction, StopSignals};
 use tokio::runtime::Builder;
 use tokio::time::sleep;
 
-use crate::client::{Access, ErrorReply, NodeClient};
+use crate::client::{Access, ErrorReply};
 use crate::local::plan::ResizePlan;
+use crate::target::Target;
 
 /// The maximum number of nodes in a local cluster.
 pub const MAX_LOCAL_NODES: u16 = 9;
@@ -324,7 +325,7 @@ async fn stop(running: &mut [NodeProcess], signals: &mut StopSignals) {
 /// waiting would not help.
 async fn is_serving(address: SocketAddr, access: &Access) -> Result<bool, Error> {
     let anonymous = Access { tls: access.tls.clone(), ..Access::default() };
-    let probe = async { NodeClient::connect_with(&address.to_string(), &anonymous).await?.call(&["PING"]).await };
+    let probe = async { Target::any_node(&anonymous).connect(&address.to_string()).await?.call(&["PING"]).await };
     match tokio::time::timeout(PROBE_TIMEOUT, probe).await {
         Ok(Ok(_)) => Ok(true),
         Ok(Err(source)) => match Failure::inside(&source).map(|failure| failure.kind) {

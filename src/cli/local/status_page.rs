@@ -4,11 +4,12 @@ use std::net::SocketAddr;
 
 use redis_protocol::resp2::types::OwnedFrame;
 
-use crate::client::{Access, NodeClient, pairs, text};
+use crate::client::{Access, pairs, text};
+use crate::target::Target;
 
 /// Returns `None` if HTTP is off, or the node that serves `clients` does not say.
 pub(super) async fn fetch_url(clients: SocketAddr, access: &Access) -> Option<String> {
-    let mut client = NodeClient::connect_with(&clients.to_string(), access).await.ok()?;
+    let mut client = Target::any_node(access).connect(&clients.to_string()).await.ok()?;
     let settings = pairs(client.call(&["CONFIG", "GET", "http-listen", "tls-http"]).await.ok()?);
     let OwnedFrame::BulkString(info) = client.call(&["INFO", "server"]).await.ok()? else { return None };
     let port = str::from_utf8(&info).ok()?.lines().find_map(|line| line.strip_prefix("http_port:"))?;

@@ -160,7 +160,11 @@ fn log_in(finishing: &mut FinishContext<'_>, command: &str, user: &[u8], passwor
 
 fn finish_hello(finishing: &mut FinishContext<'_>) -> FinishResult {
     let protocol = parse_protocol(finishing.args);
-    match protocol.and_then(|protocol| apply_hello_options(finishing).and_then(|()| reply_hello(finishing, protocol))) {
+    let replied = protocol.and_then(|protocol| {
+        let detail = apply_hello_options(finishing)?;
+        reply_hello(finishing, protocol, detail)
+    });
+    match replied {
         Ok(()) => FinishResult::Done,
         Err(error) => finishing.fail(&error),
     }
@@ -192,8 +196,17 @@ fn parse_protocol(args: Args<'_>) -> Result<Option<u8>> {
     version.map(Some).ok_or(CommandError::text("NOPROTO unsupported protocol version"))
 }
 
+/// What the reply to HELLO contains.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum HelloDetail {
+    AsRedis,
+    /// Also the ids of the cluster and the node, by which the tools recognise them whatever their user may run.
+    WithIds,
+}
+
 /// Applies the options one by one, as Redis does: those before an invalid one take effect.
-fn apply_hello_options(finishing: &mut FinishContext<'_>) -> Result<()> {
+fn apply_hello_options(finishing: &mut FinishContext<'_>) -> Result<HelloDetail> {
+    let mut detail = HelloDetail::AsRedis;
     let args = finishing.args;
     let memory = finishing.services.coordinator.client_memory();
     let mut index = 2;
@@ -220,14 +233,17 @@ fn apply_hello_options(finishing: &mut FinishContext<'_>) -> Result<()> {
             let fence = finishing.session.fence.get_or_insert_default();
             fence.conditions.push(FenceCondition { database, key: key.to_vec(), prefix: prefix.to_vec() });
             index += 3;
+        } else if is_word(option, "WITHIDS") && !finishing.session.in_exec {
+            detail = HelloDetail::WithIds;
+            index += 1;
         } else {
             return Err(CommandError::quoting("ERR Syntax error in HELLO option '", option, "'"));
         }
     }
-    Ok(())
+    Ok(detail)
 }
 
-fn reply_hello(finishing: &mut FinishContext<'_>, protocol: Option<u8>) -> Result<()> {
+fn reply_hello(finishing: &mut FinishContext<'_>, protocol: Option<u8>, detail: HelloDetail) -> Result<()> {
     if !finishing.session.is_authenticated() {
         return Err(HELLO_NEEDS_AUTH);
     }
@@ -239,7 +255,7 @@ fn reply_hello(finishing: &mut FinishContext<'_>, protocol: Option<u8>) -> Resul
     let mode = if finishing.services.admin.tunables().shows_cluster() { "cluster" } else { "standalone" };
     let mode = if finishing.session.client.is_on_sentinel_port() { "sentinel" } else { mode };
     let reply = &mut finishing.reply;
-    reply.map(7);
+    reply.map(if detail == HelloDetail::WithIds { 9 } else { 7 });
     for (field, value) in [("server", "redis"), ("version", REDIS_VERSION)] {
         reply.bulk(field.as_bytes());
         reply.bulk(value.as_bytes());
@@ -254,6 +270,12 @@ fn reply_hello(finishing: &mut FinishContext<'_>, protocol: Option<u8>) -> Resul
     }
     reply.bulk(b"modules");
     reply.array(0);
+    if detail == HelloDetail::WithIds {
+        reply.bulk(b"cluster-id");
+        reply.bulk(finishing.services.topology.topology().cluster().to_string().as_bytes());
+        reply.bulk(b"node-id");
+        reply.bulk(finishing.services.admin.identity().node_id.to_string().as_bytes());
+    }
     Ok(())
 }
 
