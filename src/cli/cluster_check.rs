@@ -10,7 +10,8 @@ use serde_json::Value;
 use tokio::runtime::Builder;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::client::{Access, ErrorReply, NodeClient, pairs, text, unexpected_reply};
+use crate::client::{Access, ErrorReply, pairs, text, unexpected_reply};
+use crate::target::Target;
 
 /// A node that does not answer `HELLO` within this time hangs.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
@@ -88,7 +89,7 @@ pub fn run_cluster_check(address: &str, flags: &ArgMatches) -> Result<ExitCode, 
 async fn ask(address: &str, access: &Access, words: &[&str]) -> io::Result<Value> {
     // Neither permissions, a script nor CLIENT PAUSE hold up HELLO.
     let greeting = async {
-        let mut client = NodeClient::connect_with(address, access).await?;
+        let mut client = Target::any_node(access).connect(address).await?;
         client.call(&["HELLO"]).await?;
         io::Result::Ok(client)
     };

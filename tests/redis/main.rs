@@ -83,6 +83,7 @@ mod strings;
 mod substrings;
 mod tls;
 mod tool_modes;
+mod tool_targets;
 mod transaction_limits;
 mod unix_socket;
 mod upgrade;
