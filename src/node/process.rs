@@ -138,11 +138,8 @@ async fn serve(resources: Resources, config: &Config) -> Result<ExitCode, Error>
         }
         Ending::Left => stopped.inspect(|()| log_exit(&Error::for_former_member(&*disk, &data))),
     };
-    let how = match &ended {
-        Err(error) => error.to_string(),
-        Ok(()) if has_left => "it has left its cluster".to_owned(),
-        Ok(()) => format!("stopped by {by}"),
-    };
+    let orderly = if has_left { "it has left its cluster".to_owned() } else { format!("stopped by {by}") };
+    let how = ended.as_ref().map_or_else(Error::to_string, |()| orderly);
     exit_reason::write(&*disk, &data, &how);
     ended.inspect(|()| tracing::info!("stopped")).map(|()| ExitCode::SUCCESS)
 }
