@@ -17,6 +17,7 @@ use annulus_model::causality::{Actor, Hlc};
 use annulus_storage::{FOLDER, has_store};
 
 use crate::error::Error;
+use crate::handover;
 use crate::wiring::repair::HINTS_FOLDER as HINTS;
 
 /// The entry that filesystems create in an otherwise empty directory.
@@ -84,7 +85,7 @@ pub(super) fn check(disk: &dyn Disk, dir: &Path, mode: StartMode) -> Result<bool
 }
 
 /// Moves the files of a node that has left into a subfolder of its data directory, so that a new node can start there,
-/// and returns that subfolder. Deletes the subfolder of any earlier node. The data directory itself stays, because it
+/// and returns that subfolder. Deletes the subfolders of earlier nodes that have handed over their data. The data directory itself stays, because it
 /// may be a mount point.
 ///
 /// Fails before changing anything if the store or the hints are located elsewhere.
@@ -96,8 +97,10 @@ pub(super) fn archive(ledger: &Ledger) -> Result<PathBuf, Error> {
     let names = disk.list(dir).map_err(failed)?;
     let mut folders = names.iter().filter(|name| [FOLDER, HINTS].contains(&name.as_str()));
     folders.try_for_each(|name| check_movable(disk, dir, name, &own)).map_err(failed)?;
-    let mut earlier = names.iter().filter(|name| is_archive(name) && **name != own);
-    earlier.try_for_each(|name| remove_tree(disk, &dir.join(name))).map_err(failed)?;
+    let earlier = names.iter().filter(|name| is_archive(name) && **name != own).map(|name| dir.join(name));
+    for folder in earlier.filter(|folder| handover::is_recorded(disk, folder)) {
+        remove_tree(disk, &folder).map_err(failed)?;
+    }
     // The ledger moves last, so a start after a crash repeats this step. That start must not require the store.
     if facts.has_store {
         ledger.mark_store_lost(facts.incarnation.0)?;

@@ -2,7 +2,7 @@
 //!
 //! The topology is the same in both cases. Only the node itself knows, and it leaves a file for later starts and for the tools.
 //!
-//! Invariant: without that file, nothing says that the data directory can be deleted.
+//! Invariant: without that file, nothing deletes the data or says that it can be deleted.
 
 use std::path::Path;
 
@@ -14,14 +14,19 @@ use crate::error::Error;
 const FILE: &str = "handed-over";
 
 impl Node {
-    /// Returns whether the node owns no partition, and other nodes have received all that it stored. Unless that holds at
-    /// [`Ending::Left`](crate::Ending::Left), its data directory may have the only copy of some writes.
-    #[must_use]
-    pub fn has_handed_over(&self) -> bool {
-        self.admin.anti_entropy_stats().is_some_and(|stats| {
+    /// Records it if this removed node owns no partition, and other nodes have received all that it stored.
+    pub(super) fn record_handover(&self) {
+        let has_handed_over = self.admin.anti_entropy_stats().is_some_and(|stats| {
             let moves = stats.moves.lock();
             moves.owns_none && moves.to_hand_over == 0
-        })
+        });
+        let (disk, data) = self.admin.replica.ledger().place();
+        if has_handed_over
+            && !is_recorded(&**disk, data)
+            && let Err(error) = disk.open(&data.join(FILE), OpenMode::CreateNew).and_then(|_| disk.sync_dir(data))
+        {
+            tracing::warn!(%error, "this node has handed over its data, but cannot record that");
+        }
     }
 }
 
@@ -30,13 +35,11 @@ impl Error {
     #[must_use]
     pub fn for_former_member(disk: &dyn Disk, data: &Path) -> Error {
         let path = data.to_owned();
-        if disk.open(&data.join(FILE), OpenMode::Read).is_ok() { Error::Left { path } } else { Error::Removed { path } }
+        if is_recorded(disk, data) { Error::Left { path } } else { Error::Removed { path } }
     }
 }
 
-/// Records that the removed node in `data` has handed over its data.
-pub(super) fn record(disk: &dyn Disk, data: &Path) {
-    if let Err(error) = disk.open(&data.join(FILE), OpenMode::CreateNew).and_then(|_| disk.sync_dir(data)) {
-        tracing::warn!(%error, "this node has handed over its data, but cannot record that");
-    }
+/// Whether the removed node whose files are in `data` has handed over its data.
+pub(super) fn is_recorded(disk: &dyn Disk, data: &Path) -> bool {
+    disk.open(&data.join(FILE), OpenMode::Read).is_ok()
 }

@@ -85,7 +85,7 @@ pub enum Ending {
     Twin,
     /// The standalone node has admitted other nodes and must restart in cluster mode.
     Accompanied,
-    /// The node is no longer a member. [`Node::has_handed_over`] says whether other members have all its data.
+    /// The node is no longer a member. [`Error::for_former_member`] says whether other members have all its data.
     Left,
     /// A node with the same name or address has replaced this one. This node must restart, and rejoins if the
     /// replacement is down.
@@ -110,7 +110,7 @@ impl Node {
 
     /// Waits until the node must stop, and returns the reason.
     pub async fn ending(&mut self) -> Ending {
-        tokio::select! {
+        let ending = tokio::select! {
             biased;
             ending = self.admin.stop_requested() => ending,
             failed = &mut self.housekeeping => match failed {
@@ -118,7 +118,11 @@ impl Node {
                 Ok(None) => Ending::Asked,
                 Err(error) => Ending::Failed(error.to_string()),
             },
+        };
+        if matches!(ending, Ending::Left) {
+            self.record_handover();
         }
+        ending
     }
 
     /// The part of [`Node::stop`] that clients and other nodes see. It needs no thread, so that simulated nodes can run it.

@@ -18,7 +18,7 @@ use crate::fd_budget::wanted_files;
 use crate::logging::LogControl;
 use crate::signal::{HangupAction, StopSignals};
 use crate::start::Resources;
-use crate::{Ending, Node, exit_reason, handover, memory_budget, thread_counts};
+use crate::{Ending, Node, exit_reason, memory_budget, thread_counts};
 
 /// How long a signal during startup waits for the start to complete. A node that already serves clients completes
 /// within this time, and is then shut down gracefully instead of abandoned.
@@ -111,9 +111,6 @@ async fn serve(resources: Resources, config: &Config) -> Result<ExitCode, Error>
         }
     };
     let has_left = matches!(ending, Ending::Left);
-    if has_left && node.has_handed_over() {
-        handover::record(&*disk, &data);
-    }
     let stopped = tokio::select! {
         biased;
         stopped = node.stop() => stopped,

@@ -249,6 +249,8 @@ fn data_can_be_deleted_only_after_a_handover() {
     wait_until("that it is down", || {
         nodes[1..].iter().all(|node| node.connect().line("RING NODES").contains("\ndown\r"))
     });
+    // Unless the controller has noticed that first, it waits a minute for the node to return.
+    std::thread::sleep(std::time::Duration::from_secs(3));
     let removal =
         Decommission { place: address(&nodes[3]), password: String::new(), nodes: vec![name], is_forced: false };
     let mut progress = String::new();

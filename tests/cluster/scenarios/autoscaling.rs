@@ -118,6 +118,19 @@ fn departed_node_rejoins_only_when_wanted() {
 }
 
 #[test]
+fn rejoin_keeps_earlier_data_that_was_not_handed_over() {
+    let mut cluster = shrunk_cluster(975);
+    cluster.world.machine(node_name(POD)).disk().remove(Path::new("/data/handed-over")).unwrap();
+    restart_pod(&mut cluster, CrashKind::Kill);
+    set_minimum(&mut cluster, 4);
+    serve_and_leave(&mut cluster, 2);
+    set_minimum(&mut cluster, 4);
+    restart_pod(&mut cluster, CrashKind::Kill);
+    wait_until(&mut cluster, 150, |cluster| scale_field(cluster, 0, "nodes") == Some(4));
+    assert_eq!(old_data_dirs(&mut cluster).len(), 2);
+}
+
+#[test]
 fn crash_while_archiving_data_does_not_block_rejoin() {
     let mut cluster = shrunk_cluster(974);
     set_minimum(&mut cluster, 4);
