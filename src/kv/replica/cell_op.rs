@@ -22,8 +22,7 @@ use crate::replica::large::delta::put_written;
 use crate::replica::leader::LeaderContext;
 use crate::replica::operation::{Answer, Current, Draft, Effect, Examine, Existed, Inputs, Outcome, Reach};
 use crate::replica::read::{
-    BaseValue, base_value, copy_payload, fingerprint, fingerprint_of, found_outcome, found_string, is_chunked,
-    payload_size, run_examine,
+    BaseValue, base_value, fingerprint, fingerprint_of, found_size, found_string, found_value, run_examine,
 };
 use crate::replica::replication::{Replication, put_record};
 use crate::replica::write::WriteContext;
@@ -119,18 +118,13 @@ impl<'a, C: Cells> CellOp<'a, C> {
     /// Reads the winning value, of any type, into the arena.
     pub(super) fn read_any(&mut self, arena: &mut Vec<u8>) -> OpResult {
         let now = self.expiry_time();
-        self.try_inspect(|record| {
-            if is_chunked(record, now) {
-                return Err(Failure::Retry(Retry::Large));
-            }
-            Ok(found_outcome(record, now, &mut |version| copy_payload(version, arena)))
-        })
+        self.try_inspect(|record| found_value(record, now, arena))
     }
 
     /// Returns the winning value's metadata without copying the value.
     pub(super) fn stat(&mut self) -> OpResult {
         let now = self.expiry_time();
-        self.inspect(|record| found_outcome(record, now, &mut payload_size))
+        self.inspect(|record| found_size(record, now))
     }
 
     /// Computes an answer from the winning value.

@@ -7,9 +7,9 @@ use annulus_base::types::ValueKind;
 use annulus_model::causality::{RecordDraft, RecordView, Version};
 use annulus_model::collection::has_field_ttls;
 
+use crate::replica::large::contents::Contents;
 use crate::replica::large::delta::{Delta, DeltaBase};
 use crate::replica::put_record;
-use crate::replica::read::chunked_len;
 
 /// Like [`put_record`], but leaves out the values above `max_value_bytes`. Returns their size; unless that is zero, the
 /// result is an outline.
@@ -17,7 +17,7 @@ pub(crate) fn put_limited(record: &RecordView<'_>, max_value_bytes: usize, out: 
     let is_left_out = |version: &Version<'_>| {
         // The TTLs of a hash's fields determine its size, and its own TTL is stored with them.
         let has_ttls = || version.kind == ValueKind::Hash && has_field_ttls(version.payload);
-        version.payload.len() > max_value_bytes && chunked_len(version).is_none() && !has_ttls()
+        matches!(Contents::of(version), Contents::Inline(value) if value.len() > max_value_bytes) && !has_ttls()
     };
     if !record.versions().any(|version| is_left_out(&version)) {
         put_record(record, out);

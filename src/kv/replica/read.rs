@@ -7,37 +7,50 @@ use annulus_base::types::{Span, ValueKind};
 use annulus_model::causality::{RecordDraft, RecordView, Time, Version, reap};
 use annulus_model::collection::list::large::{EdgeWindow, ListHead};
 use annulus_model::collection::list::{List, ListEnd};
-use annulus_model::collection::{key_expiry, large_bytes, large_count, without_expired};
+use annulus_model::collection::{key_expiry, large_bytes, without_expired};
 
 use crate::replica::apply::{Workspace, detached_operand};
-use crate::replica::large::delta::{Delta, is_delta};
+use crate::replica::large::contents::Contents;
 use crate::replica::large::elements_needed;
 use crate::replica::operation::{
     Action, Current, Effect, Examine, Existed, Fingerprint, Found, Inputs, Operation, Outcome, Reach,
 };
 use crate::replica::{Failure, Moment, Retry};
 
-/// Returns the winning value with its metadata. `keep` stores the payload and returns its span.
+/// Copies the winning value to the arena, and returns it with its metadata.
 #[inline]
-pub(super) fn found_outcome(
-    record: &RecordView<'_>,
-    now: Moment,
-    keep: &mut dyn FnMut(&Version<'_>) -> Span,
-) -> Outcome {
-    match record.winner(now.own_ms()) {
-        None => Outcome::Absent,
-        Some(version) => {
-            let Version { kind, dot, .. } = version;
-            let value = match without_expired_fields(&version, now) {
-                Some(rest) => keep(&Version { payload: &rest, ..version }),
-                None => keep(&version),
-            };
-            Outcome::Found(Found { kind: kind.visible(), value, expiry: wall_expiry(&version, now), written: dot.time })
-        }
-    }
+pub(super) fn found_value(record: &RecordView<'_>, now: Moment, arena: &mut Vec<u8>) -> Result<Outcome, Failure> {
+    let Some(version) = record.winner(now.own_ms()) else { return Ok(Outcome::Absent) };
+    let Contents::Inline(value) = Contents::of(&version) else { return Err(Failure::Retry(Retry::Large)) };
+    Ok(found(&version, now, copy_value(&without_expired_fields(version.kind, value, now), arena)))
 }
 
-/// Like `found_outcome`, but fails with `WrongKind` unless the value is a string.
+/// Returns the metadata of the winning value, with a span that carries only its size, as far as that is known.
+#[inline]
+pub(super) fn found_size(record: &RecordView<'_>, now: Moment) -> Outcome {
+    let Some(version) = record.winner(now.own_ms()) else { return Outcome::Absent };
+    let bytes = match Contents::of(&version) {
+        Contents::Inline(value) => without_expired_fields(version.kind, value, now).len(),
+        Contents::Chunked { len, .. } | Contents::Omitted { len, .. } if version.kind == ValueKind::ChunkedString => {
+            len
+        }
+        Contents::Chunked { header, .. } => large_bytes(version.kind, header),
+        Contents::Omitted { bytes, .. } => bytes,
+    };
+    found(&version, now, Span::new(0, bytes.min(u32::MAX as usize)))
+}
+
+#[inline]
+fn found(version: &Version<'_>, now: Moment, value: Span) -> Outcome {
+    Outcome::Found(Found {
+        kind: version.kind.visible(),
+        value,
+        expiry: wall_expiry(version, now),
+        written: version.dot.time,
+    })
+}
+
+/// Like `found_value`, but fails with `WrongKind` unless the value is a string.
 #[inline]
 pub(super) fn found_string(record: &RecordView<'_>, now: Moment, arena: &mut Vec<u8>) -> Result<Outcome, Failure> {
     match record.winner(now.own_ms()) {
@@ -45,16 +58,17 @@ pub(super) fn found_string(record: &RecordView<'_>, now: Moment, arena: &mut Vec
         Some(version) if version.kind == ValueKind::ChunkedString => Err(Failure::Retry(Retry::Large)),
         Some(version) if version.kind != ValueKind::String => Err(Failure::WrongKind),
         Some(version) => {
-            let (kind, value) = (ValueKind::String, copy_payload(&version, arena));
+            let (kind, value) = (ValueKind::String, copy_value(version.payload, arena));
             Ok(Outcome::Found(Found { kind, value, expiry: wall_expiry(&version, now), written: version.dot.time }))
         }
     }
 }
 
-/// Returns a hash's value without its expired fields, or `None` if `version` needs no filtering.
+/// Returns `value`, without its expired fields if it is a hash.
 #[inline]
-fn without_expired_fields(version: &Version<'_>, now: Moment) -> Option<Vec<u8>> {
-    if version.kind == ValueKind::Hash { without_expired(version.payload, now.own_ms()) } else { None }
+fn without_expired_fields(kind: ValueKind, value: &[u8], now: Moment) -> Cow<'_, [u8]> {
+    let rest = if kind == ValueKind::Hash { without_expired(value, now.own_ms()) } else { None };
+    rest.map_or(Cow::Borrowed(value), Cow::Owned)
 }
 
 /// Returns the value that an update or an examination of a `kind` value operates on.
@@ -71,22 +85,25 @@ pub(super) fn base_value<'a>(
         return Err(Failure::WrongKind);
     }
     let (kind, expiry, written) = (version.kind.visible(), wall_expiry(&version, now), version.dot.time);
-    if let Some(count) = chunked_len(&version) {
-        let (EdgeWindow { value, before, after }, edge) = match kind {
-            ValueKind::List if !is_delta(&version) => list_part(version.payload, reach, numbers)?,
-            ValueKind::String if reach == Reach::Bytes || reach.scans_string() => {
-                return Err(Failure::Retry(Retry::Large));
-            }
-            ValueKind::String => (EdgeWindow { value: &[], before: count, after: 0 }, None),
-            _ if matches!(reach, Reach::Nothing | Reach::ByteScan) => {
-                (EdgeWindow { value: &[0], before: count, after: 0 }, None)
-            }
-            _ => return Err(Failure::Retry(Retry::Large)),
-        };
-        return Ok(Some(BaseValue { kind, value: Cow::Borrowed(value), expiry, written, before, after, edge }));
+    let (EdgeWindow { value, before, after }, edge) = match Contents::of(&version) {
+        Contents::Inline(value) => {
+            let value = without_expired_fields(kind, value, now);
+            return Ok(Some(BaseValue { kind, value, expiry, written, before: 0, after: 0, edge: None }));
+        }
+        Contents::Chunked { header, .. } if kind == ValueKind::List => list_part(header, reach, numbers)?,
+        Contents::Chunked { len, .. } | Contents::Omitted { len, .. } => (length_only(kind, len, reach)?, None),
+    };
+    Ok(Some(BaseValue { kind, value: Cow::Borrowed(value), expiry, written, before, after, edge }))
+}
+
+/// Returns an empty part of a value of `len` elements, if that is enough for an operation.
+fn length_only(kind: ValueKind, len: usize, reach: Reach) -> Result<EdgeWindow<'static>, Failure> {
+    match kind {
+        ValueKind::String if reach == Reach::Bytes || reach.scans_string() => Err(Failure::Retry(Retry::Large)),
+        ValueKind::String => Ok(EdgeWindow { value: &[], before: len, after: 0 }),
+        _ if matches!(reach, Reach::Nothing | Reach::ByteScan) => Ok(EdgeWindow { value: &[0], before: len, after: 0 }),
+        _ => Err(Failure::Retry(Retry::Large)),
     }
-    let value = without_expired_fields(&version, now).map_or(Cow::Borrowed(version.payload), Cow::Owned);
-    Ok(Some(BaseValue { kind, value, expiry, written, before: 0, after: 0, edge: None }))
 }
 
 /// Returns the part of a large list that an operation needs, provided that the key's cell contains it. Also returns the
@@ -107,24 +124,10 @@ fn list_part(value: &[u8], reach: Reach, numbers: [i64; 3]) -> Result<(EdgeWindo
 /// The head of a large list, and the end that an update works on.
 type Edge<'a> = (ListHead<'a>, ListEnd);
 
-/// Returns the number of elements of a chunked collection, or `None` if the value is inline.
-#[inline]
-pub(super) fn chunked_len(version: &Version<'_>) -> Option<usize> {
-    match Delta::parse(version.kind, version.payload) {
-        Some(reference) => Some(reference.map_or(0, |reference| reference.count)),
-        None => large_count(version.kind, version.payload),
-    }
-}
-
 /// Returns the length of the record's greatest version if that is a chunked string, and otherwise 0.
 pub(crate) fn chunked_string_len(record: &RecordView<'_>) -> usize {
     let string = record.greatest().filter(|version| version.kind == ValueKind::ChunkedString);
-    string.and_then(|version| chunked_len(&version)).unwrap_or(0)
-}
-
-/// Whether the record's visible value is stored in chunks.
-pub(super) fn is_chunked(record: &RecordView<'_>, now: Moment) -> bool {
-    record.winner(now.own_ms()).is_some_and(|version| chunked_len(&version).is_some())
+    string.and_then(|version| Contents::of(&version).large_len()).unwrap_or(0)
 }
 
 /// A copy of the value in a key's own cell, with its metadata.
@@ -136,11 +139,11 @@ pub(super) struct OwnedValue {
     pub(super) written: Time,
 }
 
-/// Returns a copy of the record's visible value.
-pub(super) fn owned_value(record: &RecordView<'_>, now: Moment) -> Option<OwnedValue> {
-    let version = record.winner(now.own_ms())?;
-    let value = without_expired_fields(&version, now).unwrap_or_else(|| version.payload.to_vec());
-    Some(OwnedValue { kind: version.kind, value, expiry: wall_expiry(&version, now), written: version.dot.time })
+/// Returns a copy of the record's visible value. Fails if that is omitted.
+pub(super) fn owned_value(record: &RecordView<'_>, now: Moment) -> Result<Option<OwnedValue>, Failure> {
+    let Some(version) = record.winner(now.own_ms()) else { return Ok(None) };
+    let value = without_expired_fields(version.kind, Contents::of(&version).stored()?, now).into_owned();
+    Ok(Some(OwnedValue { kind: version.kind, value, expiry: wall_expiry(&version, now), written: version.dot.time }))
 }
 
 /// The value that an operation works on. It owns its bytes if they had to be rebuilt.
@@ -214,21 +217,10 @@ fn wall_expiry(version: &Version<'_>, now: Moment) -> Option<u64> {
 
 /// Appends the value to the arena.
 #[inline]
-pub(super) fn copy_payload(version: &Version<'_>, arena: &mut Vec<u8>) -> Span {
+fn copy_value(value: &[u8], arena: &mut Vec<u8>) -> Span {
     let start = arena.len();
-    arena.extend_from_slice(version.payload);
-    Span::new(start, version.payload.len())
-}
-
-/// Returns a span that carries only the value's size, as far as it is known.
-pub(super) fn payload_size(version: &Version<'_>) -> Span {
-    let bytes = match (Delta::parse(version.kind, version.payload), chunked_len(version)) {
-        (_, Some(len)) if version.kind == ValueKind::ChunkedString => len,
-        (Some(reference), _) => reference.map_or(0, |reference| reference.bytes),
-        (None, Some(_)) => large_bytes(version.kind, version.payload),
-        (None, None) => return Span::new(0, version.payload.len()),
-    };
-    Span::new(0, bytes.min(u32::MAX as usize))
+    arena.extend_from_slice(value);
+    Span::new(start, value.len())
 }
 
 /// Runs `examine` on the record's visible value.
@@ -275,9 +267,8 @@ pub(super) fn read_outcome(
     let Workspace { input, arena, now, .. } = work;
     Some(Ok(match operation.action {
         Action::Read => return Some(found_string(record, now, arena)),
-        Action::ReadAny if is_chunked(record, now) => return Some(Err(Failure::Retry(Retry::Large))),
-        Action::ReadAny => found_outcome(record, now, &mut |version| copy_payload(version, arena)),
-        Action::Stat => found_outcome(record, now, &mut payload_size),
+        Action::ReadAny => return Some(found_value(record, now, arena)),
+        Action::Stat => found_size(record, now),
         Action::Versions => return Some(versions(record, now.own_ms(), arena)),
         Action::Fingerprint => fingerprint(record, now.own_ms(), flushed),
         Action::Examine(examine, params) => {

@@ -254,3 +254,28 @@ fn cold_keys_delay_only_their_own_transaction() {
     assert!(cluster.await_reply(&cold).unwrap().ends_with(&":20001\r\n".repeat(4)));
     assert_eq!(statistic(&mut cluster, executor, "coordinated_txn_prefetches") - before, 1);
 }
+
+#[test]
+fn bitop_that_builds_its_result_gets_omitted_strings() {
+    Threshold::GrantBytes.set(BYTES);
+    for nodes in [3, 5] {
+        let (mut cluster, executor) = found(nodes, ROOMY);
+        let tag = find_key(&mut cluster, |list| list.contains(&executor) == (nodes == 3));
+        let [bitmap, text] = ["bitmap", "text"].map(|name| format!("{tag}{name}"));
+        fill(&mut cluster, std::slice::from_ref(&text), BYTES);
+        let bits: usize = cluster.ask(0, &format!("BITCOUNT {text}"))[1..].trim().parse().unwrap();
+        let bitop = format!("BITOP OR {bitmap} {bitmap} {text}");
+        let script = format!("EVAL \"return redis.call(unpack(ARGV))\" 0 {bitop}");
+        for request in [bitop.clone(), format!("MULTI\nEXPIRE {text} 1000\n{bitop}\nEXEC"), script] {
+            cluster.ask(0, &format!("DEL {bitmap}"));
+            assert_eq!(cluster.ask(0, &format!("SETBIT {bitmap} 100000000 1")), ":0\r\n");
+            assert!(cluster.ask(executor, &request).ends_with(":12500001\r\n"), "{request}");
+            assert_eq!(
+                cluster.ask(0, &format!("BITCOUNT {bitmap} 0 {}", 2 * BYTES)),
+                format!(":{bits}\r\n"),
+                "{request}"
+            );
+        }
+    }
+    Threshold::GrantBytes.set(Threshold::GrantBytes.production());
+}

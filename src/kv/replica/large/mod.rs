@@ -17,6 +17,7 @@ pub(super) mod catch_up_requests;
 mod chunk_changes;
 mod chunk_store;
 mod coalesce;
+pub(super) mod contents;
 pub(super) mod copy_source;
 pub(super) mod copy_target;
 pub(super) mod damaged;
@@ -542,7 +543,7 @@ impl Replica {
         let flushed = self.flush_time(operation.database);
         let (mut found, mut newest, mut greatest) = (Ok(None), Time::ZERO, None);
         let read = access.read(key, &mut |bytes| {
-            found = view(bytes, flushed).map(|record| {
+            found = view(bytes, flushed).and_then(|record| {
                 newest = record.newest_time();
                 greatest = record.greatest().map(|version| version.dot);
                 owned_value(&record, expiry_time)

@@ -128,6 +128,7 @@ impl BuildScope for OverlayCells<'_> {
 
     fn source_record(&mut self, cell: &[u8]) -> Result<(Vec<u8>, Lsn), LargeError> {
         self.replica.use_key(self.overlay, cell);
+        self.replica.supply_value(self.overlay, cell);
         Ok((self.overlay.record(cell).ok_or(LargeError::Cold)?.into_owned(), Lsn(0)))
     }
 

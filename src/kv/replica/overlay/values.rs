@@ -25,6 +25,7 @@ impl Action {
     pub(super) fn needs_string(&self) -> bool {
         match self {
             Action::Stat | Action::Fingerprint | Action::Write { .. } | Action::Store { .. } | Action::Delete => false,
+            // It reads only its sources, and has their strings supplied.
             Action::Build(..) => false,
             Action::Change(_, params) | Action::Examine(_, params) => {
                 params.reach != Reach::Nothing && params.kind.is_none_or(|kind| kind == ValueKind::String)

@@ -200,7 +200,7 @@ impl Replica {
             let (record, lsn) = scope.source_record(&cell)?;
             position = position.max(lsn);
             let record = view(Some(&record[..]).filter(|record| !record.is_empty()), self.flush_time(database))?;
-            Ok(Input::new(cell, owned_value(&record, time)))
+            Ok(Input::new(cell, owned_value(&record, time)?))
         };
         let inputs = items.flatten().map(read).collect::<Result<Vec<_>, LargeError>>();
         let query = ElementQuery { reach: params.reach, inputs: Inputs::at(now, params.numbers, argument), own_ms: 0 };
