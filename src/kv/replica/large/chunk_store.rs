@@ -178,9 +178,9 @@ impl ChunkAccess for ChunkStore<'_> {
     }
 
     fn request(&mut self, numbers: impl Iterator<Item = i64>) {
-        let cells = numbers
-            .take(MAX_FETCH_CHUNKS.min(self.read_budget / MIN_CHUNK_BYTES))
-            .map(|number| chunk_key(self.key, self.chunk_set, number));
+        // A list search repeats until the chunk that it has requested is fetched, so the first is never left out.
+        let count = (self.read_budget / MIN_CHUNK_BYTES).clamp(1, MAX_FETCH_CHUNKS);
+        let cells = numbers.take(count).map(|number| chunk_key(self.key, self.chunk_set, number));
         self.missing.extend(cells);
     }
 
