@@ -282,7 +282,7 @@ impl Replica {
         let joined = self.merge_quorum_large((&mut locked.transaction, cell), (leader, None), (&[], &mut missing), now);
         let after = key_state(&mut locked.transaction, cell);
         if after != before {
-            locked.delta_chains.entry(cell.to_vec()).or_default().extend(before, after, ElementChange::Nothing);
+            locked.delta_chains.entry(cell.to_vec()).or_default().extend(&before, &after, ElementChange::Nothing);
         }
         match joined.map_err(LargeError::into_failure)? {
             Applied::Done { position, .. } => Ok(position),

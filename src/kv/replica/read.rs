@@ -236,10 +236,18 @@ pub(super) fn run_examine(
     Ok(Outcome::Examined(examine(current, &Inputs { now_ms: now.wall_ms, slew: now.slew, ..*inputs }, arena), existed))
 }
 
-/// Copies the record to the arena, without expired or flushed values.
-pub(super) fn versions(record: &RecordView<'_>, at_ms: u64, arena: &mut Vec<u8>) -> Result<Outcome, Failure> {
+/// Returns the record without expired or flushed values. Fails if all that remains is a visible collection, which has commands of
+/// its own.
+pub(super) fn live_versions<'a>(record: &RecordView<'a>, at_ms: u64) -> Result<RecordDraft<'a>, Failure> {
     let plan = reap(record, at_ms).unwrap_or_else(|| RecordDraft::from_record(record));
-    if plan.versions().iter().any(|version| version.kind == ValueKind::ChunkedString) {
+    let is_collection = record.winner(at_ms).is_some_and(|winner| winner.kind.visible() != ValueKind::String);
+    if is_collection && plan.value_count() == 1 { Err(Failure::WrongKind) } else { Ok(plan) }
+}
+
+/// Copies the [`live_versions`] to the arena.
+pub(super) fn versions(record: &RecordView<'_>, at_ms: u64, arena: &mut Vec<u8>) -> Result<Outcome, Failure> {
+    let plan = live_versions(record, at_ms)?;
+    if plan.versions().iter().any(|version| !matches!(Contents::of(version), Contents::Inline(_))) {
         return Err(Failure::Retry(Retry::Large));
     }
     let start = arena.len();

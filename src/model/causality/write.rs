@@ -8,7 +8,7 @@
 //! | SET with any option, GETSET, DEL, GETDEL | all versions: the key is set or deleted as a whole |
 //! | VSET, VDEL | the versions that the token covers |
 //! | INCR, APPEND, SETRANGE, SETBIT | the value that it was computed from; unread siblings stay |
-//! | HSET, LPUSH, SADD, ZADD and other collection updates | the collection that it was computed from, and hidden ones of the same kind |
+//! | HSET, LPUSH, SADD, ZADD and other collection updates | the collection that it was computed from; unread siblings stay |
 //! | EXPIRE, PERSIST, GETEX | nothing: every value gets the expiry, or an older one would reappear when the latest expires |
 //!
 //! A version computed by the partition's leader ([`Derivation`]) sorts directly after the plain write that it derives
@@ -27,7 +27,6 @@
 //!
 //! The caller evaluates conditions (`NX`, `XX`) beforehand, and keeps the old record if it needs it.
 
-use annulus_base::types::ValueKind;
 use smallvec::smallvec;
 
 use crate::causality::{Context, Derivation, Dot, DraftError, MAX_VERSIONS, RecordDraft, RecordView, Time, Version};
@@ -168,7 +167,7 @@ pub fn delete_covered<'a>(
 }
 
 /// INCR, APPEND: replaces the version visible at `at_ms` with `version`, which was computed from it. Siblings stay
-/// unless they have the same value. A collection also drops hidden siblings of its kind, which no command can read.
+/// unless they have the same value.
 ///
 /// # Errors
 /// [`DraftError::Siblings`] if more than `MAX_UNRESOLVED` versions would remain; otherwise as [`overwrite`].
@@ -183,10 +182,7 @@ pub fn replace_winner<'a>(
 ) -> Result<RecordDraft<'a>, DraftError> {
     let mut draft = draft_covering(old, &Context::new(), floor, version.dot)?;
     let base = old.winner(at_ms);
-    let is_base = |kept: &Version<'_>| match version.kind {
-        ValueKind::String | ValueKind::ChunkedString => base.is_some_and(|base| base.has_same_value(kept)),
-        kind => kept.kind == kind,
-    };
+    let is_base = |kept: &Version<'_>| base.is_some_and(|base| base.has_same_value(kept));
     let stays = |kept: &Version<'_>| version.derivation.is_none() || kept.derivation.is_none();
     draft.versions.retain(|kept| !kept.is_expired(at_ms) && !is_base(kept) && stays(kept));
     add_sibling(old, draft, version, MAX_UNRESOLVED)
@@ -211,7 +207,7 @@ pub fn replace_greatest<'a>(
     add_sibling(old, draft, version, MAX_UNRESOLVED)
 }
 
-/// Adds the computed strings of `old` that a write with a later base has hidden to `draft`, the leader's next record, whose
+/// Adds the computed values of `old` that a write with a later base has hidden to `draft`, the leader's next record, whose
 /// result has `source`. Those of another ballot are written again, because replicas that lack them would reject the record.
 /// `next_dot` returns a dot later than its argument.
 ///
@@ -228,7 +224,7 @@ pub fn keep_hidden_results<'a>(
     mut next_dot: impl FnMut(Time) -> Dot,
 ) -> Result<(), DraftError> {
     let Some(greatest) = old.greatest() else { return Ok(()) };
-    for mut hidden in old.unexpired(at_ms).filter(|version| version.kind == ValueKind::String) {
+    for mut hidden in old.unexpired(at_ms) {
         let Some(Derivation { base, ballot }) = hidden.derivation else { continue };
         let is_sibling = base.recency() < greatest.base().recency().min(source.base.recency());
         let is_kept = draft.versions.iter().any(|kept| kept.has_same_value(&hidden) && !kept.is_expired(at_ms));

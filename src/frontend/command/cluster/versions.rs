@@ -3,15 +3,19 @@
 //! Two clients that write with the token of the same VGET have not seen each other's values. Both values are kept as
 //! siblings until a write with a token that covers them replaces them.
 
+use std::borrow::Cow;
+
 use annulus_base::types::{Args, NodeNumber, Span, ValueKind};
-use annulus_kv::replica::{Action, Existed, Operand, Outcome};
+use annulus_kv::replica::{Action, Existed, Moment, Operand, Outcome};
 use annulus_kv::wire::ErrorKind;
 use annulus_model::causality::{RecordView, Version};
+use annulus_model::collection::without_expired;
 use annulus_model::ring::Topology;
 
 use crate::command::arguments::ExpiryForm;
 use crate::command::context::{FinishContext, FinishResult, PlanContext};
 use crate::command::error::{CommandError, Result};
+use crate::command::payload;
 use crate::command::role::CommandRole;
 use crate::command::table::{Command, CommandFlags, CommandGroup, KeyRange};
 use crate::command::token::TokenScope;
@@ -25,7 +29,7 @@ pub(in crate::command) static COMMANDS: &[Command] = &[
         CommandGroup::Generic,
         "annulus",
         "Returns a token, then the value of every sibling, starting with the one that GET returns. If the key has no \
-         value, returns only the token.",
+         value, returns only the token. A collection is a pair of its type and its DUMP payload.",
     ),
     Command::new(
         "vset key token value [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds]",
@@ -108,32 +112,58 @@ fn finish_vdel(finishing: &mut FinishContext<'_>) -> FinishResult {
 }
 
 fn finish_vget(finishing: &mut FinishContext<'_>) -> FinishResult {
-    with_record(finishing, |finishing, record| {
+    with_siblings(finishing, |finishing, record, siblings| {
         let mut context = Vec::new();
         record.context().encode(&mut context);
         let token = sign(finishing, &context);
-        let versions = sorted_siblings(record);
-        finishing.reply.array(1 + versions.len());
+        finishing.reply.array(1 + siblings.len());
         finishing.reply.bulk(token.as_bytes());
-        versions.iter().for_each(|version| finishing.reply.bulk(version.payload));
+        siblings.iter().for_each(|sibling| reply_value(finishing, sibling));
     })
 }
 
 fn finish_siblings(finishing: &mut FinishContext<'_>) -> FinishResult {
-    with_record(finishing, |finishing, record| {
-        let versions = sorted_siblings(record);
-        finishing.reply.array(versions.len());
-        versions.iter().for_each(|version| reply_sibling(finishing, version));
+    with_siblings(finishing, |finishing, _, siblings| {
+        finishing.reply.array(siblings.len());
+        siblings.iter().for_each(|sibling| reply_sibling(finishing, sibling));
     })
 }
 
-fn reply_sibling(finishing: &mut FinishContext<'_>, version: &Version<'_>) {
+/// A version, and what a reply shows of its value: a string, or the DUMP payload of a collection.
+struct Sibling<'a> {
+    version: Version<'a>,
+    value: Cow<'a, [u8]>,
+}
+
+impl<'a> Sibling<'a> {
+    fn new(version: Version<'a>, now: Moment) -> Result<Sibling<'a>> {
+        if version.kind == ValueKind::String {
+            return Ok(Sibling { version, value: Cow::Borrowed(version.payload) });
+        }
+        let unexpired =
+            if version.kind == ValueKind::Hash { without_expired(version.payload, now.own_ms()) } else { None };
+        let dump = payload::encode(version.kind, unexpired.as_deref().unwrap_or(version.payload), now.slew)?;
+        Ok(Sibling { version, value: Cow::Owned(dump) })
+    }
+}
+
+/// A collection comes with its type, so that no client takes it for a string.
+fn reply_value(finishing: &mut FinishContext<'_>, Sibling { version, value }: &Sibling<'_>) {
+    if version.kind != ValueKind::String {
+        finishing.reply.array(2);
+        finishing.reply.bulk(version.kind.name().as_bytes());
+    }
+    finishing.reply.bulk(value);
+}
+
+fn reply_sibling(finishing: &mut FinishContext<'_>, sibling: &Sibling<'_>) {
+    let version = &sibling.version;
     let slew = finishing.batch.now().slew;
     let writer = node_name(&finishing.services.topology.topology(), version.dot.actor.node());
+    finishing.reply.map(5);
+    finishing.reply.bulk(b"value");
+    reply_value(finishing, sibling);
     let reply = &mut finishing.reply;
-    reply.map(5);
-    reply.bulk(b"value");
-    reply.bulk(version.payload);
     reply.bulk(b"dot");
     reply.bulk(version.dot.to_string().as_bytes());
     reply.bulk(b"node");
@@ -154,24 +184,24 @@ pub(in crate::command) fn node_name(topology: &Topology, number: NodeNumber) -> 
 }
 
 /// Returns the siblings, starting with the one that GET returns.
-fn sorted_siblings<'a>(record: &RecordView<'a>) -> Vec<Version<'a>> {
+fn sorted_siblings<'a>(record: &RecordView<'a>, now: Moment) -> Result<Vec<Sibling<'a>>> {
     let mut versions: Vec<_> = record.values().collect();
     versions.sort_unstable_by_key(|version| std::cmp::Reverse(version.order()));
-    versions
+    versions.into_iter().map(|version| Sibling::new(version, now)).collect()
 }
 
-/// Decodes the record that was read and passes it to `reply`.
-fn with_record(
+/// Decodes the record that was read and passes it to `reply` with its siblings.
+fn with_siblings(
     finishing: &mut FinishContext<'_>,
-    reply: impl FnOnce(&mut FinishContext<'_>, &RecordView<'_>),
+    reply: impl FnOnce(&mut FinishContext<'_>, &RecordView<'_>, &[Sibling<'_>]),
 ) -> FinishResult {
     let Outcome::Record(span) = finishing.batch.outcome(finishing.first) else { return FinishResult::Done };
     let bytes = copy_bytes(finishing, span);
     match RecordView::decode(&bytes) {
-        Ok(record) if record.values().any(|version| version.kind != ValueKind::String) => {
-            return finishing.fail(&CommandError::WRONG_TYPE);
-        }
-        Ok(record) => reply(finishing, &record),
+        Ok(record) => match sorted_siblings(&record, finishing.batch.now()) {
+            Ok(siblings) => reply(finishing, &record, &siblings),
+            Err(error) => return finishing.fail(&error),
+        },
         Err(error) => {
             let line = format!("MISCONF a record cannot be read: {error}");
             return finishing.fail(&CommandError::built(ErrorKind::Limit, line));

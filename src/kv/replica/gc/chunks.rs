@@ -133,7 +133,9 @@ impl ChunkGc {
         live.uses -= 1;
         let is_referenced = live.chunk_sets.contains(&chunk_set);
         cached.push(live);
-        if is_referenced {
+        drop(cached);
+        // A write that removes the reference may have spared the set during the lookup.
+        if is_referenced || self.spared.lock().partitions.contains_key(&chunk_set) {
             return FilterDecision::Keep;
         }
         self.needs_sync.store(true, Ordering::Release);

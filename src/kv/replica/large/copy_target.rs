@@ -325,11 +325,12 @@ impl Replica {
         Ok(Some(position))
     }
 
-    /// Drops the copies, sent or received, the prepared versions and the audits that are no longer used.
+    /// Drops the copies, sent or received, the prepared versions, the replaced values and the audits that are no longer used.
     pub(crate) fn expire_copies(&self) {
         let now = self.clock.monotonic();
         self.large_store.sources.expire(now);
         self.large_store.audits.expire(now);
+        self.expire_replaced();
         self.large_store.targets.0.lock().retain(|_, target| now < target.used + TTL);
     }
 }

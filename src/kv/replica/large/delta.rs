@@ -109,12 +109,14 @@ pub(in crate::replica) enum ElementChange {
 const MAX_EDIT_BYTES: usize = 48 << 20;
 
 /// A summary of a key's record at one moment.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(in crate::replica) struct KeyState {
     /// The newest time in the context.
     pub(in crate::replica) newest: Time,
     /// The greatest version's dot, and a hash of its header.
     pub(in crate::replica) version: Option<(Dot, u64)>,
+    /// The same for its large siblings.
+    pub(in crate::replica) hidden: Vec<(Dot, u64)>,
 }
 
 /// The accumulated changes to a large collection under one lock.
@@ -126,6 +128,8 @@ pub(in crate::replica) struct DeltaChain {
     edits: Vec<u8>,
     /// The version that the edits lead to.
     last: Option<Dot>,
+    /// Versions that were written again unchanged, such as siblings under a new ballot: each new dot with the old one.
+    rewritten: Vec<(Dot, Dot)>,
 }
 
 impl DeltaChain {
@@ -136,9 +140,34 @@ impl DeltaChain {
         Some(DeltaChain { base_dot: Some(base), last: Some(version.dot), ..DeltaChain::default() })
     }
 
+    /// Adds the versions that were written again in a record that [`put_written`] encoded.
+    pub(in crate::replica) fn add_rewritten(&mut self, record: &[u8]) {
+        for version in RecordView::decode(record).unwrap_or_default().versions() {
+            if let Some(Ok(Delta { base: DeltaBase::Version(base), .. })) = Delta::parse(version.kind, version.payload)
+            {
+                self.rewritten.push((version.dot, base));
+            }
+        }
+    }
+
+    /// The dot that the unchanged version `dot` had when the chain began.
+    fn original_dot(&self, dot: Dot) -> Dot {
+        self.rewritten.iter().rfind(|(new, _)| *new == dot).map_or(dot, |(_, old)| *old)
+    }
+
     /// Adds an operation that changed the state from `before` to `now`.
-    pub(in crate::replica) fn extend(&mut self, before: KeyState, now: KeyState, change: ElementChange) {
-        let dot = |state: KeyState| state.version.map(|(dot, _)| dot);
+    pub(in crate::replica) fn extend(&mut self, before: &KeyState, now: &KeyState, change: ElementChange) {
+        let with_original = |(dot, header_hash): &(Dot, u64)| {
+            let (old, _) = before.version.iter().chain(&before.hidden).find(|(_, other)| other == header_hash)?;
+            Some((*dot, self.original_dot(*old)))
+        };
+        let rewritten = now.hidden.iter().filter_map(with_original).collect();
+        self.extend_greatest(before, now, change);
+        self.rewritten = rewritten;
+    }
+
+    fn extend_greatest(&mut self, before: &KeyState, now: &KeyState, change: ElementChange) {
+        let dot = |state: &KeyState| state.version.map(|(dot, _)| dot);
         let (was, is) = (dot(before), dot(now));
         let edits = match change {
             ElementChange::Replaced(value) => {
@@ -146,7 +175,7 @@ impl DeltaChain {
                 return;
             }
             ElementChange::Split(value, edits) => {
-                *self = DeltaChain { full_value: Some(value), edits, last: is, base_dot: None };
+                *self = DeltaChain { full_value: Some(value), edits, last: is, ..DeltaChain::default() };
                 return;
             }
             _ if was == is => return,
@@ -206,8 +235,9 @@ pub(in crate::replica) fn put_replicated(record: &RecordView<'_>, chain: Option<
 #[cold]
 fn put_deltas(record: &RecordView<'_>, chain: Option<&DeltaChain>, out: &mut Vec<u8>) {
     let to_delta = |version: Version<'_>| {
+        let original = chain.map_or(version.dot, |chain| chain.original_dot(version.dot));
         let chain = chain.filter(|chain| chain.last == Some(version.dot));
-        let base = chain.and_then(DeltaChain::base).unwrap_or(DeltaBase::Version(version.dot));
+        let base = chain.and_then(DeltaChain::base).unwrap_or(DeltaBase::Version(original));
         (version.dot, Delta::for_version(&version, base, chain.map_or(&[], |chain| &chain.edits)).encode())
     };
     let deltas: Payloads = record.versions().filter(is_large).map(to_delta).collect();
@@ -240,8 +270,7 @@ pub(in crate::replica) fn put_written(old: &RecordView<'_>, written: &RecordView
     let mut chain = DeltaChain::default();
     for version in written.versions().filter(is_large) {
         let before = old.versions().find(|before| before.has_same_value(&version));
-        chain =
-            DeltaChain { base_dot: before.map(|before| before.dot), last: Some(version.dot), ..DeltaChain::default() };
+        chain.rewritten.extend(before.map(|before| (version.dot, before.dot)));
     }
     put_replicated(written, Some(&chain), out);
 }

@@ -1,9 +1,11 @@
 //! Merges received records that contain large collections, by applying their deltas to the local chunks or storing all
 //! their elements.
 
+use std::sync::Arc;
+
 use annulus_base::codec::{Reader, put_item};
 use annulus_base::types::ValueKind;
-use annulus_model::causality::{Derivation, Dot, Record, RecordDraft, RecordView, Version};
+use annulus_model::causality::{Dot, PurgeBounds, Record, RecordDraft, RecordView, Version};
 use annulus_model::collection::chunks::{ChunkAccess, MissingChunk};
 use annulus_model::collection::edits::{CollectionEdit, removed_indexes};
 use annulus_model::collection::stream::StreamChanges;
@@ -16,6 +18,7 @@ use crate::replica::large::chunk_store::ChunkStore;
 use crate::replica::large::delta::{Delta, DeltaBase, is_delta, is_large};
 use crate::replica::large::edit_log::EditStep;
 use crate::replica::large::omitted::OmittedString;
+use crate::replica::large::replaced::ReplacedValue;
 use crate::replica::large::replicate::ChunkSupply;
 use crate::replica::large::value::{EMPTY_VALUE, ElementQuery, LargeValue};
 use crate::replica::large::write::{ChunkCell, chunk_cells};
@@ -32,6 +35,16 @@ pub(in crate::replica) enum Localized {
     Record(Record),
     /// A delta's base version is not stored here.
     MissingBase,
+}
+
+/// What to do about a delta whose base is missing.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::replica) enum OnMissingBase {
+    /// Refuse its record.
+    Refuse,
+    /// Discard its version if another one in the record hides it. A lock holder cannot catch up first, and must not lose the
+    /// visible value of a committed record.
+    DiscardIfHidden,
 }
 
 /// A received version with its delta, and the local record that it will be merged into.
@@ -52,6 +65,7 @@ impl Replica {
         theirs: &RecordView<'_>,
         (fetched, missing): ChunkSupply<'_>,
         now: Moment,
+        on_missing: OnMissingBase,
     ) -> Result<Localized, LargeError> {
         if !theirs.versions().any(|version| is_delta(&version)) {
             return Ok(Localized::Unchanged);
@@ -64,33 +78,43 @@ impl Replica {
         let flushed = self.flush_time(database);
         let mine = view(Some(&bytes[..]).filter(|bytes| !bytes.is_empty()), flushed)?;
         let mut made: Vec<(Dot, Vec<u8>)> = Vec::new();
+        let mut strings: Vec<(Dot, Arc<ReplacedValue>)> = Vec::new();
         let mut plan = RecordDraft::from_record(theirs);
         for version in theirs.versions() {
             let Some(delta) = Delta::parse(version.kind, version.payload) else { continue };
-            // A flushed or overwritten version needs no elements. It stays in the record, so that its ballot is checked.
+            // A version that the merge drops needs no elements. It stays in the record, so that its ballot is checked.
             if theirs.after_flush(flushed).versions().all(|left| left.dot != version.dot) {
                 plan.mark_deleted(version.dot);
                 continue;
             }
             if let Some(omitted) = OmittedString::of_version(&version) {
                 let own = OmittedString { dot: version.dot, ..omitted };
-                match own.find_in(&mine).or_else(|| omitted.find_in(&mine)) {
-                    Some(value) => plan.replace_with_string(version.dot, value),
-                    None if mine.covers(version.dot) || is_overwritten(&version, [&mine, theirs]) => {
-                        plan.mark_deleted(version.dot);
-                    }
-                    None => return Ok(Localized::MissingBase),
+                if let Some(value) = own.find_in(&mine).or_else(|| omitted.find_in(&mine)) {
+                    plan.replace_with_string(version.dot, value);
+                    continue;
                 }
-                continue;
+                let replaced = self.large_store.replaced.find(key, omitted.dot);
+                if let Some(replaced) = replaced.filter(|it| omitted.value_of(&it.version()).is_some()) {
+                    strings.push((version.dot, replaced));
+                    continue;
+                }
+            } else {
+                let incoming = IncomingVersion { version, delta: delta?, mine: &mine };
+                let supply = (fetched, &mut *missing);
+                if let Some(payload) = self.large_store.localize_version((&mut *access, key), &incoming, supply, now)? {
+                    made.push((version.dot, payload));
+                    continue;
+                }
             }
-            let incoming = IncomingVersion { version, delta: delta?, mine: &mine };
-            match self.large_store.localize_version((&mut *access, key), &incoming, (fetched, &mut *missing), now)? {
-                Some(payload) => made.push((version.dot, payload)),
-                None if is_overwritten(&version, [&mine, theirs]) => plan.mark_deleted(version.dot),
-                None => return Ok(Localized::MissingBase),
+            let is_hidden = theirs.greatest().is_some_and(|greatest| greatest.dot != version.dot);
+            let is_discarded = is_hidden && on_missing == OnMissingBase::DiscardIfHidden;
+            if !is_discarded && is_gained(&version, &mine, theirs) {
+                return Ok(Localized::MissingBase);
             }
+            plan.mark_deleted(version.dot);
         }
         made.iter().for_each(|(dot, payload)| plan.replace_payload(*dot, payload));
+        strings.iter().for_each(|(dot, replaced)| plan.replace_with_string(*dot, replaced.version().payload));
         Ok(Localized::Record(plan.to_record()))
     }
 
@@ -118,17 +142,19 @@ impl Replica {
         if must_accept {
             transaction.remove_size_limit();
         }
-        let record =
-            match self.localize_record((&mut transaction, cell), theirs, (fetched, &mut missing), self.clock.now()) {
-                Ok(Localized::Record(record)) => record,
-                Ok(Localized::Unchanged) => RecordDraft::from_record(theirs).to_record(),
-                Ok(Localized::MissingBase) => return Ok(MergeResult::MissingBase),
-                Err(LargeError::Failed(failure)) => return Err(failure),
-                Err(LargeError::Cold) => {
-                    self.large_store.missing.record(cell, missing);
-                    return Ok(MergeResult::Cold);
-                }
-            };
+        let on_missing = if must_accept { OnMissingBase::DiscardIfHidden } else { OnMissingBase::Refuse };
+        let supply = (fetched, &mut missing);
+        let record = match self.localize_record((&mut transaction, cell), theirs, supply, self.clock.now(), on_missing)
+        {
+            Ok(Localized::Record(record)) => record,
+            Ok(Localized::Unchanged) => RecordDraft::from_record(theirs).to_record(),
+            Ok(Localized::MissingBase) => return Ok(MergeResult::MissingBase),
+            Err(LargeError::Failed(failure)) => return Err(failure),
+            Err(LargeError::Cold) => {
+                self.large_store.missing.record(cell, missing);
+                return Ok(MergeResult::Cold);
+            }
+        };
         // The versions for which chunks were changed here.
         let has_value =
             |dot: &Dot| record.view().versions().any(|version| version.dot == *dot && !version.is_delete_marker());
@@ -181,9 +207,14 @@ impl LargeStore {
         }
         let kind = version.kind;
         let room = if access.has_size_limit() { MAX_TXN_BYTES + self.max_pair_bytes } else { usize::MAX };
+        let replaced = match delta.base {
+            DeltaBase::Version(dot) if mine.versions().all(|own| own.dot != dot) => self.replaced.find(key, dot),
+            _ => None,
+        };
+        let mut bases = mine.versions().chain(replaced.as_deref().map(ReplacedValue::version));
         let (mut value, inline_limit) = match delta.base {
             DeltaBase::Full(value) => (value.to_vec(), self.inline_limit(kind) / 2),
-            DeltaBase::Version(dot) => match mine.versions().find(|own| own.dot == dot && own.kind == kind) {
+            DeltaBase::Version(dot) => match bases.find(|own| own.dot == dot && own.kind == kind) {
                 Some(own) if is_large(&own) => {
                     let (change, supply) = ((own.payload, delta.edits), ((fetched, missing), room));
                     let (header, cells) = match self.edit_chunks((&mut *access, key), version, change, supply) {
@@ -192,6 +223,7 @@ impl LargeStore {
                         }
                         edited => edited?,
                     };
+                    replaced.iter().for_each(|base| base.mark_reused());
                     self.put_chunks(access, cells);
                     self.edit_log.record(key, EditStep { dot: version.dot, base: dot, edits: delta.edits.into() });
                     return Ok(Some(header));
@@ -268,18 +300,14 @@ pub(super) fn finish_edits(
     Ok((header.unwrap_or_else(|| EMPTY_VALUE.to_vec()), chunk_cells(store.key, store.finish(kind))))
 }
 
-/// Whether `version` was computed from a value that a plain write in `records` has replaced, so that GET will not show it.
-///
-/// A version computed from nothing is no proof of that: merging may drop it although it is the greater one.
-fn is_overwritten(version: &Version<'_>, records: [&RecordView<'_>; 2]) -> bool {
-    let Some(Derivation { base, .. }) = version.derivation else { return false };
-    let survives = |other: &Version<'_>| {
-        records.iter().all(|record| !record.covers(other.dot) || record.versions().any(|live| live.dot == other.dot))
+/// Whether merging `theirs` into `mine` adds `version`. It does not if that is known, superseded, or the result of a deposed leader.
+fn is_gained(version: &Version<'_>, mine: &RecordView<'_>, theirs: &RecordView<'_>) -> bool {
+    // The merge itself reports an error.
+    let is_merged = || {
+        let merged = annulus_model::causality::merge(mine, theirs, PurgeBounds::default()).ok();
+        merged.is_none_or(|merged| merged.plan.versions().iter().any(|kept| kept.dot == version.dot))
     };
-    records.iter().flat_map(|record| record.versions()).filter(survives).any(|other| {
-        other.order() > version.order()
-            && other.derivation.is_none_or(|source| source.base != base && !source.is_from_absent())
-    })
+    !mine.covers(version.dot) && is_merged()
 }
 
 /// Returns the versions of which `theirs` has only the header, and whose elements the replica that stores `mine` needs.
@@ -289,9 +317,7 @@ pub(crate) fn missing_versions<'a>(
 ) -> impl Iterator<Item = Version<'a>> {
     let is_missing = move |version: &Version<'_>| {
         let delta = Delta::parse(version.kind, version.payload);
-        matches!(delta, Some(Ok(Delta { base: DeltaBase::Version(_), .. })))
-            && !mine.covers(version.dot)
-            && !is_overwritten(version, [mine, theirs])
+        matches!(delta, Some(Ok(Delta { base: DeltaBase::Version(_), .. }))) && is_gained(version, mine, theirs)
     };
     theirs.versions().filter(is_missing)
 }

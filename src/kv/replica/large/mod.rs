@@ -36,6 +36,7 @@ mod missing;
 mod number_ranges;
 pub(super) mod offline;
 pub(super) mod omitted;
+mod replaced;
 pub(super) mod replicate;
 mod rewrite;
 pub(super) mod snapshot;
@@ -45,6 +46,7 @@ pub(super) mod staged;
 pub(super) mod strings;
 pub(super) mod uploads;
 mod value;
+mod versions;
 mod write;
 
 use std::sync::Arc;
@@ -73,6 +75,7 @@ use crate::replica::large::edit_log::{EditLog, MAX_EDIT_LOG_BYTES};
 use crate::replica::large::list_scans::ListScans;
 use crate::replica::large::long_merge::PreparedMerges;
 use crate::replica::large::missing::MissingChunks;
+use crate::replica::large::replaced::ReplacedValues;
 use crate::replica::large::snapshot::OpenSnapshots;
 use crate::replica::large::staged::StagedVersions;
 use crate::replica::large::uploads::Uploads;
@@ -167,6 +170,7 @@ pub struct LargeStore {
     pub(crate) edit_log: EditLog,
     pub(crate) sources: CopySources,
     targets: CopyTargets,
+    replaced: ReplacedValues,
     pub(crate) staged: StagedVersions,
     pub(crate) audits: AuditSessions,
     damaged: DamagedCollections,
@@ -192,6 +196,7 @@ impl LargeStore {
             edit_log: EditLog::new(MAX_EDIT_LOG_BYTES),
             sources: CopySources::default(),
             targets: CopyTargets::default(),
+            replaced: ReplacedValues::default(),
             staged: StagedVersions::default(),
             audits: AuditSessions::default(),
             damaged: DamagedCollections::default(),

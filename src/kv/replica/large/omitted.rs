@@ -53,7 +53,11 @@ impl OmittedString {
 
     /// Its bytes, if the stored `record` has them.
     pub(crate) fn find_in<'a>(self, record: &RecordView<'a>) -> Option<&'a [u8]> {
-        let version = record.values().find(|version| version.dot == self.dot)?;
+        self.value_of(&record.values().find(|version| version.dot == self.dot)?)
+    }
+
+    /// Its bytes, given the stored version with its dot.
+    pub(super) fn value_of<'a>(self, version: &Version<'a>) -> Option<&'a [u8]> {
         (version.kind == ValueKind::String && version.payload.len() == self.len).then_some(version.payload)
     }
 }

@@ -20,7 +20,7 @@ use crate::replica::cell_op::{CellOp, raw_view};
 use crate::replica::cells::{Cells, SingleKeyCells};
 use crate::replica::key::key_head;
 use crate::replica::large::delta::{DeltaChain, ElementChange, KeyState, has_delta, is_large, put_replicated};
-use crate::replica::large::merge::{Localized, missing_versions};
+use crate::replica::large::merge::{Localized, OnMissingBase, missing_versions};
 use crate::replica::large::value::{EMPTY_VALUE, ElementQuery};
 use crate::replica::large::{CellAccess, LargeError};
 use crate::replica::leader::{LeaderContext, MajorityRead, Repropose};
@@ -128,7 +128,7 @@ impl Replica {
         let mut own = Vec::new();
         let (mut chain, mut joined_lsn, mut missing) = (DeltaChain::default(), Lsn(0), Vec::new());
         let initial = key_state(transaction, key);
-        let mut before = initial;
+        let mut before = initial.clone();
         if let Some(leader) = leader.filter(|leader| leader.quorum.is_some()) {
             let others = Replication { record: &mut own, expected: replication.expected.take(), ..replication };
             match self.merge_quorum_large((transaction, key), (leader, Some(others)), (fetched, &mut missing), now) {
@@ -140,8 +140,9 @@ impl Replica {
             match DeltaChain::from_written(&own) {
                 // The chain starts at the quorum's version, which the others have even if this replica did not.
                 Some(written) => chain = written,
-                None => chain.extend(initial, before, ElementChange::Nothing),
+                None => chain.extend(&initial, &before, ElementChange::Nothing),
             }
+            chain.add_rewritten(&own);
         }
         if leader.is_some_and(|leader| leader.repropose != Repropose::IfNeeded) {
             self.large_store.put_changed((transaction, key), &chain, replication.record);
@@ -159,7 +160,7 @@ impl Replica {
             applied => return applied,
         };
         let ended = key_state(transaction, key);
-        chain.extend(before, ended, std::mem::take(&mut scratch.delta));
+        chain.extend(&before, &ended, std::mem::take(&mut scratch.delta));
         if ended.newest != initial.newest {
             self.large_store.put_changed((transaction, key), &chain, replication.record);
         }
@@ -206,11 +207,12 @@ impl Replica {
                 return Err(Failure::Moved.into());
             }
         }
-        let local = match self.localize_record((&mut *access, key), &record.view(), supply, now)? {
-            Localized::Unchanged => None,
-            Localized::Record(record) => Some(record),
-            Localized::MissingBase => return Err(Failure::Moved.into()),
-        };
+        let local =
+            match self.localize_record((&mut *access, key), &record.view(), supply, now, OnMissingBase::Refuse)? {
+                Localized::Unchanged => None,
+                Localized::Record(record) => Some(record),
+                Localized::MissingBase => return Err(Failure::Moved.into()),
+            };
         let found = MajorityRead { record: local.as_ref().unwrap_or(record), fence, is_in_sync: is_equal };
         let leader = LeaderContext { quorum: Some(found), ..leader };
         Ok(CellOp::new(self, access, key, now).with_replication(others).with_leader(Some(leader)).merge_quorum()?)
@@ -220,9 +222,15 @@ impl Replica {
 /// Returns the state of the record at `key`, for detecting changes that must be replicated.
 pub(in crate::replica) fn key_state(cells: &mut impl Cells, key: &[u8]) -> KeyState {
     let mut state = KeyState::default();
-    let visit = |record: RecordView<'_>| KeyState {
-        newest: record.newest_time(),
-        version: record.greatest().map(|version| (version.dot, header_hash(&version))),
+    let visit = |record: RecordView<'_>| {
+        let summary = |version: Version<'_>| (version.dot, header_hash(&version));
+        let version = record.greatest().map(summary);
+        let is_hidden = |other: &Version<'_>| version.is_some_and(|(dot, _)| dot != other.dot) && is_large(other);
+        KeyState {
+            newest: record.newest_time(),
+            version,
+            hidden: record.versions().filter(is_hidden).map(summary).collect(),
+        }
     };
     // If the record is unreadable, the update reports the error.
     let _ = cells.read(key, &mut |bytes| state = raw_view(bytes).map(visit).unwrap_or_default());

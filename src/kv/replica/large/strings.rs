@@ -9,25 +9,22 @@ use std::fmt;
 use std::ops::Range;
 use std::sync::atomic::Ordering;
 
-use annulus_base::types::{Span, ValueKind};
-use annulus_model::causality::{RecordDraft, Time, reap};
+use annulus_base::types::ValueKind;
+use annulus_model::collection::ExternalValue;
 use annulus_model::collection::chunks::{ChunkAccess, MissingChunk};
 use annulus_model::collection::edits::CollectionEdit;
 use annulus_model::collection::list::large::ListWindow;
 use annulus_model::collection::string::{CHUNK_BYTES, ChunkedString, MAX_SPLIT_BYTES, overwrite};
-use annulus_model::collection::{ExternalValue, chunk_set_id};
-use annulus_storage::Read;
 
-use crate::replica::apply::{Applied, Workspace, check_pair_size};
-use crate::replica::cell_op::view;
-use crate::replica::key::{decode_key, key_head};
+use crate::replica::apply::check_pair_size;
+use crate::replica::key::decode_key;
 use crate::replica::large::chunk_store::{ChunkStore, ChunkWrites};
 use crate::replica::large::delta::ElementChange;
 use crate::replica::large::merge::decode_edits;
 use crate::replica::large::value::{ElementQuery, LargeValue, with_inputs};
-use crate::replica::large::{CellAccess, InitialState, LargeError, UpdateResult, current_value, open_window};
-use crate::replica::operation::{Change, Draft, Effect, Inputs, Outcome, Patch, Reach};
-use crate::replica::{Failure, LargeStore, MAX_TXN_BYTES, Moment, Replica, Wakes};
+use crate::replica::large::{InitialState, LargeError, UpdateResult, current_value, open_window};
+use crate::replica::operation::{Change, Draft, Effect, Inputs, Patch, Reach};
+use crate::replica::{Failure, LargeStore, Moment, Wakes};
 
 /// The inline limit of strings is larger than that of collections by this factor, because they are often read whole.
 const STRING_FACTOR: usize = 16;
@@ -256,42 +253,5 @@ impl LargeStore {
         check_pair_size(self.max_pair_bytes, key_bytes + len)?;
         patches.iter().for_each(|patch| overwrite(&mut whole, patch.offset, &patch.bytes));
         Ok(UpdateResult { kind: ValueKind::String, value: whole, ..result })
-    }
-}
-
-impl Replica {
-    /// Copies the record at the locked `key` to the arena, with whole strings in place of the chunked ones.
-    pub(super) fn read_whole_versions<S: CellAccess>(
-        &self,
-        access: &mut S,
-        key: &[u8],
-        work: Workspace<'_>,
-        missing: &mut Vec<Vec<u8>>,
-    ) -> Result<Applied, LargeError> {
-        let Workspace { arena, scratch, fetched, now, .. } = work;
-        let flushed = key_head(key).map_or(Time::ZERO, |(_, database)| self.flush_time(database));
-        let mut bytes = None;
-        let Read::Done(position) = access.read(key, &mut |record| bytes = record.map(<[u8]>::to_vec))? else {
-            return Err(LargeError::Cold);
-        };
-        let record = view(bytes.as_deref(), flushed)?;
-        scratch.base_dot = record.greatest().map(|version| version.dot);
-        let mut strings = Vec::new();
-        let at_ms = self.clock.expiry_time(now).own_ms();
-        let mut plan = reap(&record, at_ms).unwrap_or_else(|| RecordDraft::from_record(&record));
-        let mut room = MAX_TXN_BYTES + MAX_SPLIT_BYTES;
-        for version in plan.versions().iter().filter(|version| version.kind == ValueKind::ChunkedString) {
-            let chunk_set = chunk_set_id(version.kind, version.payload)?;
-            let mut store = ChunkStore::new((&mut *access, fetched, &mut *missing), (key, chunk_set), room);
-            let whole = ChunkedString::read(version.payload)?.slice(0..usize::MAX, &mut store);
-            strings.push((version.dot, whole.map_err(|miss| store.error_for(miss))?));
-            room = store.read_budget();
-        }
-        for (dot, whole) in &strings {
-            plan.replace_with_string(*dot, whole);
-        }
-        let start = arena.len();
-        plan.encode(arena);
-        Ok(Applied::Done { outcome: Outcome::Record(Span::new(start, arena.len() - start)), position })
     }
 }

@@ -46,7 +46,7 @@ use crate::replica::apply::{Applied, Workspace, needs_chunks, operand_bytes};
 use crate::replica::cell_op::{CellOp, raw_view};
 use crate::replica::key::key_head;
 use crate::replica::large::LargeError;
-use crate::replica::large::delta::{DeltaChain, ElementChange, put_replicated};
+use crate::replica::large::delta::{DeltaChain, ElementChange, put_replicated, put_written};
 use crate::replica::large::omitted::OmittedString;
 use crate::replica::large::replicate::key_state;
 use crate::replica::leader::has_unconfirmed_expiry;
@@ -415,7 +415,7 @@ impl Replica {
             && after != before
         {
             let chain = overlay.attempt.entry(&mut overlay.keys, &cell).chain.get_or_insert_default();
-            chain.extend(before, after, std::mem::take(&mut scratch.delta));
+            chain.extend(&before, &after, std::mem::take(&mut scratch.delta));
         }
         overlay.cell = cell;
         applied
@@ -558,7 +558,7 @@ impl Replica {
             // Large collections are always in sync, so the replicas have the elements of any that remain.
             let stored = overlay.attempt.entry(&mut overlay.keys, &cell).staged.take().ok_or(Failure::ReadTooLarge)?;
             let mut record = Vec::new();
-            put_replicated(&raw_view(Some(&stored))?, None, &mut record);
+            put_written(&raw_view(overlay.finished_record(&cell))?, &raw_view(Some(&stored))?, &mut record);
             push_record(&mut overlay.keys.rows[index].records, record, &mut overlay.record_bytes);
         }
         Ok(std::mem::take(&mut overlay.batch.flushes))

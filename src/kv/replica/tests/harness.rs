@@ -392,6 +392,13 @@ impl TestReplica {
         records
     }
 
+    /// Returns the size of all stored cells.
+    pub(super) fn stored_bytes(&self) -> usize {
+        let mut bytes = 0;
+        self.walk(|_, value| bytes += value.len());
+        bytes
+    }
+
     /// Returns the keys and values of all chunk cells.
     pub(super) fn chunks(&self) -> Vec<(Vec<u8>, Vec<u8>)> {
         let mut cells = Vec::new();

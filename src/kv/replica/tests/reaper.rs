@@ -39,18 +39,17 @@ fn expired_fields_are_reaped_from_an_idle_hash() {
     Hash::put_all(&mut value, &fields);
     let store = Action::Store { kind: ValueKind::Hash, value: Operand::default(), expiry: None };
     node.apply(0, "h", store, &value);
-    let stored = |node: &TestReplica| node.apply(0, "h", Action::Versions, b"").1.len();
-    let whole = stored(&node);
+    let whole = node.stored_bytes();
     node.reap();
-    assert_eq!(stored(&node), whole, "nothing is due");
+    assert_eq!(node.stored_bytes(), whole, "nothing is due");
     node.advance(11_001);
     node.reap();
-    let without_one = stored(&node);
+    let without_one = node.stored_bytes();
     assert!(without_one < whole, "{without_one}");
     node = node.restart();
     node.advance(70_000);
     node.reap();
-    assert!(stored(&node) < without_one, "nobody has to read the hash after a restart");
+    assert!(node.stored_bytes() < without_one, "nobody has to read the hash after a restart");
     let count: Examine = |current, _, _| {
         Answer::Integer(
             Hash::decode_or_empty(current.map(|current| current.value)).map_or(-1, |hash| hash.len() as i64),

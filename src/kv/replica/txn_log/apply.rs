@@ -11,7 +11,7 @@ use crate::replica::cell_op::{CellOp, raw_view};
 use crate::replica::key::key_head;
 use crate::replica::large::LargeError;
 use crate::replica::large::delta::{Delta, DeltaBase};
-use crate::replica::large::merge::Localized;
+use crate::replica::large::merge::{Localized, OnMissingBase};
 use crate::replica::replication::merge_result;
 use crate::replica::{Failure, LeaderContext, LockedKeys, MergeResult, Outcome, Replica, Repropose, Retry, TxnRecords};
 
@@ -54,7 +54,9 @@ impl Replica {
         let (LockedKeys { transaction, missing, .. }, now) = (locked, self.clock.now());
         let (_, database) = key_head(cell).unwrap_or_default();
         let theirs = theirs.after_flush(self.flush_time(database));
-        let local = self.localize_record((transaction, cell), &theirs, (fetched, missing), now).map_err(to_failure)?;
+        let local = self
+            .localize_record((transaction, cell), &theirs, (fetched, missing), now, OnMissingBase::Refuse)
+            .map_err(to_failure)?;
         // The list also contains chunks that were available.
         missing.clear();
         let local = match local {
