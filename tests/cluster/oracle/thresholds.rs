@@ -25,6 +25,11 @@ const ROUND_TRIP_THRESHOLDS: [Threshold; 11] = [
 pub(crate) struct SmallThresholds(Vec<(Threshold, usize)>);
 
 impl SmallThresholds {
+    /// Like [`SmallThresholds::draw`], for a test other than the oracle.
+    pub(crate) fn of_seed(seed: u64) -> SmallThresholds {
+        SmallThresholds::draw(&Mix::focus(seed, 3, &[Feature::SmallThresholds]))
+    }
+
     /// Shrinks a part of them, because a small threshold can keep work from reaching another.
     pub(crate) fn draw(mix: &Mix) -> SmallThresholds {
         let mut rng = Rng(mix.seed ^ 0x0074_6872);

@@ -4,11 +4,13 @@
 //! After the cluster replies, a standalone node in the same simulation gets the same command, and the replies are
 //! compared. No model is needed, so any command can be used. After a command with an unknown outcome, the client
 //! continues with fresh keys in a fresh database. Around a key's expiry it waits, because no two clocks agree on the
-//! exact moment. Every other run uses databases whose keys are all in one slot, so that multi-key commands work.
+//! exact moment. Every other run uses databases whose keys are all in one slot.
+//!
+//! Each run shrinks some thresholds, so that its small values take the paths of large ones.
 //!
 //! `ANNULUS_CLUSTER_SEEDS` sets the number of runs (2), `ANNULUS_CLUSTER_SEED` the first seed (0), and
 //! `ANNULUS_CLUSTER_FAULTS` the kinds of faults (`Deaths Links Stops Sleeps Clock Clocks`, the variants of
-//! [`FaultKind`]).
+//! [`FaultKind`]). `ANNULUS_CLUSTER_SHRINK_RUNS` limits the runs that reduce a failure (200).
 
 use std::cell::RefCell;
 use std::net::SocketAddr;
@@ -18,20 +20,29 @@ use std::time::Duration;
 use annulus_env::Stream;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use crate::oracle::thresholds::SmallThresholds;
 use crate::scenarios::random_registers::env_number;
+use crate::sim::cluster::{Cluster, Overrides};
 use crate::sim::faults::{ALL_FAULT_KINDS, Fault, FaultScript, NAMES, Rng, random_script_of, selected_kinds, shrink};
 use crate::sim::net::ip;
 use crate::sim::random_commands::{
-    CommandLines, command_name, is_keyspace_wide, is_read_only, key_count, random_request, random_slot_request,
-    short_ttl_ms,
+    CommandGenerator, CommandLines, FAMILY_COUNT, LIBRARY, SCRIPT, command_name, has_template, is_keyspace_wide,
+    is_read_only, key_count, short_ttl_ms,
 };
 use crate::sim::resp_value::{RespValue, TTL_TOLERANCE_MS, ask, encode_command};
-use crate::sim::trio::{PORT, Trio, serve_standalone};
+use crate::sim::trio::{PORT, serve_standalone};
 use crate::sim::world::Host;
 
 const SECOND: Duration = Duration::from_secs(1);
 const FAULT_TIME: Duration = Duration::from_secs(12);
 const STEPS: usize = 160;
+/// The steps of a run without faults.
+const HEALTHY_STEPS: usize = 300;
+/// Nearly every collection is large in the cluster, and none on the standalone node. A string of 1 KB is split when it is
+/// edited, and a result from one of 2 KB is built.
+const SETTINGS: Overrides = &[("collection-inline-max", "64"), ("max-pair-bytes", "4KB"), ("max-string-bytes", "64KB")];
+/// The longest payload that RESTORE accepts with those settings.
+const MAX_DUMP_BYTES: usize = 4000;
 /// No command is sent from this long before a key's expiry until the next constant's time after it. A suspended machine
 /// learns the time within a second.
 const EXPIRY_MARGIN_BEFORE: Duration = Duration::from_millis(700);
@@ -47,7 +58,7 @@ const DATABASES: u64 = 16;
 /// Longer than DBSIZE counts expired keys, even after a clock step.
 const REAP_TIME: Duration = Duration::from_secs(40);
 /// Maximum number of runs for shrinking a failure.
-const MAX_SHRINK_RUNS: usize = 200;
+const MAX_SHRINK_RUNS: u64 = 200;
 
 /// One request of the client.
 #[derive(Clone, Debug)]
@@ -62,20 +73,34 @@ fn first_database(seed: u64) -> u64 {
     seed % 2 * DATABASES
 }
 
+/// Steps on two families of keys, spread over the time of the faults.
 fn random_steps(seed: u64) -> Vec<Step> {
     let mut rng = Rng(seed ^ 0x7374_6570);
+    let families = vec![rng.below(2) as usize, rng.below(FAMILY_COUNT as u64) as usize];
+    let mut generator = CommandGenerator { rng, families };
     let mut step = || {
+        let rng = &mut generator.rng;
         let pause = Duration::from_millis(if rng.below(10) == 0 { rng.below(1500) } else { rng.below(50) });
-        let node = rng.below(3) as usize;
-        let is_same_slot = first_database(seed) > 0 && rng.below(6) == 0;
-        Step { pause, node, lines: if is_same_slot { random_slot_request(&mut rng) } else { random_request(&mut rng) } }
+        Step { pause, node: rng.below(3) as usize, lines: generator.request() }
     };
     (0..STEPS).map(|_| step()).collect()
+}
+
+/// Steps without pauses, most of them on the one family of keys that `seed` stands for.
+fn healthy_steps(seed: u64) -> Vec<Step> {
+    let mut rng = Rng(seed ^ 0x7374_6570);
+    let mut families = vec![seed as usize % FAMILY_COUNT; 7];
+    families.push(rng.below(FAMILY_COUNT as u64) as usize);
+    let mut generator = CommandGenerator { rng, families };
+    let step = || Step { pause: Duration::ZERO, node: generator.rng.below(3) as usize, lines: generator.request() };
+    let never_waits = |step: &Step| step.lines.iter().all(|line| short_ttl_ms(line).is_none());
+    std::iter::repeat_with(step).filter(never_waits).take(HEALTHY_STEPS).collect()
 }
 
 /// What the client observed.
 #[derive(Default)]
 struct Observations {
+    has_loaded_library: bool,
     is_over: bool,
     /// The step that showed a difference, and its description.
     violation: Option<(usize, String)>,
@@ -118,6 +143,13 @@ fn is_cluster_error(error: &str) -> bool {
     ["TIMEOUT ", "UNAVAILABLE ", "LOADING ", "BUSY ", "MISCONF "].iter().any(|word| error.starts_with(word))
 }
 
+/// Whether an error says that a command was not understood.
+fn is_malformed(error: &str) -> bool {
+    ["ERR syntax", "ERR wrong number", "ERR unknown", "ERR Function not found", "NOSCRIPT"]
+        .iter()
+        .any(|start| error.starts_with(start))
+}
+
 /// Classifies a step by its replies.
 fn classify(lines: &CommandLines, answers: Vec<RespValue>) -> StepOutcome {
     let is_refused = |answer: &RespValue| answer.has_error(is_cluster_error);
@@ -140,8 +172,18 @@ impl Client {
         let connecting = self.host.boot.env.net.connect(SocketAddr::new(ip(name), PORT));
         let mut stream = timeout(SECOND, connecting).await.ok()?.ok()?;
         let database = (self.first_database + self.round.min(DATABASES - 1)).to_string();
-        let answers = ask(&mut *stream, &encode_command(&[b"SELECT".to_vec(), database.into_bytes()]), 1).await?;
-        (answers == [RespValue::Simple("OK".into())]).then_some(stream)
+        let requests = format!("SELECT {database}\r\nSCRIPT LOAD \"{SCRIPT}\"\r\n");
+        let answers = ask(&mut *stream, requests.as_bytes(), 2).await?;
+        matches!(answers[..], [RespValue::Simple(_), RespValue::Bulk(_)]).then_some(stream)
+    }
+
+    async fn load_library(&self) {
+        let request = encode_command(&["FUNCTION", "LOAD", LIBRARY].map(Vec::from));
+        for name in [NAMES[0], "alone"] {
+            let answers = ask(&mut *self.connect(name).await.unwrap(), &request, 1).await;
+            assert_eq!(answers, Some(vec![RespValue::Bulk("random".into())]));
+        }
+        self.seen.borrow_mut().has_loaded_library = true;
     }
 
     /// The connections for `node`.
@@ -184,7 +226,8 @@ impl Client {
         for word in line.split(' ') {
             words.push(match word.split_at(1) {
                 ("%", number) => key(number),
-                ("#", "") if self.dump.is_empty() => return None,
+                ("^", "") => (DATABASES - self.first_database).to_string().into_bytes(),
+                ("#", "") if self.dump.is_empty() || self.dump.len() > MAX_DUMP_BYTES => return None,
                 ("#", "") => self.dump.clone(),
                 ("@", number) => match &ask(stream, &encode_command(&[b"VGET".to_vec(), key(number)]), 1).await?[..] {
                     [RespValue::Array(list)] => match list.first() {
@@ -292,6 +335,9 @@ impl Client {
             if !is_same {
                 return Err(format!("{line}: {answer:?}, and {expected:?} from a node alone"));
             }
+            if expected.has_error(is_malformed) {
+                return Err(format!("{line}: its template is wrong: {expected:?}"));
+            }
             if let (RespValue::Bulk(bytes), "DUMP") = (answer, command_name(line)) {
                 self.dump.clone_from(bytes);
             }
@@ -305,6 +351,12 @@ impl Client {
     fn agree(&self, answer: &RespValue, expected: &RespValue, line: &str) -> bool {
         if answer.is_equivalent(expected, line) {
             return true;
+        }
+        if let (RespValue::Array(fields), RespValue::Array(wanted)) = (answer, expected)
+            && let Some(name @ ("TTL" | "PTTL" | "EXPIRETIME" | "PEXPIRETIME")) = command_name(line).strip_prefix('H')
+        {
+            return fields.len() == wanted.len()
+                && fields.iter().zip(wanted).all(|(one, other)| self.agree(one, other, name));
         }
         let seen = self.seen.borrow();
         let (Some(_), &RespValue::Integer(answer @ 1..), &RespValue::Integer(expected @ 1..)) =
@@ -401,6 +453,7 @@ async fn client(host: Host, (first_database, steps): (u64, Rc<Vec<Step>>), obser
     let (shared, pairs) = (Rc::clone(&observed), [None, None, None]);
     let mut client =
         Client { host, pairs, first_database, round: 0, expiries: Vec::new(), dump: Vec::new(), seen: shared };
+    client.load_library().await;
     for (index, step) in steps.iter().enumerate() {
         let rounds = client.round;
         if let Err(violation) = client.run_step(step).await {
@@ -417,44 +470,49 @@ async fn client(host: Host, (first_database, steps): (u64, Rc<Vec<Step>>), obser
 }
 
 /// Runs the client's steps under the faults. Returns its observations and the event log.
-fn run(seed: u64, script: &FaultScript, steps: &[Step]) -> (Observations, String) {
-    // Nearly every collection is large in the cluster, and none on the standalone node.
-    let mut trio = Trio::found_with(seed, &[("collection-inline-max", "64")]);
-    trio.world.add_host("alone", serve_standalone);
-    trio.world.advance_until(5 * SECOND, |events| events.count("alone", "serves") > 0);
+fn run(seed: u64, nodes: usize, script: &FaultScript, steps: &[Step]) -> (Observations, String) {
+    let thresholds = SmallThresholds::of_seed(seed);
+    let mut cluster = Cluster::with_nodes(nodes, seed, SETTINGS);
+    cluster.world.log(&format!("{thresholds:?}"));
+    cluster.world.add_host("alone", serve_standalone);
+    cluster.world.advance_until(5 * SECOND, |events| events.count("alone", "serves") > 0);
     let (observed, steps) = (Rc::new(RefCell::new(Observations::default())), Rc::new(steps.to_vec()));
     let shared = Rc::clone(&observed);
-    trio.world
+    cluster
+        .world
         .add_host("asker", move |host| client(host, (first_database(seed), Rc::clone(&steps)), Rc::clone(&shared)));
+    while !observed.borrow().has_loaded_library {
+        cluster.world.advance(SECOND / 10);
+    }
     for (pause, fault) in script {
         if observed.borrow().is_over {
             break;
         }
-        trio.world.advance(*pause);
-        trio.inject(*fault);
+        cluster.world.advance(*pause);
+        cluster.inject(*fault);
         if matches!(fault, Fault::SkewAll(_)) {
-            observed.borrow_mut().clock_step = Some(trio.world.elapsed());
+            observed.borrow_mut().clock_step = Some(cluster.world.elapsed());
         }
     }
-    trio.heal_all(script);
+    cluster.heal_all(script);
     // Healing has stepped the clocks back.
     if let Some(stepped) = &mut observed.borrow_mut().clock_step {
-        *stepped = trio.world.elapsed();
+        *stepped = cluster.world.elapsed();
     }
     while !observed.borrow().is_over {
-        trio.world.advance(SECOND / 10);
+        cluster.world.advance(SECOND / 10);
     }
-    let text = trio.world.events.text();
-    drop(trio);
+    let text = cluster.world.events.text();
+    drop(cluster);
     (observed.take(), text)
 }
 
 /// Removes the steps and faults that a failure does not need.
-fn shrink_run(seed: u64, mut script: FaultScript, mut steps: Vec<Step>) -> (FaultScript, Vec<Step>) {
-    let mut left = MAX_SHRINK_RUNS;
+fn shrink_run(seed: u64, nodes: usize, mut script: FaultScript, mut steps: Vec<Step>) -> (FaultScript, Vec<Step>) {
+    let mut left = env_number("ANNULUS_CLUSTER_SHRINK_RUNS", MAX_SHRINK_RUNS);
     let mut fails = |script: &FaultScript, steps: &[Step]| {
         left = left.saturating_sub(1);
-        left > 0 && run(seed, script, steps).0.violation.is_some()
+        left > 0 && run(seed, nodes, script, steps).0.violation.is_some()
     };
     let mut size = steps.len() / 2;
     while size > 0 {
@@ -473,25 +531,66 @@ fn shrink_run(seed: u64, mut script: FaultScript, mut steps: Vec<Step>) -> (Faul
     (script, steps)
 }
 
+/// Runs the steps, and panics with a reduced history if a reply differs.
+fn check(seed: u64, nodes: usize, script: FaultScript, mut steps: Vec<Step>) -> Observations {
+    let (observed, text) = run(seed, nodes, &script, &steps);
+    let Some((index, violation)) = observed.violation else { return observed };
+    steps.truncate(index + 1);
+    let (script, steps) = shrink_run(seed, nodes, script, steps);
+    let (again, shorter) = run(seed, nodes, &script, &steps);
+    let (violation, text) = again.violation.map_or((violation, text), |(_, violation)| (violation, shorter));
+    let reply: Vec<&str> = text.lines().filter(|line| !line.contains(" client: ")).collect();
+    panic!("seed {seed}: {violation}\nwith the faults {script:?}:\n{}", reply.join("\n"));
+}
+
 #[test]
 fn one_client_sees_a_single_redis_under_faults() {
     let (first, count) = (env_number("ANNULUS_CLUSTER_SEED", 0), env_number("ANNULUS_CLUSTER_SEEDS", 2));
     let (mut compared, mut open) = (0, 0);
     for seed in first..first + count {
-        let (script, mut steps) =
-            (random_script_of(seed, FAULT_TIME, &selected_kinds(&ALL_FAULT_KINDS)), random_steps(seed));
-        let (observed, text) = run(seed, &script, &steps);
-        if let Some((index, violation)) = observed.violation {
-            steps.truncate(index + 1);
-            let (script, steps) = shrink_run(seed, script, steps);
-            let (again, shorter) = run(seed, &script, &steps);
-            let (violation, text) = again.violation.map_or((violation, text), |(_, violation)| (violation, shorter));
-            let reply: Vec<&str> = text.lines().filter(|line| !line.contains(" client: ")).collect();
-            panic!("seed {seed}: {violation}\nwith the faults {script:?}:\n{}", reply.join("\n"));
-        }
+        let script = random_script_of(seed, FAULT_TIME, &selected_kinds(&ALL_FAULT_KINDS));
+        let observed = check(seed, 3, script, random_steps(seed));
         compared += observed.compared;
         open += observed.unknown;
     }
     println!("{count} runs: {compared} commands compared, {open} with unknown end");
     assert!(compared > 40 * count as usize, "{compared} of {count} runs");
+}
+
+#[test]
+fn healthy_cluster_answers_all_commands_as_a_single_node_does() {
+    let first = env_number("ANNULUS_CLUSTER_SEED", 0);
+    for seed in first..first + env_number("ANNULUS_CLUSTER_SEEDS", FAMILY_COUNT as u64) {
+        let nodes = if seed % 4 < 2 { 5 } else { 3 };
+        let observed = check(seed, nodes, FaultScript::new(), healthy_steps(seed));
+        assert_eq!(observed.unknown, 0, "seed {seed}: commands have failed");
+        assert!(observed.compared > HEALTHY_STEPS, "seed {seed}: {} commands compared", observed.compared);
+    }
+}
+
+/// Adds the names of the commands on keys in a reply to COMMAND, and those of their subcommands.
+fn add_key_commands(commands: &RespValue, names: &mut Vec<String>) {
+    let RespValue::Array(commands) = commands else { panic!("{commands:?}") };
+    for command in commands {
+        let RespValue::Array(fields) = command else { panic!("{command:?}") };
+        let [RespValue::Bulk(name), _, RespValue::Array(flags), first_key, .., subcommands] = &fields[..] else {
+            panic!("{command:?}")
+        };
+        let has_flag = |flag: &str| flags.contains(&RespValue::Simple(flag.into()));
+        // Shard channels are routed like keys.
+        if (*first_key != RespValue::Integer(0) || has_flag("movablekeys")) && !has_flag("pubsub") {
+            names.push(String::from_utf8_lossy(name).into_owned());
+        }
+        add_key_commands(subcommands, names);
+    }
+}
+
+#[test]
+fn every_command_on_keys_has_a_generator() {
+    let table = Cluster::with_nodes(1, 0, &[]).ask(0, "COMMAND");
+    let mut names = Vec::new();
+    add_key_commands(&RespValue::parse(table.as_bytes()).unwrap().0, &mut names);
+    assert!(["get", "zunion", "xinfo|groups"].iter().all(|known| names.iter().any(|name| name == known)), "{names:?}");
+    names.retain(|name| !has_template(name));
+    assert!(names.is_empty(), "add templates to `sim/random_commands.rs` for {names:?}");
 }

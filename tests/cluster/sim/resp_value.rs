@@ -19,6 +19,25 @@ pub(crate) const TTL_TOLERANCE_MS: u64 = 2500;
 /// The types in a DUMP whose elements have no order.
 const RDB_SET: u8 = 2;
 const RDB_HASH: u8 = 4;
+const RDB_HASH_WITH_TTLS: u8 = 24;
+const RDB_STREAMS: [u8; 3] = [15, 19, 21];
+/// The commands whose replies have no order.
+const UNORDERED: [&str; 11] = [
+    "KEYS",
+    "HKEYS",
+    "HVALS",
+    "HRANDFIELD",
+    "SMEMBERS",
+    "SINTER",
+    "SDIFF",
+    "SUNION",
+    "SPOP",
+    "SRANDMEMBER",
+    "ZRANDMEMBER",
+];
+/// The fields of a reply that depend on the server's clock, name or layout.
+const LOCAL_FIELDS: [&str; 8] =
+    ["idle", "inactive", "radix-tree-keys", "radix-tree-nodes", "dot", "node", "time", "expiry"];
 
 /// A RESP2 reply.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -94,17 +113,48 @@ impl RespValue {
             ("PTTL" | "PEXPIRETIME", RespValue::Integer(one), RespValue::Integer(other)) if *one > 0 && *other > 0 => {
                 one.abs_diff(*other) <= TTL_TOLERANCE_MS
             }
-            ("KEYS" | "HKEYS" | "SMEMBERS" | "SINTER" | "SDIFF", RespValue::Array(one), RespValue::Array(other)) => {
+            ("HTTL" | "HPTTL" | "HEXPIRETIME" | "HPEXPIRETIME", RespValue::Array(one), RespValue::Array(other)) => {
+                one.len() == other.len()
+                    && one.iter().zip(other).all(|(one, other)| one.is_equivalent(other, &name[1..]))
+            }
+            (_, RespValue::Array(one), RespValue::Array(other)) if UNORDERED.contains(&name) => {
                 sorted(one, 1) == sorted(other, 1)
             }
+            ("HSCAN" | "SSCAN" | "ZSCAN", RespValue::Array(one), RespValue::Array(other)) => {
+                one[0] == other[0]
+                    && one[1].is_equivalent(&other[1], if name == "SSCAN" { "SMEMBERS" } else { "HGETALL" })
+            }
+            ("MEMORY", RespValue::Integer(_), RespValue::Integer(_)) => true,
+            ("OBJECT", RespValue::Integer(_), RespValue::Integer(_)) if command.contains("IDLETIME") => true,
+            ("XINFO" | "SIBLINGS", _, _) => self.without_local_fields() == other.without_local_fields(),
             ("HGETALL", RespValue::Array(one), RespValue::Array(other)) => sorted(one, 2) == sorted(other, 2),
             ("DUMP", RespValue::Bulk(one), RespValue::Bulk(other)) if matches!(one[0], RDB_SET | RDB_HASH) => {
                 one[0] == other[0] && dump_bytes(one) == dump_bytes(other)
+            }
+            // These contain times: the expiries of fields, and those of deliveries to consumers.
+            ("DUMP", RespValue::Bulk(one), RespValue::Bulk(other))
+                if one[0] == RDB_HASH_WITH_TTLS || RDB_STREAMS.contains(&one[0]) && has_consumer_group(one) =>
+            {
+                one[0] == other[0]
             }
             // Each server has its own tokens.
             ("VGET" | "VSET", RespValue::Array(one), RespValue::Array(other)) => one.get(1..) == other.get(1..),
             _ => self == other,
         }
+    }
+
+    /// Replaces the values of [`LOCAL_FIELDS`] in all maps.
+    fn without_local_fields(&self) -> RespValue {
+        let RespValue::Array(list) = self else { return self.clone() };
+        let mut list = Vec::from_iter(list.iter().map(RespValue::without_local_fields));
+        for pair in list.chunks_mut(2) {
+            if let [RespValue::Bulk(name), value] = pair
+                && LOCAL_FIELDS.iter().any(|field| field.as_bytes() == name)
+            {
+                *value = RespValue::Nil;
+            }
+        }
+        RespValue::Array(list)
     }
 }
 
@@ -113,6 +163,10 @@ fn dump_bytes(dump: &[u8]) -> Vec<u8> {
     let mut bytes = dump[..dump.len() - size_of::<u64>()].to_vec();
     bytes.sort_unstable();
     bytes
+}
+
+fn has_consumer_group(dump: &[u8]) -> bool {
+    dump.windows(5).any(|name| name == b"group")
 }
 
 /// Sorts groups of `size` replies.
