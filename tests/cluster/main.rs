@@ -207,6 +207,9 @@
 //! | writers wait for a copy that cannot keep up | `writers_that_outpace_a_copy_are_slowed_down`, `transactions_that_outpace_a_copy_are_slowed_down` |
 //! | a copy that clients wait for ignores `repair-bandwidth` | `a_copy_that_a_transaction_waits_for_runs_at_full_speed` |
 //! | the sender of a copy keeps its last page | `a_copy_resumes_after_its_connection_was_lost`, `a_lost_last_page_does_not_restart_a_copy` |
+//! | a hidden value of any type is repaired, and written again under a new ballot | `values_that_a_partitioned_write_hides_survive_updates_under_new_ballots`, `hidden_values_survive_compaction_and_moves_until_they_are_resolved` |
+//! | a replica keeps the base of a delta that a plain write has overtaken | `edit_that_a_set_overtakes_is_acknowledged_and_kept`, `string_stays_if_a_set_overtakes_the_transaction_that_changes_its_ttl` |
+//! | a build gets the strings that grants have omitted | `bitop_that_builds_its_result_gets_omitted_strings`, `healthy_cluster_answers_all_commands_as_a_single_node_does` |
 //! | compaction spares the chunks of a copy | `compaction_spares_a_copy_until_it_is_stored_or_abandoned` |
 //! | a long copy delays no other replica's catch-up, and no write that a majority can acknowledge | `a_long_copy_does_not_hold_up_the_catch_up_of_another_replica`, `a_write_that_needs_all_replicas_does_not_hold_up_other_writes` |
 //! | commands wait for a catch-up for as long as it makes progress | `writes_wait_for_a_copy_that_their_majority_needs`, `a_returning_leader_fails_no_command_on_a_busy_collection` |

@@ -27,7 +27,7 @@ pub(crate) mod search;
 mod streams;
 mod tests;
 #[cfg(debug_assertions)]
-mod thresholds;
+pub(crate) mod thresholds;
 mod values;
 mod workload;
 

@@ -33,6 +33,7 @@ pub(crate) mod gossip;
 pub(crate) mod groups;
 pub(crate) mod hangs;
 pub(crate) mod heavy_transactions;
+mod hidden_values;
 pub(crate) mod hint_delivery;
 pub(crate) mod in_flight;
 mod incremental_backups;
