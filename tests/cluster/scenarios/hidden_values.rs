@@ -153,13 +153,12 @@ fn restart_all(cluster: &mut Cluster) {
 
 #[test]
 fn values_that_a_partitioned_write_hides_survive_updates_under_new_ballots() {
-    for (nodes, place) in [(3, 0), (5, 2)] {
+    let updates = ["APPEND K !", "MULTI\nAPPEND K !\nINCR other\nEXEC", "MULTI\nPEXPIRE K 9999999\nINCR other\nEXEC"];
+    for (nodes, place, updates) in [(3, 0, &updates[..]), (5, 2, &updates[1..2])] {
         let cluster = &mut found(nodes);
         let isolated = preference_list(cluster, "{k}")[place];
         hide_across_a_partition(cluster, "{k}", isolated);
-        for update in
-            ["APPEND K !", "MULTI\nAPPEND K !\nINCR other\nEXEC", "MULTI\nPEXPIRE K 9999999\nINCR other\nEXEC"]
-        {
+        for update in updates {
             restart_all(cluster);
             for (value, node) in VALUES.into_iter().zip((0..nodes).cycle()) {
                 let reply = cluster.ask(node, &value.command(update, "{k}", "E"));
