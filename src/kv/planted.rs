@@ -80,6 +80,8 @@ bugs! {
     ReplicaDropsTombstone,
     /// A replica with old data counts towards quorums.
     RestoreSkipsQuarantine,
+    /// The answers of replicas are merged without regard to their purge floors.
+    AnswersIgnoreFloor,
     /// A pipelined read runs before the write of another key in front of it.
     ReadOvertakesWrite,
     /// A transaction computes TTLs from its arrival time, while expiry follows the clock.

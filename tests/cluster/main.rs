@@ -162,6 +162,8 @@
 //! | a floor LSN waits until the floor has passed its records | `incremental_syncs_find_writes_and_deletes_whose_hints_were_lost` |
 //! | a WAL that ends before a floor LSN counts as a restore | `store_that_ends_before_a_floor_lsn_is_quarantined` |
 //! | a partition's new replica refuses old hints | `pending_replica_rejects_delayed_writes` |
+//! | a quorum's result has no version that the complete replicas have purged | `two_restored_nodes_revive_no_deleted_key`, `node_that_joins_during_a_quarantine_revives_no_deleted_key`, `backup_has_no_deleted_key_of_a_node_whose_quarantine_was_overridden` |
+//! | a replica fences before it defers to another | `replica_rejects_a_purged_value_while_it_defers_to_another` |
 //! | old context entries are pruned even if the key is written constantly | `entry_stays_until_floor_reaches_horizon` |
 //! | **8 Topology** | |
 //! | a promise is synced before it is sent | `promise_survives_a_crash`, `no_answer_is_sent_before_fsync`, `vote_survives_power_loss` |
@@ -251,6 +253,7 @@
 //! | of nodes that find damage together, only one forgets | `replicas_that_are_damaged_together_keep_the_collection` |
 //! | a salvage waits only for the replicas that are quarantined for its partitions | `nodes_with_damage_in_different_partitions_both_repair_it` |
 //! | repaired partitions stay so after a restart, and not after a restore | `progress_of_a_quarantine_survives_a_restart_but_not_a_restore`, `restart_does_not_widen_the_quarantine_after_a_flipped_bit` |
+//! | a copy of a collection is no second witness | `copy_of_a_wrong_collection_does_not_outvote_the_sound_one`, `copy_is_no_second_witness` |
 //! | replicas compare the elements of collections at a common version | `stale_chunks_are_outvoted_and_restored`, `busy_collections_are_compared_without_false_alarms` |
 //! | quarantined replicas make up no quorum without the intact ones | `restored_replica_does_not_count_in_a_minority`, `restored_majority_waits_for_the_intact_replica` |
 //! | commands wait behind a lock for as long as its batch makes progress, and no longer | `commands_wait_for_a_transaction_that_makes_progress`, `updates_of_a_hot_key_outlast_a_long_transaction_and_run_once`, `stored_write_waits_for_a_long_transaction_and_stays_one_version`, `commands_time_out_and_name_the_script_once_no_progress_is_known` |

@@ -101,6 +101,11 @@ impl ProtocolLevel {
     /// The topology may place partitions in groups.
     pub const GROUPS: ProtocolLevel = ProtocolLevel(3);
 
+    /// Replicas tell a backup their purge floors.
+    pub const BACKUP_FLOORS: ProtocolLevel = ProtocolLevel(4);
+    /// Replicas tell the scrub when they began to store a large collection.
+    pub const AUDITED_CHUNK_SETS: ProtocolLevel = ProtocolLevel(4);
+
     /// The level as gossip and the ledger store it.
     #[must_use]
     pub fn formats(self) -> u64 {

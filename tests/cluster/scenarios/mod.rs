@@ -74,6 +74,7 @@ pub(crate) mod placement_time;
 pub(crate) mod power_loss;
 mod previous_release;
 pub(crate) mod pubsub;
+mod purged_deletes;
 mod quarantine;
 pub(crate) mod random_bank;
 pub(crate) mod random_races;
