@@ -378,6 +378,9 @@ impl SyncJob {
                 if closes {
                     return Ok(SyncProgress::Done);
                 }
+                if self.has_gaps && answer.fence > Time::ZERO {
+                    context.replica.fence_before_deferring(self.partition, answer.floor);
+                }
                 let common_floor = answer.floor.max(self.diff.common().floor);
                 if self.diff.is_incremental()
                     && !(answer.fence >= common_floor && self.is_complete_until(context.replica, common_floor))

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use annulus_base::types::Database;
 use annulus_env::worker::Worker;
-use annulus_model::causality::{Actor, Dot, Time};
+use annulus_model::causality::{Actor, Context, Dot, RecordView, Time, Version, overwrite};
 use annulus_model::membership::ProtocolLevel;
 use annulus_model::ring::Topology;
 use tokio::sync::watch;
@@ -17,7 +17,7 @@ use crate::repair::anti_entropy::sync_job::{SyncContext, SyncJob, SyncProgress};
 use crate::repair::range_hash::tests::TestMember;
 use crate::repair::tests::AWAY;
 use crate::repair::{AntiEntropyStats, ResponseWaker};
-use crate::replica::{PurgeStep, Replica};
+use crate::replica::{MergeResult, PurgeStep, RecordOrigin, Replica};
 
 const KEY: &str = "k";
 const MAX_STEPS: usize = 100;
@@ -164,9 +164,26 @@ fn new_replica_skips_records_only_up_to_the_fence_of_its_source() {
 }
 
 #[test]
+fn replica_rejects_a_purged_value_while_it_defers_to_another() {
+    let test = CopyTest::new();
+    let version = Version { dot: Dot::new(Actor::from_bits(7), Time::from_ms(5)), payload: b"v", ..Version::default() };
+    let purged = overwrite(&RecordView::default(), &Context::new(), Time::ZERO, version).unwrap().to_record();
+    test.copy_and_sync([10, 10], || {
+        let origin = RecordOrigin::of_sync(AWAY, Time::ZERO);
+        let cell = Replica::cell(Database(0), b"{k}purged");
+        let merged = test.new.replica.merge_record(&cell, (&purged.view(), origin), &[]);
+        assert!(matches!(merged, Ok(MergeResult::Fenced(_))));
+    });
+}
+
+#[test]
 fn stale_value_that_arrives_during_a_copy_is_removed() {
     let test = CopyTest::new();
-    test.copy_and_sync([10, 10], || test.new.put("{k}purged", 5));
+    test.copy_and_sync([10, 10], || {
+        // The new replica has only its source's floor as a fence, and the source's own fence may be later.
+        test.new.replica.gc().floors.reset(test.new.replica.partition_of(Database(0), KEY.as_bytes()));
+        test.new.put("{k}purged", 5);
+    });
     assert_eq!([KEY, "{k}purged"].map(|key| [test.new.has(key), test.other.has(key)]), [[true; 2], [false; 2]]);
 }
 

@@ -288,6 +288,24 @@ impl Replica {
         if fence > Time::ZERO && self.has_gaps(partition) { Time::ZERO } else { fence }
     }
 
+    /// Returns the time up to which this replica has every version of `partition` that is not stale.
+    #[must_use]
+    pub(crate) fn complete_until(&self, partition: PartitionId) -> Time {
+        if self.is_complete(partition) { self.gc.floor(partition) } else { Time::ZERO }
+    }
+
+    /// Raises the fence to the `floor` of a complete replica, before this one drops the versions that are unknown there.
+    ///
+    /// *Breaks otherwise:* a and b are restored; a drops a deleted value in its sync with c; b sends it again before that sync
+    /// ends; a becomes complete with the value, and passes it on.
+    pub(crate) fn fence_before_deferring(&self, partition: PartitionId, floor: Time) {
+        if floor > self.gc.fence(partition) {
+            self.gc.floors.raise_fence(partition, floor);
+            // Taking the shard lock waits for the merges that have read the old fence.
+            drop(self.engine.databases_of(partition));
+        }
+    }
+
     /// Whether tombstones make up much of the data of `partition`.
     #[must_use]
     pub(crate) fn has_many_tombstones(&self, partition: PartitionId) -> bool {
