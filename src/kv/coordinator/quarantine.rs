@@ -12,11 +12,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use annulus_base::types::{NodeNumber, PartitionId};
-use annulus_model::quorum::{ConsistencyLevel, QuorumOp, QuorumRequirement};
+use annulus_model::quorum::{ConsistencyLevel, MemberSet, QuorumOp, QuorumRequirement};
 use annulus_model::ring::PartitionPlacement;
 use arc_swap::ArcSwap;
 
 use crate::coordinator::cluster::{Cluster, ClusterView, NodeOrder};
+use crate::planted::Bug;
 use crate::replica::{Failure, RepairProgress};
 
 /// What this node knows about lost data in the cluster.
@@ -37,6 +38,14 @@ impl Quarantine {
     #[must_use]
     pub fn contains(&self, node: NodeNumber, placement: &PartitionPlacement) -> bool {
         self.suspects.get(&node).is_some_and(|progress| placement.includes(node) && !progress.covers(node, placement))
+    }
+
+    /// Whether `node` is quarantined for the partition, or would be if no operator had ended that.
+    fn may_have_gaps(&self, node: NodeNumber, placement: &PartitionPlacement) -> bool {
+        let is_overridden = |progress: &RepairProgress| {
+            !progress.intact.contains(&placement.id) && placement.nodes().any(|other| progress.skipped.contains(&other))
+        };
+        self.contains(node, placement) || self.suspects.get(&node).is_some_and(is_overridden)
     }
 
     /// Whether the replicas of the partition that are not quarantined are no majority.
@@ -90,6 +99,18 @@ impl ClusterView {
         };
         let mut counted = placement.nodes().filter(|node| dc.is_none() || self.quorum_topology.dc_of(*node) == dc);
         quarantine.needs_all_replicas(placement) && counted.any(|node| quarantine.contains(node, placement))
+    }
+
+    /// The replicas in `requirement` that are neither pending nor may have lost data. Only their purge floors show that a version
+    /// is stale: a salvage keeps the floor, and loses records below it.
+    pub(super) fn complete_replicas(&self, requirement: &QuorumRequirement, partition: PartitionId) -> MemberSet {
+        if Bug::AnswersIgnoreFloor.is_planted() {
+            return MemberSet::EMPTY;
+        }
+        let placement = self.placement(partition);
+        let quarantine = self.quarantine.if_active();
+        let has_gaps = |node| quarantine.as_ref().is_some_and(|it| it.may_have_gaps(node, placement));
+        requirement.set_of(placement.replicas.iter().map(|replica| replica.node).filter(|node| !has_gaps(*node)))
     }
 
     /// Returns which replicas a read or a lock at `level` needs.

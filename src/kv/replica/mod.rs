@@ -82,14 +82,14 @@ pub use key::{CellKey, decode_key};
 pub(crate) use key::{cursor_for_key, is_valid_key};
 pub(crate) use large::LargeStore;
 pub use large::MAX_FULL_SCAN;
-pub(crate) use large::audit::{AUDIT_STEP_BYTES, AuditGoal, AuditResult, AuditedDot, CollectionAudit};
+pub(crate) use large::audit::{AUDIT_STEP_BYTES, AuditGoal, AuditResult, AuditedDot, AuditedVersion, CollectionAudit};
 pub use large::build::Recipe;
 pub(crate) use large::build::SourcePage;
 pub(crate) use large::catch_up_requests::{MAX_SYNC_CATCH_UPS, SyncCatchUp};
 pub(crate) use large::copy_source::{ChunkPage, EditPage};
 pub(crate) use large::copy_target::Preparation;
 pub use large::damaged::DamagedCollections;
-pub(crate) use large::damaged::DamagedCopy;
+pub(crate) use large::damaged::{DamagedCopy, display_key};
 pub(crate) use large::delta::{
     Coalesced, coalesce, fetch_bytes, has_delta, is_small, lacks_elements, without_elements,
 };
@@ -124,7 +124,7 @@ pub use quarantine::RepairProgress;
 pub(crate) use read::chunked_string_len;
 pub use recount::recount;
 pub use replication::{Committed, MergeResult, ReadResult, RecordOrigin};
-pub(crate) use replication::{Replication, merge_records, put_record, unreadable_record};
+pub(crate) use replication::{Replication, combine_encoded, put_record, unreadable_record};
 pub(crate) use scan::{Page, PageConsumer, PageQuery};
 pub use snapshot::write_snapshot;
 pub(crate) use txn_log::{TxnHistory, TxnLog, TxnLogCell, TxnRecords};

@@ -21,7 +21,8 @@ use std::time::Duration;
 
 use annulus_base::types::{Database, Epoch, Lsn, NodeNumber, PartitionId, slot_of};
 use annulus_model::causality::{
-    Context, FormatError, PurgeBounds, Record, RecordDraft, RecordView, Time, Version, merge, unless_purgeable,
+    Context, FormatError, PurgeBounds, Record, RecordDraft, RecordView, ReplicaRecord, Time, Version, combine, merge,
+    unless_purgeable,
 };
 use annulus_model::quorum::CellDigest;
 use annulus_storage::{Fetched, Read, Verdict, prefetch_all};
@@ -450,20 +451,15 @@ impl Replica {
     }
 }
 
-/// Merges replicas' records of one key. An empty one stands for none.
-pub(crate) fn merge_records<'a>(records: impl Iterator<Item = &'a [u8]>) -> Result<Option<Record>, Failure> {
-    let mut merged: Option<Record> = None;
-    for record in records.filter(|record| !record.is_empty()) {
-        merged = Some(match merged {
-            Some(merged) if merged.as_bytes() == record => merged,
-            Some(merged) => {
-                let record = RecordView::decode(record).map_err(unreadable_record)?;
-                merge(&merged.view(), &record, PurgeBounds::default())?.plan.to_record()
-            }
-            None => Record::decode(record.to_vec()).map_err(unreadable_record)?,
-        });
+/// Decodes and [`combine`]s replicas' records of one key, each with [`ReplicaRecord::complete_until`]. An empty one stands
+/// for none.
+pub(crate) fn combine_encoded<'a>(records: impl Iterator<Item = (&'a [u8], Time)>) -> Result<Record, Failure> {
+    let mut answers = SmallVec::<[ReplicaRecord<'a>; 4]>::new();
+    for (bytes, complete_until) in records {
+        let record = if bytes.is_empty() { Ok(RecordView::default()) } else { RecordView::decode(bytes) };
+        answers.push(ReplicaRecord { record: record.map_err(unreadable_record)?, complete_until });
     }
-    Ok(merged)
+    Ok(combine(&answers)?)
 }
 
 /// The failure for a record that a replica has sent.

@@ -8,9 +8,10 @@
 //! Reading order: `time.rs` and `dot.rs` (identifiers of writes), `hlc.rs` (the source of their timestamps),
 //! `context.rs` (sets of writes), `format.rs` (the record encoding), `record.rs` (reading records), `draft.rs` (a record
 //! about to be written), `write.rs` (the effect of SET, DEL, VSET, INCR and expiry), `single_version.rs` (the fast path for
-//! single-version records), `prune.rs` (context pruning), `merge.rs` (merging two replicas' records), `record_hash.rs` and
-//! `range_hash.rs` (hashes for anti-entropy), `presence.rs` (input for key counts) and `ballot.rs` (the order of
-//! read-modify-write results). Separately, `clock_slew.rs` defines the time base of expiries when the wall clock is set.
+//! single-version records), `prune.rs` (context pruning), `merge.rs` (merging two replicas' records), `combine.rs`
+//! (combining the answers of a quorum), `record_hash.rs` and `range_hash.rs` (hashes for anti-entropy), `presence.rs` (input for
+//! key counts) and `ballot.rs` (the order of read-modify-write results).
+//! Separately, `clock_slew.rs` defines the time base of expiries when the wall clock is set.
 //!
 //! Invariant (I1): if a record's context covers a dot of that cell, then the record contains that version, or has
 //! merged something that superseded it, or the version has expired. Every function here preserves this. A rule that
@@ -25,6 +26,7 @@
 
 mod ballot;
 mod clock_slew;
+mod combine;
 mod context;
 mod dot;
 mod draft;
@@ -46,6 +48,8 @@ mod tests;
 pub(crate) use ballot::VersionOrder;
 pub use ballot::{Ballot, Derivation};
 pub use clock_slew::ClockSlew;
+pub(crate) use combine::is_stale;
+pub use combine::{ReplicaRecord, combine, without_stale};
 pub(crate) use context::ContextFull;
 pub use context::{Context, MAX_ACTORS};
 pub use dot::{Actor, Dot, MAX_INCARNATION};

@@ -5,7 +5,7 @@
 
 use smallvec::SmallVec;
 
-use crate::causality::{Context, Derivation, Dot, RecordView, Time, Version, VersionOrder};
+use crate::causality::{Context, Derivation, Dot, RecordView, Time, Version, VersionOrder, is_stale};
 
 /// The identity and expiry of a live version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,6 +57,8 @@ pub struct CellDigest {
     pub context: Context,
     /// The replica's purge floor for the partition.
     pub floor: Time,
+    /// That floor if the replica is known to be complete, and otherwise zero; see [`crate::causality::combine`].
+    pub complete_until: Time,
     /// The replica's clock at the time of the response.
     pub hlc: Time,
 }
@@ -67,7 +69,13 @@ impl CellDigest {
     pub fn from_record(record: &RecordView<'_>, floor: Time, hlc: Time) -> CellDigest {
         let live = record.versions().map(|version| LiveDot::from_version(&version));
         let above = record.entries().filter(|entry| entry.time > floor);
-        CellDigest { live: live.collect(), context: collect(above), floor, hlc }
+        CellDigest { live: live.collect(), context: collect(above), floor, complete_until: Time::ZERO, hlc }
+    }
+
+    /// Records whether the replica is complete: neither pending nor suspected of having lost data.
+    #[must_use]
+    pub fn with_completeness(self, is_complete: bool) -> CellDigest {
+        CellDigest { complete_until: if is_complete { self.floor } else { Time::ZERO }, ..self }
     }
 
     /// Whether both replicas store the same versions and context, ignoring what may have been purged.
@@ -79,21 +87,30 @@ impl CellDigest {
             && self.context_above(floor).eq(other.context_above(floor))
     }
 
-    /// Whether this replica has every version of the other, or a version that supersedes it.
+    /// Whether this replica has every version of the other, or a version that supersedes it, and none that the other
+    /// may have deleted.
     #[must_use]
     pub(crate) fn includes(&self, other: &CellDigest) -> bool {
         // Fast path: replicas usually match, and no merge is needed.
-        self.matches(other) || self.merge(other).is_some_and(|merged| merged.matches(self))
+        self.matches(other)
+            || !self.may_be_deleted_in(other) && self.merge(other).is_some_and(|merged| merged.matches(self))
     }
 
-    /// Merges two digests as their records would be merged. Returns `None` if the context has too many actors.
+    /// Whether `other` lacks a version so old that its digest would not show a delete of it.
+    fn may_be_deleted_in(&self, other: &CellDigest) -> bool {
+        let live = self.live_after_purge(self.floor.max(other.floor));
+        live.iter().any(|live| live.dot.time <= other.floor && !other.contains(live.dot))
+    }
+
+    /// Merges two digests as their records would be combined. Returns `None` if the context has too many actors.
     #[must_use]
     pub fn merge(&self, other: &CellDigest) -> Option<CellDigest> {
+        let is_stale_dot = |dot| is_stale(dot, &[self, other], |it| it.complete_until, |it| it.contains(dot));
         let kept = |mine: &CellDigest, theirs: &CellDigest| {
             let survives = |live: &LiveDot| match theirs.live.iter().find(|other| other.dot == live.dot) {
                 Some(marker) if marker.is_delete_marker() => Some(*marker),
                 Some(_) => Some(*live),
-                None => (!theirs.context.covers(live.dot)).then_some(*live),
+                None => (!theirs.context.covers(live.dot) && !is_stale_dot(live.dot)).then_some(*live),
             };
             mine.live.iter().filter_map(survives).collect::<Vec<_>>()
         };
@@ -102,7 +119,8 @@ impl CellDigest {
         live.sort_unstable_by_key(|live| live.dot);
         let (floor, hlc) = (self.floor.max(other.floor), self.hlc.max(other.hlc));
         let context = Context::join_of(self.context_above(floor), other.context_above(floor)).ok()?;
-        Some(CellDigest { live, context, floor, hlc })
+        let complete_until = self.complete_until.max(other.complete_until);
+        Some(CellDigest { live, context, floor, complete_until, hlc })
     }
 
     /// The live versions that remain once tombstones up to `floor` are purged.

@@ -27,6 +27,7 @@ pub struct QueryQuorum {
     asked: MemberSet,
     answered: MemberSet,
     failed: MemberSet,
+    complete: MemberSet,
     context: Context,
     /// The merge of all digests, which determines the live versions. Unlike `seen`, it is cut at the greatest purge
     /// floor.
@@ -61,10 +62,17 @@ impl QueryQuorum {
             asked: none,
             answered: none,
             failed: none,
+            complete: none,
             context: Context::new(),
             merged: CellDigest::default(),
             is_unanimous: true,
         }
+    }
+
+    /// Names the members whose purge floors show which versions are stale; see [`crate::causality::combine`].
+    #[must_use]
+    pub fn with_complete(self, complete: MemberSet) -> Self {
+        QueryQuorum { complete, ..self }
     }
 
     /// Also requests the versions' dots, for a write whose reply depends on whether the key existed.
@@ -92,7 +100,7 @@ impl QueryQuorum {
         }
         let index = self.requirement.index_of(from).filter(|_| epoch == self.epoch);
         if let Some(index) = index.filter(|index| !self.answered.contains(*index)) {
-            if self.context.join(&digest.context).is_err() || !self.merge_digest(digest) {
+            if self.context.join(&digest.context).is_err() || !self.merge_digest(index, digest) {
                 return QuorumAction::Fail(ContextFull.into());
             }
             self.answered.insert(index);
@@ -101,11 +109,12 @@ impl QueryQuorum {
     }
 
     /// Merges the versions of `digest`. Returns `false` if the context overflows.
-    fn merge_digest(&mut self, digest: &CellDigest) -> bool {
+    fn merge_digest(&mut self, index: usize, digest: &CellDigest) -> bool {
         if self.form == ResponseForm::Context {
             self.is_unanimous = false;
             return true;
         }
+        let digest = &digest.clone().with_completeness(self.complete.contains(index));
         let Some(merged) = self.merged.merge(digest) else { return false };
         self.is_unanimous &= self.answered.is_empty() || self.merged.matches(digest);
         self.merged = merged;

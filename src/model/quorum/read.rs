@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! asking    ask the nearest member for its record and others for digests, until the level is met
-//! comparing all equal: use that record; else fetch and merge those that differ (only one, if it includes all others)
+//! comparing all equal: use that record; else fetch and combine those that differ (only one, if it includes all others)
 //! writing   send the merged record to stale responders, then to further members, until the level is met
 //! done      repair the remaining stale members, and late responders, in the background
 //! ```
@@ -23,7 +23,7 @@ use std::sync::Arc;
 use annulus_base::types::{Epoch, NodeNumber};
 use smallvec::{SmallVec, smallvec};
 
-use crate::causality::{ContextFull, DraftError, PurgeBounds, Record, Time, merge};
+use crate::causality::{DraftError, Record, ReplicaRecord, Time, combine};
 use crate::quorum::{
     CellDigest, MemberSet, NodeList, QuorumAction, QuorumRequest, QuorumRequirement, QuorumStage, QuorumStatus,
     QuorumTimeout, ResponseForm,
@@ -70,6 +70,7 @@ pub struct ReadQuorum {
     /// Members whose record is awaited.
     fetching: MemberSet,
     failed: MemberSet,
+    complete: MemberSet,
     /// Members whose responses form the quorum.
     responders: MemberSet,
     merged: Option<(Record, CellDigest)>,
@@ -98,6 +99,7 @@ impl ReadQuorum {
             asked: none,
             fetching: none,
             failed: none,
+            complete: none,
             responders: none,
             merged: None,
             up_to_date: none,
@@ -111,6 +113,12 @@ impl ReadQuorum {
     #[must_use]
     pub fn without_repair(self) -> Self {
         ReadQuorum { skips_repair: true, ..self }
+    }
+
+    /// Names the members whose purge floors show which versions are stale; see [`combine`].
+    #[must_use]
+    pub fn with_complete(self, complete: MemberSet) -> Self {
+        ReadQuorum { complete, ..self }
     }
 
     /// Lets an outline be the result, for a read that needs no value.
@@ -130,11 +138,21 @@ impl ReadQuorum {
         self.merged.as_ref().map_or(Time::ZERO, |(_, digest)| digest.floor)
     }
 
+    /// The time up to which the result has every version that is not stale, and no other.
+    #[must_use]
+    pub fn complete_until(&self) -> Time {
+        self.complete_until_of(self.responders)
+    }
+
+    fn complete_until_of(&self, members: MemberSet) -> Time {
+        self.digests(members).map(|(_, digest)| digest.complete_until).max().unwrap_or_default()
+    }
+
     /// Adds a digest that a member sent unasked. Call it before any request is made.
     pub fn add_piggybacked(&mut self, from: NodeNumber, digest: CellDigest) {
         if let Some(index) = self.requirement.index_of(from) {
             self.asked.insert(index);
-            self.responses[index].digest = Some(digest);
+            self.responses[index].digest = Some(digest.with_completeness(self.complete.contains(index)));
         }
     }
 
@@ -177,6 +195,7 @@ impl ReadQuorum {
     pub fn refresh_record(&mut self, from: NodeNumber, response_in: RecordResponse) -> Option<QuorumAction> {
         let index = self.requirement.index_of(from).filter(|index| self.responders.contains(*index))?;
         let digest = CellDigest::from_record(&response_in.record.view(), response_in.floor, response_in.hlc);
+        let digest = digest.with_completeness(self.complete.contains(index));
         if self.phase != ReadPhase::Comparing
             || !self.digests(self.responders).all(|(_, response)| digest.includes(response))
         {
@@ -287,6 +306,7 @@ impl ReadQuorum {
     }
 
     fn add_response(&mut self, index: usize, digest: CellDigest, record: Option<Record>) -> QuorumAction {
+        let digest = digest.with_completeness(self.complete.contains(index));
         let is_late = self.phase == ReadPhase::Done;
         let is_stale = self.merged.as_ref().is_some_and(|(_, merged)| !digest.includes(merged));
         self.fetching = self.fetching.without(MemberSet::single(index));
@@ -391,15 +411,12 @@ impl ReadQuorum {
 
     /// Compares the responses, and merges the records once all needed ones have arrived.
     fn compare(&mut self) -> QuorumAction {
-        let needed = match self.records_needed() {
-            Ok(needed) => needed,
-            Err(error) => return QuorumAction::Fail(error),
-        };
+        let needed = self.records_needed();
         let mut asks = NodeList::new();
         let mut records = Vec::new();
         for class in &needed {
             if let Some(index) = class.iter().find(|index| self.responses[*index].record.is_some()) {
-                records.push(index);
+                records.push((index, self.complete_until_of(*class)));
                 continue;
             }
             let outlined = class.iter().find(|index| self.responses[*index].outline.is_some());
@@ -421,7 +438,7 @@ impl ReadQuorum {
             }
             return QuorumAction::ask(asks, |node| QuorumRequest { node, form: ResponseForm::Record });
         }
-        match self.merge(&records) {
+        match self.combine_records(&records) {
             Ok(merged) => self.finish_merge(merged),
             Err(error) => QuorumAction::Fail(error),
         }
@@ -429,7 +446,7 @@ impl ReadQuorum {
 
     /// Groups the responders by matching digest. One record per group is needed; if one group includes all others, only
     /// that group is returned.
-    fn records_needed(&self) -> Result<Vec<MemberSet>, DraftError> {
+    fn records_needed(&self) -> Vec<MemberSet> {
         let mut classes: Vec<MemberSet> = Vec::with_capacity(1);
         for (index, digest) in self.digests(self.responders) {
             let matches = |class: &&mut MemberSet| self.digests(**class).all(|(_, other)| other.matches(digest));
@@ -439,32 +456,30 @@ impl ReadQuorum {
             }
         }
         if classes.len() > 1 {
-            let mut all_merged = CellDigest::default();
-            for (_, digest) in self.digests(self.responders) {
-                all_merged = all_merged.merge(digest).ok_or(DraftError::Context(ContextFull))?;
-            }
-            let includes_all = |class: &&MemberSet| self.digests(**class).any(|(_, one)| one.matches(&all_merged));
-            if let Some(class) = classes.iter().find(includes_all) {
-                return Ok(vec![*class]);
+            let includes_all = |one: &CellDigest| self.digests(self.responders).all(|(_, other)| one.includes(other));
+            if let Some(class) = classes.iter().find(|class| self.digests(**class).any(|(_, one)| includes_all(one))) {
+                return vec![*class];
             }
         }
-        Ok(classes)
+        classes
     }
 
     fn digests(&self, members: MemberSet) -> impl Iterator<Item = (usize, &CellDigest)> {
         members.iter().filter_map(|index| Some((index, self.responses.get(index)?.digest.as_ref()?)))
     }
 
-    fn merge(&self, records: &[usize]) -> Result<Record, DraftError> {
-        let mut merged: Option<Record> = None;
-        for record in records.iter().filter_map(|index| self.responses.get(*index)?.record.as_ref()) {
-            merged = Some(match merged {
-                None => record.clone(),
-                // No purge bounds: each replica applies its own when it receives the record.
-                Some(merged) => merge(&merged.view(), &record.view(), PurgeBounds::default())?.plan.to_record(),
-            });
+    /// Each of `records` is the index of a response, and the time up to which the members that match it are complete.
+    fn combine_records(&self, records: &[(usize, Time)]) -> Result<Record, DraftError> {
+        let record_at = |index: usize| self.responses[index].record.as_ref();
+        if let [(index, _)] = records
+            && let Some(only) = record_at(*index)
+        {
+            return Ok(only.clone());
         }
-        Ok(merged.expect("a level is met by at least one answer"))
+        let answers = records.iter().filter_map(|&(index, complete_until)| {
+            Some(ReplicaRecord { record: record_at(index)?.view(), complete_until })
+        });
+        combine(&Vec::from_iter(answers))
     }
 
     fn finish_merge(&mut self, record: Record) -> QuorumAction {

@@ -31,6 +31,8 @@ pub(super) enum BackupRequest {
     },
     /// A page of records from sorted ranges.
     PageOfRanges(u64, Vec<KeyRange>),
+    /// The times up to which the view is complete, for these partitions.
+    Floors(u64, Vec<u16>),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -49,6 +51,7 @@ pub(super) enum BackupResponse {
     Piece(Blob, Option<Blob>),
     /// The changed ranges, and the key up to which there are no others.
     Changes(Vec<KeyRange>, Blob),
+    Floors(Vec<u64>),
 }
 
 /// The engine keys from the first up to the second.

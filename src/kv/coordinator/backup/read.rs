@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_base::types::{Database, NodeNumber, PartitionId, SLOTS, Slot, ValueKind};
-use annulus_model::causality::{Record, RecordView, Version};
+use annulus_model::causality::{RecordView, Time, Version};
 use annulus_model::collection::{has_chunks, key_expiry, without_expired};
 use annulus_model::membership::ProtocolLevel;
 use annulus_model::ring::Topology;
@@ -24,7 +24,7 @@ use crate::coordinator::backup::changes::{unchanged_parts, union};
 use crate::coordinator::backup::message::{BACKUP, BackupRequest, BackupResponse, KeyRange};
 use crate::coordinator::backup::{BackupSibling, BackupToken, Backups, EncodePiece};
 use crate::coordinator::leader::encode;
-use crate::replica::{Failure, Moment, decode_key, merge_records};
+use crate::replica::{Failure, Moment, combine_encoded, decode_key};
 use crate::wire::Blob;
 
 /// A page ends at this size.
@@ -233,6 +233,9 @@ async fn yield_periodically(index: usize) {
 /// The records of one key, by the node that has supplied each.
 type Copies = Vec<(NodeNumber, Blob)>;
 
+/// The time up to which each node's view is complete, for the partitions in which the views differ.
+type Floors = BTreeMap<PartitionId, Vec<(NodeNumber, Time)>>;
+
 impl Reader<'_> {
     async fn into_page(self, next: Option<Vec<u8>>) -> BackupPage {
         if self.options.is_throttled {
@@ -417,7 +420,7 @@ impl Reader<'_> {
     ) -> Result<(), Failure> {
         let responses = join_all(sources.iter().map(|node| self.ask(*node, request))).await;
         let (mut keys, mut is_complete) = (BTreeMap::<Blob, Copies>::new(), true);
-        for (node, response) in sources.into_iter().zip(responses) {
+        for (node, response) in sources.iter().copied().zip(responses) {
             if let Ok(BackupResponse::Page(records, next)) = response {
                 for (index, (cell, record)) in records.into_iter().enumerate() {
                     keys.entry(cell).or_default().push((node, record));
@@ -432,9 +435,11 @@ impl Reader<'_> {
         if !is_complete {
             return Ok(());
         }
-        for (index, (cell, copies)) in keys.into_iter().take_while(|(cell, _)| *cell.0 < *covered).enumerate() {
+        keys.retain(|cell, _| *cell.0 < *covered);
+        let Some(floors) = self.ask_for_floors(&sources, &keys).await else { return Ok(()) };
+        for (index, (cell, copies)) in keys.into_iter().enumerate() {
             yield_periodically(index).await;
-            let Some(large) = self.add_key(&cell, &copies)? else { continue };
+            let Some(large) = self.add_key(&cell, &copies, &floors)? else { continue };
             (self.cursor.from, self.cursor.large) = (cell.0.to_vec(), Some(large));
             self.read_large().await?;
             if *self.cursor.from == *cell.0 || self.is_full() {
@@ -445,10 +450,43 @@ impl Reader<'_> {
         Ok(())
     }
 
+    /// Returns the floors that are needed to combine the records of `keys`, or `None` if one of `sources` has failed.
+    async fn ask_for_floors(&mut self, sources: &[NodeNumber], keys: &BTreeMap<Blob, Copies>) -> Option<Floors> {
+        let differ =
+            |copies: &Copies| copies.len() < sources.len() || copies.windows(2).any(|pair| pair[0].1.0 != pair[1].1.0);
+        let differing = keys.iter().filter(|(_, copies)| differ(copies));
+        let mut floors: Floors =
+            differing.map(|(cell, _)| (self.coordinator.replica.partition_of_cell(&cell.0), Vec::new())).collect();
+        let can_ask = self.coordinator.cluster().is_some_and(|it| it.level() >= ProtocolLevel::BACKUP_FLOORS);
+        if floors.is_empty() || !can_ask {
+            return Some(Floors::new());
+        }
+        let request = BackupRequest::Floors(self.token.id, floors.keys().map(|partition| partition.0).collect());
+        let responses = join_all(sources.iter().map(|node| self.ask(*node, &request))).await;
+        for (node, response) in sources.iter().copied().zip(responses) {
+            match response {
+                Ok(BackupResponse::Floors(times)) if times.len() == floors.len() => {
+                    floors.values_mut().zip(times).for_each(|(known, time)| known.push((node, Time(time))));
+                }
+                response => {
+                    self.give_up(node, response);
+                    return None;
+                }
+            }
+        }
+        Some(floors)
+    }
+
     /// Adds the value of a key, if it has one. For a large collection, returns where to read it instead.
-    fn add_key(&mut self, cell: &Blob, copies: &Copies) -> Result<Option<LargeCursor>, Failure> {
-        let merged = merge_records(copies.iter().map(|(_, record)| &*record.0))?;
-        let (merged, own_ms) = (merged.as_ref().map(Record::view).unwrap_or_default(), self.now.own_ms());
+    fn add_key(&mut self, cell: &Blob, copies: &Copies, floors: &Floors) -> Result<Option<LargeCursor>, Failure> {
+        let record_of =
+            |node: NodeNumber| copies.iter().find(|(from, _)| *from == node).map_or(&[][..], |(_, record)| &*record.0);
+        let merged = match floors.get(&self.coordinator.replica.partition_of_cell(&cell.0)) {
+            Some(floors) => combine_encoded(floors.iter().map(|&(node, floor)| (record_of(node), floor)))?,
+            None => combine_encoded(copies.iter().map(|(_, record)| (&*record.0, Time::ZERO)))?,
+        };
+        let merged = merged.view();
+        let own_ms = self.now.own_ms();
         let Some(winner) = merged.winner(own_ms) else { return Ok(None) };
         let is_hash = winner.kind == ValueKind::Hash;
         let expiry = if is_hash { key_expiry(winner.payload, winner.expiry) } else { winner.expiry };

@@ -74,6 +74,7 @@ impl Backups<'_> {
         | Describe(id)
         | Page(id, ..)
         | PageOfRanges(id, _)
+        | Floors(id, _)
         | Piece { id, .. }
         | Changes { id, .. }) = request;
         let Some(snapshot) = self.snapshots.get(id) else { return BackupResponse::Unknown };
@@ -88,6 +89,10 @@ impl Backups<'_> {
             Describe(_) => {
                 let topology = snapshot.topology.as_ref().map(|topology| topology.encode()).unwrap_or_default();
                 return BackupResponse::Described { own_ms: snapshot.own_ms, topology: topology[..].into() };
+            }
+            Floors(_, partitions) => {
+                let floor = |partition| snapshot.complete_until.get(usize::from(partition)).map_or(0, |time| time.0);
+                return BackupResponse::Floors(partitions.into_iter().map(floor).collect());
             }
             Page(_, from, to) => {
                 let range = ScanRange { from: from.0.to_vec(), to: to.0.to_vec() };

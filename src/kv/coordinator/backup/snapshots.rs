@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use annulus_base::types::{DATABASES, Database};
+use annulus_base::types::{DATABASES, Database, PartitionId};
+use annulus_model::causality::Time;
 use annulus_model::ring::Topology;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -29,6 +30,8 @@ pub(super) struct Snapshot {
     /// The topology under which it was taken; `None` on a standalone node.
     pub(super) topology: Option<Arc<Topology>>,
     pub(super) baseline: Baseline,
+    /// For each partition, the time up to which the view has every version that is not stale.
+    pub(super) complete_until: Vec<Time>,
 }
 
 #[derive(Default)]
@@ -81,10 +84,12 @@ impl Backups<'_> {
     ) -> Result<u64, Failure> {
         self.snapshots.check_room()?;
         let replica = Arc::clone(self.replica);
+        let partitions = (0..replica.layout().partitions()).map(PartitionId);
+        let complete_until = partitions.map(|partition| replica.complete_until(partition)).collect();
         let view = self.coordinator.io.on_pool(move || replica.open_view()).await?;
         let baseline = Baseline::new(id, &view, topology.as_deref(), self.replica.clock().now().slew);
         self.snapshots.baselines.add(baseline.clone());
-        self.snapshots.insert(id, Arc::new(Snapshot { view, own_ms, topology, baseline }))?;
+        self.snapshots.insert(id, Arc::new(Snapshot { view, own_ms, topology, baseline, complete_until }))?;
         Ok((0..DATABASES).map(|database| self.replica.count(Database(database))).sum())
     }
 

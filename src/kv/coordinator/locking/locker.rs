@@ -272,8 +272,9 @@ impl BatchKeys {
                 Vote { node: *node, response: grants.keys[index as usize], disk_full: grants.disk_full }
             }));
             let requirement = view.read_requirement(ConsistencyLevel::Quorum, key.partition);
+            let complete = view.complete_replicas(&requirement, key.partition);
             let is_current = |locked: &LockedKey| locked.ballot.epoch() == view.placement(key.partition).changed;
-            key.result = match count_votes(&requirement, task.cluster.me(), &votes) {
+            key.result = match count_votes(&requirement, complete, task.cluster.me(), &votes) {
                 Ok(locked) if !is_current(&locked) => Err(NotLocked::NoQuorum(None)),
                 Ok(locked) if self.coverage == ReadCoverage::All => {
                     let unread = key.unread(view, &votes, &locked);

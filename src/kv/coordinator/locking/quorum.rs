@@ -8,12 +8,12 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use annulus_base::types::NodeNumber;
-use annulus_model::causality::{Ballot, Record, RecordView, Time};
-use annulus_model::quorum::{QuorumOp, QuorumRequirement};
+use annulus_model::causality::{Ballot, RecordView, Time};
+use annulus_model::quorum::{MemberSet, QuorumOp, QuorumRequirement};
 
 use crate::coordinator::locking::delivery::Nodes;
 use crate::coordinator::locking::message::{Grant, KeyResponse};
-use crate::replica::{Failure, LockedKey, OmittedString, large_versions_hash, merge_records, unreadable_record};
+use crate::replica::{Failure, LockedKey, OmittedString, combine_encoded, large_versions_hash, unreadable_record};
 
 /// One replica's response about one key.
 pub(super) struct Vote<'a> {
@@ -44,9 +44,10 @@ pub(super) enum NotLocked {
     Failed(Failure),
 }
 
-/// Counts the `votes` of the replicas in `requirement`, for the executor `me`.
+/// Counts the `votes` of the replicas in `requirement`, for the executor `me`. The `complete` ones have lost nothing.
 pub(super) fn count_votes(
     requirement: &QuorumRequirement,
+    complete: MemberSet,
     me: NodeNumber,
     votes: &[Vote<'_>],
 ) -> Result<LockedKey, NotLocked> {
@@ -68,7 +69,7 @@ pub(super) fn count_votes(
     let common = records().next().filter(|first| records().skip(1).all(|other| other == *first));
     let merged: Cow<'_, [u8]> = match common {
         Some(record) => record.into(),
-        None => merge_records(records()).map_err(NotLocked::Failed)?.map(Record::into_bytes).unwrap_or_default().into(),
+        None => combine_grants(requirement, complete, agreeing().chain(own))?.into(),
     };
     let newest = RecordView::decode_or_empty(Some(&*merged).filter(|record| !record.is_empty()));
     let newest = newest.map_err(|error| NotLocked::Failed(unreadable_record(error)))?;
@@ -95,7 +96,8 @@ pub(super) fn count_votes(
         if !is_in_sync {
             return Err(NotLocked::Lagging);
         }
-        source = if holders.contains(&me) { me } else { leader };
+        let sources = grants().filter(|(node, grant)| holders.contains(node) && !has_other_versions(grant, &newest));
+        source = sources.map(|(node, _)| node).max_by_key(|node| (*node == me, *node == leader)).unwrap_or(leader);
         record = grants().find(|(node, _)| *node == source).map(|(_, grant)| grant.record);
     }
     // A replica that has omitted nothing may be of release 0.3.0, which cannot be asked for the string.
@@ -110,6 +112,23 @@ pub(super) fn count_votes(
     let disk_full = full().find_map(|vote| vote.disk_full).filter(|_| is_full).map(Arc::from);
     let (source, record) = (Some(source).filter(|node| *node != me), Arc::from(record.unwrap_or(&merged)));
     Ok(LockedKey { ballot, floor, holders, is_in_sync, omitted, source, disk_full, record })
+}
+
+/// Returns the record that `grants` amount to.
+fn combine_grants<'a>(
+    requirement: &QuorumRequirement,
+    complete: MemberSet,
+    grants: impl Iterator<Item = (NodeNumber, &'a Grant<'a>)>,
+) -> Result<Vec<u8>, NotLocked> {
+    let is_complete = |node| requirement.nodes_of(complete).any(|other| other == node);
+    let answers = grants.map(|(node, it)| (it.record, if is_complete(node) { Time(it.floor) } else { Time::ZERO }));
+    Ok(combine_encoded(answers).map_err(NotLocked::Failed)?.into_bytes())
+}
+
+/// Whether `grant` has a version that `newest` lacks, such as a stale one.
+fn has_other_versions(grant: &Grant<'_>, newest: &RecordView<'_>) -> bool {
+    let record = RecordView::decode(grant.record).unwrap_or_default();
+    record.versions().any(|version| newest.versions().all(|kept| kept.dot != version.dot))
 }
 
 /// The votes of those `holders` whose disk is full. They cannot stage the result of a build.
@@ -175,7 +194,21 @@ mod tests {
         let dc = DcIndex(0);
         let current = &[A, B, C].map(|node| ListMember { node, dc });
         let lists = PreferenceLists { current, next: None, local: dc, client_dc: dc };
-        count_votes(&QuorumRequirement::new(ConsistencyLevel::Quorum, lists), executor, votes)
+        let requirement = QuorumRequirement::new(ConsistencyLevel::Quorum, lists);
+        count_votes(&requirement, requirement.set_of([A, B]), executor, votes)
+    }
+
+    #[test]
+    fn only_the_floor_of_a_complete_replica_makes_a_version_stale() {
+        let old = record(ValueKind::String, 1);
+        let purged = |node| {
+            let grant = Grant { floor: 1, ..*grant(node, A, &[]).grant().expect("granted") };
+            Vote { node, response: KeyResponse::Granted(grant), disk_full: None }
+        };
+        for (node, versions) in [(B, 0), (C, 1)] {
+            let locked = count(OTHER, &[grant(A, A, &old), purged(node)]).expect("locked");
+            assert_eq!(RecordView::decode(&locked.record).expect("a record").versions().count(), versions);
+        }
     }
 
     #[test]

@@ -19,7 +19,7 @@ pub(super) struct CellRead {
     /// Whether the key's leader has to confirm a recent expiry.
     pub(super) confirms_expiry: bool,
     end: Option<Result<(), Failure>>,
-    /// The smallest fence among the replicas that sent records. A replica that has purged further may have to reject
+    /// The smallest fence among the replicas that sent versions. A replica that has purged further may have to reject
     /// the merged record.
     fence: Option<Time>,
     /// Whether any of its operations needs the value. Otherwise the result may be an outline.
@@ -91,6 +91,7 @@ impl CellRead {
         let found = MajorityRead { record: read.merged()?, fence: self.fence(), is_in_sync: read.are_in_sync() };
         Some(LeaderContext {
             floor: read.floor(),
+            complete_until: read.complete_until(),
             quorum: Some(found),
             repropose: mode,
             ..LeaderContext::without_quorum(ballot)
@@ -203,9 +204,13 @@ impl CellRead {
         }
     }
 
-    /// The fence with which the merged record is passed on.
+    /// The fence with which the merged record is passed on. It has no stale version up to the floor of a complete replica.
     pub(super) fn fence(&self) -> Time {
-        self.fence.unwrap_or_default()
+        let fence = self.fence.unwrap_or_default();
+        match &self.protocol {
+            ReadProtocol::Read(read) => fence.max(read.complete_until()),
+            ReadProtocol::Query(_) => fence,
+        }
     }
 
     /// Handles a replica's record, with its fence unless it has no record.
@@ -215,7 +220,9 @@ impl CellRead {
         epoch: Epoch,
         reading: RecordResponse,
     ) -> QuorumAction {
-        self.fence = self.fence.into_iter().chain(fence).min();
+        if reading.record.view().versions().next().is_some() {
+            self.fence = self.fence.into_iter().chain(fence).min();
+        }
         match &mut self.protocol {
             ReadProtocol::Query(query) => query.on_digest(
                 node,

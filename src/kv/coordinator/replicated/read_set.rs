@@ -36,19 +36,25 @@ pub(in crate::coordinator) struct LeaderRead {
     is_in_sync: bool,
     pub(in crate::coordinator) ballot: Ballot,
     floor: Time,
+    complete_until: Time,
 }
 
 impl LeaderRead {
     fn from_leadership(leadership: &LeaderContext<'_>) -> Option<LeaderRead> {
-        let LeaderContext { ballot, floor, quorum: found, .. } = *leadership;
+        let LeaderContext { ballot, floor, complete_until, quorum: found, .. } = *leadership;
         let MajorityRead { record, fence, is_in_sync } = found?;
-        Some(LeaderRead { record: record.clone(), fence, is_in_sync, ballot, floor })
+        Some(LeaderRead { record: record.clone(), fence, is_in_sync, ballot, floor, complete_until })
     }
 
     pub(in crate::coordinator) fn leadership(&self) -> LeaderContext<'_> {
-        let LeaderRead { record, fence, is_in_sync, ballot, floor } = self;
+        let LeaderRead { record, fence, is_in_sync, ballot, floor, complete_until } = self;
         let found = MajorityRead { record, fence: *fence, is_in_sync: *is_in_sync };
-        LeaderContext { floor: *floor, quorum: Some(found), ..LeaderContext::without_quorum(*ballot) }
+        LeaderContext {
+            floor: *floor,
+            complete_until: *complete_until,
+            quorum: Some(found),
+            ..LeaderContext::without_quorum(*ballot)
+        }
     }
 }
 

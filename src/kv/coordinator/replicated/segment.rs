@@ -236,7 +236,7 @@ impl<'a> BatchSegment<'a> {
             _ => {
                 *last = Some((level, self.reads.len()));
                 let order = reachable.order(self.view.placement(partition));
-                self.reads.extend(self.new_read(operation, (need, ballot), &order));
+                self.reads.extend(self.new_read(new, need, ballot, &order));
                 let waits_for_locks = !matches!(level, ConsistencyLevel::One | ConsistencyLevel::LocalOne);
                 let is_majority =
                     matches!(level, ConsistencyLevel::Quorum | ConsistencyLevel::EachQuorum | ConsistencyLevel::All);
@@ -278,21 +278,26 @@ impl<'a> BatchSegment<'a> {
     /// Creates the quorum read for the replicas in `order`, nearest first.
     fn new_read(
         &self,
-        operation: &Operation,
-        (need, ballot): (ReadNeed, Option<Ballot>),
+        new: &OpToPlan<'_>,
+        need: ReadNeed,
+        ballot: Option<Ballot>,
         order: &[NodeNumber],
     ) -> Option<CellRead> {
         let (merges, epoch) = (matches!(need, ReadNeed::Merge(_)) && ballot.is_none(), self.terms.epoch);
         let core = match need {
             ReadNeed::Nothing => return None,
-            ReadNeed::Query(requirement) => ReadProtocol::Query(Box::new(QueryQuorum::new(requirement, epoch, order))),
+            ReadNeed::Query(requirement) => {
+                let complete = self.view.complete_replicas(&requirement, new.partition);
+                ReadProtocol::Query(Box::new(QueryQuorum::new(requirement, epoch, order).with_complete(complete)))
+            }
             ReadNeed::Read(requirement) | ReadNeed::Merge(requirement) => {
-                let read = ReadQuorum::new(requirement, epoch, order);
+                let complete = self.view.complete_replicas(&requirement, new.partition);
+                let read = ReadQuorum::new(requirement, epoch, order).with_complete(complete);
                 let read = if Bug::ReadSkipsWriteBack.is_planted() { read.without_repair() } else { read };
                 ReadProtocol::Read(Box::new(if ballot.is_some() { read.without_repair() } else { read }))
             }
         };
-        let mut cell_read = CellRead::new(operation, core);
+        let mut cell_read = CellRead::new(new.operation, core);
         (cell_read.merges, cell_read.ballot) = (merges, ballot);
         Some(cell_read)
     }

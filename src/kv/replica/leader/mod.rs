@@ -30,7 +30,8 @@ use std::sync::atomic::Ordering;
 
 use annulus_base::types::{Epoch, NodeNumber, PartitionId};
 use annulus_model::causality::{
-    Ballot, Derivation, Dot, Record, RecordDraft, RecordView, Time, Version, merge, replace_greatest,
+    Ballot, Derivation, Dot, Record, RecordDraft, RecordView, ReplicaRecord, Time, Version, merge, replace_greatest,
+    without_stale,
 };
 use annulus_storage as storage;
 use annulus_storage::{Verdict, prefetch_all};
@@ -55,6 +56,8 @@ pub(crate) struct LeaderContext<'a> {
     pub ballot: Ballot,
     /// The greatest purge floor among the replicas that were read.
     pub floor: Time,
+    /// The same among those that are complete. A version up to then that the quorum's record lacks is stale.
+    pub complete_until: Time,
     /// The quorum's state, or `None` if it has already been merged into the local record.
     pub quorum: Option<MajorityRead<'a>>,
     /// When to repropose the key's value.
@@ -83,6 +86,7 @@ impl LeaderContext<'_> {
         LeaderContext {
             ballot,
             floor: Time::ZERO,
+            complete_until: Time::ZERO,
             quorum: None,
             repropose: Repropose::IfNeeded,
             base: BaseRule::Inherited,
@@ -364,7 +368,7 @@ impl WriteContext<'_> {
         leader.floor.max(self.purge_floor()).max(self.flushed)
     }
 
-    /// Merges the quorum's record with `mine`, and returns `None` if that adds nothing.
+    /// Merges the quorum's record with `mine`, and returns `None` if that changes nothing.
     ///
     /// # Errors
     /// Returns [`Failure::Deposed`] if a greater ballot has been used, and [`Failure::Moved`] if the quorum must be
@@ -382,12 +386,14 @@ impl WriteContext<'_> {
         let mut merged_record = None;
         if let Some(found) = &leader.quorum {
             let theirs = found.record.view().after_flush(self.flushed);
-            let mut merged = merge(mine, &theirs, self.bounds(found.fence))?;
+            let cut = without_stale(mine, &[ReplicaRecord { record: theirs, complete_until: leader.complete_until }]);
+            let current = cut.as_ref().map_or(*mine, Record::view);
+            let mut merged = merge(&current, &theirs, self.bounds(found.fence))?;
             if merged.plan.adds_to(mine) && !Bug::LeaderIgnoresMajority.is_planted() {
                 if self.replica.gc.watched_until(self.partition) > Time::ZERO
                     && !self.replica.gc.admit_new_versions(self.partition, mine, &merged.plan)
                 {
-                    merged = merge(mine, &theirs, self.bounds(found.fence))?;
+                    merged = merge(&current, &theirs, self.bounds(found.fence))?;
                 }
                 if merged.fenced > 0 {
                     return Err(Failure::Moved);

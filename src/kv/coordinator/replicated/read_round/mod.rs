@@ -321,8 +321,7 @@ impl ReadRound<'_, '_> {
     fn answer_query_locally(&mut self, job: usize) -> QuorumAction {
         self.put_cell(job);
         self.prefetches.push(self.coordinator.replica.engine().prefetch_index(&self.cell));
-        let digest = CellDigest { live: SmallVec::new(), context: Context::new(), floor: Time::ZERO, hlc: Time::ZERO };
-        self.reads[job].on_digest(self.cluster.me(), self.terms.epoch, digest)
+        self.reads[job].on_digest(self.cluster.me(), self.terms.epoch, CellDigest::default())
     }
 
     /// Reads the local record of a read's key, once no transaction has locked it. Also returns the size of the values that
@@ -364,8 +363,16 @@ impl ReadRound<'_, '_> {
         }
     }
 
+    /// The local purge floor for a read. Take it before the record, which a later floor would not vouch for.
+    fn local_floor(&self, job: usize) -> Time {
+        let replica = &self.coordinator.replica;
+        let read = &self.reads[job];
+        replica.gc().floor(replica.partition_of(read.database, self.batch.operand(read.key, self.input)))
+    }
+
     /// Answers a read from the local replica.
     async fn answer_locally(&mut self, job: usize) -> QuorumAction {
+        let floor = self.local_floor(job);
         let Some(record) = self.read_reserved(job).await else { return QuorumAction::Wait };
         let replica = &self.coordinator.replica;
         let partition = replica.partition_of_cell(&self.cell);
@@ -381,7 +388,7 @@ impl ReadRound<'_, '_> {
                 self.memory.local_bytes += record.as_bytes().len();
                 self.memory.outlined_bytes += outlined_bytes;
                 let hlc = trusted_time(self.coordinator, self.cluster);
-                let reading = RecordResponse { record, floor: replica.gc().floor(partition), hlc };
+                let reading = RecordResponse { record, floor, hlc };
                 if outlined_bytes > 0 {
                     return self.reads[job].on_outline(self.cluster.me(), self.terms.epoch, reading, outlined_bytes);
                 }
@@ -405,9 +412,9 @@ impl ReadRound<'_, '_> {
     /// missing deltas are in flight or have just arrived. Returns `None` if all elements have to be fetched.
     async fn reread_large_locally(&mut self, job: usize) -> Option<QuorumAction> {
         loop {
+            let floor = self.local_floor(job);
             let (record, _) = self.read_locally(job, usize::MAX).await.ok()?;
             let ReadRound { coordinator, cluster, reads, loader, cell, polls_left, .. } = self;
-            let floor = coordinator.replica.gc().floor(coordinator.replica.partition_of_cell(cell));
             let reading = RecordResponse { record, floor, hlc: trusted_time(coordinator, cluster) };
             let action = reads[job].lagging_large_read(cluster.me())?.refresh_record(cluster.me(), reading);
             if action.is_some() || *polls_left == 0 || !loader.await_next_delta(cell).await {
@@ -671,5 +678,5 @@ pub(in crate::coordinator) fn decode_digest(digest: &wire::RecordDigest<'_>, hlc
     let live = digest.versions().into_iter().flatten();
     let live = live.map(|version| LiveDot { dot: version.dot, expiry: version.expiry, source: version.source });
     let live = live.collect();
-    Some(CellDigest { live, context, floor: digest.floor(), hlc })
+    Some(CellDigest { live, context, floor: digest.floor(), complete_until: Time::ZERO, hlc })
 }
