@@ -77,7 +77,8 @@ impl WriteContext<'_> {
     /// Whether `old` and the quorum's digest together have an unexpired value. A value that either side knows to be
     /// superseded does not count.
     pub(super) fn existed(&self, old: &RecordView<'_>, at_ms: u64) -> Existed {
-        let here = || CellDigest::from_record(old, self.purge_floor(), Time::ZERO);
+        let is_complete = || !self.replica.has_gaps(self.partition);
+        let here = || CellDigest::from_record(old, self.purge_floor(), Time::ZERO).with_completeness(is_complete());
         let Some(merged) = self.digest.and_then(|digest| here().merge(digest)) else { return existed(old, at_ms) };
         let is_live = LiveDot::greatest(&merged.live).is_some_and(|live| !live.is_expired(at_ms));
         if is_live { Existed::Yes } else { Existed::No }
