@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use annulus::cli::{SalvageMode, check};
 use annulus::storage::{Durability, Options};
-use annulus_env::Disk;
+use annulus_base::codec::continue_crc64_redis;
+use annulus_env::{Disk, OpenMode};
 use annulus_kv::replica::recount;
 
-use crate::scenarios::damaged_tables::{KEYS, ONE_REACTOR, SETTINGS, damage_element, damage_middle};
+use crate::scenarios::damaged_tables::{KEYS, ONE_REACTOR, SETTINGS, damage_element, damage_middle, element};
 use crate::sim::cluster::{Cluster, Overrides};
 use crate::sim::faults::{Fault, node_name};
 use crate::sim::resp_value::RespValue;
@@ -42,6 +43,25 @@ impl Cluster {
             assert!(self.world.elapsed() < end, "{}", self.ask(node, "INFO persistence"));
             self.world.advance(SECOND / 2);
         }
+    }
+
+    /// Checks that `node` has kept its outvoted string, which has elements of both generations, in an RDB file.
+    fn check_set_aside_string(&mut self, node: usize) {
+        let disk = self.world.machine(node_name(node)).disk();
+        let dir = Path::new("/data/outvoted");
+        let names = disk.list(dir).unwrap();
+        assert_eq!(self.persistence_field(node, "scrub_outvoted_collections"), names.len().to_string());
+        let read = |name: &String| {
+            let file = disk.open(&dir.join(name), OpenMode::Read).unwrap();
+            let mut bytes = vec![0; file.len().unwrap() as usize];
+            file.read_at(&mut bytes, 0).unwrap();
+            bytes
+        };
+        let has = |bytes: &[u8], part: &[u8]| bytes.windows(part.len()).any(|window| window == part);
+        let file = names.iter().map(read).find(|bytes| has(bytes, b"\x00\x06string")).unwrap();
+        let (body, checksum) = file.split_last_chunk().unwrap();
+        assert!(body.starts_with(b"REDIS") && continue_crc64_redis(0, body) == u64::from_le_bytes(*checksum));
+        assert!(has(body, element("string", 0, 100).as_bytes()) && has(body, element("string", 1, 2399).as_bytes()));
     }
 
     fn start_and_scrub(&mut self, node: usize) {
@@ -107,6 +127,7 @@ fn stale_chunks_are_outvoted_and_restored() {
     trio.start_and_scrub(1);
     trio.wait_until_repaired(1);
     assert_eq!(trio.wrong_keys(&expected), []);
+    trio.check_set_aside_string(1);
     let passes = trio.persistence_field(1, "scrub_passes");
     trio.world.advance(20 * SECOND);
     assert_eq!(trio.persistence_field(1, "scrub_passes"), passes);
@@ -114,6 +135,40 @@ fn stale_chunks_are_outvoted_and_restored() {
     trio.inject(Fault::Start(1));
     trio.world.advance(12 * SECOND);
     assert_eq!(trio.persistence_field(1, "scrub_passes"), "0");
+}
+
+/// The third node is replaced, and copies the string from the second, which has an outdated chunk.
+#[test]
+fn copy_of_a_wrong_collection_does_not_outvote_the_sound_one() {
+    let mut trio = Cluster::with_nodes(3, 6719, ONE_REACTOR);
+    trio.write_two_tables(1);
+    trio.repair_like_previous_release(1, &["string"], 1);
+    let sound = trio.ask_at(0, "ONE", "GET string");
+    trio.set_overrides(&[("reactors", "1"), ("scrub-interval", "0s")]);
+    trio.inject(Fault::Start(1));
+    trio.wait_for_all();
+    trio.lose_disk(2, 1);
+    trio.inject(Fault::Cut(0, 2));
+    trio.inject(Fault::Start(2));
+    trio.world.advance_until(60 * SECOND, |events| events.count(node_name(2), "serves") > 1);
+    trio.world.advance(15 * SECOND);
+    assert_eq!(trio.stored_versions(2, "string"), 1);
+    trio.inject(Fault::Heal);
+    let is_replaced = |trio: &mut Cluster| {
+        !trio.ask(1, "RING NODES").contains("three-lost-") && trio.ask(1, "RING").contains("moving-arcs\r\n:0\r\n")
+    };
+    while !is_replaced(&mut trio) {
+        assert!(trio.world.elapsed() < 300 * SECOND, "{}", trio.ask(0, "RING"));
+        trio.world.advance(SECOND);
+    }
+    trio.wait_for_all();
+    assert!([1, 2].iter().all(|node| trio.ask_at(*node, "ONE", "GET string") != sound));
+    trio.set_overrides(&[("reactors", "1"), ("scrub-interval", "30s")]);
+    trio.stop_for_damage(0);
+    trio.start_and_scrub(0);
+    trio.world.advance(20 * SECOND);
+    assert!(trio.ask_at(0, "ONE", "GET string") == sound, "the only sound copy was replaced");
+    assert!(trio.ask(0, "RING CHECK").contains("\"string\" (database 0)"));
 }
 
 /// No replica can supply the lost chunk, but the rest of the string must stay, and so must a quorum.

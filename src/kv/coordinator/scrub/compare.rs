@@ -8,6 +8,7 @@
 //! One other replica is asked first. Only the collections on which the two do not agree are audited on all.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 
 use annulus_base::types::{NodeId, NodeNumber, PartitionId};
 use annulus_model::membership::ProtocolLevel;
@@ -15,10 +16,11 @@ use futures_util::future::{BoxFuture, join};
 use serde::{Deserialize, Serialize};
 
 use crate::coordinator::scrub::Scrub;
-use crate::coordinator::scrub::verdict::{Verdict, judge, judge_alone};
+use crate::coordinator::scrub::verdict::{Finding, Verdict, judge, judge_alone};
 use crate::coordinator::{Coordinator, Rpc};
 use crate::replica::{
-    AUDIT_STEP_BYTES, AuditGoal, AuditResult, AuditedDot, CollectionAudit, DamagedCopy, Failure, Replica, is_valid_key,
+    AUDIT_STEP_BYTES, AuditGoal, AuditResult, AuditedDot, CollectionAudit, DamagedCopy, Failure, Replica, display_key,
+    is_valid_key,
 };
 use crate::wire::{PeerMessage, topic};
 
@@ -44,27 +46,36 @@ enum AuditResponse {
     Done(Vec<AuditResult>),
     /// The audit has expired, or cannot run now.
     Gone,
+    /// The versions, and the chunk sets.
+    OpenedChunkSets(Vec<Option<AuditedDot>>, Vec<Option<u64>>),
 }
 
 /// The results of one audit, by collection.
 struct Audited {
-    chunk_sets: Vec<Option<u64>>,
     /// The versions that this node has opened.
     opened: Vec<Option<AuditedDot>>,
-    own: Vec<AuditResult>,
+    own: Vec<Finding>,
     /// Those of the replicas that have answered to the end.
-    others: Vec<Vec<AuditResult>>,
+    others: Vec<Vec<Finding>>,
 }
 
 impl Audited {
-    /// The results of the others for one collection. A version older than the local one cannot replace it.
-    fn others_of(&self, index: usize) -> Vec<AuditResult> {
-        let usable = |result: AuditResult| match result {
-            AuditResult::Digest { version, .. } if Some(version) < self.opened[index] => AuditResult::Unknown,
-            result => result,
+    /// The findings of the others for one collection. A version older than the local one cannot replace it.
+    fn others_of(&self, index: usize) -> Vec<Finding> {
+        let usable = |finding: Finding| match finding.result {
+            AuditResult::Digest { version, .. } if Some(version) < self.opened[index] => {
+                Finding { result: AuditResult::Unknown, ..finding }
+            }
+            _ => finding,
         };
-        self.others.iter().map(|results| usable(results[index])).collect()
+        self.others.iter().map(|findings| usable(findings[index])).collect()
     }
+}
+
+/// Pairs a replica's results with its chunk sets, as far as it has reported them.
+fn findings(results: &[AuditResult], chunk_sets: &[Option<u64>]) -> Vec<Finding> {
+    let chunk_sets = chunk_sets.iter().copied().chain(std::iter::repeat(None));
+    results.iter().zip(chunk_sets).map(|(result, chunk_set)| Finding { result: *result, chunk_set }).collect()
 }
 
 impl Scrub<'_> {
@@ -79,19 +90,25 @@ impl Scrub<'_> {
             is_answered = audited.others.len() + 1 == replicas;
             let mut undecided = Vec::new();
             for (index, cell) in cells.into_iter().enumerate() {
-                let Some(chunk_set) = audited.chunk_sets[index] else { continue };
+                let Some(chunk_set) = audited.own[index].chunk_set else { continue };
                 let verdict = match self.have_digests() {
                     true => judge(audited.own[index], &audited.others_of(index), replicas, asked.len() == others.len()),
                     false => judge_alone(audited.own[index], replicas),
                 };
-                match verdict {
-                    Verdict::Sound => damaged.remove(&[cell]),
-                    Verdict::Undecided => undecided.push(cell),
-                    verdict @ (Verdict::Repairable | Verdict::Damaged) => {
-                        let copy = DamagedCopy { chunk_set, is_repairable: verdict == Verdict::Repairable };
-                        self.progress.is_comparing &= damaged.insert(&cell, copy);
+                let is_repairable = match verdict {
+                    Verdict::Sound => {
+                        damaged.remove(&[cell]);
+                        continue;
                     }
-                }
+                    Verdict::Undecided => {
+                        undecided.push(cell);
+                        continue;
+                    }
+                    Verdict::Outvoted => self.keep_outvoted(&cell, chunk_set).await,
+                    Verdict::Repairable => true,
+                    Verdict::Damaged => false,
+                };
+                self.progress.is_comparing &= damaged.insert(&cell, DamagedCopy { chunk_set, is_repairable });
             }
             cells = undecided;
             if cells.is_empty() || others.is_empty() {
@@ -101,6 +118,23 @@ impl Scrub<'_> {
         self.progress.is_comparing &= cells.is_empty() || is_answered;
         self.stats.add_uncompared(cells.len());
         Ok(())
+    }
+
+    /// Sets an outvoted copy aside, and returns whether it may now be replaced.
+    async fn keep_outvoted(&mut self, cell: &[u8], chunk_set: u64) -> bool {
+        let key = display_key(cell);
+        match self.set_aside(cell, chunk_set).await {
+            Ok(path) => {
+                self.stats.outvoted.fetch_add(1, Ordering::Relaxed);
+                let path = path.display();
+                tracing::warn!("the other replicas have outvoted this node's copy of {key}; it is kept in {path}");
+                true
+            }
+            Err(error) => {
+                tracing::error!(%error, "the outvoted copy of {key} cannot be set aside, so it is not replaced");
+                false
+            }
+        }
     }
 
     /// Whether the other members can be asked for their digests.
@@ -131,11 +165,16 @@ impl Scrub<'_> {
         let opened = audit.versions();
         let mut versions = opened.clone();
         let mut reading = Vec::new();
+        let mut their_sets = BTreeMap::new();
         for (node, response) in answers {
-            if let AuditResponse::Opened(theirs) = response {
-                versions.iter_mut().zip(theirs).for_each(|(newest, theirs)| *newest = theirs.max(*newest));
-                reading.push(node);
-            }
+            let (theirs, sets) = match response {
+                AuditResponse::Opened(theirs) => (theirs, Vec::new()),
+                AuditResponse::OpenedChunkSets(theirs, sets) => (theirs, sets),
+                AuditResponse::Reading | AuditResponse::Done(_) | AuditResponse::Gone => continue,
+            };
+            versions.iter_mut().zip(theirs).for_each(|(newest, theirs)| *newest = theirs.max(*newest));
+            their_sets.insert(node, sets);
+            reading.push(node);
         }
         let clock = coordinator.replica.clock();
         let goal = AuditGoal { versions, expired_until_ms: clock.expiry_time(clock.now()).own_ms() + EXPIRY_MARGIN_MS };
@@ -143,7 +182,7 @@ impl Scrub<'_> {
         let mut others = Vec::new();
         loop {
             if let Some(own) = audit.results().filter(|_| reading.is_empty()) {
-                return Ok(Audited { chunk_sets, opened, own: own.to_vec(), others });
+                return Ok(Audited { opened, own: findings(own, &chunk_sets), others });
             }
             let goal = goal.clone();
             let step = coordinator.at_low_priority(move |replica| (audit.step(replica, &goal), audit));
@@ -154,8 +193,13 @@ impl Scrub<'_> {
             for (node, response) in answers {
                 match response {
                     AuditResponse::Reading => reading.push(node),
-                    AuditResponse::Done(results) if results.len() == cells.len() => others.push(results),
-                    AuditResponse::Done(_) | AuditResponse::Opened(_) | AuditResponse::Gone => {}
+                    AuditResponse::Done(results) if results.len() == cells.len() => {
+                        others.push(findings(&results, &their_sets.remove(&node).unwrap_or_default()));
+                    }
+                    AuditResponse::Done(_)
+                    | AuditResponse::Opened(_)
+                    | AuditResponse::OpenedChunkSets(..)
+                    | AuditResponse::Gone => {}
                 }
             }
             self.pace(if reading.is_empty() { bytes } else { bytes.max(AUDIT_STEP_BYTES) }).await;
@@ -188,21 +232,26 @@ impl Coordinator {
             {
                 return None;
             }
-            let response = self.at_low_priority(move |replica| answer(replica, from, request)).await;
+            let level = self.cluster()?.level();
+            let response = self.at_low_priority(move |replica| answer(replica, from, request, level)).await;
             Some(AUDIT.answer(&response.unwrap_or(AuditResponse::Gone)))
         })
     }
 }
 
-fn answer(replica: &Replica, from: NodeId, request: AuditRequest) -> AuditResponse {
+fn answer(replica: &Replica, from: NodeId, request: AuditRequest, level: ProtocolLevel) -> AuditResponse {
     let sessions = &replica.large_store().audits;
     let keep = |id: u64, audit: CollectionAudit| sessions.put(from, id, audit, replica.clock().monotonic());
     match request {
         AuditRequest::Open { id, cells } => {
             let audit = replica.open_audit(&cells);
-            let versions = audit.versions();
+            let response = if level >= ProtocolLevel::AUDITED_CHUNK_SETS {
+                AuditResponse::OpenedChunkSets(audit.versions(), audit.chunk_sets())
+            } else {
+                AuditResponse::Opened(audit.versions())
+            };
             keep(id, audit);
-            AuditResponse::Opened(versions)
+            response
         }
         AuditRequest::Step { id, goal } => {
             let Some(mut audit) = sessions.take(from, id) else { return AuditResponse::Gone };

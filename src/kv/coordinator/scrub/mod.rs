@@ -2,13 +2,16 @@
 //! because it reads mostly recent records, and skips their chunks.
 //!
 //! A pass first audits the large collections (`compare.rs`), and then verifies the checksums of all SSTables. It only
-//! records what it finds; the node's quarantine monitor has it repaired.
+//! records what it finds, and saves an outvoted copy (`set_aside.rs`); the node's quarantine monitor has it repaired.
 //!
 //! Invariant: the saved position never passes a collection that waits for its repair, because that list is not durable.
 
 mod compare;
 mod progress;
+mod set_aside;
 mod verdict;
+
+pub use set_aside::{CollectionWriter, NewCollectionWriter, OutvotedKey};
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -48,6 +51,8 @@ pub struct ScrubStats {
     pub read_bytes: AtomicU64,
     /// Large collections that could not be compared with another replica.
     pub uncompared: AtomicU64,
+    /// Large collections that the other replicas have outvoted, and that were set aside.
+    pub outvoted: AtomicU64,
     /// When the last pass ended, even before the start, in milliseconds since the Unix epoch; 0 if none has.
     pub finished_ms: AtomicU64,
 }
@@ -61,6 +66,7 @@ impl ScrubStats {
 struct Scrub<'a> {
     coordinator: &'a Coordinator,
     stats: &'a ScrubStats,
+    new_writer: NewCollectionWriter,
     interval: Duration,
     /// Bytes per second.
     bandwidth: f64,
@@ -72,7 +78,12 @@ struct Scrub<'a> {
 
 impl Coordinator {
     /// Begins a pass `interval` after the end of the last one, or none if that is zero. Never returns.
-    pub fn scrub<'a>(&'a self, interval: Duration, stats: &'a ScrubStats) -> BoxFuture<'a, ()> {
+    pub fn scrub<'a>(
+        &'a self,
+        interval: Duration,
+        stats: &'a ScrubStats,
+        new_writer: NewCollectionWriter,
+    ) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             if interval.is_zero() {
                 return std::future::pending().await;
@@ -91,8 +102,17 @@ impl Coordinator {
             });
             let now = Instant::now();
             let bandwidth = MIN_BANDWIDTH;
-            let scrub =
-                Scrub { coordinator: self, stats, interval, bandwidth, progress, saved, saved_at: now, pruned_at: now };
+            let scrub = Scrub {
+                coordinator: self,
+                stats,
+                new_writer,
+                interval,
+                bandwidth,
+                progress,
+                saved,
+                saved_at: now,
+                pruned_at: now,
+            };
             scrub.run().await;
         })
     }

@@ -17,14 +17,14 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::replica::cells::ReadFn;
-use crate::replica::key::{chunk_set_prefix, skip_chunks};
+use crate::replica::key::{chunk_key, chunk_set_prefix, skip_chunks};
 use crate::replica::large::blocking::BlockingCells;
 use crate::replica::large::chunk_store::ChunkStore;
 use crate::replica::large::delta::is_large;
 use crate::replica::large::merge::finish_edits;
 use crate::replica::large::{ChunkReads, LargeError};
 use crate::replica::salvage::refers_to_chunks;
-use crate::replica::{Failure, Replica};
+use crate::replica::{Failure, Replica, ViewChunks};
 
 /// About how much one step reads.
 pub(crate) const AUDIT_STEP_BYTES: usize = 256 << 10;
@@ -70,12 +70,13 @@ pub(crate) enum AuditResult {
 }
 
 /// The chunks of one collection as they were at one moment.
-struct AuditedVersion {
+pub(crate) struct AuditedVersion {
     cell: Vec<u8>,
-    chunk_set: u64,
+    pub(crate) chunk_set: u64,
     dot: Dot,
-    kind: ValueKind,
-    header: Vec<u8>,
+    pub(crate) kind: ValueKind,
+    pub(crate) header: Vec<u8>,
+    pub(crate) expiry: Option<u64>,
     view: RangeView,
     /// The chunks that later edits have changed.
     edited: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
@@ -94,6 +95,11 @@ impl ChunkReads for AuditedChunks<'_> {
 }
 
 impl AuditedVersion {
+    /// Returns a reader for the chunks as they were opened.
+    pub(crate) fn chunks<'a>(&'a self, replica: &'a Replica) -> ViewChunks<'a> {
+        ViewChunks::new(chunk_key(&self.cell, self.chunk_set, 0), |cell| Ok(self.view.get(&replica.engine, cell)?))
+    }
+
     fn with_chunks<T>(&self, replica: &Replica, max_bytes: usize, read: impl FnOnce(ChunkStore<'_>) -> T) -> T {
         let mut chunks = AuditedChunks(self, &replica.engine);
         read(ChunkStore::new((&mut chunks, &[], &mut Vec::new()), (&self.cell, self.chunk_set), max_bytes))
@@ -246,15 +252,25 @@ impl Replica {
         CollectionAudit { versions, digest: None, results: Vec::new() }
     }
 
-    fn open_audited(&self, cell: &[u8]) -> Option<AuditedVersion> {
+    /// Opens a view of the collection at the engine key `cell`, if there is one.
+    pub(crate) fn open_audited(&self, cell: &[u8]) -> Option<AuditedVersion> {
         let mut locked = BlockingCells(&self.engine).lock(cell, Access::Look).ok()??;
         let mut stored = None;
         locked.read(cell, &mut |bytes| stored = bytes.map(<[u8]>::to_vec));
         let record = self.visible_record(cell, stored.as_deref()).ok()?;
-        let Version { dot, kind, payload, .. } = record.greatest().filter(is_large)?;
+        let Version { dot, kind, payload, expiry, .. } = record.greatest().filter(is_large)?;
         let chunk_set = chunk_set_id(kind, payload).ok()?;
         let view = locked.range_view(chunk_set_prefix(cell, chunk_set));
         let edited = BTreeMap::new();
-        Some(AuditedVersion { cell: cell.to_vec(), chunk_set, dot, kind, header: payload.to_vec(), view, edited })
+        Some(AuditedVersion {
+            cell: cell.to_vec(),
+            chunk_set,
+            dot,
+            kind,
+            header: payload.to_vec(),
+            expiry,
+            view,
+            edited,
+        })
     }
 }

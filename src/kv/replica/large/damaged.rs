@@ -31,7 +31,8 @@ pub struct DamagedCollections {
     has_repairable: AtomicBool,
 }
 
-fn display_key(cell: &[u8]) -> String {
+/// Names the key and the database of the engine key `cell`.
+pub(crate) fn display_key(cell: &[u8]) -> String {
     decode_key(cell)
         .map_or_else(String::new, |it| format!("\"{}\" (database {})", it.key.escape_ascii(), it.database.0))
 }
