@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use annulus_frontend::command::rdb::new_key_file;
 use annulus_frontend::command::{Admin, Services, follow_feeds};
 use annulus_frontend::session::{Client, ClientRegistry};
 use annulus_kv::ledger::Cause;
@@ -36,7 +37,7 @@ pub(super) async fn run(
         move || services.client_pause().is_some()
     };
     let scrub_stats = Arc::clone(&admin.scrub_stats);
-    let scrub = coordinator.scrub(admin.current_settings().duration("scrub-interval"), &scrub_stats);
+    let scrub = coordinator.scrub(admin.current_settings().duration("scrub-interval"), &scrub_stats, new_key_file);
     tokio::select! {
         biased;
         ending = users::import_file_during(Arc::clone(&services), run_checks(services, admin, joiner, stopping)) => ending,

@@ -107,6 +107,7 @@ fn store(admin: &NodeAdmin, settings: &Settings, stats: annulus_storage::Stats) 
         ("scrub_passes", load(&admin.scrub_stats.passes)),
         ("scrub_read_bytes", scrub.read_bytes),
         ("scrub_uncompared_collections", load(&admin.scrub_stats.uncompared)),
+        ("scrub_outvoted_collections", load(&admin.scrub_stats.outvoted)),
         ("scrub_finished_ms", scrub.finished_ms),
     ]);
     StoreStatus {

@@ -82,7 +82,7 @@ pub use receipt::{KeyReceipt, Receipt, ReplicaReceipt};
 pub use replica_io::ReplicaIo;
 pub use replicated::{ReadSnapshot, ReadSnapshotError};
 pub use request::GlobalRequest;
-pub use scrub::ScrubStats;
+pub use scrub::{CollectionWriter, NewCollectionWriter, OutvotedKey, ScrubStats};
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
