@@ -106,6 +106,9 @@ impl ProtocolLevel {
     /// Replicas tell the scrub when they began to store a large collection.
     pub const AUDITED_CHUNK_SETS: ProtocolLevel = ProtocolLevel(4);
 
+    /// A replica answers a sync with what it can read of a damaged range, and marks that response.
+    pub const PARTIAL_SYNCS: ProtocolLevel = ProtocolLevel(4);
+
     /// The level as gossip and the ledger store it.
     #[must_use]
     pub fn formats(self) -> u64 {
