@@ -66,7 +66,7 @@ pub use snapshot::Snapshot;
 pub use staging::{EditStaged, STAGED_BYTES};
 pub use table::LostKeys;
 pub use transaction::{Access, Begin, Transaction};
-pub use types::{Draft, Fetched, Read, ScanLimit, ScanRange, Update, Verdict};
+pub use types::{Draft, Fetched, Read, ScanLimit, ScanRange, TableDamage, Update, Verdict};
 pub use view::LevelStats;
 pub use wal::Stalled;
 

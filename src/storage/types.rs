@@ -92,6 +92,28 @@ pub struct ScanRange {
     pub to: Vec<u8>,
 }
 
+impl ScanRange {
+    /// The keys that lie in both ranges, if there can be any.
+    #[must_use]
+    pub fn intersection(&self, other: &ScanRange) -> Option<ScanRange> {
+        let from = self.from.as_slice().max(other.from.as_slice());
+        let to = self.to.as_slice().min(other.to.as_slice());
+        (from < to).then(|| ScanRange { from: from.to_vec(), to: to.to_vec() })
+    }
+}
+
+/// What cannot be read of a corrupt table.
+#[derive(Clone, Debug)]
+pub struct TableDamage {
+    pub(crate) table: u64,
+    /// Key ranges that contain its lost entries. Only the first and the last key of each can be readable.
+    pub lost: Vec<ScanRange>,
+    /// An upper bound on the LSNs of its entries.
+    pub max_lsn: Lsn,
+    /// Whether reads may also fail outside the lost ranges, until the table is rewritten.
+    pub is_metadata_corrupt: bool,
+}
+
 /// Size limits for one page of a scan. A page always has room for at least one entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ScanLimit {

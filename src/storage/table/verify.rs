@@ -35,6 +35,8 @@ pub(crate) struct TableReport {
     pub(crate) bytes: u64,
     /// Empty if the table is intact.
     pub(crate) corruptions: Vec<Corruption>,
+    /// Whether the footer, the index or a filter is among them, so that a read may fail outside the lost ranges.
+    pub(crate) is_metadata_corrupt: bool,
     /// The table's properties, if they are readable.
     pub(crate) properties: Option<TableProperties>,
     /// Number of valid data blocks.
@@ -85,6 +87,7 @@ pub(crate) fn verify(disk: &dyn Disk, path: &Path, visit: StoredEntryVisitor<'_>
         verifier.report(0, "SSTable is too large");
     } else {
         let layout = verifier.read_layout(path)?;
+        verifier.found.is_metadata_corrupt = !verifier.found.corruptions.is_empty();
         verifier.check_data(&layout)?;
         verifier.check_totals(&layout);
     }
