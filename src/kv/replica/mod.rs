@@ -24,6 +24,7 @@ mod cell_op;
 mod cells;
 mod changes;
 mod contexts;
+mod damage;
 mod eviction;
 mod exclusive;
 pub(crate) mod expiry;
@@ -65,6 +66,7 @@ pub(crate) use blocked_clients::{Awaited, BlockedClients, Candidate, Demand, Due
 pub use blocked_clients::{WaitTicket, Wakes};
 pub use changes::{ChangeFeed, FeedItem, FeedPage, FeedPoll, FeedTopics, Reported, WriteTrace, WriteTraces};
 pub(crate) use contexts::{ContextKey, ContextPage, key_position, slot_position};
+pub use damage::{Damage, LostRecords};
 pub use eviction::{CacheLimit, Eviction, EvictionOrder, EvictionStats, IMPORT_CHECKPOINT_KEY, RESTORE_MARKER_KEY};
 pub(crate) use eviction::{KeyAccess, Sample, SampleCursors, SampledKey, access_hash};
 pub(crate) use exclusive::ExclusiveTxn;
@@ -120,7 +122,7 @@ pub(crate) use overlay::{
     ReadCoverage, ValueFetches, large_versions_hash,
 };
 pub(crate) use overlay::{BuiltVersion, ChunkSetKey, SourceRequest};
-pub use quarantine::RepairProgress;
+pub use quarantine::{RepairProgress, SalvageWait};
 pub(crate) use read::chunked_string_len;
 pub use recount::recount;
 pub use replication::{Committed, MergeResult, ReadResult, RecordOrigin};

@@ -10,12 +10,11 @@ use std::collections::BTreeSet;
 
 use annulus_base::types::{PartitionId, PartitionLayout, SLOTS};
 use annulus_model::causality::{RecordDraft, RecordView};
-use annulus_model::membership::ProtocolLevel;
 use annulus_storage::{ScanLimit, ScanRange, TableRepair};
 
 use crate::replica::key::{is_chunk_key, records_affected_by, skip_chunks, slot_at};
 use crate::replica::large::delta::is_large;
-use crate::replica::{Failure, Replica};
+use crate::replica::{Damage, Failure, Replica};
 
 const PAGE: ScanLimit = ScanLimit { entries: 4096, bytes: 1 << 20 };
 /// The locks on the keys of all partitions and the voters' logs lie between the last slot and this one. From here on lies
@@ -32,12 +31,12 @@ pub(super) fn forgotten_record() -> Vec<u8> {
     RecordDraft::from_record(&RecordView::default()).to_record().into_bytes()
 }
 
-fn range_of_cell(cell: &[u8]) -> ScanRange {
+pub(super) fn range_of_cell(cell: &[u8]) -> ScanRange {
     ScanRange { from: cell.to_vec(), to: [cell, &[0]].concat() }
 }
 
 /// The partitions that may lose writes or locks with the `lost` ranges.
-fn affected_partitions(layout: PartitionLayout, lost: &[ScanRange]) -> BTreeSet<PartitionId> {
+pub(super) fn affected_partitions(layout: PartitionLayout, lost: &[ScanRange]) -> BTreeSet<PartitionId> {
     let mut partitions = BTreeSet::new();
     for range in lost {
         if slot_at(&range.from).0 >= FIRST_DERIVED_SLOT {
@@ -55,30 +54,18 @@ fn affected_partitions(layout: PartitionLayout, lost: &[ScanRange]) -> BTreeSet<
 }
 
 impl Replica {
-    /// Returns the partitions that a salvage has to quarantine. Blocks on disk.
-    ///
-    /// # Errors
-    /// Returns storage errors.
-    pub fn damaged_partitions(&self) -> Result<BTreeSet<PartitionId>, Failure> {
-        if self.ledger.facts().level() < ProtocolLevel::INTACT_PARTITIONS {
-            return Ok(self.all_partitions());
-        }
-        let mut lost = self.engine.damaged_ranges()?;
-        lost.extend(self.damaged_collections().repairable().iter().map(|cell| range_of_cell(cell)));
-        Ok(affected_partitions(self.layout(), &lost))
-    }
-
     pub(crate) fn all_partitions(&self) -> BTreeSet<PartitionId> {
         (0..self.layout().partitions()).map(PartitionId).collect()
     }
 
     /// Replaces damaged SSTables with their intact parts, and forgets damaged collections. Returns `false`, and removes
-    /// nothing, if it finds damage outside the `quarantined` partitions. Call it only between [`Replica::begin_salvage`]
+    /// nothing, if that would take other partitions or collections than `assessed`. Call it only between [`Replica::begin_salvage`]
     /// and [`Replica::end_salvage`]. Blocks on disk.
     ///
     /// # Errors
     /// Returns storage and ledger errors.
-    pub fn salvage(&self, quarantined: &BTreeSet<PartitionId>) -> Result<bool, Failure> {
+    pub fn salvage(&self, assessed: &Damage) -> Result<bool, Failure> {
+        let quarantined = &assessed.partitions;
         let mut repair = self.engine.begin_repair()?;
         let damaged = self.damaged_collections().repairable();
         for cell in &damaged {
@@ -87,6 +74,11 @@ impl Replica {
         if !affected_partitions(self.layout(), repair.lost()).is_subset(quarantined) {
             return Ok(false);
         }
+        let affected: Vec<ScanRange> = repair.lost().iter().flat_map(records_affected_by).collect();
+        if !assessed.has_collections && has_collections(&repair, &affected)? {
+            return Ok(false);
+        }
+        self.add_lost_records(&affected);
         let is_lost = !repair.lost().is_empty();
         let mut renewed = Ok(());
         // Other replicas may store versions that this node wrote and is losing.
@@ -97,7 +89,6 @@ impl Replica {
             Vec::new()
         })?;
         renewed?;
-        let affected: Vec<ScanRange> = repair.lost().iter().flat_map(records_affected_by).collect();
         affected.into_iter().try_for_each(|range| forget_collections(&mut repair, range))?;
         let _indexer_waits = self.reindex_after(&mut repair);
         repair.commit()?;
@@ -105,6 +96,17 @@ impl Replica {
         tracing::warn!(is_lost, "removed damaged data; anti-entropy will restore it");
         Ok(true)
     }
+}
+
+fn has_collections(repair: &TableRepair<'_>, ranges: &[ScanRange]) -> Result<bool, Failure> {
+    let mut is_found = false;
+    for mut range in ranges.iter().cloned() {
+        while !is_found && range.from < range.to {
+            let next = repair.scan(&range, PAGE, &mut |key, value| is_found |= refers_to_chunks(key, value))?;
+            range.from = next.map_or_else(|| range.to.clone(), skip_chunks);
+        }
+    }
+    Ok(is_found)
 }
 
 fn forget_collections(repair: &mut TableRepair<'_>, mut range: ScanRange) -> Result<(), Failure> {

@@ -18,6 +18,9 @@
 //! node defers to each complete member: a local version up to that member's fence that the member does not know is
 //! dropped.
 //!
+//! A member with a corrupt table sends what it can read, and marks the range as *partial*. Nothing is dropped for being
+//! unknown there, and the job fails unless its caller accepts such a result.
+//!
 //! Invariant: a job succeeds only if nothing was refused and the records that each side received are on its stable
 //! storage, whatever the durability mode. This includes the records of an earlier job that failed before its fsyncs.
 //! The exceptions are records that a fence rejects while the local replica has no gaps, and a former replica's records
@@ -34,6 +37,7 @@ use annulus_model::causality::{HashBounds, RecordDraft, RecordView, Time};
 use annulus_storage::{Fetched, ScanLimit, ScanRange};
 
 use crate::peer::CallContext;
+use crate::repair::anti_entropy::coverage::PeerCopy;
 use crate::repair::anti_entropy::message::{self, DiffRecord, RepairRequest};
 use crate::repair::anti_entropy::missing_collections::{MissingCollection, MissingCollections};
 use crate::repair::anti_entropy::partition_copy::{CopyRecorder, PartitionCopy};
@@ -113,6 +117,8 @@ pub(crate) struct SyncJob {
     needs_remote_sync: bool,
     /// Whether the job only sends, because this node is no longer a replica of the partition.
     push_only: bool,
+    /// Whether it only receives, because the member makes its own copy.
+    pull_only: bool,
     /// Whether the local replica has gaps and so defers to the member.
     has_gaps: bool,
     /// In a move, the floor that the caller has to store once the job has succeeded.
@@ -131,8 +137,9 @@ pub(crate) struct SyncJob {
     was_fenced: bool,
     /// Whether a handover has skipped a record that the member refused.
     has_skipped: bool,
-    /// Whether the member reported that it is quarantined.
-    peer_quarantined: bool,
+    peer: PeerCopy,
+    /// Whether the job succeeds although the member cannot read some ranges.
+    accepts_partial: bool,
     /// The transactions to wait for before the first scan. `None` until they have been looked up.
     blockers: Option<Blockers>,
 }
@@ -175,6 +182,8 @@ struct SendState {
     /// The member's purge floor.
     floor: Time,
     fence: Time,
+    /// Whether the member may have records that it cannot read.
+    is_partial: bool,
     next: Option<Vec<u8>>,
 }
 
@@ -202,6 +211,7 @@ impl SyncJob {
             requests,
             needs_remote_sync: false,
             push_only,
+            pull_only: false,
             has_gaps,
             move_floor: None,
             copy: None,
@@ -212,7 +222,8 @@ impl SyncJob {
             missing: MissingCollections::default(),
             was_fenced: false,
             has_skipped: false,
-            peer_quarantined: false,
+            peer: PeerCopy::default(),
+            accepts_partial: false,
             blockers: None,
         }
     }
@@ -225,6 +236,16 @@ impl SyncJob {
     /// Restricts the job to a range within the partition.
     pub(crate) fn within(self, range: ScanRange) -> Self {
         SyncJob { diff: RangeDiff::new(self.partition, range, self.diff.common()), has_gaps: false, ..self }
+    }
+
+    /// Lets the job succeed without the ranges that the member cannot read. The caller must get them from another.
+    pub(crate) fn accepting_partial(self) -> Self {
+        SyncJob { accepts_partial: true, ..self }
+    }
+
+    /// Sends the member no records.
+    pub(crate) fn pulling_only(self) -> Self {
+        SyncJob { pull_only: true, ..self }
     }
 
     /// Leaves out the records up to the purge floor, as far as that is safe. Call it before the first step.
@@ -256,7 +277,8 @@ impl SyncJob {
 
     /// Takes the copy that the job has made. Call it only if the job has succeeded.
     pub(crate) fn take_copy(&mut self) -> Option<PartitionCopy> {
-        let recorder = self.recorder.take().filter(|recorder| recorder.is_useful() && !self.peer_quarantined)?;
+        let is_complete = !self.peer.is_quarantined && !self.peer.is_partial();
+        let recorder = self.recorder.take().filter(|recorder| recorder.is_useful() && is_complete)?;
         let (tables, newest) = self.ingest.take().map(|ingest| (ingest.tables, ingest.newest)).unwrap_or_default();
         Some(recorder.finish(tables, newest))
     }
@@ -268,10 +290,9 @@ impl SyncJob {
         }
     }
 
-    /// Whether the member reported that it is quarantined, so that it does not count towards a majority of the
-    /// partition's replicas.
-    pub(crate) fn peer_quarantined(&self) -> bool {
-        self.peer_quarantined
+    /// What the member has reported about its copy.
+    pub(crate) fn peer(&self) -> &PeerCopy {
+        &self.peer
     }
 
     /// Whether the next step stores records of the member, or lets catch-ups store its collections.
@@ -374,7 +395,7 @@ impl SyncJob {
                 let Some(answer) = message::DiffResponse::decode(bytes, self.diff.hashes()) else {
                     return Ok(SyncProgress::Failed);
                 };
-                self.peer_quarantined |= answer.is_quarantined;
+                self.peer.add_response(&self.diff, &answer);
                 if closes {
                     return Ok(SyncProgress::Done);
                 }
@@ -399,8 +420,10 @@ impl SyncJob {
                     ingest.on_response(bytes.len(), answer.fence);
                 }
                 let (floor, fence, next) = (answer.floor, answer.fence, answer.next.map(<[u8]>::to_vec));
-                let keys = self.diff.keys_to_send(&answer).into_iter().map(|key| (key, PeerRecord::Missing)).collect();
-                let (count, left) = (answer.records().count(), SendState { keys, sent: 0, floor, fence, next });
+                let keys = if self.pull_only { Vec::new() } else { self.diff.keys_to_send(&answer) };
+                let keys = keys.into_iter().map(|key| (key, PeerRecord::Missing)).collect();
+                let count = answer.records().count();
+                let left = SendState { keys, sent: 0, floor, fence, is_partial: answer.is_partial, next };
                 // The local scan paces a full sync. In an incremental one, the member may have far more to read.
                 let has_read_far = self.diff.is_incremental() && count == 0 && left.next.is_some();
                 self.step = SyncStep::Merge(MergeState { frame, merged: 0, count, to_send: left });
@@ -583,7 +606,8 @@ impl SyncJob {
             let ahead =
                 || sending.keys[sending.sent + 1..].iter().take(FETCH_AHEAD).map(|(cell_key, _)| cell_key.clone());
             let fetch = || context.replica.fetch_batch(&context.replica.cold_cells(cell_key, ahead()));
-            let defers = self.has_gaps && *theirs == PeerRecord::Missing && sending.fence > Time::ZERO;
+            let is_absent = *theirs == PeerRecord::Missing && !sending.is_partial;
+            let defers = self.has_gaps && is_absent && sending.fence > Time::ZERO;
             if defers && !self.diff.is_incremental() {
                 let nothing = (context.node, &RecordView::default(), sending.fence);
                 match context.replica.defer_to(cell_key, nothing, &fetched)? {
