@@ -94,7 +94,7 @@ use tokio::sync::RwLock;
 
 use crate::coordinator::backup::Snapshots;
 use crate::coordinator::replica_io::StallTimer;
-use crate::replica::{Failure, Replica};
+use crate::replica::{Damage, Failure, Replica};
 
 /// How far a batch got.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -170,7 +170,7 @@ impl Coordinator {
         replica.check_floor_lsns()?;
         if let Err(failure) = replica.load_locks(cluster::MAX_REQUEST_TIMEOUT) {
             tracing::error!(%failure, "cannot restore the locks of transactions; this node is quarantined");
-            replica.begin_salvage(&replica.all_partitions())?;
+            replica.begin_salvage(&Damage::unknown(replica.layout()))?;
         }
         Ok(Coordinator::from_parts(replica, pool, Some(cluster)))
     }

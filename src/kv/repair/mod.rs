@@ -29,7 +29,7 @@ use std::future::Future;
 use std::pin::Pin;
 
 use annulus_base::types::{Epoch, NodeNumber, PartitionId};
-use annulus_model::ring::PartitionPlacement;
+use annulus_model::ring::{PartitionPlacement, Topology};
 
 use crate::peer::{CallContext, CallError};
 use crate::wire::{Frame, PeerMessage};
@@ -74,6 +74,12 @@ pub trait RepairTransport: Send + Sync {
     fn is_down(&self, node: NodeNumber) -> bool;
     /// Reports that `node` uses a different topology. `encoded` contains its topology if it sent a newer one.
     fn on_epoch_mismatch(&self, node: NodeNumber, encoded: &[u8]);
+}
+
+/// Whether an empty node has taken the place of `node`, which an operator does only if its data is lost.
+#[must_use]
+pub fn is_replaced(topology: &Topology, node: NodeNumber) -> bool {
+    topology.member(node).is_some_and(|member| topology.replacement_of(member.id).is_some())
 }
 
 /// Whether both members are full replicas of a partition, and not pending ones.

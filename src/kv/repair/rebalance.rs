@@ -21,9 +21,11 @@ use annulus_model::causality::Time;
 use annulus_model::ring::{PartitionPlacement, Topology};
 use smallvec::SmallVec;
 
+use crate::repair::anti_entropy::coverage::MissingKeys;
 use crate::repair::anti_entropy::locality;
 use crate::repair::anti_entropy::partition_copy::PartitionCopy;
 use crate::repair::anti_entropy::sync_job::SyncJob;
+use crate::repair::is_replaced;
 use crate::replica::{Failure, Replica};
 use crate::thresholds::Threshold;
 
@@ -45,8 +47,10 @@ pub(super) struct Rebalancer {
     me: NodeNumber,
     /// The members synced with, by partition and the epoch in which its replica lists changed.
     synced: BTreeMap<(PartitionId, Epoch), BTreeSet<NodeNumber>>,
-    /// The members synced with while they were quarantined. They must be synced again, unless the others suffice.
+    /// The members synced with while they were quarantined or damaged. They must be synced again, unless the others suffice.
     synced_quarantined: BTreeMap<(PartitionId, Epoch), BTreeSet<NodeNumber>>,
+    /// Those of them that were only damaged, and the keys that none of these could read.
+    synced_partly: BTreeMap<(PartitionId, Epoch), (BTreeSet<NodeNumber>, MissingKeys)>,
     /// What the first syncs have copied, until the partitions are filled.
     copies: BTreeMap<(PartitionId, Epoch), Arc<PartitionCopy>>,
     /// The purge floors of their sources that are not in the ledger yet.
@@ -84,6 +88,7 @@ impl Rebalancer {
             me,
             synced: BTreeMap::new(),
             synced_quarantined: BTreeMap::new(),
+            synced_partly: BTreeMap::new(),
             copies: BTreeMap::new(),
             unstored_floors: BTreeMap::new(),
             incoming: BTreeSet::new(),
@@ -116,6 +121,7 @@ impl Rebalancer {
         }
         let is_current =
             |(partition, changed): &(PartitionId, Epoch)| topology.partition(*partition).changed == *changed;
+        self.synced_partly.retain(|key, _| is_current(key));
         self.copies.retain(|key, _| is_current(key));
         self.unstored_floors.retain(|key, _| is_current(key));
         self.failed_handovers.retain(|partition| self.outgoing.contains(partition));
@@ -165,6 +171,7 @@ impl Rebalancer {
     pub(super) fn reset(&mut self, topology: &Topology) {
         self.synced.clear();
         self.synced_quarantined.clear();
+        self.synced_partly.clear();
         self.copies.clear();
         self.update_all(topology);
     }
@@ -193,12 +200,29 @@ impl Rebalancer {
         let with = self.synced_with(partition, placement).unwrap_or(&nobody);
         let quarantined = self.synced_quarantined.get(&(partition, placement.changed)).unwrap_or(&nobody);
         if self.incoming.contains(&partition)
-            && topology.is_caught_up((placement, self.me), with, &(&self.absent | quarantined))
+            && (topology.is_caught_up((placement, self.me), with, &(&self.absent | quarantined))
+                || self.has_all_readable(placement, with, topology))
         {
             self.progress.filled.insert((placement.changed, partition));
             self.copies.remove(&(partition, placement.changed));
         }
         self.update_due(partition, topology);
+    }
+
+    /// Whether this node has everything that any old replica can still supply, and a copy of every key. It has synced
+    /// fully `with` some, and partly with the others that have not been replaced.
+    fn has_all_readable(
+        &self,
+        placement: &PartitionPlacement,
+        with: &BTreeSet<NodeNumber>,
+        topology: &Topology,
+    ) -> bool {
+        let Some((damaged, missing)) = self.synced_partly.get(&(placement.id, placement.changed)) else { return false };
+        let sources = with | damaged;
+        let gone = BTreeSet::from_iter(
+            self.absent.iter().copied().filter(|node| *node == self.me || is_replaced(topology, *node)),
+        );
+        (!with.is_empty() || missing.is_empty()) && topology.is_caught_up((placement, self.me), &sources, &gone)
     }
 
     /// Returns the partitions due to be synced with `node`. All members are asked in the same order, so a partition is
@@ -299,6 +323,15 @@ impl Rebalancer {
     ) {
         self.synced_quarantined.entry((partition, changed)).or_default().insert(node);
         self.update_filled(partition, topology);
+    }
+
+    /// Records a sync with a `node` that has lost nothing, but cannot read some ranges.
+    pub(super) fn mark_synced_partly(&mut self, job: &SyncJob, node: NodeNumber, topology: &Topology) {
+        let key = (job.partition, job.changed);
+        let (damaged, missing) = self.synced_partly.entry(key).or_default();
+        damaged.insert(node);
+        missing.remove_covered(job.peer());
+        self.mark_synced_quarantined(key, node, topology);
     }
 
     fn synced_with(&self, partition: PartitionId, placement: &PartitionPlacement) -> Option<&BTreeSet<NodeNumber>> {

@@ -4,7 +4,7 @@ use annulus_base::types::{Lsn, PartitionId};
 use annulus_model::causality::{HashBounds, RecordView, Time, record_hash};
 use annulus_model::membership::ProtocolLevel;
 use annulus_storage as storage;
-use annulus_storage::{IngestedTables, ScanLimit, ScanRange, VisitEntry};
+use annulus_storage::{IngestedTables, ScanLimit, ScanRange, TableDamage, VisitEntry};
 
 use crate::replica::cell_op::view;
 use crate::replica::key::{is_chunk_key, key_head, skip_chunks, slot_at};
@@ -82,6 +82,23 @@ impl Replica {
         visit: &mut dyn FnMut(&[u8], &RecordView<'_>, u64),
     ) -> Result<HashedPage, Failure> {
         self.hash_page(range, common, false, visit, |each| self.engine.scan_except(tables, range, limit, each))
+    }
+
+    /// Like [`Replica::scan_hashed`], for the readable records of a range that the `corrupt` tables have lost.
+    ///
+    /// # Errors
+    /// Fails on an error in another table, or an undecodable record.
+    pub(crate) fn scan_hashed_lost(
+        &self,
+        corrupt: &[TableDamage],
+        range: &ScanRange,
+        limit: ScanLimit,
+        common: HashBounds,
+        is_incremental: bool,
+        visit: &mut dyn FnMut(&[u8], &RecordView<'_>, u64),
+    ) -> Result<HashedPage, Failure> {
+        let scan = |each: VisitEntry<'_>| self.engine.scan_lost_range(corrupt, range, limit, each);
+        self.hash_page(range, common, is_incremental, visit, scan)
     }
 
     fn hash_page(

@@ -10,11 +10,12 @@ use std::ops::RangeInclusive;
 use annulus_base::types::{Incarnation, NodeNumber, PartitionId};
 use annulus_model::membership::ProtocolLevel;
 use annulus_model::ring::PartitionPlacement;
+use annulus_storage::{ScanRange, TableDamage};
 use serde::{Deserialize, Serialize};
 
 use crate::ledger::{Cause, Facts, SuspectData};
 use crate::planted::Bug;
-use crate::replica::{Failure, Replica};
+use crate::replica::{Damage, Failure, LostRecords, Replica};
 
 /// How far a node that may have lost writes has been repaired. The fields that earlier releases do not know are
 /// gossiped apart from the others.
@@ -42,6 +43,23 @@ impl RepairProgress {
     }
 }
 
+/// The members for which a salvage waits.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SalvageWait {
+    /// Unreachable replicas of the damaged partitions.
+    pub absent: BTreeSet<NodeNumber>,
+    /// Members whose quarantine has to end first.
+    pub quarantined: BTreeSet<NodeNumber>,
+}
+
+impl SalvageWait {
+    /// Whether the salvage waits for no member.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.absent.is_empty() && self.quarantined.is_empty()
+    }
+}
+
 #[derive(Default)]
 pub(super) struct QuarantineState {
     partitions: BTreeSet<PartitionId>,
@@ -54,6 +72,16 @@ pub(super) struct QuarantineState {
     pending_salvage: Option<SuspectData>,
     /// Whether all partitions have been suspect at some time in this process.
     has_suspected_all: bool,
+    /// What the current loss and its successor have removed, if only salvages of this process caused them. A restart
+    /// forgets it, and the repair then waits for all replicas.
+    lost_records: Vec<(SuspectData, LostRecords)>,
+    /// The result of the last [`Replica::assess_damage`].
+    pub(super) corrupt_tables: Vec<TableDamage>,
+    salvage_wait: SalvageWait,
+    /// The members that an operator has told the next salvage not to wait for.
+    waived: BTreeSet<NodeNumber>,
+    /// Whether the syncs that are to end the quarantine keep failing.
+    is_stalled: bool,
 }
 
 impl QuarantineState {
@@ -90,7 +118,66 @@ impl Replica {
 
     /// Like [`Replica::data_loss`], for the global transaction log, which its executor repairs.
     pub(crate) fn global_log_loss(&self) -> Option<SuspectData> {
-        self.data_loss().filter(|loss| self.quarantine.lock().global_log_repaired != Some(*loss))
+        let loss = self.data_loss()?;
+        let state = self.quarantine.lock();
+        let is_spared = state.lost_records.iter().any(|(mark, _)| *mark == loss);
+        (!is_spared && state.global_log_repaired != Some(loss)).then_some(loss)
+    }
+
+    /// Returns what `loss` has removed, or `None` if that may be anything.
+    #[must_use]
+    pub fn lost_records(&self, loss: SuspectData) -> Option<LostRecords> {
+        let state = self.quarantine.lock();
+        state.lost_records.iter().find(|(mark, _)| *mark == loss).map(|(_, records)| records.clone())
+    }
+
+    /// Records that the salvage under way removes the records in `ranges`, which may be more than was assessed.
+    pub(super) fn add_lost_records(&self, ranges: &[ScanRange]) {
+        for (_, records) in &mut self.quarantine.lock().lost_records {
+            let further = Vec::from_iter(ranges.iter().filter(|range| !records.ranges.contains(range)).cloned());
+            records.is_below_floor &= further.is_empty();
+            records.ranges.extend(further);
+        }
+    }
+
+    /// Returns the members for which the salvage of this node's damaged data waits.
+    #[must_use]
+    pub fn salvage_wait(&self) -> SalvageWait {
+        self.quarantine.lock().salvage_wait.clone()
+    }
+
+    /// Sets [`Replica::salvage_wait`].
+    pub fn set_salvage_wait(&self, wait: SalvageWait) {
+        self.quarantine.lock().salvage_wait = wait;
+    }
+
+    /// Lets the next salvage go on without `nodes`.
+    pub fn waive_for_salvage(&self, nodes: &BTreeSet<NodeNumber>) {
+        self.quarantine.lock().waived.extend(nodes);
+    }
+
+    /// Returns the members that the next salvage does not wait for.
+    #[must_use]
+    pub fn waived_for_salvage(&self) -> BTreeSet<NodeNumber> {
+        self.quarantine.lock().waived.clone()
+    }
+
+    /// Forgets what concerned the damage that is gone now.
+    pub fn forget_damage(&self) {
+        let mut state = self.quarantine.lock();
+        state.corrupt_tables.clear();
+        state.salvage_wait = SalvageWait::default();
+        state.waived.clear();
+    }
+
+    /// Whether the syncs that are to end this node's quarantine keep failing.
+    #[must_use]
+    pub fn is_repair_stalled(&self) -> bool {
+        self.quarantine.lock().is_stalled
+    }
+
+    pub(crate) fn set_repair_stalled(&self, is_stalled: bool) {
+        self.quarantine.lock().is_stalled = is_stalled;
     }
 
     /// Records that this node has durably stored the global and auxiliary logs since `loss`.
@@ -157,14 +244,33 @@ impl Replica {
         Ok(())
     }
 
-    /// Records that a salvage is about to remove data from the `damaged` partitions. Blocks on disk.
+    /// Records that a salvage is about to remove the data of `damage`. Blocks on disk.
     ///
     /// # Errors
     /// Fails if the ledger cannot be written.
-    pub fn begin_salvage(&self, damaged: &BTreeSet<PartitionId>) -> Result<(), Failure> {
+    pub fn begin_salvage(&self, damage: &Damage) -> Result<(), Failure> {
         let mark = self.next_salvage_mark();
         self.quarantine.lock().pending_salvage = Some(mark);
-        Ok(self.ledger.mark_salvaged_online(damaged, mark.wall_ms)?)
+        self.set_lost_records(mark, self.loss_after_salvage(damage));
+        Ok(self.ledger.mark_salvaged_online(&damage.partitions, mark.wall_ms)?)
+    }
+
+    /// Returns what this node will be missing after a salvage of `damage`, or `None` if that may be anything.
+    #[must_use]
+    pub fn loss_after_salvage(&self, damage: &Damage) -> Option<LostRecords> {
+        let records = damage.records.clone()?;
+        match self.data_loss() {
+            Some(loss) => Some(self.lost_records(loss)?.union(records)),
+            None => Some(records),
+        }
+    }
+
+    /// Call it before `mark` is in the ledger. Otherwise the voters' logs would be suspect for a moment.
+    fn set_lost_records(&self, mark: SuspectData, records: Option<LostRecords>) {
+        let current = self.data_loss();
+        let mut state = self.quarantine.lock();
+        state.lost_records.retain(|(loss, _)| Some(*loss) == current);
+        state.lost_records.extend(records.map(|records| (mark, records)));
     }
 
     /// Renews the mark of [`Replica::begin_salvage`], so that anti-entropy starts again and can end the quarantine.
@@ -175,7 +281,9 @@ impl Replica {
     /// # Errors
     /// Fails if the ledger cannot be written.
     pub fn end_salvage(&self) -> Result<(), Failure> {
-        Ok(self.ledger.mark_salvaged_online(&BTreeSet::new(), self.next_salvage_mark().wall_ms)?)
+        let mark = self.next_salvage_mark();
+        self.set_lost_records(mark, self.data_loss().and_then(|loss| self.lost_records(loss)));
+        Ok(self.ledger.mark_salvaged_online(&BTreeSet::new(), mark.wall_ms)?)
     }
 
     /// Removes the mark of [`Replica::begin_salvage`]. Call it only if no data was removed, and none was suspect before.

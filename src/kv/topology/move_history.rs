@@ -12,6 +12,9 @@ use annulus_model::ring::{PartitionPlacement, PreferenceList, Topology};
 
 /// The number of finished moves that are kept.
 const MAX_FINISHED: usize = 100;
+/// There is no estimate once no move has completed for this long, and for as long as this many moves have taken.
+const STALL_TIME: Duration = Duration::from_secs(30);
+const STALL_MOVES: u32 = 8;
 
 /// A partition that is moving to other nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,6 +74,8 @@ pub struct MoveHistory {
     /// The names of all members seen so far, so that removed nodes can be reported by name too.
     names: BTreeMap<NodeNumber, String>,
     completed: u64,
+    /// When this node learned of the last completed move.
+    completed_ms: u64,
     cancelled: u64,
     /// Since when partitions have been moving without a break, and the number of moves completed before.
     moving_since: Option<(u64, u64)>,
@@ -102,9 +107,15 @@ impl MoveHistory {
         self.moving_since = topology.is_moving().then(|| self.moving_since.unwrap_or((now_ms, self.completed)));
     }
 
-    /// How long rebalancing will take at its rate so far. `None` until a move has completed, and while none is running.
+    /// How long rebalancing will take at its rate so far. `None` until a move has completed, while none is running, and
+    /// while they are stalled.
     pub fn time_left(&mut self, topology: &Topology, now_ms: u64) -> Option<Duration> {
         let (since_ms, completed_before) = self.moving_since?;
+        let mean_ms = self.completed_ms.saturating_sub(since_ms).checked_div(self.completed - completed_before)?;
+        let silence = Duration::from_millis(now_ms.saturating_sub(self.completed_ms));
+        if silence > STALL_TIME + Duration::from_millis(mean_ms) * STALL_MOVES {
+            return None;
+        }
         let scaled_ms = now_ms.saturating_sub(since_ms).saturating_mul(u64::from(self.misplaced(topology)));
         scaled_ms.checked_div(self.completed - completed_before).map(Duration::from_millis)
     }
@@ -116,7 +127,10 @@ impl MoveHistory {
             (false, true) => MoveOutcome::Redirected,
             (false, false) => MoveOutcome::Cancelled,
         };
-        self.completed += u64::from(outcome == MoveOutcome::Completed);
+        if outcome == MoveOutcome::Completed {
+            self.completed += 1;
+            self.completed_ms = now_ms;
+        }
         self.cancelled += u64::from(outcome == MoveOutcome::Cancelled);
         if self.finished.len() == MAX_FINISHED {
             self.finished.pop_front();
@@ -205,6 +219,7 @@ mod tests {
         let (moved, history) = pass(TopologyChange::Moved(move_ids(&moving, 0..3)), 40);
         let time_left = history.clone().time_left(&moved, 60).map(|time| time.as_millis());
         assert_eq!(time_left, Some(10 * history.in_progress().len() as u128), "three moves took 30 ms");
+        assert_eq!(history.clone().time_left(&moved, 60_000), None, "they have stalled");
         assert_eq!((history.in_progress().len(), history.counts()), (begun.in_progress().len() - 3, (3, 0)));
         let last = history.finished().next().expect("three have ended");
         assert_eq!((last.outcome, last.observed.since_ms, last.ended_ms), (MoveOutcome::Completed, 30, 40));

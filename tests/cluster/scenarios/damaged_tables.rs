@@ -134,6 +134,20 @@ pub(super) fn damage_element(disk: &SimDisk, kind: &str, key: &str, generation: 
     disk.flip_bit(&path, 8 * offset as u64);
 }
 
+/// Flips a bit in some of `texts`, in the newest table that has them. `ranks` count them in the order of the file, and are
+/// approximate, because compression hides a few.
+pub(super) fn damage_texts(disk: &SimDisk, texts: &[String], ranks: &[usize]) {
+    let found = store_files(disk, ".table").into_iter().find_map(|path| {
+        let bytes = Vec::from_iter(read_file(disk, &path).into_iter().map(|byte| byte & 0x7f));
+        let contents = String::from_utf8(bytes).unwrap();
+        let offsets: Vec<usize> = texts.iter().filter_map(|text| contents.find(&text[..16])).collect();
+        (!offsets.is_empty()).then_some((path, offsets))
+    });
+    let (path, mut offsets) = found.expect("a table has the texts");
+    offsets.sort_unstable();
+    ranks.iter().for_each(|rank| disk.flip_bit(&path, 8 * offsets[rank * offsets.len() / texts.len()] as u64));
+}
+
 /// Flips a bit in the middle of the newest table, which may be compressed.
 pub(super) fn damage_middle(disk: &SimDisk) {
     let table = &store_files(disk, ".table")[0];
@@ -203,6 +217,11 @@ impl Cluster {
     fn start_and_find_damage(&mut self, node: usize) {
         self.inject(Fault::Start(node));
         self.wait_for_all();
+        self.find_damage(node);
+    }
+
+    /// Has `node` read its tables, up to the first damaged block.
+    pub(super) fn find_damage(&mut self, node: usize) {
         self.world.with_coordinator(node_name(node), |coordinator| async move {
             let range = annulus::storage::ScanRange { from: Vec::new(), to: vec![u8::MAX] };
             let limit = annulus::storage::ScanLimit { entries: usize::MAX, bytes: usize::MAX };

@@ -16,7 +16,7 @@ const SECOND: Duration = Duration::from_secs(1);
 
 const COUNTER: &str = "{n}";
 
-fn snapshot(cluster: &mut Cluster, node: usize) -> SimDisk {
+pub(super) fn snapshot(cluster: &mut Cluster, node: usize) -> SimDisk {
     let disk = cluster.world.machine(node_name(node)).copy_disk();
     Ledger::open(Arc::new(disk.clone()), Path::new("/data")).unwrap().mark_restored(1).unwrap();
     disk

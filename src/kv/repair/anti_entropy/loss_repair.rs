@@ -2,6 +2,10 @@
 //!
 //! All members get the partitions in the same order, so that the quarantine ends for one after another.
 //!
+//! After a salvage that has removed only known records, a member that is down is not waited for once replicas that are not
+//! quarantined have supplied their range, in two cases: the records are below the purge floor, or the member has been
+//! replaced. The replacement is then asked in its place, because it may have copied them before the damage.
+//!
 //! Invariant: only syncs that began after the loss count, so the worker replaces this state and its jobs at each loss.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -12,11 +16,16 @@ use annulus_model::ring::{PartitionPlacement, Topology};
 
 use crate::ledger::SuspectData;
 use crate::repair::anti_entropy::AntiEntropyParts;
-use crate::repair::is_shared;
-use crate::replica::{Failure, Replica};
+use crate::repair::anti_entropy::coverage::MissingKeys;
+use crate::repair::anti_entropy::sync_job::SyncJob;
+use crate::repair::{RepairTransport, is_replaced, is_shared};
+use crate::replica::{Failure, LostRecords, Replica};
 
 /// Repaired partitions are stored together, because each time takes two writes of the ledger.
 const STORE_INTERVAL: Duration = Duration::from_secs(1);
+/// The repair is stalled after this many failed syncs in a row, and this long without one that counts.
+const STALL_FAILURES: u32 = 3;
+const STALL_TIME: Duration = Duration::from_secs(15);
 
 /// The repair of one loss.
 pub(super) struct LossRepair {
@@ -33,13 +42,35 @@ pub(super) struct LossRepair {
     store_at: Duration,
     /// When the first sync ended, and how many have since.
     rate: Option<(Duration, u32)>,
+    /// When the last sync counted, or the repair began, and how many have failed since.
+    progressed_at: Duration,
+    failures: u32,
+    /// What was lost, if that is known.
+    records: Option<LostRecords>,
+    /// What no complete replica has been able to read so far.
+    missing: BTreeMap<PartitionId, MissingKeys>,
+    /// The partitions whose lost records up to the purge floor a complete replica has supplied.
+    restored_to_floor: BTreeSet<PartitionId>,
 }
 
 impl LossRepair {
-    pub(super) fn new(replica: &Replica, me: NodeNumber, loss: SuspectData) -> LossRepair {
+    pub(super) fn new(replica: &Replica, me: NodeNumber, loss: SuspectData, now: Duration) -> LossRepair {
         let lost = replica.all_partitions().into_iter().filter(|partition| replica.has_lost(*partition)).collect();
-        let (left, compared, synced) = Default::default();
-        LossRepair { loss, me, lost, left, compared, synced, store_at: Duration::ZERO, rate: None }
+        LossRepair {
+            loss,
+            me,
+            lost,
+            left: BTreeMap::new(),
+            compared: BTreeSet::new(),
+            synced: BTreeSet::new(),
+            store_at: Duration::ZERO,
+            rate: None,
+            progressed_at: now,
+            failures: 0,
+            records: replica.lost_records(loss),
+            missing: BTreeMap::new(),
+            restored_to_floor: BTreeSet::new(),
+        }
     }
 
     /// Whether it syncs every partition.
@@ -54,25 +85,104 @@ impl LossRepair {
         topology: &'a Topology,
     ) -> impl Iterator<Item = PartitionId> + 'a {
         let left = self.left.get(&node).into_iter().flatten().copied();
-        left.filter(move |partition| is_shared(topology.partition(*partition), (self.me, node)))
+        left.filter(move |partition| {
+            let placement = topology.partition(*partition);
+            is_shared(placement, (self.me, node))
+                || self.records.is_some() && self.is_stand_in(node, placement, topology)
+        })
     }
 
-    pub(super) fn mark_synced(&mut self, node: NodeNumber, partition: PartitionId, now: Duration) {
+    /// Whether `node` is copying a partition of this node in which a replica has been replaced.
+    fn is_stand_in(&self, node: NodeNumber, placement: &PartitionPlacement, topology: &Topology) -> bool {
+        placement.is_pending(node)
+            && placement.replicas.iter().any(|replica| replica.node == self.me)
+            && placement.replicas.iter().any(|replica| is_replaced(topology, replica.node))
+    }
+
+    /// Records a finished sync, and returns whether it counts. A partial one does once complete replicas have covered its
+    /// gaps. *Breaks otherwise:* no replica can read a key, and it silently becomes absent or old.
+    pub(super) fn add_sync(
+        &mut self,
+        node: NodeNumber,
+        job: &SyncJob,
+        transport: &dyn RepairTransport,
+        placement: &PartitionPlacement,
+        now: Duration,
+    ) -> bool {
+        let partition = job.partition;
+        let peer = job.peer();
+        let mut lost = self.records.as_ref().map(|it| MissingKeys::within(it.ranges.clone())).unwrap_or_default();
+        let missing = self.missing.entry(partition).or_insert_with(|| lost.clone());
+        if !peer.is_quarantined && !placement.is_pending(node) {
+            missing.remove_covered(peer);
+            lost.remove_covered(peer);
+            if lost.is_empty() && !peer.is_below_floor {
+                self.restored_to_floor.insert(partition);
+            }
+        }
+        let is_any_down = self.records.is_some() && placement.nodes().any(|other| transport.is_down(other));
+        // A quarantined member is asked again if this node may have to do without another.
+        let needs_cover = if peer.is_quarantined { is_any_down } else { peer.is_partial() };
+        if needs_cover && !missing.is_empty() {
+            // The others may have been quarantined when they were asked.
+            for left in self.left.values_mut().filter(|left| peer.is_partial() && !left.contains(&partition)) {
+                left.push_back(partition);
+            }
+            self.count_failure();
+            return false;
+        }
+        self.progressed_at = now;
+        self.failures = 0;
         self.left.entry(node).and_modify(|left| left.retain(|other| *other != partition));
         self.synced.insert(partition);
         self.rate = Some(self.rate.map_or((now, 0), |(since, count)| (since, count + 1)));
+        true
+    }
+
+    pub(super) fn count_failure(&mut self) {
+        self.failures = self.failures.saturating_add(1);
+    }
+
+    fn is_stalled(&self, now: Duration) -> bool {
+        self.failures >= STALL_FAILURES && now >= self.progressed_at + STALL_TIME
+    }
+
+    /// Whether `node`, which is down, can have no lost write that this node may still get and does not have.
+    fn can_do_without(&self, node: NodeNumber, topology: &Topology) -> bool {
+        let Some(records) = &self.records else { return false };
+        let has_asked_stand_ins = |partition: PartitionId| {
+            let placement = topology.partition(partition);
+            let is_asked = |other: NodeNumber| self.left.get(&other).is_some_and(|left| !left.contains(&partition));
+            placement.nodes().filter(|other| *other != self.me && placement.is_pending(*other)).all(is_asked)
+        };
+        let is_replaced = is_replaced(topology, node);
+        self.left_with(node, topology).all(|partition| {
+            let is_covered = self.missing.get(&partition).is_some_and(MissingKeys::is_empty);
+            records.is_below_floor && self.restored_to_floor.contains(&partition)
+                || is_replaced && is_covered && has_asked_stand_ins(partition)
+        })
     }
 
     /// Moves a partition whose sync has failed behind the others.
     pub(super) fn retry_last(&mut self, node: NodeNumber, partition: PartitionId) {
+        self.count_failure();
         if let Some(left) = self.left.get_mut(&node) {
             left.retain(|other| *other != partition);
             left.push_back(partition);
         }
     }
 
-    /// How long the remaining syncs will take at the rate so far.
-    pub(super) fn time_left(&self, topology: &Topology, now: Duration) -> Option<Duration> {
+    /// How long the remaining syncs will take at the rate so far. `None` while some of them cannot proceed.
+    pub(super) fn time_left(
+        &self,
+        transport: &dyn RepairTransport,
+        topology: &Topology,
+        now: Duration,
+    ) -> Option<Duration> {
+        let is_awaited = |node: &NodeNumber| self.left_with(*node, topology).next().is_some();
+        if self.is_stalled(now) || self.left.keys().any(|node| !transport.is_reachable(*node) && is_awaited(node)) {
+            return None;
+        }
         let (since, count) = self.rate?;
         let left: usize = self.left.keys().map(|node| self.left_with(*node, topology).count()).sum();
         Some(now.saturating_sub(since).checked_div(count)?.saturating_mul(left as u32))
@@ -91,6 +201,9 @@ impl LossRepair {
         let mut is_complete = topology.members().len() > 1;
         for node in topology.members().iter().map(|member| member.number).filter(|node| *node != me) {
             self.left.entry(node).or_insert_with(|| self.lost.iter().copied().collect());
+            if transport.is_down(node) && self.can_do_without(node, topology) {
+                self.stop_waiting_for(node, topology);
+            }
             let is_synced = self.left_with(node, topology).next().is_none();
             if is_synced && transport.is_reachable(node) && transport.has_gossip_from(node) {
                 self.compared.insert(node);
@@ -101,6 +214,7 @@ impl LossRepair {
             is_complete &= is_synced && (self.compared.contains(&node) || !has_any());
         }
         replica.update_repair_progress(self.loss, |progress| progress.compared.extend(&self.compared));
+        replica.set_repair_stalled(self.is_stalled(now));
         let awaits_log = topology.stores_global_log(me) && replica.global_log_loss().is_some();
         if is_complete && !awaits_log {
             replica.mark_repaired(self.loss)?;
@@ -112,6 +226,22 @@ impl LossRepair {
             self.synced.clear();
         }
         Ok(())
+    }
+
+    fn stop_waiting_for(&mut self, node: NodeNumber, topology: &Topology) {
+        let partitions: BTreeSet<PartitionId> = self.left_with(node, topology).collect();
+        if partitions.is_empty() {
+            return;
+        }
+        if self.records.as_ref().is_some_and(|records| !records.is_below_floor) {
+            tracing::warn!(
+                partitions = partitions.len(),
+                member = topology.member(node).map(|member| member.name.as_str()),
+                "a replaced node is not waited for; a write that only it and the damaged blocks had is lost"
+            );
+        }
+        self.left.entry(node).and_modify(|left| left.retain(|partition| !partitions.contains(partition)));
+        self.compared.insert(node);
     }
 
     fn is_repaired(&self, placement: &PartitionPlacement) -> bool {

@@ -4,7 +4,8 @@
 //! request   0 u8 | the requester's incarnation u64        response: its previous incarnation as the member knows it u64, or zero
 //! request   1 u8 | diff request
 //! request   2 u8 | step u8 | time u64 | partitions u16 each    response: per partition, 1 if the purge step is done, else 0
-//! request   5 u8 | diff request                           the response ends with a u8: 1 if the member is quarantined
+//! request   5 u8 | diff request                           the response ends with a u8: bit 0 if the member is quarantined, and
+//!                                                         from protocol level 4 on, bit 1 if the response is partial
 //! request   6 u8 | diff request                           like 5, for the records with a dot above the purge floor; if the
 //!                                                         response's fence is below that floor, it contains no records
 //! request   3 and 4 u8                                    range hashes: see `repair/range_hash/message.rs`
@@ -30,6 +31,10 @@ use crate::wire::{self, Frame, PeerMessage, topic};
 /// Maximum number of record hashes in a request, which is half a megabyte.
 pub(crate) const MAX_HASHES: usize = 1 << 16;
 
+/// The flags that end a diff response.
+pub(crate) const QUARANTINED: u8 = 1;
+pub(crate) const PARTIAL: u8 = 2;
+
 /// The hashes of the requester's records in one range of a partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct DiffRequest {
@@ -53,6 +58,8 @@ pub(crate) struct DiffResponse<'a> {
     pub(crate) next: Option<&'a [u8]>,
     /// Whether the responder is quarantined, because it may be missing acknowledged writes.
     pub(crate) is_quarantined: bool,
+    /// Whether the responder cannot read all keys of the range. It may have records that the response does not show.
+    pub(crate) is_partial: bool,
     unknown: &'a [u8],
     records: Reader<'a>,
     count: usize,
@@ -247,10 +254,12 @@ impl<'a> DiffResponse<'a> {
         for _ in 0..count {
             read_record(&mut reader)?;
         }
-        let is_quarantined = reader.remaining() > 0 && reader.u8().ok()? != 0;
+        let flags = if reader.remaining() > 0 { reader.u8().ok()? } else { 0 };
+        let is_quarantined = flags & QUARANTINED != 0;
+        let is_partial = flags & PARTIAL != 0;
         reader.end().ok()?;
         let next = Some(next).filter(|next| !next.is_empty());
-        Some(DiffResponse { floor, fence, next, is_quarantined, unknown, records, count })
+        Some(DiffResponse { floor, fence, next, is_quarantined, is_partial, unknown, records, count })
     }
 
     /// Whether the hash at `index` matched no record of the responder.
@@ -319,6 +328,8 @@ mod tests {
             !answer.is_quarantined
                 && DiffResponse::decode(&[&bytes[..], &[1]].concat(), 19).is_some_and(|entry| entry.is_quarantined)
         );
+        let partial = [&bytes[..], &[2]].concat();
+        assert!(DiffResponse::decode(&partial, 19).is_some_and(|entry| entry.is_partial && !entry.is_quarantined));
         assert!(
             DiffResponse::decode(&bytes, 200).is_none()
                 && DiffResponse::decode(&bytes[..bytes.len() - 1], 19).is_none()

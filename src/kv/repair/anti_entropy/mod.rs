@@ -13,6 +13,7 @@
 //! with unchanged replica lists. No partial progress is stored: after a failure the partition restarts, and only
 //! records that are still missing are transferred.
 
+pub(crate) mod coverage;
 mod ingester;
 pub(crate) mod locality;
 mod loss_repair;
@@ -481,7 +482,12 @@ impl AntiEntropy {
             // This member supplied the initial copy, which must now be compared like that of any other member.
             SyncProgress::Done if !self.parts.replica.finish_comparison(job.partition, node) => queue.repeat(reason),
             SyncProgress::Done => self.complete_job(node, queue, (job, reason), (topology, now)),
-            SyncProgress::Refused => queue.postpone(job.partition, reason, now),
+            SyncProgress::Refused => {
+                if let (SyncReason::DataLoss, Some(repair)) = (reason, &mut self.loss_repair) {
+                    repair.count_failure();
+                }
+                queue.postpone(job.partition, reason, now);
+            }
             SyncProgress::Failed => {
                 if let (SyncReason::DataLoss, Some(repair)) = (reason, &mut self.loss_repair) {
                     repair.retry_last(node, job.partition);
@@ -513,11 +519,20 @@ impl AntiEntropy {
         (topology, now): (&Topology, Duration),
     ) {
         AntiEntropyStats::add(&self.stats.partitions, 1);
+        if let (SyncReason::DataLoss, Some(repair)) = (reason, &mut self.loss_repair)
+            && !repair.add_sync(node, job, &*self.parts.transport, topology.partition(job.partition), now)
+        {
+            return queue.postpone(job.partition, reason, now);
+        }
         queue.failures = 0;
         queue.deferred.remove(&job.partition);
         queue.postponed.remove(&job.partition);
         match reason {
-            SyncReason::Move if job.peer_quarantined() && !self.rebalancer.is_outgoing(job.partition) => {
+            SyncReason::Move if job.peer().is_partial() && !job.peer().is_quarantined => {
+                self.rebalancer.mark_synced_partly(job, node, topology);
+                queue.backed_off.insert(job.partition, now + MOVE_BACKOFF);
+            }
+            SyncReason::Move if job.peer().is_quarantined && !self.rebalancer.is_outgoing(job.partition) => {
                 self.rebalancer.mark_synced_quarantined((job.partition, job.changed), node, topology);
                 queue.backed_off.insert(job.partition, now + MOVE_BACKOFF);
             }
@@ -525,7 +540,7 @@ impl AntiEntropy {
             SyncReason::DroppedHints(number) => {
                 self.parts.hints.clear_mark(DirtyMark { node, partition: job.partition }, number)
             }
-            SyncReason::DataLoss => self.loss_repair.iter_mut().for_each(|it| it.mark_synced(node, job.partition, now)),
+            SyncReason::DataLoss => {}
             SyncReason::Round(position) => queue.advance_round(position),
             // The replicas still differ, so the range is found again until their fences are equal.
             SyncReason::HashMismatch if job.was_fenced() => queue.range = None,
@@ -548,7 +563,12 @@ impl AntiEntropy {
                 ((partition, topology.partition(partition).changed), self.rebalancer.is_outgoing(partition));
             let job = SyncJob::new(&self.parts.replica, target, push_only);
             let job = match (reason, &queue.range) {
-                (SyncReason::Move, _) => self.rebalancer.prepare(job, &self.parts.replica),
+                (SyncReason::Move, _) if push_only => self.rebalancer.prepare(job, &self.parts.replica),
+                (SyncReason::Move, _) => self.rebalancer.prepare(job.accepting_partial(), &self.parts.replica),
+                (SyncReason::DataLoss, _) if topology.partition(partition).is_pending(node) => {
+                    job.accepting_partial().pulling_only()
+                }
+                (SyncReason::DataLoss, _) => job.accepting_partial(),
                 (SyncReason::HashMismatch, Some(part)) => job.within(part.range.clone()),
                 (SyncReason::DroppedHints(_), _) => job.incremental(&self.parts.replica),
                 (SyncReason::Round(_), _) if !queue.is_full_round() => job.incremental(&self.parts.replica),
@@ -567,7 +587,8 @@ impl AntiEntropy {
         if data_loss != self.data_loss {
             self.data_loss = data_loss;
             let repairable = data_loss.filter(|loss| !replica.is_salvage_pending(*loss));
-            self.loss_repair = repairable.map(|loss| LossRepair::new(replica, me, loss));
+            self.loss_repair = repairable.map(|loss| LossRepair::new(replica, me, loss, now));
+            replica.set_repair_stalled(false);
             if data_loss.is_some() {
                 self.rebalancer.reset(topology);
                 replica.reopen_bootstraps();
@@ -654,7 +675,7 @@ impl AntiEntropy {
         });
         *self.stats.pending.lock() = left.filter(|(_, left)| *left > 0).collect();
         *self.stats.repair_time_left.lock() =
-            self.loss_repair.as_ref().and_then(|repair| repair.time_left(topology, now));
+            self.loss_repair.as_ref().and_then(|repair| repair.time_left(&*self.parts.transport, topology, now));
     }
 }
 

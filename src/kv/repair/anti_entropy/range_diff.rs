@@ -118,6 +118,11 @@ impl RangeDiff {
         self.hashes.len()
     }
 
+    /// Returns the part of the request's range that a response covers.
+    pub(crate) fn range_of(&self, answer: &DiffResponse<'_>) -> ScanRange {
+        ScanRange { from: self.range.from.clone(), to: answer.next.unwrap_or(&self.range.to).to_vec() }
+    }
+
     /// Returns the local keys for which the responder has no record, or a different one.
     pub(crate) fn keys_to_send(&self, answer: &DiffResponse<'_>) -> Vec<Vec<u8>> {
         let is_covered = |key: &[u8]| answer.next.is_none_or(|next| key < next);

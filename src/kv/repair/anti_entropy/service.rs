@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use annulus_base::types::NodeNumber;
 use annulus_env::{Pool, Priority};
-use annulus_storage::{ScanLimit, ScanRange};
+use annulus_model::causality::RecordView;
+use annulus_storage::{ScanLimit, ScanRange, TableDamage};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
@@ -106,9 +107,12 @@ impl AntiEntropyService {
         let limits = response_limits(request.hashes.len(), is_local_dc, bandwidth);
         self.run_in_background(move |replica| {
             let was_quarantined = replica.is_quarantined(request.partition);
-            let mut answer = diff_response(replica, &request, limits)?;
+            let (mut answer, mut flags) = respond_despite_damage(replica, &request, limits)?;
+            if was_quarantined || replica.is_quarantined(request.partition) {
+                flags |= message::QUARANTINED;
+            }
             if request.wants_quarantine {
-                answer.push(u8::from(was_quarantined || replica.is_quarantined(request.partition)));
+                answer.push(flags);
             }
             Ok(answer)
         })
@@ -156,10 +160,32 @@ fn response_limits(hashes: usize, is_local_dc: bool, bandwidth: u64) -> Response
     ResponseLimits { page_bytes, response_bytes }
 }
 
-/// Builds the response to a diff request. Blocks on disk IO.
+/// Returns the response to a diff request, and its flags. If a corrupt table is in the way, the response ends where its
+/// lost range begins or ends, so that only that range is partial. Blocks on disk IO.
+fn respond_despite_damage(
+    replica: &Replica,
+    request: &message::DiffRequest,
+    limits: ResponseLimits,
+) -> Result<(Vec<u8>, u8), Failure> {
+    let failure = match diff_response(replica, request, &request.range, &[], limits) {
+        Ok(answer) => return Ok((answer, 0)),
+        Err(failure) => failure,
+    };
+    match replica.first_part_of_damaged(&request.range) {
+        Some((part, corrupt)) if request.wants_quarantine => {
+            let flags = if corrupt.is_empty() { 0 } else { message::PARTIAL };
+            Ok((diff_response(replica, request, &part, &corrupt, limits)?, flags))
+        }
+        _ => Err(failure),
+    }
+}
+
+/// Builds the response for the first `part` of a request's range, which the `corrupt` tables have lost. Blocks on disk IO.
 fn diff_response(
     replica: &Replica,
     request: &message::DiffRequest,
+    part: &ScanRange,
+    corrupt: &[TableDamage],
     limits: ResponseLimits,
 ) -> Result<Vec<u8>, Failure> {
     let ResponseLimits { page_bytes, response_bytes } = limits;
@@ -167,7 +193,7 @@ fn diff_response(
     let bounds = (replica.gc().floor(partition), replica.advertised_fence(partition));
     let mut matcher = HashMatcher::new(&request.hashes);
     let mut reply = DiffResponseBuilder::new();
-    let (from, to) = (&request.range.from, &request.range.to);
+    let ScanRange { from, to } = part;
     if from >= to {
         replica.sync_to_disk()?;
     }
@@ -186,21 +212,20 @@ fn diff_response(
         };
         // The elements of collections can fill the response before the page ends.
         let mut first_left_out = None;
-        let hashed = replica.scan_hashed(
-            &range,
-            (page, request.common),
-            request.is_incremental,
-            &mut |cell_key, record, hash| {
-                if reply.bytes() >= response_bytes {
-                    first_left_out.get_or_insert_with(|| cell_key.to_vec());
-                } else if let Some(cell) = decode_key(cell_key).filter(|_| !matcher.matches(hash)) {
-                    bytes.clear();
-                    replica.put_for_repair(cell_key, record, &mut bytes);
-                    reply.reserve(response_bytes + SPARE_BYTES);
-                    reply.push(DiffRecord { database: cell.database, key: cell.key, record: &bytes });
-                }
-            },
-        )?;
+        let visit = &mut |cell_key: &[u8], record: &RecordView<'_>, hash: u64| {
+            if reply.bytes() >= response_bytes {
+                first_left_out.get_or_insert_with(|| cell_key.to_vec());
+            } else if let Some(cell) = decode_key(cell_key).filter(|_| !matcher.matches(hash)) {
+                bytes.clear();
+                replica.put_for_repair(cell_key, record, &mut bytes);
+                reply.reserve(response_bytes + SPARE_BYTES);
+                reply.push(DiffRecord { database: cell.database, key: cell.key, record: &bytes });
+            }
+        };
+        let hashed = match corrupt {
+            [] => replica.scan_hashed(&range, (page, request.common), request.is_incremental, visit)?,
+            _ => replica.scan_hashed_lost(corrupt, &range, page, request.common, request.is_incremental, visit)?,
+        };
         scanned += page_bytes;
         // A last, short page is not worth another seek in every SSTable.
         let has_room = reply.bytes() < response_bytes - page_bytes / 2;
@@ -209,5 +234,6 @@ fn diff_response(
             next => break next,
         }
     };
+    let next = next.or_else(|| (*to < request.range.to).then(|| to.clone()));
     Ok(reply.finish(bounds, next.as_deref(), &matcher.unknown))
 }

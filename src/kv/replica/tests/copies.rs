@@ -119,7 +119,7 @@ fn copy_is_not_used_after_data_was_lost() {
     let copy = target.replica.begin_copy(&cell());
     copy_from_page(&source, (&target, &copy), 0);
     let (_, record) = prepare(&source, &target);
-    assert!(target.replica.salvage(&target.replica.all_partitions()).expect("a sound disk"));
+    assert!(target.replica.salvage(&crate::replica::Damage::unknown(target.replica.layout())).expect("a sound disk"));
     assert_eq!(merge_record(&target, "list", &record.view(), REPAIR), MergeResult::MissingBase);
 }
 

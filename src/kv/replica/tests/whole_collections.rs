@@ -79,7 +79,12 @@ fn prepared_whole_version_shows_only_once_its_header_is_merged() {
         target.replica.prepare_whole(&[(cell("list"), for_repair(&source, "list"))]).expect("readable");
         assert_eq!(list(&target).len(), 400);
         if is_salvaged {
-            assert!(target.replica.salvage(&target.replica.all_partitions()).expect("a sound disk"));
+            assert!(
+                target
+                    .replica
+                    .salvage(&crate::replica::Damage::unknown(target.replica.layout()))
+                    .expect("a sound disk")
+            );
             assert_eq!(merge_record(&target, "list", &header.view(), REPAIR), MergeResult::MissingBase);
         } else {
             assert_stored(&target, &header);

@@ -9,8 +9,8 @@
 //!   quarantine of a partition lasts until anti-entropy ([`annulus_kv::repair::AntiEntropy`]) has compared it with
 //!   its other replicas, or until `RING UNQUARANTINE`.
 //!
-//! - When an SSTable or a large collection is damaged. Once all other members are reachable, and none is quarantined for
-//!   the damaged partitions, the node quarantines those, removes the damaged data, and fetches it from the others.
+//! - When an SSTable or a large collection is damaged. Once it is this node's turn (`turn.rs`), it quarantines the
+//!   damaged partitions, removes the damaged data, and fetches it from the others.
 //!
 //! *Breaks otherwise:* X and Y acknowledge a `SET`; X is restored from a copy; {X, Z} is a majority that does not know
 //! the value.
@@ -20,8 +20,10 @@
 //! Invariant: a node gossips that it knows of a suspect only once its coordinator does. That counts only for the same
 //! loss, because an earlier one may have concerned other partitions.
 
+mod notices;
 mod report;
 mod salvage;
+mod turn;
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -30,7 +32,6 @@ use std::time::Duration;
 
 use annulus_base::types::{Epoch, Incarnation, NodeNumber, PartitionId};
 use annulus_env::Pool;
-use annulus_frontend::status::HintsStatus;
 use annulus_kv::coordinator::{Cluster, Quarantine};
 use annulus_kv::gossip::Gossip;
 use annulus_kv::ledger::SuspectData;
@@ -38,13 +39,16 @@ use annulus_kv::peer::{CallContext, Peers};
 use annulus_kv::repair::{decode_incarnation, incarnation_request};
 use annulus_kv::replica::{Failure, RepairProgress, Replica};
 use annulus_model::membership::{Key, ProtocolLevel};
-use annulus_model::quorum::NodeNames as _;
 use annulus_model::ring::{Member, Topology};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
+use crate::wiring::quarantine::notices::names;
 use crate::wiring::quarantine::report::QuarantineReport;
+use crate::wiring::quarantine::salvage::Assessment;
+
+pub(crate) use crate::wiring::quarantine::notices::notices;
 
 /// Polling intervals: the initial and maximum ones while confirmations or repairs are outstanding, and the usual one.
 const POLL_MIN: Duration = Duration::from_millis(2);
@@ -72,8 +76,8 @@ struct MonitorState {
     /// The last state that was applied, and the epoch of the topology then.
     applied: Option<(Quarantine, Epoch)>,
     report: QuarantineReport,
-    /// The damaged partitions, while their salvage waits for another member's quarantine.
-    damaged: BTreeSet<PartitionId>,
+    /// Present while a salvage waits.
+    assessment: Option<Assessment>,
 }
 
 impl MonitorState {
@@ -106,14 +110,24 @@ pub(crate) fn require_confirmation(replica: &Replica, cluster: &Cluster) {
     replica.set_quarantined((0..replica.layout().partitions()).map(PartitionId));
 }
 
-/// Ends this node's quarantine for the partitions that have an unreachable replica, or for all if `is_forced`.
+/// Ends this node's quarantine for the partitions that have an unreachable replica, or for all if `is_forced`. A salvage
+/// that waits for such replicas goes on too.
 pub(crate) async fn skip_comparison(
     replica: Arc<Replica>,
     cluster: Option<Arc<Cluster>>,
     is_forced: bool,
 ) -> Result<(), Failure> {
-    let Some((cluster, loss)) = cluster.zip(replica.data_loss()) else {
-        return Err(Failure::Refused("this node is not quarantined".into()));
+    let not_quarantined = || Failure::Refused("this node is not quarantined".into());
+    let cluster = cluster.ok_or_else(not_quarantined)?;
+    let wait = replica.salvage_wait();
+    let waived = if is_forced { &wait.absent | &wait.quarantined } else { wait.absent };
+    if !waived.is_empty() {
+        let members = names(&cluster, waived.iter().copied());
+        tracing::warn!(members, "RING UNQUARANTINE: damaged data is removed without these members; writes may be lost");
+        replica.waive_for_salvage(&waived);
+    }
+    let Some(loss) = replica.data_loss() else {
+        return if waived.is_empty() { Err(not_quarantined()) } else { Ok(()) };
     };
     let me = cluster.me();
     let view = cluster.view();
@@ -125,7 +139,7 @@ pub(crate) async fn skip_comparison(
             "all other replicas are reachable, so anti-entropy should end the quarantine; add FORCE if it cannot";
         return Err(Failure::Refused(text.into()));
     }
-    let members = skipped.iter().map(|node| view.quorum_topology.node(*node)).collect::<Vec<_>>().join(", ");
+    let members = names(&cluster, skipped.iter().copied());
     drop(view);
     tracing::warn!(members, "RING UNQUARANTINE: writes to partitions shared with these members may be lost");
     replica.update_repair_progress(loss, |progress| progress.skipped.extend(&skipped));
@@ -161,8 +175,8 @@ impl QuarantineMonitor {
             self.persist_incarnations(&topology, is_due).await;
             self.collect_confirmations(&topology, &mut state).await;
             let is_confirmed = state.is_confirmed(&topology);
-            if is_confirmed && Instant::now() >= next_repair && self.should_salvage(&topology) {
-                let may_retry = self.salvage(&mut state).await;
+            if is_confirmed && Instant::now() >= next_repair {
+                let may_retry = self.salvage(&topology, &mut state).await;
                 next_repair = Instant::now() + if may_retry { Duration::ZERO } else { REPAIR_RETRY_DELAY };
             }
             let is_idle = is_confirmed && state.report.known_losses.is_empty();
@@ -379,40 +393,6 @@ impl QuarantineMonitor {
         self.pool.run(Box::new(move || drop(sender.send(job())))).ok()?;
         receiver.await.ok()?.ok()
     }
-}
-
-/// Returns the warnings to show while this node or other members are known to be missing writes.
-pub(crate) fn notices(replica: &Replica, cluster: &Cluster, hints: &HintsStatus) -> Vec<String> {
-    let (view, left) = (cluster.view(), &hints.anti_entropy.pending);
-    let each = left
-        .iter()
-        .map(|(node, partitions)| format!("{} ({partitions} partitions left)", view.quorum_topology.node(*node)));
-    let left = match each.collect::<Vec<_>>().join(", ") {
-        none if none.is_empty() => "anti-entropy starts when they are reachable".to_owned(),
-        left => format!("anti-entropy pending with {left}"),
-    };
-    let suspect = replica.data_loss().map(|suspect_data| {
-        let value = suspect_data.cause.description();
-        let (me, quarantine) = (cluster.me(), cluster.quarantine());
-        let count = view.topology.partitions().iter().filter(|placement| quarantine.contains(me, placement)).count();
-        let minutes = hints.anti_entropy.repair_time_left.map(|time| time.as_secs().div_ceil(60).max(1));
-        let time = minutes.map_or_else(String::new, |minutes| format!("; about {minutes} min left"));
-        match count {
-            0 => format!(
-                "this node's data {value} and may be missing writes, but it counts towards quorums: reads may be stale \
-                 until anti-entropy completes; {left}{time}"
-            ),
-            _ => format!(
-                "this node's data {value} and may be missing writes: it is quarantined and joins no quorum of {count} \
-                 partitions until they have been compared with the other replicas, or until RING UNQUARANTINE; \
-                 {left}{time}"
-            ),
-        }
-    });
-    let is_behind = hints.store.dirty_partitions > 0;
-    let behind =
-        is_behind.then(|| format!("some members are missing writes for which no hints could be stored; {left}"));
-    suspect.into_iter().chain(behind).collect()
 }
 
 #[cfg(test)]

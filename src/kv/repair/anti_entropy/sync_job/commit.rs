@@ -70,10 +70,11 @@ impl SyncJob {
             return Ok(SyncProgress::Later(COMMIT_POLL));
         }
         engine.sync_to(position)?;
-        if self.has_peer_failed {
+        // A member cannot store the keys that it cannot read. It fetches them after its salvage.
+        if self.has_peer_failed && !self.peer.is_partial() {
             return Ok(SyncProgress::Failed);
         }
-        if self.has_refused {
+        if self.has_refused || self.peer.is_partial() && !self.accepts_partial {
             return Ok(SyncProgress::Refused);
         }
         if self.has_gaps && fence > Time::ZERO {

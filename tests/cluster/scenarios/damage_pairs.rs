@@ -1,0 +1,381 @@
+//! Tests that a damaged SSTable and a second fault do not hold up each other's repair, and lose nothing together.
+
+use std::time::Duration;
+
+use crate::scenarios::damaged_tables::{ONE_REACTOR, SETTINGS, damage_texts, element};
+use crate::scenarios::key_locks_cluster::{preference_list, replicas_first};
+use crate::scenarios::quarantine::snapshot;
+use crate::sim::cluster::{Cluster, Overrides};
+use crate::sim::faults::{Fault, node_name};
+use crate::sim::machine::CrashKind;
+
+const SECOND: Duration = Duration::from_secs(1);
+const PURGING: Overrides = &[("reactors", "1"), ("purge-interval", "1s")];
+/// The hash tags of two partitions, each with enough strings for many blocks.
+const TAGS: [&str; 2] = ["{p}", "{q}"];
+const STRINGS: u64 = 120;
+const HASHES: u64 = 16;
+
+#[derive(Clone, Copy, PartialEq)]
+enum Data {
+    Strings,
+    /// The records of large collections lie between the strings, so a salvage forgets some.
+    WithHashes,
+}
+
+/// A cluster whose nodes have flushed the data, and what each query must return.
+struct Fixture {
+    cluster: Cluster,
+    expected: Vec<(String, String)>,
+}
+
+fn value(tag: &str, generation: u64, index: u64) -> String {
+    let key = if tag == TAGS[0] { "string" } else { "list" };
+    (0..10).map(|part| element(key, generation, 10 * index + part)).collect()
+}
+
+fn bulk(text: &str) -> String {
+    format!("${}\r\n{text}\r\n", text.len())
+}
+
+impl Fixture {
+    fn new(nodes: usize, seed: u64, settings: Overrides, data: Data) -> Fixture {
+        let mut fixture = Fixture { cluster: Cluster::with_nodes(nodes, seed, settings), expected: Vec::new() };
+        for tag in TAGS {
+            fixture.write_strings(0, "ALL", tag, 0);
+        }
+        for hash in 0..if data == Data::WithHashes { HASHES } else { 0 } {
+            let fields = Vec::from_iter((0..200).map(|index| format!("f{index} {}", element("hash", hash, index))));
+            let command = format!("HSET {{p}}hash{hash} {}", fields.join(" "));
+            assert_eq!(fixture.cluster.ask_at(0, "ALL", &command), ":200\r\n");
+            fixture.expect(format!("HGET {{p}}hash{hash} f100"), bulk(&element("hash", hash, 100)));
+        }
+        fixture.cluster.world.advance(SECOND);
+        (0..nodes).for_each(|node| fixture.cluster.flush_memtable(node));
+        fixture.cluster.world.advance(SECOND);
+        fixture
+    }
+
+    fn expect(&mut self, query: String, reply: String) {
+        self.expected.retain(|(other, _)| *other != query);
+        self.expected.push((query, reply));
+    }
+
+    fn write_strings(&mut self, node: usize, level: &str, tag: &str, generation: u64) {
+        let sets = Vec::from_iter((0..STRINGS).map(|it| format!("SET {tag}{it} {}", value(tag, generation, it))));
+        assert_eq!(self.cluster.ask_at(node, level, &sets.join("\n")), "+OK\r\n".repeat(sets.len()));
+        for index in 0..STRINGS {
+            self.expect(format!("GET {tag}{index}"), bulk(&value(tag, generation, index)));
+        }
+    }
+
+    /// Flips a bit in the strings with these `ranks` in key order. The node has yet to notice.
+    fn damage(&mut self, node: usize, tag: &str, ranks: &[usize]) {
+        self.damage_generation(node, tag, 0, ranks);
+    }
+
+    fn damage_generation(&mut self, node: usize, tag: &str, generation: u64, ranks: &[usize]) {
+        let values = Vec::from_iter((0..STRINGS).map(|index| value(tag, generation, index)));
+        damage_texts(&self.cluster.world.machine(node_name(node)).disk(), &values, ranks);
+    }
+
+    /// Reads the strings of the first partition through `node`.
+    fn read_strings(&mut self, node: usize) -> Vec<String> {
+        (0..STRINGS).map(|index| self.cluster.ask(node, &format!("GET {{p}}{index}"))).collect()
+    }
+
+    fn find_damage(&mut self, node: usize) {
+        self.cluster.find_damage(node);
+        assert_eq!(self.cluster.persistence_field(node, "tables_damaged"), "1");
+    }
+
+    /// Empties the block cache of `node`, which would hide damage.
+    fn restart(&mut self, node: usize) {
+        self.kill(node);
+        self.cluster.inject(Fault::Start(node));
+        self.wait_for_notice(node, "epoch");
+    }
+
+    fn kill(&mut self, node: usize) {
+        self.cluster.inject(Fault::Die(node, CrashKind::Kill));
+    }
+
+    fn replace(&mut self, node: usize, by: usize) {
+        drop(self.cluster.lose_disk(node, by));
+        self.cluster.inject(Fault::Start(node));
+    }
+
+    #[track_caller]
+    fn wait_until(&mut self, nodes: &[usize], is_reached: impl Fn(&mut Cluster, usize) -> bool) {
+        let end = self.cluster.world.elapsed() + 90 * SECOND;
+        while let Some(node) = nodes.iter().copied().find(|node| !is_reached(&mut self.cluster, *node)) {
+            assert!(self.cluster.world.elapsed() < end, "node {node}: {:?}", self.cluster.try_ask(node, "RING"));
+            self.cluster.world.advance(SECOND);
+        }
+    }
+
+    #[track_caller]
+    fn wait_for_notice(&mut self, node: usize, text: &str) {
+        self.wait_until(&[node], |cluster, node| cluster.try_ask(node, "RING").is_some_and(|it| it.contains(text)));
+    }
+
+    /// Waits until `nodes` are repaired and no partition moves, and checks the data through each at `level`.
+    #[track_caller]
+    fn check(&mut self, nodes: &[usize], level: &str) {
+        self.wait_until(nodes, |cluster, node| {
+            let mut has = |command, text| cluster.try_ask(node, command).is_some_and(|reply| reply.contains(text));
+            has("RING", "moving-arcs\r\n:0\r\n")
+                && has("INFO persistence", "tables_damaged:0")
+                && has("INFO persistence", "data_setback:none")
+        });
+        self.cluster.world.advance(SECOND);
+        let (queries, replies): (Vec<String>, String) = self.expected.iter().cloned().unzip();
+        for &node in nodes {
+            let found = self.cluster.ask_at(node, level, &queries.join("\n"));
+            let difference = found.lines().zip(replies.lines()).find(|(found, expected)| found != expected);
+            assert!(found == replies, "node {node}: {difference:?}");
+        }
+    }
+
+    #[track_caller]
+    fn check_all(&mut self) {
+        let nodes = self.cluster.nodes();
+        self.check(&nodes, "ONE");
+    }
+
+    /// Waits until the data is below the purge floor, and the floor LSNs have followed.
+    fn await_purge(&mut self) {
+        self.cluster.world.advance(30 * SECOND);
+    }
+}
+
+#[test]
+fn replacement_ends_although_a_survivor_is_damaged() {
+    for (nodes, settings, data) in [(3, SETTINGS, Data::Strings), (5, ONE_REACTOR, Data::WithHashes)] {
+        let mut fixture = Fixture::new(nodes, 9201, settings, data);
+        let [damaged, sound, lost] = preference_list(&mut fixture.cluster, TAGS[0]);
+        fixture.damage(damaged, TAGS[0], &[10, 50, 90]);
+        fixture.replace(lost, sound);
+        fixture.check_all();
+    }
+}
+
+/// Below protocol level 4, no sync can leave out an unreadable range.
+#[test]
+fn replacement_ends_while_the_upgrade_is_held() {
+    let mut fixture = Fixture::new(3, 9216, &[("reactors", "1"), ("upgrade-hold", "yes")], Data::Strings);
+    fixture.damage(0, TAGS[0], &[50]);
+    fixture.replace(2, 1);
+    fixture.check_all();
+}
+
+#[test]
+fn replacement_ends_although_both_survivors_are_damaged() {
+    for data in [Data::Strings, Data::WithHashes] {
+        let mut fixture = Fixture::new(3, 9202, ONE_REACTOR, data);
+        fixture.damage(0, TAGS[0], &[10]);
+        fixture.damage(1, TAGS[0], &[50]);
+        fixture.replace(2, 1);
+        fixture.check_all();
+    }
+}
+
+/// The writes are in the memtable, and their keys in the unreadable range. A salvage would forget some of the hashes.
+#[test]
+fn replacement_keeps_the_writes_that_only_the_damaged_node_has() {
+    let mut fixture = Fixture::new(3, 9203, ONE_REACTOR, Data::WithHashes);
+    fixture.kill(1);
+    fixture.cluster.world.advance(5 * SECOND);
+    fixture.write_strings(2, "QUORUM", TAGS[0], 1);
+    for hash in 0..HASHES {
+        assert_eq!(fixture.cluster.ask(2, &format!("HSET {{p}}hash{hash} new 1")), ":1\r\n");
+        fixture.expect(format!("HGET {{p}}hash{hash} new"), bulk("1"));
+    }
+    // A restart empties the block cache.
+    fixture.kill(0);
+    fixture.damage(0, TAGS[0], &[10, 50, 90]);
+    fixture.replace(2, 1);
+    [0, 1].into_iter().for_each(|node| fixture.cluster.inject(Fault::Start(node)));
+    fixture.check_all();
+}
+
+#[test]
+fn join_ends_although_two_replicas_are_damaged() {
+    let mut fixture = Fixture::new(3, 9204, ONE_REACTOR, Data::WithHashes);
+    for tag in TAGS {
+        fixture.damage(0, tag, &[10]);
+        fixture.damage(1, tag, &[50]);
+    }
+    fixture.cluster.join(2);
+    fixture.cluster.wait_for_all();
+    [0, 1].into_iter().for_each(|node| fixture.cluster.find_damage(node));
+    fixture.check_all();
+}
+
+#[test]
+fn decommission_ends_although_the_node_and_another_are_damaged() {
+    let mut fixture = Fixture::new(5, 9205, ONE_REACTOR, Data::WithHashes);
+    let [leaving, damaged, sound] = preference_list(&mut fixture.cluster, TAGS[0]);
+    fixture.damage(leaving, TAGS[0], &[10]);
+    fixture.damage(damaged, TAGS[0], &[50]);
+    fixture.cluster.leave(sound, &[leaving]);
+    fixture.cluster.wait_until_ended(leaving, 120 * SECOND);
+    fixture.check_all();
+}
+
+#[test]
+fn salvage_does_not_wait_for_a_node_without_the_partition() {
+    let mut fixture = Fixture::new(5, 9206, ONE_REACTOR, Data::Strings);
+    let [damaged, second, third, fourth, stopped] = replicas_first(&mut fixture.cluster, TAGS[0]);
+    fixture.kill(stopped);
+    fixture.damage(damaged, TAGS[0], &[50]);
+    fixture.find_damage(damaged);
+    fixture.check(&[damaged, second, third, fourth], "QUORUM");
+}
+
+#[test]
+fn old_data_is_repaired_without_a_stopped_replica() {
+    let mut fixture = Fixture::new(3, 9207, PURGING, Data::Strings);
+    fixture.await_purge();
+    fixture.kill(2);
+    fixture.damage(0, TAGS[0], &[50]);
+    fixture.restart(0);
+    fixture.find_damage(0);
+    fixture.check(&[0, 1], "QUORUM");
+    assert_eq!(fixture.cluster.ask(0, "MSETNX {p}new 1 {q}new 1"), ":1\r\n");
+}
+
+/// Returns three nodes. Node 0 has lost writes that node 1 has missed, and node 2, which has them, is stopped.
+fn lose_writes_of_stopped_node(seed: u64) -> Fixture {
+    let mut fixture = Fixture::new(3, seed, PURGING, Data::Strings);
+    fixture.await_purge();
+    fixture.kill(1);
+    fixture.cluster.world.advance(5 * SECOND);
+    fixture.write_strings(2, "QUORUM", TAGS[0], 1);
+    fixture.cluster.flush_memtable(0);
+    fixture.cluster.world.advance(SECOND);
+    fixture.kill(2);
+    fixture.damage_generation(0, TAGS[0], 1, &[50]);
+    fixture.cluster.inject(Fault::Start(1));
+    fixture.restart(0);
+    fixture.find_damage(0);
+    fixture.wait_for_notice(0, &format!("start {}", node_name(2)));
+    fixture.cluster.world.advance(15 * SECOND);
+    let replies = fixture.read_strings(1);
+    assert!(replies.iter().any(|reply| reply.starts_with('-')));
+    for (reply, index) in replies.iter().zip(0..) {
+        assert!(reply.starts_with('-') || *reply == bulk(&value(TAGS[0], 1, index)), "{index}: {reply}");
+    }
+    assert_eq!(fixture.cluster.persistence_field(0, "data_setback"), "none");
+    fixture
+}
+
+#[test]
+fn salvage_waits_for_the_only_node_with_the_latest_write() {
+    let mut fixture = lose_writes_of_stopped_node(9208);
+    fixture.cluster.inject(Fault::Start(2));
+    fixture.check_all();
+}
+
+#[test]
+fn operator_ends_the_wait_of_a_salvage() {
+    let mut fixture = lose_writes_of_stopped_node(9209);
+    fixture.cluster.expect_ok(0, "RING UNQUARANTINE");
+    fixture.wait_for_notice(0, "reads may be stale");
+    fixture.cluster.world.advance(SECOND);
+    assert!(fixture.read_strings(1).iter().all(|reply| reply.starts_with("$320")));
+    fixture.cluster.inject(Fault::Start(2));
+    fixture.cluster.wait_until_repaired(0);
+}
+
+/// The other replicas have purged the tombstones, and one of them cannot read the place of some.
+#[test]
+fn restored_node_is_repaired_from_a_damaged_one_and_revives_nothing() {
+    for nodes in [3, 5] {
+        let mut fixture = Fixture::new(nodes, 9210, PURGING, Data::WithHashes);
+        let [restored, damaged, _] = preference_list(&mut fixture.cluster, TAGS[0]);
+        let disk = snapshot(&mut fixture.cluster, restored);
+        for index in (1..STRINGS).step_by(2) {
+            assert_eq!(fixture.cluster.ask_at(0, "ALL", &format!("DEL {{p}}{index}")), ":1\r\n");
+            fixture.expect(format!("GET {{p}}{index}"), "$-1\r\n".to_owned());
+        }
+        fixture.await_purge();
+        [restored, damaged].into_iter().for_each(|node| fixture.kill(node));
+        fixture.cluster.world.machine(node_name(restored)).set_disk(disk);
+        fixture.damage(damaged, TAGS[0], &[10, 50, 90]);
+        [restored, damaged].into_iter().for_each(|node| fixture.cluster.inject(Fault::Start(node)));
+        fixture.check_all();
+    }
+}
+
+/// The damaged node cannot apply the edits, so the restored one has a newer version than it.
+#[test]
+fn restored_node_is_repaired_although_a_damaged_collection_changes() {
+    let mut fixture = Fixture::new(3, 9214, ONE_REACTOR, Data::WithHashes);
+    let disk = snapshot(&mut fixture.cluster, 0);
+    [0, 1].into_iter().for_each(|node| fixture.kill(node));
+    fixture.cluster.world.machine(node_name(0)).set_disk(disk);
+    damage_texts(&fixture.cluster.world.machine(node_name(1)).disk(), &[element("hash", 0, 100)], &[0]);
+    [0, 1].into_iter().for_each(|node| fixture.cluster.inject(Fault::Start(node)));
+    fixture.cluster.wait_for_all();
+    // Its outcome may be unknown, but is the same on all nodes in the end.
+    drop(fixture.cluster.ask(2, "HSET {p}hash0 f100 changed"));
+    fixture.expected.retain(|(query, _)| query != "HGET {p}hash0 f100");
+    fixture.check_all();
+    let reply = fixture.cluster.ask_at(2, "ALL", "HGET {p}hash0 f100");
+    assert!([bulk("changed"), bulk(&element("hash", 0, 100))].contains(&reply), "{reply}");
+    fixture.expect("HGET {p}hash0 f100".to_owned(), reply);
+    fixture.check_all();
+}
+
+/// A read would otherwise find the keys absent.
+#[test]
+fn keys_without_a_readable_copy_are_not_given_up_unasked() {
+    let mut fixture = Fixture::new(3, 9215, ONE_REACTOR, Data::Strings);
+    [0, 1].into_iter().for_each(|node| fixture.damage(node, TAGS[0], &[50]));
+    fixture.replace(2, 1);
+    fixture.wait_for_notice(0, "RING UNQUARANTINE");
+    fixture.cluster.world.advance(30 * SECOND);
+    assert!(!fixture.read_strings(1).contains(&"$-1\r\n".to_owned()));
+}
+
+#[test]
+fn several_damaged_replicas_repair_each_other() {
+    let [first, second] = TAGS;
+    let cases: [(usize, &[&str]); 4] =
+        [(3, &[first, first]), (3, &[first, first, first]), (5, &[first, first, first]), (3, &[first, second, second])];
+    for (nodes, tags) in cases {
+        let mut fixture = Fixture::new(nodes, 9211, ONE_REACTOR, Data::WithHashes);
+        let replicas = preference_list(&mut fixture.cluster, first);
+        for ((node, tag), string) in replicas.into_iter().zip(tags).zip([10, 50, 90]) {
+            fixture.damage(node, tag, &[string]);
+        }
+        replicas[..tags.len()].iter().for_each(|node| fixture.find_damage(*node));
+        fixture.check_all();
+    }
+}
+
+#[test]
+fn all_nodes_are_restored_and_damaged() {
+    let mut fixture = Fixture::new(3, 9212, ONE_REACTOR, Data::Strings);
+    for (node, tag, string) in [(0, TAGS[0], 10), (1, TAGS[0], 50), (2, TAGS[1], 90)] {
+        let disk = snapshot(&mut fixture.cluster, node);
+        fixture.kill(node);
+        fixture.cluster.world.machine(node_name(node)).set_disk(disk);
+        fixture.damage(node, tag, &[string]);
+    }
+    (0..3).for_each(|node| fixture.cluster.inject(Fault::Start(node)));
+    fixture.check_all();
+}
+
+#[test]
+fn quarantine_that_waits_names_the_remedy_and_no_time() {
+    let mut fixture = Fixture::new(3, 9213, ONE_REACTOR, Data::Strings);
+    let disk = snapshot(&mut fixture.cluster, 0);
+    [0, 2].into_iter().for_each(|node| fixture.kill(node));
+    fixture.cluster.world.machine(node_name(0)).set_disk(disk);
+    fixture.cluster.inject(Fault::Start(0));
+    fixture.cluster.world.advance(20 * SECOND);
+    let status = fixture.cluster.ask(0, "RING");
+    assert!(!status.contains("min left") && status.contains(&format!("start {}", node_name(2))), "{status}");
+}
