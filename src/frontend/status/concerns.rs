@@ -5,7 +5,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::status::{ClusterStatus, MemberHealth, NodeStatus};
 
-const SALVAGE: &str = "check the disk, then stop the node and run `annulus salvage`, or replace the node";
+const SALVAGE: &str = "check the disk; with three or more replicas the node repairs itself or says what it waits for, and \
+                       otherwise stop it and run `annulus salvage`";
 
 /// What an operator does about a [`Warning`].
 #[derive(Clone, Copy, Debug)]
