@@ -5,6 +5,7 @@
 mod incremental_sync;
 mod purged_deletes;
 mod replacing_writes;
+mod salvage;
 mod search;
 mod staged_versions;
 mod uploads;

@@ -16,6 +16,7 @@ pub(crate) mod clock_detection;
 pub(crate) mod clock_faults;
 mod cold_keys;
 mod collection_repair;
+mod damage_pairs;
 mod damaged_tables;
 pub(crate) mod data_centres;
 pub(crate) mod deletes;
