@@ -62,9 +62,10 @@ impl Fixture {
     }
 
     fn write_strings(&mut self, node: usize, level: &str, tag: &str, generation: u64) {
-        let sets = Vec::from_iter((0..STRINGS).map(|it| format!("SET {tag}{it} {}", value(tag, generation, it))));
-        assert_eq!(self.cluster.ask_at(node, level, &sets.join("\n")), "+OK\r\n".repeat(sets.len()));
+        // A pipeline could put the values into a transaction log too, and have them damaged there.
         for index in 0..STRINGS {
+            let command = format!("SET {tag}{index} {}", value(tag, generation, index));
+            assert_eq!(self.cluster.ask_at(node, level, &command), "+OK\r\n");
             self.expect(format!("GET {tag}{index}"), bulk(&value(tag, generation, index)));
         }
     }
@@ -262,11 +263,12 @@ fn lose_writes_of_stopped_node(seed: u64) -> Fixture {
     fixture.wait_for_notice(0, &format!("start {}", node_name(2)));
     fixture.cluster.world.advance(15 * SECOND);
     let replies = fixture.read_strings(1);
-    assert!(replies.iter().any(|reply| reply.starts_with('-')));
     for (reply, index) in replies.iter().zip(0..) {
         assert!(reply.starts_with('-') || *reply == bulk(&value(TAGS[0], 1, index)), "{index}: {reply}");
     }
     assert_eq!(fixture.cluster.persistence_field(0, "data_setback"), "none");
+    assert_eq!(fixture.cluster.persistence_field(0, "tables_damaged"), "1");
+    assert!(replies.iter().any(|reply| reply.starts_with('-')), "{}", fixture.cluster.ask(0, "RING"));
     fixture
 }
 
