@@ -47,7 +47,8 @@ pub use detect::has_store;
 pub use engine::SavedHashes;
 pub use engine::{
     Change, ChangedRanges, DueChanges, DueEntry, DuePage, DueTime, DurableHook, Engine, ExclusiveLock, PrefetchHandle,
-    RangeView, ReadView, SelectRanges, Stats, TableRepair, TableScrub, Visit, VisitEntry, release_reserve,
+    RangeView, ReadView, ReadablePage, SelectRanges, Stats, TableRepair, TableScrub, Visit, VisitEntry,
+    release_reserve,
 };
 pub use error::Error;
 pub use filter::{Depth, Filter, FilterDecision};

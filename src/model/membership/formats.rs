@@ -100,6 +100,8 @@ impl ProtocolLevel {
     pub const SCRIPT_KEYS: ProtocolLevel = ProtocolLevel(3);
     /// The topology may place partitions in groups.
     pub const GROUPS: ProtocolLevel = ProtocolLevel(3);
+    /// A replica's response to a lock request names the keys for which it does not count, and counts for the others.
+    pub const PARTIAL_GRANTS: ProtocolLevel = ProtocolLevel(4);
 
     /// Replicas tell a backup their purge floors.
     pub const BACKUP_FLOORS: ProtocolLevel = ProtocolLevel(4);
