@@ -8,7 +8,8 @@ use crate::error::Error;
 
 /// An iterator over entries in ascending key order. It starts before its first entry.
 pub(crate) trait Cursor: Send {
-    /// Moves to the next entry, or returns `false` at the end. Must not be called again after `false` or an error.
+    /// Moves to the next entry, or returns `false` at the end. Must not be called again after `false`, nor after an error unless it
+    /// reads a single table.
     ///
     /// # Errors
     /// If a file could not be read or is corrupt.

@@ -22,11 +22,13 @@ pub(crate) struct LiveBytes {
     position: Option<Vec<u8>>,
     /// The new sizes of the keys ahead of the scan that were written while the current page is being read.
     page: Option<HashMap<Box<[u8]>, u64, FixedState>>,
+    /// Whether the scan has passed entries that it could not read.
+    pub(crate) has_gaps: bool,
 }
 
 impl LiveBytes {
     pub(crate) fn new(size_of: EntrySize) -> Self {
-        LiveBytes { size_of, total: 0, position: Some(Vec::new()), page: None }
+        LiveBytes { size_of, total: 0, position: Some(Vec::new()), page: None, has_gaps: false }
     }
 
     /// The size of a key's record, or zero if it has none.
@@ -56,7 +58,7 @@ impl LiveBytes {
         Some(position)
     }
 
-    /// Gives up a page that could not be read.
+    /// Gives up a page, which is then read again.
     pub(crate) fn abandon_page(&mut self) {
         self.page = None;
     }

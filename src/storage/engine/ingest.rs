@@ -177,7 +177,7 @@ impl EngineShared {
         // The memtables come first, because a flush moves entries from them to the tables.
         let view = self.view();
         for entry in part.accepted() {
-            if view.get(entry.key()).inspect_err(|error| self.record_corruption(error))?.is_some() {
+            if view.get(entry.key())?.is_some() {
                 entry.refuse();
             }
         }

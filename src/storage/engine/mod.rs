@@ -30,6 +30,7 @@ mod range_hash;
 mod range_view;
 mod read;
 mod read_view;
+mod readable;
 mod recent;
 mod rejection;
 mod repair;
@@ -78,6 +79,7 @@ pub use crate::engine::range_hash::SavedHashes;
 pub use crate::engine::range_view::RangeView;
 pub use crate::engine::read::{PrefetchHandle, Visit};
 pub use crate::engine::read_view::ReadView;
+pub use crate::engine::readable::ReadablePage;
 pub use crate::engine::repair::TableRepair;
 pub use crate::engine::reserve::release_reserve;
 pub use crate::engine::scan::VisitEntry;
@@ -210,7 +212,7 @@ impl EngineShared {
         {
             return Ok(TableAnswer::Fetched(fetched.value.as_deref()));
         }
-        Ok(match view.get_cached(key).inspect_err(|error| self.record_corruption(error))? {
+        Ok(match view.get_cached(key)? {
             TableLookup::Found(value) => TableAnswer::Cached(value),
             TableLookup::Absent => TableAnswer::Absent,
             TableLookup::Cold => TableAnswer::Cold,

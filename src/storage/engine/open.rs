@@ -188,6 +188,13 @@ impl EngineShared {
     }
 
     fn start(self: &Arc<Self>, mut compactor: Compactor) {
+        let engine = Arc::downgrade(self);
+        let on_damage = move |error: &Error| {
+            if let Some(engine) = engine.upgrade() {
+                engine.record_corruption(error);
+            }
+        };
+        self.tables.context().on_damage.get_or_init(|| Box::new(on_damage));
         let pool = &self.env.pool;
         let mut committer = Committer::new(Arc::clone(self));
         let flushing = Arc::clone(self);

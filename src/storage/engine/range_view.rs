@@ -47,8 +47,7 @@ impl RangeView {
             let is_dropped = self.drops.iter().any(|drop| covers(drop, key, entry.lsn()));
             return Ok((!is_dropped).then(|| entry.value().to_vec()));
         }
-        let found = self.tables.get(key).inspect_err(|error| engine.shared.record_corruption(error))?;
-        Ok(found.map(|value| value.to_vec()))
+        Ok(self.tables.get(key)?.map(|value| value.to_vec()))
     }
 
     fn get_active(&self, engine: &Engine, probe: &HashedKey<'_>) -> Option<Vec<u8>> {

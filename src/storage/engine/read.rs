@@ -130,7 +130,7 @@ impl Engine {
     pub fn fetch_prefix(&self, keys: &[Vec<u8>], max_bytes: usize) -> Result<Vec<Fetched>, Error> {
         let (view, mut fetched, mut bytes) = (self.shared.view(), Vec::with_capacity(keys.len()), 0);
         for key in keys {
-            let value = view.get(key).inspect_err(|error| self.shared.record_corruption(error))?;
+            let value = view.get(key)?;
             let one = Fetched { key: key.clone(), value: value.map(|value| value.to_vec()), view: view.id() };
             bytes += one.value_bytes();
             fetched.push(one);

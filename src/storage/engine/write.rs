@@ -35,6 +35,29 @@ impl Engine {
     /// `change` may have run. Also if a table could not be read.
     #[inline]
     pub fn update(&self, key: &[u8], fetched: Option<&Fetched>, change: Change<'_>) -> Result<Update, Error> {
+        self.write::<true>(key, fetched, change)
+    }
+
+    /// Sets `key` to the concatenation of `parts` without reading it, so that neither a cold nor a damaged table is in the way. The key
+    /// must be part of no count, hash or size. It is admitted on a full disk, like a delete, and never `Cold`.
+    ///
+    /// # Errors
+    /// `Poisoned` if writes have stopped, or `Full` if even deletes have.
+    pub fn overwrite(&self, key: &[u8], parts: &[&[u8]]) -> Result<Update, Error> {
+        self.write::<false>(key, None, &mut |_, draft| {
+            let value = draft.value(parts.iter().map(|part| part.len()).sum());
+            parts.iter().for_each(|part| value.extend_from_slice(part));
+            Verdict::Relieve
+        })
+    }
+
+    #[inline]
+    fn write<const READS_TABLES: bool>(
+        &self,
+        key: &[u8],
+        fetched: Option<&Fetched>,
+        change: Change<'_>,
+    ) -> Result<Update, Error> {
         let shared = &*self.shared;
         let is_open = shared.wal.is_open();
         if !is_open && let Some(rejection) = shared.check_backpressure() {
@@ -51,6 +74,7 @@ impl Engine {
         let (current, read_lsn) = match record {
             Some(Some(entry)) => (Some(entry.value()), entry.lsn()),
             Some(None) => (None, Lsn(0)),
+            None if !READS_TABLES => (None, Lsn(0)),
             None => {
                 in_tables = shared.lookup_in_tables(key, fetched)?;
                 let Some(record) = in_tables.record() else { return Ok(Update::Cold) };

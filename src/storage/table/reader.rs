@@ -82,6 +82,9 @@ pub(crate) type FilterSlot = OnceLock<Arc<Bloom>>;
 #[derive(Default)]
 pub(crate) struct LastBlock(Option<(BlockKey, Arc<[u8]>)>);
 
+/// Receives each failure to read a table.
+pub(crate) type DamageHook = Box<dyn Fn(&Error) + Send + Sync>;
+
 /// State shared by all tables of an engine.
 pub(crate) struct TableContext {
     pub(crate) disk: Arc<dyn Disk>,
@@ -91,6 +94,8 @@ pub(crate) struct TableContext {
     pub(crate) open_tables: OpenTables,
     /// Tables waiting to be removed.
     pub(crate) obsolete_tables: Mutex<Vec<ObsoleteTable>>,
+    /// Called where the error arises, so that damage is known whatever its reader does with the error.
+    pub(crate) on_damage: OnceLock<DamageHook>,
 }
 
 /// A table file, opened on demand.
@@ -287,7 +292,7 @@ impl TableFile {
         let footer = Footer::decode(&footer).map_err(|bad| match bad {
             FooterError::Damaged(what) => self.corrupt(offset, what),
             FooterError::Future(version) => {
-                Error::FutureFormat { path: self.path.clone(), version, supported: FORMAT_VERSION }
+                self.report(Error::FutureFormat { path: self.path.clone(), version, supported: FORMAT_VERSION })
             }
         })?;
         let (filters, index) = (BlockList::new(footer.filters), BlockList::new(footer.index));
@@ -446,12 +451,19 @@ impl TableFile {
 
     #[cold]
     fn corrupt(&self, offset: u64, what: &'static str) -> Error {
-        Error::corrupt(&self.path, offset, what)
+        self.report(Error::corrupt(&self.path, offset, what))
     }
 
     #[cold]
     fn io(&self, source: std::io::Error) -> Error {
-        Error::io(&self.path, source)
+        self.report(Error::io(&self.path, source))
+    }
+
+    fn report(&self, error: Error) -> Error {
+        if let Some(on_damage) = self.context.on_damage.get() {
+            on_damage(&error);
+        }
+        error
     }
 }
 

@@ -27,6 +27,7 @@ fn context(disk: &SimDisk, open_tables: usize) -> Arc<TableContext> {
         cache: BlockCache::new(1 << 20),
         open_tables: OpenTables::new(open_tables),
         obsolete_tables: Mutex::new(Vec::new()),
+        on_damage: Default::default(),
     })
 }
 

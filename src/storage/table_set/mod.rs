@@ -83,6 +83,10 @@ struct LiveManifest {
 }
 
 impl TableSet {
+    pub(crate) fn context(&self) -> &Arc<TableContext> {
+        &self.shared.context
+    }
+
     /// The current view.
     #[inline]
     pub(crate) fn view(&self) -> Arc<TableView> {

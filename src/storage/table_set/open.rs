@@ -65,6 +65,7 @@ impl LoadedTables {
             cache: BlockCache::new(options.cache_bytes),
             open_tables: OpenTables::new(options.open_tables),
             obsolete_tables: Mutex::new(Vec::new()),
+            on_damage: Default::default(),
         });
         let view = build_view(&state, &context)?;
         reject_future_format(&view)?;

@@ -37,6 +37,7 @@ pub(super) fn table_context(disk: &Arc<dyn Disk>, dir: &Path) -> Arc<TableContex
         cache: BlockCache::new(CACHE_BYTES),
         open_tables: OpenTables::new(OPEN_TABLES),
         obsolete_tables: Mutex::new(Vec::new()),
+        on_damage: Default::default(),
     })
 }
 
