@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_base::types::{NodeNumber, PartitionId, slot_of};
 use annulus_storage as storage;
-use annulus_storage::{ScanLimit, Update, Verdict};
+use annulus_storage::{ScanLimit, Update};
 
 use crate::hints::{HintStore, format};
 
@@ -100,6 +100,9 @@ impl HintStore {
         for (partition, placement) in (0..).map(PartitionId).zip(topology.partitions()) {
             placement.nodes().for_each(|node| marks.set(DirtyMark { node, partition }));
         }
+        // Stored marks may be lost too.
+        let DirtyMarks { all, unsaved, .. } = &mut *marks;
+        unsaved.extend(all.keys());
         drop(marks);
         self.wake();
     }
@@ -131,8 +134,9 @@ impl HintStore {
             marks.unsaved.iter().map(|mark| (*mark, marks.all.contains_key(mark))).collect()
         };
         for (mark, is_set) in &unsaved {
-            if !self.save_mark(format::mark_key(*mark), *is_set)? {
-                // The engine is stalling writes.
+            // Allowed on a full disk: a mark is small, and stands for a hint that did not fit.
+            let value: &[u8] = if *is_set { &[1] } else { &[] };
+            if matches!(self.engine.overwrite(&format::mark_key(*mark), &[value])?, Update::Stalled) {
                 return Ok(false);
             }
             let mut marks = self.marks.lock();
@@ -144,21 +148,5 @@ impl HintStore {
             self.schedule_write_out();
         }
         Ok(!unsaved.is_empty())
-    }
-
-    fn save_mark(&self, engine_key: Vec<u8>, is_set: bool) -> Result<bool, storage::Error> {
-        let mut fetched = Vec::new();
-        loop {
-            let updated = self.engine.update(&engine_key, fetched.first(), &mut |_, draft| {
-                draft.value(usize::from(is_set)).extend(is_set.then_some(1));
-                // Allowed on a full disk: a mark is small, and stands for a hint that did not fit.
-                Verdict::Relieve
-            })?;
-            match updated {
-                Update::Done(_) => return Ok(true),
-                Update::Cold => fetched = self.engine.fetch(&mut vec![engine_key.clone()])?,
-                Update::Stalled => return Ok(false),
-            }
-        }
     }
 }

@@ -419,21 +419,6 @@ impl HintStore {
         self.mark_dirty(engine_key);
         HintMergeResult::Dropped
     }
-
-    /// Drops all hints after corruption, because those behind the damage could be neither delivered nor counted. May
-    /// block on disk IO.
-    pub(super) fn drop_all(&self) -> Result<(), storage::Error> {
-        let mut lost = 0;
-        self.engine.drop_ranges(&mut || {
-            // No write is in progress here.
-            let accounts = std::mem::replace(&mut *self.usage.lock(), UsageByNode::empty());
-            lost = accounts.nodes().map(|(_, node_usage)| node_usage.count).sum();
-            vec![format::all_hints()]
-        })?;
-        add(&self.counts.overflowed, lost);
-        self.mark_all_dirty();
-        Ok(())
-    }
 }
 
 /// The result of merging a second record into a first one.

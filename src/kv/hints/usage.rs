@@ -55,11 +55,6 @@ impl Default for RecountState {
 pub(super) type HintSize = Option<(usize, u64)>;
 
 impl UsageByNode {
-    /// Creates the usage of an empty store, which needs no recount.
-    pub(super) fn empty() -> Self {
-        UsageByNode { recount: RecountState::Done, ..UsageByNode::default() }
-    }
-
     /// Records that the hint at `engine_key` changed. Must be called under that key's lock.
     pub(super) fn change(&mut self, engine_key: &[u8], before: HintSize, after: HintSize) {
         // The first change of a key that was not recounted yet makes it count as recounted.

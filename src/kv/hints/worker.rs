@@ -1,8 +1,7 @@
 //! The hint store's background worker. It merges queued records with hints on disk, recounts the hints of earlier
 //! incarnations, drops expired hints and reclaims the space of removed ones.
 //!
-//! The recount reads everything, so it finds corruption soon after the start. All hints are then dropped, and the store
-//! starts empty.
+//! It also repairs the store, whichever reader has found it damaged. The hints that can still be read are kept.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -16,7 +15,7 @@ use annulus_storage::{Durability, ScanLimit};
 use crate::hints::HintStore;
 use crate::hints::format::{self, StoredHint};
 use crate::hints::store::{HintMergeResult, hint_size};
-use crate::hints::usage::HintSize;
+use crate::hints::usage::{HintSize, UsageByNode};
 
 /// Number of queued records merged in one step.
 const BATCH: usize = 64;
@@ -76,13 +75,12 @@ impl HintWorker {
         }
         let mut keys = batch.iter().map(|(engine_key, _)| engine_key.clone()).collect();
         let fetched = match self.hints.engine.fetch(&mut keys) {
-            Err(error @ storage::Error::Corrupt { .. }) => {
+            Ok(fetched) => fetched,
+            Err(error) => {
                 let mut queue = self.hints.queue.lock();
                 batch.into_iter().rev().for_each(|record| queue.records.push_front(record));
                 return Err(error);
             }
-            // A record whose hint cannot be read is treated like one that cannot be written.
-            fetched => fetched.unwrap_or_default(),
         };
         let mut left = Vec::new();
         for (engine_key, record) in batch {
@@ -169,17 +167,16 @@ impl HintWorker {
         self.write_out()
     }
 
-    /// Drops all hints if `error` is corruption, and returns any other error.
-    fn recover_from_corruption(&mut self, error: storage::Error) -> Result<Option<WorkState>, storage::Error> {
-        if !matches!(error, storage::Error::Corrupt { .. }) {
-            return Err(error);
-        }
-        tracing::warn!(
-            damage = %error,
-            "the hint store is corrupt and was discarded; anti-entropy will repair the replicas that missed writes"
-        );
-        self.hints.drop_all()?;
-        self.scan = None;
+    /// Replaces the damaged tables with their readable entries, and leaves the rest to anti-entropy.
+    fn repair(&mut self) -> Result<Option<WorkState>, storage::Error> {
+        let damage = self.hints.engine.damage().join("; ");
+        // It is unknown which hints and marks are lost.
+        self.hints.mark_all_dirty();
+        // Before the tables change: older hints may reappear, which were never counted.
+        *self.hints.usage.lock() = UsageByNode::default();
+        self.scan = Some(HintScan::begin(&self.hints));
+        self.hints.engine.rewrite_corrupt_tables()?;
+        tracing::warn!(%damage, "dropped the damaged hints; anti-entropy will repair the replicas that missed writes");
         Ok(Some(WorkState::Busy))
     }
 }
@@ -190,7 +187,8 @@ impl Worker for HintWorker {
     }
 
     fn work(&mut self) -> WorkState {
-        match self.step().or_else(|error| self.recover_from_corruption(error)) {
+        let stepped = self.step();
+        match if self.hints.engine.damage().is_empty() { stepped } else { self.repair() } {
             Ok(work) => work.unwrap_or(WorkState::Idle(IDLE_INTERVAL)),
             Err(error) => {
                 tracing::warn!(%error, "hint store error");
