@@ -212,8 +212,11 @@ impl Evictor<'_> {
         let count = (share / rounds.key_bytes).min(MAX_SAMPLE_KEYS as u64) as usize * per_victim;
         let count = count.clamp(MIN_SAMPLE_KEYS, MAX_SAMPLE_KEYS);
         let (replica, cursors) = (Arc::clone(self.replica), Arc::clone(&rounds.cursors));
-        let sample =
-            self.coordinator.io.on_pool(move || replica.sample(&mut cursors.lock(), count, limit.is_volatile)).await?;
+        let sample = self
+            .coordinator
+            .io
+            .on_pool(move || Ok(replica.sample(&mut cursors.lock(), count, limit.is_volatile)))
+            .await?;
         if sample.keys.is_empty() {
             return Ok(if sample.candidates == 0 { Progress::NoCandidates } else { Progress::None });
         }

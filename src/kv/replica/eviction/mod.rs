@@ -253,25 +253,18 @@ impl Replica {
     /// Measures some more of the existing data. Blocks on disk, so call it only on the blocking pool.
     ///
     /// # Errors
-    /// Returns the storage error of a partition that cannot be read, if there is nothing else to do.
+    /// Returns storage errors.
     pub(crate) fn measure_data(&self) -> Result<(), Failure> {
-        let (mut bytes, mut result) = (0, Ok(()));
+        let mut bytes = 0;
         for partition in self.owned_partitions() {
-            loop {
-                match self.engine.measure_existing(partition, MEASURE_PAGE) {
-                    Ok(Some(read)) => bytes += read,
-                    Ok(None) => break,
-                    Err(error) => {
-                        result = Err(error.into());
-                        break;
-                    }
-                }
+            while let Some(read) = self.engine.measure_existing(partition, MEASURE_PAGE)? {
+                bytes += read;
                 if bytes >= MEASURE_STEP_BYTES {
                     return Ok(());
                 }
             }
         }
-        result
+        Ok(())
     }
 
     /// The partitions that this node stores or is receiving. Data that it is about to drop does not count.

@@ -9,10 +9,10 @@ use annulus_model::causality::{Time, Version};
 use annulus_model::collection;
 use annulus_storage::{ScanLimit, ScanRange};
 
+use crate::replica::Replica;
 use crate::replica::cell_op::view;
 use crate::replica::eviction::{IMPORT_CHECKPOINT_KEY, RESTORE_MARKER_KEY, record_size};
 use crate::replica::key::{HEAD_BYTES, decode_key, skip_chunks};
-use crate::replica::{Failure, Replica};
 
 /// The keys in one run.
 const RUN_KEYS: usize = 64;
@@ -63,15 +63,7 @@ pub(crate) struct SampleCursors(Vec<u64>);
 impl Replica {
     /// Samples about `count` keys, or only keys with a TTL if `is_volatile`. Blocks on disk, so call it only on the
     /// blocking pool.
-    ///
-    /// # Errors
-    /// Returns a storage error if nothing could be read.
-    pub(crate) fn sample(
-        &self,
-        cursors: &mut SampleCursors,
-        count: usize,
-        is_volatile: bool,
-    ) -> Result<Sample, Failure> {
+    pub(crate) fn sample(&self, cursors: &mut SampleCursors, count: usize, is_volatile: bool) -> Sample {
         cursors.0.resize(usize::from(self.options.layout.partitions()), 0);
         let mut sample = Sample { at_ms: self.clock.expiry_time(self.clock.now()).own_ms(), ..Sample::default() };
         let mut runs: Vec<(PartitionId, u64)> = Vec::new();
@@ -81,31 +73,24 @@ impl Replica {
             sample.candidates += keys;
             runs.extend((keys > 0).then_some((partition, keys.div_ceil(RUN_KEYS as u64))));
         }
-        let (mut total, mut error) = (runs.iter().map(|(_, runs)| runs).sum::<u64>(), None);
+        let mut total: u64 = runs.iter().map(|(_, runs)| runs).sum();
         while total > 0 && sample.keys.len() < count && !sample.has_read_enough() {
             let mut rest = self.random.next_u64() % total;
             let is_picked =
                 |(_, runs): &&mut (PartitionId, u64)| rest.checked_sub(*runs).map(|less| rest = less).is_none();
             let Some((partition, left)) = runs.iter_mut().find(is_picked) else { break };
             let cursor = &mut cursors.0[usize::from(partition.0)];
-            if let Err(failure) = self.sample_run((*partition, cursor), is_volatile, &mut sample) {
-                (*cursor, error) = (0, Some(failure));
-            }
+            self.sample_run(*partition, cursor, is_volatile, &mut sample);
             // A partition that starts over could yield the same keys again.
             let used = if *cursor == 0 { *left } else { 1 };
             *left -= used;
             total -= used;
         }
-        error.filter(|_| sample.keys.is_empty()).map_or(Ok(sample), Err)
+        sample
     }
 
     /// Adds the next run of a partition to `sample`. The cursor is zero afterwards if the run reached the end.
-    fn sample_run(
-        &self,
-        (partition, cursor): (PartitionId, &mut u64),
-        is_volatile: bool,
-        sample: &mut Sample,
-    ) -> Result<(), Failure> {
+    fn sample_run(&self, partition: PartitionId, cursor: &mut u64, is_volatile: bool, sample: &mut Sample) {
         let layout = self.options.layout;
         let first_slot = layout.first_slot(partition).0;
         let to = (first_slot + layout.slots_per_partition()).to_be_bytes().to_vec();
@@ -113,20 +98,19 @@ impl Replica {
         let wanted = sample.keys.len() + RUN_KEYS;
         while sample.keys.len() < wanted && !sample.has_read_enough() {
             let range = ScanRange { from: cursor.to_be_bytes()[8 - HEAD_BYTES..].to_vec(), to: to.clone() };
-            let next = self.engine.scan(&range, PAGE, &mut |cell, record| {
+            let page = self.engine.scan_readable(&range, PAGE, &mut |cell, record| {
                 sample.read_entries += 1;
                 sample.read_bytes += cell.len() + record.len();
                 let key = self.sampled_key(cell, record, sample.at_ms);
                 sample.keys.extend(key.filter(|key| !is_volatile || key.expiry.is_some()));
-            })?;
-            let Some(next) = next.map(skip_chunks).filter(|next| *next < to) else {
+            });
+            let Some(next) = page.next.map(skip_chunks).filter(|next| *next < to) else {
                 *cursor = 0;
                 break;
             };
             // Keys of equal hash may fill a whole page.
             *cursor = position_of(&next).max(*cursor + 1);
         }
-        Ok(())
     }
 
     /// Describes an entry, if it is a client's key that counts against the limit.

@@ -10,7 +10,8 @@
 //!         | to the end: the partitions that are not indexed yet, each u16
 //! ```
 //!
-//! Invariant: an entry is removed only after the record has been read, and the entry that it still needs has been added.
+//! Invariant: an entry is removed only after the record has been read, and the entry that it still needs has been added; or, if the
+//! record is damaged, after its partition has been stored as unindexed.
 //!
 //! Invariant: the sealed time is never before a cursor, whether in memory or stored.
 //!
@@ -27,7 +28,7 @@ use annulus_base::codec::{Reader, put_u16, put_varint};
 use annulus_base::types::{Database, PartitionId, SLOTS};
 use annulus_model::collection::chunks::CHUNK_TAG;
 use annulus_model::membership::ProtocolLevel;
-use annulus_storage::{DueChanges, DueEntry, DueTime, Engine, ScanLimit, TableRepair, Update, Verdict};
+use annulus_storage::{DueChanges, DueEntry, DueTime, Engine, ScanLimit, TableRepair, Update};
 use parking_lot::Mutex;
 
 use crate::replica::expiry::indexer::PartitionScan;
@@ -39,6 +40,9 @@ pub(super) const PAGE: ScanLimit = ScanLimit { entries: 256, bytes: 256 << 10 };
 pub(super) const NEAR_MS: u64 = 600_000;
 /// The progress is stored after this many changes of the index.
 const CHANGES_PER_SAVE: u64 = 1024;
+
+/// The time at which a partition with damaged records is scanned: none, until the damage is repaired.
+pub(super) const AFTER_REPAIR: Duration = Duration::MAX;
 
 /// The engine key of the progress.
 pub(in crate::replica) const PROGRESS_KEY: [u8; 3] = {
@@ -91,6 +95,18 @@ impl Progress {
     /// Estimates the number of entries.
     pub(super) fn entries(&self, engine: &Engine) -> u64 {
         self.base_entries.saturating_add(growth(engine.due_changes())).max(0).cast_unsigned()
+    }
+
+    /// Has `partition` scanned once the store is repaired.
+    pub(super) fn scan_after_repair(&mut self, partition: PartitionId) {
+        match self.unindexed.get(&partition) {
+            // A scan that is under way may have passed the record, so it starts again.
+            Some(_) => drop(self.scan.take_if(|scan| scan.partition == partition && !scan.has_met_damage)),
+            None => {
+                self.unindexed.insert(partition, AFTER_REPAIR);
+                self.stored_at = None;
+            }
+        }
     }
 
     fn encode(&self, cursor_ms: u64, entries: u64) -> Vec<u8> {
@@ -175,11 +191,26 @@ impl Replica {
         }
     }
 
+    /// Leaves the records of `partitions` that cannot be read to a scan after their repair. Returns whether a restart would do so too.
+    pub(super) fn leave_to_repair(&self, partitions: impl IntoIterator<Item = PartitionId>) -> bool {
+        let mut progress = self.expiry.index.progress.lock();
+        partitions.into_iter().for_each(|partition| progress.scan_after_repair(partition));
+        self.expiry.index.publish(&progress);
+        let cursor_ms = progress.stored_ms;
+        drop(progress);
+        self.store_index_progress(cursor_ms);
+        self.is_index_progress_stored()
+    }
+
+    fn is_index_progress_stored(&self) -> bool {
+        self.expiry.index.progress.lock().stored_at.is_some() || !self.may_store_index_progress()
+    }
+
     /// Like [`Replica::store_index_progress`], and then replaces a table in which only the index is damaged.
     pub(super) fn maintain_index(&self, cursor_ms: u64) {
         let examined = self.engine.examine_due_tables();
         self.store_index_progress(cursor_ms);
-        let is_stored = self.expiry.index.progress.lock().stored_at.is_some() || !self.may_store_index_progress();
+        let is_stored = self.is_index_progress_stored();
         if let Err(error) = examined.and_then(|()| if is_stored { self.engine.replace_due_table() } else { Ok(()) }) {
             tracing::warn!(%error, "cannot replace an SSTable with a damaged expiry index");
         }
@@ -202,12 +233,7 @@ impl Replica {
             return;
         }
         let value = progress.encode(cursor_ms, progress.entries(&self.engine));
-        let fetched = self.fetch(vec![PROGRESS_KEY.to_vec()]).unwrap_or_default();
-        let stored = self.engine.update(&PROGRESS_KEY, fetched.first(), &mut |_, draft| {
-            draft.value(value.len()).extend_from_slice(&value);
-            Verdict::Relieve
-        });
-        if matches!(stored, Ok(Update::Done(_))) {
+        if matches!(self.engine.overwrite(&PROGRESS_KEY, &[&value]), Ok(Update::Done(_))) {
             progress.stored_ms = cursor_ms;
             progress.stored_at = Some((added + removed, progress.partitions_read));
         }

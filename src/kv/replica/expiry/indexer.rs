@@ -1,7 +1,7 @@
 //! Keeps the [index](crate::replica::expiry::index) complete and small, while the timer has nothing else to do.
 //!
 //! It *scans* the partitions whose keys may have no entries: those written by earlier releases, salvaged ones, and all after
-//! damage to the index.
+//! damage to the index. A partition with damaged records is scanned again after their repair, which also removes the flushed ones.
 //!
 //! It *prunes* the index if that has far more entries than the store has keys. A key that is deleted, evicted, flushed or
 //! moved away leaves its entry behind, which may not be due for years. Most entries are then outdated, so a pass reads at
@@ -10,11 +10,11 @@
 use std::time::Duration;
 
 use annulus_base::types::{DATABASES, Database, PartitionId};
+use annulus_model::causality::RecordView;
 use annulus_storage::{DueTime, ScanLimit, ScanRange};
 
-use crate::replica::cell_op::view;
 use crate::replica::expiry::deadlines::Deadlines;
-use crate::replica::expiry::index::{IndexCursor, NEAR_MS, growth};
+use crate::replica::expiry::index::{AFTER_REPAIR, IndexCursor, NEAR_MS, growth};
 use crate::replica::key::{is_chunk_key, key_head, skip_chunks};
 use crate::replica::{Failure, GRACE_MS, Replica};
 
@@ -27,9 +27,11 @@ const SPARE_ENTRIES: u64 = 4096;
 /// The scan of one partition.
 #[derive(Debug)]
 pub(super) struct PartitionScan {
-    partition: PartitionId,
+    pub(super) partition: PartitionId,
     rest: ScanRange,
+    /// Whether the disk had no room for some entries.
     has_skipped_keys: bool,
+    pub(super) has_met_damage: bool,
 }
 
 /// A pass over the entries that are not due soon.
@@ -60,11 +62,16 @@ impl Indexer {
         replica.reindex_if_damaged(progress);
         let now = replica.clock.monotonic();
         if progress.scan.is_none() {
+            let mut waiting = progress.unindexed.values_mut().filter(|from| **from == AFTER_REPAIR).peekable();
+            if waiting.peek().is_some() && replica.engine.damage().is_empty() {
+                waiting.for_each(|from| *from = Duration::ZERO);
+            }
             let next = progress.unindexed.iter().filter(|(_, from)| **from <= now).min_by_key(|(_, from)| **from);
             progress.scan = next.map(|(&partition, _)| PartitionScan {
                 partition,
                 rest: replica.partition_range(partition),
                 has_skipped_keys: false,
+                has_met_damage: false,
             });
         }
         let Some(scan) = &mut progress.scan else { return Ok(false) };
@@ -74,6 +81,8 @@ impl Indexer {
         }
         if indexed.is_err() || scan.has_skipped_keys {
             progress.unindexed.insert(scan.partition, now + RESCAN_DELAY);
+        } else if scan.has_met_damage {
+            progress.unindexed.insert(scan.partition, AFTER_REPAIR);
         } else {
             progress.unindexed.remove(&scan.partition);
         }
@@ -116,14 +125,20 @@ impl PartitionScan {
     /// Adds the entries for one page of records. Returns whether more follow.
     fn index_page(&mut self, replica: &Replica, now_ms: u64, scanned: &mut u64) -> Result<bool, Failure> {
         let mut found = Vec::new();
-        let next = replica.engine.scan(&self.rest, SCAN_PAGE, &mut |cell, value| {
+        let mut flushed = Vec::new();
+        let page = replica.engine.scan_readable(&self.rest, SCAN_PAGE, &mut |cell, value| {
             *scanned += 1;
-            let flushed = replica.flush_time(key_head(cell).unwrap_or_default().1);
             // Skip an undecodable record; a read of it reports the error.
-            let record = (!is_chunk_key(cell)).then(|| view(Some(value), flushed).ok()).flatten();
-            let first = record.and_then(|record| Deadlines::of(record.versions()).first);
+            let Some(record) = (!is_chunk_key(cell)).then(|| RecordView::decode(value).ok()).flatten() else { return };
+            let flush_time = replica.flush_time(key_head(cell).unwrap_or_default().1);
+            if record.versions().any(|version| version.dot.time <= flush_time) {
+                flushed.push(cell.to_vec());
+            }
+            let first = Deadlines::of(record.after_flush(flush_time).versions()).first;
             found.extend(first.map(|at_ms| (cell.to_vec(), at_ms)));
         });
+        self.has_met_damage |= page.has_gaps;
+        replica.reap_flushed(&mut flushed, &mut |_| self.has_met_damage = true)?;
         // The reserve of a full disk is only for the keys that will free space.
         let has_space = replica.engine.check_space().is_ok();
         for (cell, at_ms) in found {
@@ -134,8 +149,7 @@ impl PartitionScan {
             }
             self.rest.from = cell;
         }
-        // The records before a damaged block are indexed all the same.
-        self.rest.from = next?.map_or_else(|| self.rest.to.clone(), skip_chunks);
+        self.rest.from = page.next.map_or_else(|| self.rest.to.clone(), skip_chunks);
         Ok(self.rest.from < self.rest.to)
     }
 }

@@ -16,13 +16,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_base::types::{DATABASES, Database};
+use annulus_base::types::{DATABASES, Database, PartitionId};
 use annulus_env::worker::{WorkState, Worker, WorkerField};
 use annulus_model::causality::RecordView;
-use annulus_storage::{DueTime, ScanRange};
+use annulus_storage::{DueTime, Read, ScanRange};
 
 use crate::replica::expiry::deadlines::next_visit;
-use crate::replica::expiry::index::{IndexCursor, IndexReader, PAGE};
+use crate::replica::expiry::index::{AFTER_REPAIR, IndexCursor, IndexReader, PAGE};
 use crate::replica::expiry::scans::ScanProgress;
 use crate::replica::flush_db::UnfinishedFlush;
 use crate::replica::key::slot_at;
@@ -107,6 +107,13 @@ impl Reaper {
                 Ok(deadlines) => deadlines.first,
                 // One key must not hold up the others.
                 Err(Failure::Busy { .. }) => Some(until_ms),
+                Err(_)
+                    if replica.is_unreadable(&entry.key)
+                        && replica.leave_to_repair([replica.partition_of_cell(&entry.key)]) =>
+                {
+                    self.failures += 1;
+                    None
+                }
                 Err(failure) => {
                     tracing::warn!(%failure, "cannot remove an expired key");
                     self.failures += 1;
@@ -145,7 +152,8 @@ impl Reaper {
 
     fn publish_scans(&self) {
         let replica = &*self.replica;
-        let partitions = replica.expiry.index.progress.lock().unindexed.len();
+        let partitions =
+            replica.expiry.index.progress.lock().unindexed.values().filter(|from| **from != AFTER_REPAIR).count();
         let (mut scans, now) = (replica.expiry.scans.lock(), replica.clock.monotonic());
         // A new store builds its index too, in a moment.
         let has_keys = partitions > 0 && (0..DATABASES).any(|database| replica.count(Database(database)) > 0);
@@ -215,20 +223,57 @@ impl FlushSweep {
         if self.found.is_empty()
             && let Some(range) = self.ranges.pop()
         {
-            let next = replica.engine.scan(&range, PAGE, &mut |key, value| {
+            let page = replica.engine.scan_readable(&range, PAGE, &mut |key, value| {
                 *scanned += 1;
                 // Skip an undecodable record; a read of it reports the error.
                 let Ok(record) = RecordView::decode(value) else { return };
                 if record.versions().any(|version| version.dot.time <= self.flush.time) {
                     self.found.push(key.to_vec());
                 }
-            })?;
-            self.ranges.extend(next.map(|from| ScanRange { from, to: range.to }));
+            });
+            if page.has_gaps {
+                let [first, last] = [&range.from, page.next.as_ref().unwrap_or(&range.to)]
+                    .map(|cell| replica.partition_of_cell(cell).0.min(replica.layout().partitions() - 1));
+                replica.leave_to_repair((first..=last).map(PartitionId));
+            }
+            self.ranges.extend(page.next.map(|from| ScanRange { from, to: range.to }));
         }
-        replica.reap_keys(&mut self.found, 0)?;
+        replica.reap_flushed(&mut self.found, &mut |cell| {
+            _ = replica.leave_to_repair([replica.partition_of_cell(cell)])
+        })?;
         if self.ranges.is_empty() {
             replica.finish_flush(&[self.flush.database], self.flush.time)?;
         }
         Ok(!self.ranges.is_empty())
+    }
+}
+
+impl Replica {
+    /// Whether the record at the engine key `cell` lies in a damaged part of the store. Blocks on disk.
+    fn is_unreadable(&self, cell: &[u8]) -> bool {
+        match self.engine.read(cell, None, &mut |_| ()) {
+            Ok(Read::Done(_)) => false,
+            Ok(Read::Cold) => self.fetch(vec![cell.to_vec()]).is_err(),
+            Err(_) => true,
+        }
+    }
+
+    /// Removes the flushed versions at the engine keys `cells`, and pops each when it is done or has been passed to `on_damage`.
+    pub(super) fn reap_flushed(
+        &self,
+        cells: &mut Vec<Vec<u8>>,
+        on_damage: &mut dyn FnMut(&[u8]),
+    ) -> Result<(), Failure> {
+        while let Err(failure) = self.reap_keys(cells, 0) {
+            if !matches!(failure, Failure::Storage(_)) {
+                return Err(failure);
+            }
+            let count = cells.len();
+            cells.extract_if(.., |cell| self.is_unreadable(cell)).for_each(|cell| on_damage(&cell));
+            if cells.len() == count {
+                return Err(failure);
+            }
+        }
+        Ok(())
     }
 }

@@ -14,20 +14,20 @@ use crate::replica::tests::harness::{TestReplica, key_set};
 use crate::replica::tests::replication::{REPAIR, merge_record, read_record};
 use crate::replica::{Action, Operand, Replica};
 
-const HOUR_MS: u64 = 3_600_000;
+pub(super) const HOUR_MS: u64 = 3_600_000;
 
 fn set_level(node: &TestReplica, level: ProtocolLevel) {
     node.ledger.update(|facts| facts.formats = level.formats()).expect("a sound disk");
 }
 
-fn at_level(level: ProtocolLevel) -> TestReplica {
+pub(super) fn at_level(level: ProtocolLevel) -> TestReplica {
     let node = TestReplica::fresh(1);
     set_level(&node, level);
     node.advance(10_000);
     node.restart()
 }
 
-fn set_keys(node: &TestReplica, prefix: &str, indexes: Range<u64>, ttl_ms: Option<u64>) {
+pub(super) fn set_keys(node: &TestReplica, prefix: &str, indexes: Range<u64>, ttl_ms: Option<u64>) {
     for index in indexes {
         node.set_until(0, &format!("{prefix}{index}"), (b"value", ttl_ms.map(|ttl_ms| node.now_ms() + ttl_ms)));
     }
@@ -39,7 +39,7 @@ fn entries(node: &TestReplica) -> Vec<DueEntry> {
 }
 
 /// Leaves the records as a release without the index would have written them.
-fn remove_entries(node: &TestReplica) {
+pub(super) fn remove_entries(node: &TestReplica) {
     for DueEntry { at_ms, key } in entries(node) {
         node.machine.pool.run_until_idle();
         drop(node.replica.engine().move_due(&key, Some(at_ms), None));
@@ -48,7 +48,7 @@ fn remove_entries(node: &TestReplica) {
 }
 
 /// Lets `ms` pass and runs both workers. Returns the numbers of live keys and stored keys.
-fn after(node: &mut TestReplica, ms: u64) -> (u64, u64) {
+pub(super) fn after(node: &mut TestReplica, ms: u64) -> (u64, u64) {
     node.advance(ms);
     node.reap();
     (node.replica.live_count(Database(0)), node.count(0))

@@ -4,6 +4,7 @@ mod actions;
 mod clock_agreement;
 mod clock_steps;
 mod copies;
+mod damage;
 mod delete_markers;
 mod deltas;
 mod eviction;
