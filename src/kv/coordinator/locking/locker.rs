@@ -23,6 +23,7 @@ use crate::coordinator::locking::delivery::Nodes;
 use crate::coordinator::locking::executor::{Answer, AskedKey, ExecutorTask, LockRound, is_away};
 use crate::coordinator::locking::lagging::LaggingKey;
 use crate::coordinator::locking::message::{Grants, KeyResponse, LockResponse, ReadLimits};
+use crate::coordinator::locking::own_copy::count_without_stale_copy;
 use crate::coordinator::locking::quorum::{NotLocked, Vote, count_votes, full_holders};
 use crate::coordinator::locking::time::BatchTime;
 use crate::coordinator::replicated::add_majority_hint;
@@ -264,6 +265,7 @@ impl BatchKeys {
                 key.declined.extend((!grant.may_lead).then_some(node));
                 self.outpaced.extend(grant.is_copy_outpaced.then(|| key.cell.clone()));
             }
+            key.declined.extend(matches!(response, KeyResponse::Failed(_)).then_some(node));
             key.votes.has_deferral |= matches!(response, KeyResponse::Deferred);
             key.votes.positions.push((answers.len() as u32 - 1, index));
             votes.clear();
@@ -274,7 +276,8 @@ impl BatchKeys {
             let requirement = view.read_requirement(ConsistencyLevel::Quorum, key.partition);
             let complete = view.complete_replicas(&requirement, key.partition);
             let is_current = |locked: &LockedKey| locked.ballot.epoch() == view.placement(key.partition).changed;
-            key.result = match count_votes(&requirement, complete, task.cluster.me(), &votes) {
+            let count = |votes: &[Vote<'_>]| count_votes(&requirement, complete, task.cluster.me(), votes);
+            key.result = match count_without_stale_copy(task.txns.replica.actor(), &mut votes, count) {
                 Ok(locked) if !is_current(&locked) => Err(NotLocked::NoQuorum(None)),
                 Ok(locked) if self.coverage == ReadCoverage::All => {
                     let unread = key.unread(view, &votes, &locked);
@@ -323,7 +326,8 @@ impl BatchKeys {
                 Err(NotLocked::Conflict) if !is_global => Refusal::Conflict,
                 Err(NotLocked::Deferred) if key.may_defer => Refusal::Deferred,
                 Err(NotLocked::TooLarge) => Refusal::TooLarge,
-                Err(NotLocked::Failed(failure)) => Refusal::Failed(failure),
+                // Until then, the other replicas may yet lock it under another leader.
+                Err(NotLocked::Failed(failure)) if round >= LAGGING_AFTER || is_last => Refusal::Failed(failure),
                 Err(NotLocked::Lagging) if round >= LAGGING_AFTER || is_last => {
                     Refusal::Lagging(owned_key(&key.cell.0).map(LaggingKey::new).into_iter().collect())
                 }
@@ -459,12 +463,12 @@ impl ExecutorTask {
             }
             let Some(Answer { node, response, .. }) = answer.filter(|it| it.message == message) else { continue };
             let Some(response) = silent.remove(&node).then_some(response).flatten() else { continue };
-            if !response.counts {
-                keys.has_quarantined_replica = true;
-                keys.wanted.iter_mut().for_each(|key| key.declined.push(node));
-            } else if let Ok(grants) = postcard::from_bytes(&responses[&node].get_or_init(|| response).grants) {
+            keys.has_quarantined_replica |= !response.counts;
+            if let Some(grants) = responses[&node].get_or_init(|| response).counted_grants() {
                 answers.push((node, grants));
                 keys.count(self, view, &answers);
+            } else {
+                keys.wanted.iter_mut().for_each(|key| key.declined.push(node));
             }
         }
     }
