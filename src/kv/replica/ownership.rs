@@ -173,7 +173,7 @@ impl Replica {
 
     /// Returns the actor of this node's new dots.
     #[inline]
-    pub(super) fn actor(&self) -> Actor {
+    pub(crate) fn actor(&self) -> Actor {
         Actor::from_bits(self.actor.load(Ordering::Acquire))
     }
 

@@ -46,7 +46,7 @@ const TURN_POLL: Duration = Duration::from_secs(1);
 pub(super) enum Refusal {
     /// A key could not be locked now.
     Later,
-    /// Another log has locked a key.
+    /// Another log has locked a key, or this one cannot be read.
     Conflict,
     /// Too few replicas have the current versions of these large collections.
     Lagging(Vec<Arc<LaggingKey>>),
@@ -90,8 +90,8 @@ pub(super) struct TurnRequest {
 }
 
 impl TurnRequest {
-    pub(super) fn fail(self, failure: Failure) {
-        drop(self.reply.send(Err(Refused { cause: Refusal::Failed(failure), batch_begun: None })));
+    pub(super) fn refuse(self, cause: Refusal) {
+        drop(self.reply.send(Err(Refused { cause, batch_begun: None })));
     }
 }
 
@@ -448,6 +448,10 @@ impl ExecutorTask {
             _ if error.may_be_written && !is_read => BatchOutcome::Undecided,
             Failure::Deposed | Failure::Moved | Failure::TimedOut(_) => BatchOutcome::Aborted,
             _ if !self.txns.is_log_leader(self.executor.log) => BatchOutcome::Aborted,
+            // If the log itself is damaged, its next recovery sends the transactions elsewhere.
+            Failure::Storage(_) if self.has_substitute_log() && self.txns.replica.engine().check_space().is_ok() => {
+                BatchOutcome::Aborted
+            }
             failure => BatchOutcome::Failed(failure),
         }
     }

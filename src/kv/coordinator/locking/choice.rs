@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use annulus_base::types::{Database, Epoch, PartitionId};
 use annulus_model::membership::ProtocolLevel;
+use annulus_model::quorum::ConsistencyLevel;
 use annulus_model::ring::{PartitionPlacement, PreferenceList, Topology};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::coordinator::Transactions;
 use crate::coordinator::locking::delivery::Nodes;
 use crate::coordinator::locking::store::{rotated_logs, voter_log_candidates};
+use crate::coordinator::{ClusterView, Transactions};
 use crate::replica::{GLOBAL_LOG, LEVEL_1_GLOBAL_LOG, is_voter_log, voter_logs};
 
 /// How long a partition's transactions go straight to the global log after one of them has needed it.
@@ -81,7 +82,14 @@ impl Transactions {
         if choices.global_until.get(&partition).is_some_and(|until| Instant::now() < *until) {
             return Some(GLOBAL_LOG);
         }
-        choices.logs_in(&view.topology).get(usize::from(partition.0)).copied()
+        let shared = *choices.logs_in(&view.topology).get(usize::from(partition.0))?;
+        drop(choices);
+        Some(if self.waits_for_quarantine(&view, shared) { partition } else { shared })
+    }
+
+    /// Whether the log of a partition lacks a majority because of a quarantine, which ends for each partition separately.
+    fn waits_for_quarantine(&self, view: &ClusterView, log: PartitionId) -> bool {
+        self.cluster.check_quarantine(view, ConsistencyLevel::Quorum, log).is_err()
     }
 
     /// The log for the long transactions of `log`, which no other transaction chooses. It has the same leader and is stored on the
@@ -90,7 +98,9 @@ impl Transactions {
     pub fn long_log_for(&self, log: PartitionId) -> Option<PartitionId> {
         let view = (self.cluster.level() >= ProtocolLevel::LONG_LOGS).then(|| self.cluster.view())?;
         let last = self.choice.0.lock().logs_in(&view.topology).iter().rposition(|shared| *shared == log);
-        let spare = last.map(|last| PartitionId(last as u16)).filter(|last| *last != log);
+        let spare = last
+            .map(|last| PartitionId(last as u16))
+            .filter(|last| *last != log && !self.waits_for_quarantine(&view, *last));
         spare.or_else(|| voter_logs().nth(rotated_logs(&voter_log_candidates(&view.topology))))
     }
 

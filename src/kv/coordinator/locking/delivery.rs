@@ -73,6 +73,14 @@ impl Recipient {
         self.node == node && (self.is_holder || self.in_flight.is_none())
     }
 
+    /// Whether the lock request `message` to its node had the records.
+    fn was_carried_by(&self, message: u64) -> bool {
+        match self.is_holder {
+            true => self.first_message.is_some_and(|first| first <= message),
+            false => self.in_flight == Some(message),
+        }
+    }
+
     fn retain(&mut self, section: &Section, is_kept: impl Fn(usize) -> bool) {
         self.records.retain(|offset| is_kept(*offset));
         self.cost = self.records.iter().map(|offset| cost_of(section.record(*offset))).sum();
@@ -94,7 +102,7 @@ pub(super) enum NextStep {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum DeliveryResult {
     Stored,
-    /// It has the records, but is quarantined, so the log keeps them.
+    /// It is quarantined, or cannot merge some records, so the log keeps them.
     NotCounted,
     /// The message may not have reached it.
     Failed,
@@ -198,7 +206,7 @@ impl Deliveries {
         if state.is_some_and(|state| state.page.is_some()) || repeated > Threshold::RepeatedReleaseBytes.get() {
             return NextStep::Wait;
         }
-        // The pages of a quarantined node would never end, and its quarantine ends only after the release.
+        // The pages of a node that does not acknowledge them would never end, and a quarantine ends only after the release.
         let counts = state.is_none_or(|state| state.last_result != Some(DeliveryResult::NotCounted));
         let fits = self.total_cost(|recipient| recipient.is_due(node)) <= Threshold::ReleaseBytes.get();
         if fits || !counts { NextStep::Send } else { NextStep::SendPage }
@@ -244,17 +252,35 @@ impl Deliveries {
             return self.end_page(node, result);
         }
         if result == DeliveryResult::Stored {
-            return self.remove(|_, recipient| {
-                let was_carried = match recipient.is_holder {
-                    true => recipient.first_message.is_some_and(|first| first <= message),
-                    false => recipient.in_flight == Some(message),
-                };
-                recipient.node == node && was_carried
-            });
+            return self.remove(|_, recipient| recipient.node == node && recipient.was_carried_by(message));
         }
         for recipient in self.batches.iter_mut().flat_map(|batch| &mut batch.recipients).filter(|it| it.node == node) {
             recipient.in_flight.take_if(|last| *last == message);
         }
+    }
+
+    /// Like [`Deliveries::on_result`], if `node` has stored all records but those of the engine keys that are `is_excepted`. Only a lock
+    /// holder stays due those. Any other replica gets them with its repair.
+    pub(super) fn on_partial_result(&mut self, node: NodeNumber, message: u64, is_excepted: impl Fn(&[u8]) -> bool) {
+        let is_page = self.is_page(node, message);
+        let mut result = DeliveryResult::Stored;
+        for Delivery { section, recipients } in &mut self.batches {
+            for recipient in recipients.iter_mut().filter(|it| it.node == node) {
+                let end = match is_page {
+                    true => recipient.page_end,
+                    false if recipient.was_carried_by(message) => usize::MAX,
+                    false => continue,
+                };
+                let is_holder = recipient.is_holder;
+                recipient
+                    .retain(section, |offset| offset >= end || is_holder && is_excepted(section.record(offset).cell));
+                if recipient.records.first().is_some_and(|offset| *offset < end) {
+                    result = DeliveryResult::NotCounted;
+                }
+            }
+        }
+        self.remove(|_, recipient| recipient.records.is_empty());
+        self.on_result(node, message, result);
     }
 
     fn end_page(&mut self, node: NodeNumber, result: DeliveryResult) {
@@ -390,6 +416,23 @@ mod tests {
             deliveries.on_result(node, 4, Stored);
             assert!(!deliveries.recipients().contains(&node));
         }
+    }
+
+    #[test]
+    fn lock_holder_stays_due_only_the_records_that_it_has_not_acknowledged() {
+        let [holder, other, _] = NODES;
+        let mut deliveries = large_batches();
+        for node in [holder, other] {
+            assert_eq!(cells(deliveries.take_page(node, 1)), b"ab");
+            deliveries.on_partial_result(node, 1, |cell| cell == b"a");
+        }
+        assert_eq!(cells(deliveries.take_page(other, 2)), b"cd");
+        assert_eq!(deliveries.next_step(holder), NextStep::Send);
+        assert_eq!(cells(deliveries.take_for(holder, 3)), b"acdef");
+        deliveries.on_partial_result(holder, 3, |cell| cell == b"a");
+        assert_eq!(cells(deliveries.take_for(holder, 4)), b"a");
+        deliveries.on_partial_result(holder, 4, |_| false);
+        assert!(!deliveries.recipients().contains(&holder));
     }
 
     #[test]

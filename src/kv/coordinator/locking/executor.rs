@@ -17,16 +17,18 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::coordinator::cluster::ClusterStats;
-use crate::coordinator::locking::batch::TurnRequest;
+use crate::coordinator::locking::batch::{Refusal, TurnRequest};
 use crate::coordinator::locking::completions::{Acknowledgement, AttemptId, Lookup};
 use crate::coordinator::locking::delivery::{DeliveryResult, DueRecords, NextStep, Nodes};
 use crate::coordinator::locking::fairness::KeyPause;
 use crate::coordinator::locking::holder::LastTurn;
-use crate::coordinator::locking::message::{KeyRecord, KeyRequest, LockRequest, LockResponse, ReadLimits, TxnRequest};
+use crate::coordinator::locking::message::{
+    Exceptions, KeyRecord, KeyRequest, LockRequest, LockResponse, ReadLimits, TxnRequest,
+};
 use crate::coordinator::locking::outcome::extend_for_recovery;
 use crate::coordinator::locking::term::Term;
 use crate::coordinator::{Cluster, ClusterView, CommitQueue, Coordinator, Transactions};
-use crate::replica::{DatabaseSet, Failure, Sequence, TxnHistory, decode_key, without_elements};
+use crate::replica::{DatabaseSet, Failure, Sequence, TxnHistory, decode_key, is_voter_log, without_elements};
 use crate::thresholds::Threshold;
 use crate::wire::{Blob, PeerMessage};
 
@@ -341,8 +343,11 @@ impl ExecutorTask {
         if inquiries.is_empty() && self.executor.queue.lock().waiting.is_empty() {
             return;
         }
-        if let Err(failure) = self.begin_term().await {
-            return self.fail_waiting(&failure);
+        match self.begin_term().await {
+            Ok(()) => {}
+            // A damaged copy of the log must not fail the keys that share it.
+            Err(Failure::Storage(_)) if self.has_substitute_log() => return self.refuse_waiting(&Refusal::Conflict),
+            Err(failure) => return self.fail_waiting(&failure),
         }
         if let Some(term) = &self.state.term {
             self.state.dirty.extend(inquiries.stale.into_keys());
@@ -361,12 +366,21 @@ impl ExecutorTask {
         }
     }
 
+    /// Whether the global log, which is stored elsewhere, can take its transactions.
+    pub(super) fn has_substitute_log(&self) -> bool {
+        !is_voter_log(self.executor.log) && self.executor.log != self.txns.global_log()
+    }
+
     pub(super) fn fail_waiting(&self, failure: &Failure) {
+        self.refuse_waiting(&Refusal::Failed(failure.clone()));
+    }
+
+    fn refuse_waiting(&self, refusal: &Refusal) {
         let mut queue = self.executor.queue.lock();
         queue.end_pause();
         let waiting = std::mem::take(&mut queue.waiting);
         drop(queue);
-        waiting.into_iter().for_each(|request| request.fail(failure.clone()));
+        waiting.into_iter().for_each(|request| request.refuse(refusal.clone()));
     }
 
     /// Sends the log's state, without a batch, to the nodes that are due a message. Returns its recipients.
@@ -496,7 +510,16 @@ impl ExecutorTask {
             }
         };
         let is_page = term.log.deliveries.is_page(node, answer.message);
-        term.log.deliveries.on_result(node, answer.message, result);
+        let partial = answer.response.as_ref().filter(|response| !response.counts);
+        match partial.and_then(|response| response.counted_grants()?.exceptions) {
+            Some(Exceptions { quarantined, unmerged }) => {
+                term.log.deliveries.on_partial_result(node, answer.message, |cell| {
+                    quarantined.contains(&self.txns.replica.partition_of_cell(cell))
+                        || unmerged.contains(&Blob::from(cell))
+                });
+            }
+            None => term.log.deliveries.on_result(node, answer.message, result),
+        }
         if let Some((request, epoch)) = term.deferred.remove(&node) {
             if is_page && (result == DeliveryResult::Failed || self.cluster.background().is_closed()) {
                 return Some(Answer { node, message: request.header.sequence.number, response: None });

@@ -1,7 +1,9 @@
 //! The replica's answers for the keys that it has locked. Their size, and the time that they take, are limited as the executor asks.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
+use annulus_base::types::PartitionId;
 use annulus_model::causality::RecordView;
 use tokio::time::{Instant, timeout_at};
 
@@ -9,7 +11,7 @@ use crate::coordinator::large_copy::CopyPacer;
 use crate::coordinator::locking::message::{Grant, KeyRequest, KeyResponse, LockRequest, ReadLimits};
 use crate::coordinator::member_service::CellLoader;
 use crate::coordinator::{FETCH_KEYS, Transactions};
-use crate::replica::{Failure, LOOK_AHEAD, MAX_TXN_BYTES, ReadResult, put_omitting};
+use crate::replica::{Failure, LOOK_AHEAD, MAX_TXN_BYTES, ReadResult, Unmerged, put_omitting};
 use crate::thresholds::Threshold;
 use crate::wire::append;
 
@@ -80,7 +82,14 @@ impl GrantReader<'_> {
 
 impl Transactions {
     /// Appends a [`KeyResponse`] for each key of `request`, given whether it is `granted`.
-    pub(super) async fn read_locked_keys(&self, request: &LockRequest<'_>, granted: &[bool], out: &mut Vec<u8>) {
+    pub(super) async fn read_locked_keys(
+        &self,
+        request: &LockRequest<'_>,
+        granted: &[bool],
+        quarantined: &BTreeSet<PartitionId>,
+        unmerged: &Unmerged,
+        out: &mut Vec<u8>,
+    ) {
         let (replica, keys) = (&self.replica, &request.keys);
         let mut reader = GrantReader {
             request,
@@ -91,27 +100,41 @@ impl Transactions {
             pacer: CopyPacer::default(),
         };
         let (mut record, mut bytes) = (Vec::new(), 0);
+        let unreadable = self.unreadable_collections();
         out.reserve(keys.len() * GRANT_OVERHEAD);
         for (index, (&KeyRequest { cell, .. }, is_granted)) in keys.iter().zip(granted).enumerate() {
             if index.is_multiple_of(LOOK_AHEAD) {
                 replica.prefetch_cells(keys[index..].iter().map(|key| key.cell));
+            }
+            let partition = replica.partition_of_cell(cell);
+            let counts = !quarantined.contains(&partition);
+            // Only the executor needs the copy of a quarantined replica, if that is its own.
+            if !counts && request.sequence.ballot.node() != self.cluster.me() {
+                append(out, &KeyResponse::Granted(Grant::uncounted(&[])));
+                continue;
+            }
+            let failure = if *is_granted { unmerged.get(cell).cloned() } else { replica.locks().unmerged(cell) };
+            if let Some(failure) = failure {
+                append(out, &KeyResponse::Failed(&failure.to_string()));
+                continue;
             }
             if !is_granted || bytes > MAX_TXN_BYTES {
                 append(out, &if *is_granted { KeyResponse::TooLarge } else { KeyResponse::Conflict });
                 continue;
             }
             // Read before the record, so that no result of a lower ballot arrives unseen.
-            let partition = replica.partition_of_cell(cell);
             let (promised, floor) = (replica.leadership().promised(partition), replica.gc().floor(partition).0);
             match reader.read(index, &mut record).await {
                 Ok(true) => {
                     bytes += record.len();
-                    let is_leader = promised.is_some_and(|ballot| self.leader.leads_under(partition, ballot));
-                    let may_lead = is_leader || self.leader.may_lead(partition);
+                    let is_readable = !unreadable.contains(cell);
+                    let is_leader =
+                        is_readable && promised.is_some_and(|ballot| self.leader.leads_under(partition, ballot));
+                    let may_lead = is_leader || is_readable && self.leader.may_lead(partition);
                     let (is_copy_outpaced, record) = (replica.is_copy_outpaced(cell), &record[..]);
                     let grant = Grant { promised, is_leader, may_lead, is_copy_outpaced, floor, record };
                     out.reserve(record.len() + GRANT_OVERHEAD);
-                    append(out, &KeyResponse::Granted(grant));
+                    append(out, &KeyResponse::Granted(if counts { grant } else { Grant::uncounted(record) }));
                 }
                 Ok(false) => append(out, &KeyResponse::Deferred),
                 Err(failure) => append(out, &KeyResponse::Failed(&failure.to_string())),

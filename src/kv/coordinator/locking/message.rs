@@ -1,5 +1,6 @@
 //! The messages between executors and replicas, encoded with postcard.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use annulus_base::types::{Database, Epoch, NodeNumber, PartitionId, ScriptKind};
@@ -196,7 +197,7 @@ pub(super) struct KeyRequest<'a> {
 
 /// Sent once the records and the locks are durable. Its fields are encoded in this order.
 pub(super) struct LockResponse {
-    /// False if the replica is quarantined. Nothing that it stores or answers counts then.
+    /// Whether all that the replica has stored and answered counts. Otherwise nothing does, unless there are [`Grants::exceptions`].
     pub(super) counts: bool,
     /// The ballot of the last message that it has applied.
     pub(super) ballot: Ballot,
@@ -209,6 +210,21 @@ impl LockResponse {
         let ((counts, ballot), rest) = postcard::take_from_bytes(bytes).ok()?;
         Some(LockResponse { counts, ballot, grants: bytes.slice_ref(rest) })
     }
+
+    /// Decodes its grants, unless none of them counts.
+    pub(super) fn counted_grants(&self) -> Option<Grants<'_>> {
+        let grants: Grants<'_> = postcard::from_bytes(&self.grants).ok()?;
+        (self.counts || grants.exceptions.is_some()).then_some(grants)
+    }
+}
+
+/// The records of a request that a replica does not acknowledge. Its grants of such keys lock nothing.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Exceptions {
+    /// The partitions for which it does not count.
+    pub(super) quarantined: BTreeSet<PartitionId>,
+    /// The engine keys whose records it cannot merge.
+    pub(super) unmerged: BTreeSet<Blob>,
 }
 
 #[derive(Deserialize)]
@@ -221,9 +237,12 @@ pub(super) struct Grants<'a> {
     /// Its error for writes that need space.
     pub(super) disk_full: Option<&'a str>,
     /// The time up to which tombstone collection may reject records of the keys in spite of their locks. Release 0.2.0
-    /// neither sends nor reads this last field.
+    /// neither sends nor reads this field.
     #[serde(deserialize_with = "default_if_absent")]
     pub(super) closed_until: u64,
+    /// Present if the response counts in part. It needs protocol level 4.
+    #[serde(deserialize_with = "default_if_absent")]
+    pub(super) exceptions: Option<Exceptions>,
 }
 
 pub(super) fn default_if_absent<'de, T: Deserialize<'de> + Default, D: Deserializer<'de>>(
@@ -258,6 +277,13 @@ pub(super) struct Grant<'a> {
     /// The record as stored, without flushed versions. It may omit a long string, and is empty if there is none.
     #[serde(serialize_with = "put_slice")]
     pub(super) record: &'a [u8],
+}
+
+impl<'a> Grant<'a> {
+    /// The answer of a quarantined replica. Without a promise it agrees with no leader, so it makes no lock holder.
+    pub(super) fn uncounted(record: &'a [u8]) -> Grant<'a> {
+        Grant { promised: None, is_leader: false, may_lead: false, is_copy_outpaced: false, floor: 0, record }
+    }
 }
 
 #[derive(Serialize, Deserialize)]

@@ -16,6 +16,7 @@
 //! at a locked key. `fairness.rs` keeps them from starving there.
 //! `time.rs` chooses the time at which transactions run, and `choice.rs` and `spread.rs` their log.
 //! `long.rs` and `prefetch.rs` keep long and cold ones from holding up others. `values.rs` fetches what grants omit.
+//! `own_copy.rs` lets a quarantined node be an executor, and `unreadable.rs` steers executors away from damaged chunks.
 //! `lagging.rs` has collections repaired that cannot be locked. `staging.rs` moves large sources and results.
 //! `origin.rs` and `completions.rs` let a forwarded transaction run exactly once. `holder.rs` decides what follows a timeout.
 //!
@@ -38,6 +39,7 @@ mod long;
 mod message;
 mod origin;
 mod outcome;
+mod own_copy;
 mod prefetch;
 mod quorum;
 mod serve;
@@ -51,6 +53,7 @@ mod tests;
 mod time;
 mod turn;
 mod txn;
+mod unreadable;
 mod values;
 mod wait;
 mod writer;
@@ -78,6 +81,7 @@ use crate::coordinator::locking::long::KeyReservations;
 use crate::coordinator::locking::origin::OwnAttempts;
 use crate::coordinator::locking::spread::Spreading;
 use crate::coordinator::locking::store::LogStores;
+use crate::coordinator::locking::unreadable::UnreadableCollections;
 use crate::coordinator::member_service::CellLoader;
 use crate::coordinator::{Cluster, Coordinator, Leader, ReplicaIo};
 use crate::replica::{Failure, Replica, VOTER_LOGS, log_index};
@@ -96,6 +100,7 @@ pub struct Transactions {
     spreading: Spreading,
     reservations: Arc<KeyReservations>,
     attempts: OwnAttempts,
+    unreadable: UnreadableCollections,
 }
 
 impl Transactions {
@@ -113,6 +118,7 @@ impl Transactions {
             spreading: Spreading::default(),
             reservations: Arc::default(),
             attempts: OwnAttempts::default(),
+            unreadable: UnreadableCollections::default(),
         })
     }
 

@@ -1,27 +1,31 @@
 //! The replica's side of transactions: merges committed records, and releases and grants locks.
 //!
-//! Invariant: nothing is unlocked unless all records of the same message were merged.
+//! Invariant: a key is unlocked only once the records of it in the same message are merged. Otherwise it stays locked, and its records are
+//! not acknowledged, so that every later message has them too.
 //! Invariant: the response is sent only once the records, the locks and everything that it shows are durable.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_base::types::{Epoch, PartitionId};
 use annulus_model::causality::{RecordView, Time};
+use annulus_model::membership::ProtocolLevel;
 use annulus_storage::Update;
+use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::coordinator::large_copy::{CopyPacer, pause_after_keys, yield_after_copy};
 use crate::coordinator::leader::encode;
-use crate::coordinator::locking::message::{KeyRecord, KeyRequest, LockRequest, TxnRequest};
+use crate::coordinator::locking::message::{Exceptions, KeyRecord, KeyRequest, LockRequest, TxnRequest};
 use crate::coordinator::member_service::{refusal_for, refusal_message};
 use crate::coordinator::{CommitQueue, FETCH_KEYS, StallTimer, Transactions};
 use crate::replica::{
-    Acquired, Committed, Failure, LOOK_AHEAD, MergeResult, OmittedString, RecordOrigin, Replica, Sequence,
+    Acquired, Committed, Failure, LOOK_AHEAD, MergeResult, OmittedString, RecordOrigin, Sequence, Unmerged,
     is_global_log, is_valid_key,
 };
 use crate::thresholds::Threshold;
-use crate::wire::{PeerMessage, RefusalReason, append, topic};
+use crate::wire::{Blob, PeerMessage, RefusalReason, append, topic};
 
 /// How long the next batch waits for the commands that waited for the last one.
 const WAITERS_TIMEOUT: Duration = Duration::from_millis(10);
@@ -62,7 +66,7 @@ impl Transactions {
             Ok(TxnRequest::History(log, after)) => {
                 self.log_history((log, after), Some(queue)).await.map(|history| encode(&history))
             }
-            Ok(TxnRequest::Chunks(request)) => self.local_chunks(request).await.map(|chunks| encode(&chunks)),
+            Ok(TxnRequest::Chunks(request)) => self.serve_chunks(request).await.map(|chunks| encode(&chunks)),
             Ok(TxnRequest::Flush(database, time)) => {
                 Ok(encode(&self.execute_flush(database, Time(time), None, Some(queue)).await))
             }
@@ -119,16 +123,16 @@ impl Transactions {
         if Instant::now() >= deadline {
             return Err(Failure::Busy { waited_ms: 0 });
         }
-        let counted_before = self.counts_for_request(request);
+        let quarantined = self.quarantined_partitions(request);
         let is_delayed = request.batch.is_none()
             && !self.replica.locks().has_databases(request.log)
             && request.records.iter().map(|it| it.record.len()).sum::<usize>() <= Threshold::DelayedReleaseBytes.get();
         pause_after_keys(request.records.len()).await;
-        self.merge_committed(request).await?;
+        let unmerged = self.merge_committed(request).await?;
         let mut acquired = None;
         if *applied < Some(request.sequence) {
             *applied = Some(request.sequence);
-            acquired = Some(self.replace_locks(request).await?);
+            acquired = Some(self.replace_locks(request, &unmerged).await?);
         }
         let ballot = applied.unwrap_or(request.sequence).ballot;
         drop(applied);
@@ -145,8 +149,9 @@ impl Transactions {
                 self.leader.report_write_refusal();
             }
             self.prepare_ballots(&request.keys, (queue, deadline)).await?;
-            self.read_locked_keys(request, &acquired.cells, &mut response).await;
-            databases = acquired.databases.then(|| self.replica.max_dot_time().0);
+            self.read_locked_keys(request, &acquired.cells, &quarantined, &unmerged, &mut response).await;
+            let is_current = quarantined.is_empty() && !unmerged.keys().any(|cell| request.databases.has_cell(cell));
+            databases = (acquired.databases && is_current).then(|| self.replica.max_dot_time().0);
         }
         if key_count > 0 && self.replica.has_flushed_after(epoch) {
             return Err(Failure::Moved);
@@ -157,8 +162,17 @@ impl Transactions {
             sleep(RELEASE_DELAY).await;
         }
         self.io.await_durable(position, queue).await?;
-        response[0] = u8::from(counted_before && self.counts_for_request(request));
         append(&mut response, &(databases, disk_full, self.closed_until(&request.keys).0));
+        if !self.quarantined_partitions(request).is_subset(&quarantined) {
+            return Ok(response);
+        }
+        let is_executor = request.sequence.ballot.node() == self.cluster.me();
+        if quarantined.is_empty() && unmerged.is_empty() {
+            response[0] = u8::from(true);
+        } else if is_executor || self.cluster.level() >= ProtocolLevel::PARTIAL_GRANTS {
+            let unmerged = unmerged.keys().map(|cell| Blob::from(&**cell)).collect();
+            append(&mut response, &Some(Exceptions { quarantined, unmerged }));
+        }
         Ok(response)
     }
 
@@ -169,16 +183,23 @@ impl Transactions {
         partitions.map(|partition| gc.closed_until(partition).max(gc.fence(partition))).max().unwrap_or_default()
     }
 
-    /// Whether this replica counts towards the quorums of everything that `request` stores or locks.
-    fn counts_for_request(&self, request: &LockRequest<'_>) -> bool {
-        if !request.databases.is_empty() {
-            return self.cluster.counts_for((0..self.replica.layout().partitions()).map(PartitionId));
+    /// The partitions in which `request` stores or locks something, and towards whose quorums this replica does not count.
+    fn quarantined_partitions(&self, request: &LockRequest<'_>) -> BTreeSet<PartitionId> {
+        if !self.cluster.may_be_quarantined() {
+            return BTreeSet::new();
         }
         let cells = request.records.iter().map(|it| it.cell).chain(request.keys.iter().map(|key| key.cell));
-        self.cluster.counts_for(cells.map(|cell| self.replica.partition_of_cell(cell)))
+        let mut partitions: BTreeSet<_> = match request.databases.is_empty() {
+            true => cells.map(|cell| self.replica.partition_of_cell(cell)).collect(),
+            false => (0..self.replica.layout().partitions()).map(PartitionId).collect(),
+        };
+        partitions.retain(|partition| !self.cluster.counts_for([*partition]));
+        partitions
     }
 
-    async fn merge_committed(&self, request: &LockRequest<'_>) -> Result<(), Failure> {
+    /// Returns the locked keys whose records the store has failed to merge.
+    async fn merge_committed(&self, request: &LockRequest<'_>) -> Result<Unmerged, Failure> {
+        let mut unmerged = Unmerged::new();
         let (mut loader, mut pacer) = (self.loader(), CopyPacer::default());
         // Only the log's own requests change its locks, and they are applied one at a time.
         let are_locked = self.replica.locks().are_locked_by(request.log, request.records.iter().map(|it| it.cell));
@@ -203,6 +224,10 @@ impl Transactions {
                 Ok(MergeResult::Busy | MergeResult::Cold | MergeResult::TooFarAhead) => {
                     return Err(Failure::Busy { waited_ms: 0 });
                 }
+                // A staged version is kept only with the locks of its own batch.
+                Err(failure @ Failure::Storage(_)) if is_locked && !self.replica.has_staged(request.log, cell) => {
+                    unmerged.insert(cell.into(), failure);
+                }
                 Err(failure) if is_locked => return Err(failure),
                 // A replica without the lock is repaired like one that has missed any other write.
                 // A lock holder rejects only what is superseded: a repeated record whose key has since been purged, or a delta
@@ -213,19 +238,20 @@ impl Transactions {
                 | Err(_) => {}
             }
         }
-        Ok(())
+        Ok(unmerged)
     }
 
-    /// Releases the locks of the log's earlier batches, adds those of `request`, and stores the result.
-    async fn replace_locks(&self, request: &LockRequest<'_>) -> Result<Acquired, Failure> {
+    /// Releases the locks of the log's earlier batches, except those of `unmerged` keys, adds those of `request`, and stores the result.
+    async fn replace_locks(&self, request: &LockRequest<'_>, unmerged: &Unmerged) -> Result<Acquired, Failure> {
         let (locks, log) = (self.replica.locks(), request.log);
         let batch = request.batch.map(|number| Sequence { number, ..request.sequence });
-        let released = locks.release(log, batch);
+        let next = batch.unwrap_or(request.sequence);
+        let released = locks.release(log, next, unmerged);
         if let Some(released) = released.as_ref().filter(|_| batch.is_some()) {
             drop(timeout(WAITERS_TIMEOUT, released.await_waiters()).await);
         }
         let cells = request.keys.iter().map(|key| key.cell);
-        let acquired = locks.acquire(log, batch.unwrap_or(request.sequence), cells, request.databases);
+        let acquired = locks.acquire(log, next, cells, request.databases);
         if !locks.is_stored(log) || released.is_some() {
             self.store_locks(log, request.sequence).await?;
         }
@@ -235,12 +261,11 @@ impl Transactions {
 
     /// Writes the locks of `log`, which `message` has set, to the WAL.
     pub(super) async fn store_locks(&self, log: PartitionId, message: Sequence) -> Result<(), Failure> {
-        let (mut fetched, mut stall_timer) = (Vec::new(), StallTimer::default());
+        let mut stall_timer = StallTimer::default();
         loop {
-            match self.replica.store_locks((log, message), &fetched)? {
+            match self.replica.store_locks(log, message)? {
                 Update::Done(_) => return Ok(()),
-                Update::Cold => fetched = self.io.fetch_some(vec![Replica::lock_cell(log)]).await?,
-                Update::Stalled => self.io.await_admission(&mut stall_timer).await?,
+                Update::Cold | Update::Stalled => self.io.await_admission(&mut stall_timer).await?,
             }
         }
     }
@@ -257,7 +282,9 @@ impl Transactions {
         if !promises.is_empty() {
             self.leader.promise(promises).await?;
         }
-        let mut led: Vec<PartitionId> = keys.iter().filter(|key| key.is_leader).map(partition_of).collect();
+        let unreadable = self.unreadable_collections();
+        let is_led = |key: &&KeyRequest<'_>| key.is_leader && !unreadable.contains(key.cell);
+        let mut led: Vec<PartitionId> = keys.iter().filter(is_led).map(partition_of).collect();
         for _ in 0..TAKEOVER_ATTEMPTS {
             led.retain(|partition| !self.leader.is_ready_leader(*partition));
             led.retain(|partition| {
@@ -278,8 +305,12 @@ impl Transactions {
             let Ok(coordinator) = self.coordinator() else { break };
             let (owned, partitions, queue) = (Arc::clone(&self.cluster), led.clone(), queue.cloned());
             let recovery = cluster.background().spawn(async move {
-                if let Err(failure) = coordinator.recover(&owned, partitions, queue.as_ref()).await {
-                    tracing::debug!(%failure, "cannot recover the previous leader's transaction log now");
+                let recover = |partitions| coordinator.recover(&owned, partitions, queue.as_ref());
+                let Err(failure) = recover(partitions.clone()).await else { return };
+                tracing::debug!(%failure, "cannot recover the previous leader's transaction log now");
+                // One damaged log fails the read of all.
+                if matches!(failure, Failure::Storage(_)) && partitions.len() > 1 {
+                    join_all(partitions.into_iter().map(|partition| recover(vec![partition]))).await;
                 }
             });
             if timeout(RECOVERY_WAIT, recovery).await.is_err() {

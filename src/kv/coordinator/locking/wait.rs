@@ -32,6 +32,9 @@ impl Transactions {
     ) -> Result<Option<LockWaiter>, Failure> {
         let blockers = || self.replica.locks().blockers(cell, is_quorum);
         let Some(locks) = blockers().and_then(|blockers| blockers.into_iter().next()) else { return Ok(None) };
+        if let Some(failure) = self.replica.locks().unmerged(cell) {
+            return Err(failure);
+        }
         let waiter = LockWaiter::new(&locks);
         self.request_pause_if_starved(&locks, cell, deadline);
         self.await_batch(&locks, deadline, || blockers().is_none()).await?;

@@ -5,7 +5,7 @@
 //! Invariant: a key is granted to one log at a time. The global log queues behind the others, and they
 //! never wait, so there is no deadlock.
 //! Invariant: locks are checked under the key's shard lock. A lock is added before the key is read for its transaction,
-//! and removed after the transaction's record is merged.
+//! and removed after the transaction's record is merged. If that record cannot be merged, the lock passes to the log's next batch.
 
 mod store;
 
@@ -26,8 +26,8 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::planted::Bug;
-use crate::replica::Replica;
 use crate::replica::key::key_head;
+use crate::replica::{Failure, Replica};
 
 /// The transaction log for keys of several partitions, and for whole databases. It is no partition: the voters store it.
 pub const GLOBAL_LOG: PartitionId = PartitionId(u16::MAX);
@@ -95,7 +95,7 @@ impl DatabaseSet {
         self.union(other) == self
     }
 
-    fn has_cell(self, cell: &[u8]) -> bool {
+    pub(crate) fn has_cell(self, cell: &[u8]) -> bool {
         !self.is_empty() && key_head(cell).is_some_and(|(_, database)| self.includes(DatabaseSet::of([database])))
     }
 }
@@ -107,6 +107,9 @@ pub(crate) struct LockHolder {
     /// The kind of its script, if that has exceeded `busy-reply-threshold`.
     pub overdue: Option<ScriptKind>,
 }
+
+/// The locked engine keys whose committed records this replica cannot merge, each with the reason.
+pub(crate) type Unmerged = BTreeMap<Box<[u8]>, Failure>;
 
 /// The locks of one batch on this replica, as seen by those who wait for them.
 pub(crate) struct BatchLocks {
@@ -124,6 +127,8 @@ pub(crate) struct BatchLocks {
     pub released: CancellationToken,
     /// Whether a waiter is already asking the log's leader about these locks.
     pub is_resolving: AtomicBool,
+    /// The keys whose locks it has inherited. Waiting for them is of no use.
+    pub unmerged: Unmerged,
     /// The longest pause that was asked for each engine key.
     pauses: Mutex<BTreeMap<Box<[u8]>, Duration>>,
     has_databases: AtomicBool,
@@ -134,7 +139,7 @@ pub(crate) struct BatchLocks {
 }
 
 impl BatchLocks {
-    fn new(log: PartitionId, batch: Sequence) -> Arc<BatchLocks> {
+    fn new(log: PartitionId, batch: Sequence, unmerged: Unmerged) -> Arc<BatchLocks> {
         let (released, is_resolving, has_databases, age, waiters, no_waiters) = Default::default();
         Arc::new(BatchLocks {
             log,
@@ -143,6 +148,7 @@ impl BatchLocks {
             description: Mutex::default(),
             progress: Mutex::default(),
             uncommitted_at: Mutex::default(),
+            unmerged,
             pauses: Mutex::default(),
             released,
             is_resolving,
@@ -310,6 +316,11 @@ impl KeyLocks {
         Some(blocking.map(|held| Arc::clone(&held.locks)).collect::<Blockers>()).filter(|all| !all.is_empty())
     }
 
+    /// Why `cell` stays locked until it is repaired, if it does.
+    pub(crate) fn unmerged(&self, cell: &[u8]) -> Option<Failure> {
+        self.blockers(cell, true)?.iter().find_map(|locks| locks.unmerged.get(cell).cloned())
+    }
+
     /// All batches that hold locks here.
     pub(crate) fn all(&self) -> Blockers {
         if self.holders() == 0 {
@@ -370,10 +381,10 @@ impl KeyLocks {
         };
     }
 
-    /// Removes the locks of `log` unless they belong to the batch `keep`, and returns them.
-    pub(crate) fn release(&self, log: PartitionId, keep: Option<Sequence>) -> Option<Arc<BatchLocks>> {
+    /// Removes the locks of `log` unless they belong to the batch `next`, and returns them. Those of the `unmerged` keys pass to `next`.
+    pub(crate) fn release(&self, log: PartitionId, next: Sequence, unmerged: &Unmerged) -> Option<Arc<BatchLocks>> {
         let mut table = self.table.lock();
-        table.held.get(&log).filter(|held| Some(held.locks.batch) != keep)?;
+        table.held.get(&log).filter(|held| held.locks.batch != next)?;
         let held = table.held.remove(&log)?;
         if held.locks.progress.lock().is_some() {
             let cells = held.cells().map(Box::from).collect();
@@ -384,6 +395,15 @@ impl KeyLocks {
                 logs.retain(|other| *other != log);
                 table.logs_by_cell.insert(cell, logs);
             }
+        }
+        if !unmerged.is_empty() {
+            let mut cells = Vec::new();
+            for cell in unmerged.keys() {
+                put_bytes(&mut cells, cell);
+                table.logs_by_cell.entry(InlineCell::from_slice(cell)).or_default().push(log);
+            }
+            let locks = BatchLocks::new(log, next, unmerged.clone());
+            table.held.insert(log, Held { locks, cells, databases: DatabaseSet::default(), is_stored: false });
         }
         table.logs_by_cell.shrink_to(KEPT_CAPACITY);
         self.holders.store(table.held.len(), Ordering::Release);
@@ -401,7 +421,12 @@ impl KeyLocks {
         databases: DatabaseSet,
     ) -> Acquired {
         let table = &mut *self.table.lock();
-        let new = || Held { locks: BatchLocks::new(log, batch), cells: Vec::new(), databases, is_stored: false };
+        let new = || Held {
+            locks: BatchLocks::new(log, batch, Unmerged::new()),
+            cells: Vec::new(),
+            databases,
+            is_stored: false,
+        };
         let mut own = table.held.remove(&log).unwrap_or_else(new);
         own.is_stored &= own.databases.includes(databases);
         let taken = table.held.values().fold(DatabaseSet::default(), |taken, held| taken.union(held.databases));
@@ -455,6 +480,12 @@ impl Replica {
         self.locks.table.lock().held.values().filter(has_keys).map(|held| Arc::clone(&held.locks)).collect()
     }
 
+    /// Whether the batch of `log` that holds locks here has staged a version of `cell`.
+    pub(crate) fn has_staged(&self, log: PartitionId, cell: &[u8]) -> bool {
+        let batch = self.locks.table.lock().held.get(&log).map(|held| held.locks.batch);
+        batch.is_some_and(|batch| self.large_store.staged.stored(log, batch).iter().any(|version| version.cell == cell))
+    }
+
     /// Whether an executor may still count a lock that this node granted before it lost data. A sync that is to end its
     /// quarantine must not begin until then, because the other replicas may get their locks only later.
     pub(crate) fn may_have_lost_locks(&self) -> bool {
@@ -468,7 +499,7 @@ mod tests {
     use annulus_base::types::{Database, Epoch, NodeNumber, PartitionId};
     use annulus_model::causality::Ballot;
 
-    use super::{DatabaseSet, GLOBAL_LOG, KeyLocks, Sequence};
+    use super::{DatabaseSet, GLOBAL_LOG, KeyLocks, Sequence, Unmerged};
     use crate::replica::Replica;
 
     const OWN: PartitionId = PartitionId(3);
@@ -487,9 +518,12 @@ mod tests {
         assert!(acquire(&locks, OWN, &cell) && !acquire(&locks, GLOBAL_LOG, &cell));
         assert!(acquire(&locks, OWN, &cell), "asking again keeps a lock");
         assert_eq!(locks.blockers(&cell, true).map(|all| all.len()), Some(2));
-        assert!(locks.release(OWN, Some(batch(1))).is_none() && locks.release(OWN, None).is_some());
+        assert!(
+            locks.release(OWN, batch(1), &Unmerged::new()).is_none()
+                && locks.release(OWN, batch(99), &Unmerged::new()).is_some()
+        );
         assert!(!acquire(&locks, OWN, &cell) && acquire(&locks, GLOBAL_LOG, &cell));
-        locks.release(GLOBAL_LOG, Some(batch(2)));
+        locks.release(GLOBAL_LOG, batch(2), &Unmerged::new());
         assert!(locks.holders() == 0, "a refused lock was not recorded");
     }
 
@@ -497,7 +531,7 @@ mod tests {
     fn the_logs_of_two_partitions_do_not_share_a_key() {
         let (locks, cell) = (KeyLocks::new(4), Replica::cell(Database(0), b"k"));
         assert!(acquire(&locks, OWN, &cell) && !acquire(&locks, PartitionId(2), &cell));
-        locks.release(OWN, None);
+        locks.release(OWN, batch(99), &Unmerged::new());
         assert!(locks.blockers(&cell, true).is_none() && acquire(&locks, PartitionId(2), &cell));
     }
 
@@ -506,7 +540,7 @@ mod tests {
         let (locks, cell) = (KeyLocks::new(4), Replica::cell(Database(5), b"k"));
         let lock = |database| locks.acquire(GLOBAL_LOG, batch(1), [].into_iter(), DatabaseSet::of([database]));
         assert!(acquire(&locks, OWN, &cell) && lock(Database(4)).databases && !lock(Database(5)).databases);
-        locks.release(OWN, None);
+        locks.release(OWN, batch(99), &Unmerged::new());
         assert!(lock(Database(5)).databases && !acquire(&locks, OWN, &cell));
         assert!(locks.blockers(&Replica::cell(Database(6), b"k"), true).is_none());
     }

@@ -18,10 +18,10 @@ use annulus_base::codec::{Reader, put_bytes, put_u64, put_varint};
 use annulus_base::types::{Database, PartitionId, SLOTS};
 use annulus_model::causality::Ballot;
 use annulus_model::collection::chunks::CHUNK_TAG;
-use annulus_storage::{Fetched, ScanLimit, ScanRange, Update, Verdict};
+use annulus_storage::{ScanLimit, ScanRange, Update};
 
 use crate::replica::large::staged::StoredVersion;
-use crate::replica::locks::{BatchLocks, DatabaseSet, GLOBAL_LOG, Held, InlineCell, Sequence};
+use crate::replica::locks::{BatchLocks, DatabaseSet, GLOBAL_LOG, Held, InlineCell, Sequence, Unmerged};
 use crate::replica::{Failure, Replica};
 
 const PREFIX: [u8; 2] = [CHUNK_TAG, 1];
@@ -69,7 +69,7 @@ impl<'a> StoredLocks<'a> {
 
 impl Replica {
     /// The engine key under which the locks of `log` are stored.
-    pub(crate) fn lock_cell(log: PartitionId) -> Vec<u8> {
+    fn lock_cell(log: PartitionId) -> Vec<u8> {
         [&SLOTS.to_be_bytes()[..], &[Database::TXN_LOGS.0], &log.0.to_be_bytes()].concat()
     }
 
@@ -77,22 +77,15 @@ impl Replica {
     ///
     /// # Errors
     /// Returns storage errors.
-    pub(crate) fn store_locks(
-        &self,
-        (log, message): (PartitionId, Sequence),
-        fetched: &[Fetched],
-    ) -> Result<Update, Failure> {
+    pub(crate) fn store_locks(&self, log: PartitionId, message: Sequence) -> Result<Update, Failure> {
         let (key, mut value) = (Replica::lock_cell(log), PREFIX.to_vec());
         if let Some(held) = self.locks.table.lock().held.get(&log) {
             let (batch, cells) = (held.locks.batch.number, held.cells().collect());
             let staged = self.large_store.staged.stored(log, held.locks.batch);
             value = StoredLocks { message, batch, databases: held.databases, staged, cells }.encode();
         }
-        let update = self.engine.update(&key, Fetched::find(fetched, &key), &mut |_, draft| {
-            draft.value(value.len()).extend_from_slice(&value);
-            // Transactions that free space must work on a full disk.
-            Verdict::Relieve
-        })?;
+        // It is admitted on a full disk, where transactions that free space must work.
+        let update = self.engine.overwrite(&key, &[&value])?;
         if let (Update::Done(_), Some(held)) = (update, self.locks.table.lock().held.get_mut(&log)) {
             held.is_stored = true;
         }
@@ -141,7 +134,7 @@ impl Replica {
     fn restore_locks(&self, log: PartitionId, stored: StoredLocks<'_>) -> Option<()> {
         let StoredLocks { message, batch, databases, cells, .. } = stored;
         *self.locks.applied(log)?.try_lock().ok()? = Some(message);
-        let locks = BatchLocks::new(log, Sequence { number: batch, ..message });
+        let locks = BatchLocks::new(log, Sequence { number: batch, ..message }, Unmerged::new());
         locks.has_databases.store(!databases.is_empty(), Ordering::Release);
         let mut held = Held { locks, cells: Vec::new(), databases, is_stored: false };
         let mut table = self.locks.table.lock();

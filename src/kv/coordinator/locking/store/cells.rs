@@ -12,7 +12,7 @@ use std::sync::Arc;
 use annulus_base::types::{Database, Lsn, PartitionId, SLOTS};
 use annulus_model::causality::Ballot;
 use annulus_model::collection::chunks::CHUNK_TAG;
-use annulus_storage::{Engine, Fetched, Read, ScanLimit, ScanRange, Update, Verdict};
+use annulus_storage::{Engine, Fetched, Read, ScanLimit, ScanRange, Update};
 use serde::{Deserialize, Serialize};
 
 use crate::coordinator::StallTimer;
@@ -108,20 +108,12 @@ impl LogAccess<'_> {
         let prefix = if bytes.is_some() { VALUE_PREFIX } else { DELETED };
         let bytes = bytes.unwrap_or_default();
         let engine = self.txns.replica.engine();
-        let mut fetched = Vec::new();
         let mut stall_timer = StallTimer::default();
         loop {
-            let update = engine.update(&key, Fetched::find(&fetched, &key), &mut |_, draft| {
-                let value = draft.value(prefix.len() + bytes.len());
-                value.extend_from_slice(prefix);
-                value.extend_from_slice(bytes);
-                // Transactions that free space must work on a full disk.
-                Verdict::Relieve
-            })?;
-            match update {
+            // It is admitted on a full disk, where transactions that free space must work.
+            match engine.overwrite(&key, &[prefix, bytes])? {
                 Update::Done(position) => return Ok(position),
-                Update::Cold => fetched = self.txns.io.fetch_some(vec![key.clone()]).await?,
-                Update::Stalled => self.txns.io.await_admission(&mut stall_timer).await?,
+                Update::Cold | Update::Stalled => self.txns.io.await_admission(&mut stall_timer).await?,
             }
         }
     }

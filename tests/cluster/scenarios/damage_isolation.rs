@@ -1,0 +1,151 @@
+//! Tests that damage which cannot be repaired yet, because a node is down, affects only its own keys.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use annulus_base::types::Database;
+use annulus_env::sim::SimDisk;
+use annulus_env::{Disk as _, OpenMode};
+
+use crate::scenarios::damaged_tables::{ONE_REACTOR, SETTINGS, damage_element, element};
+use crate::scenarios::key_locks_cluster::{KEY_IN_FIRST_SLOT, find_key, preference_list, replicas_first};
+use crate::scenarios::quarantined_transactions::unused_keys;
+use crate::sim::cluster::Cluster;
+use crate::sim::faults::{Fault, node_name};
+
+const SECOND: Duration = Duration::from_secs(1);
+const CHANGED_HASH: &str = "+OK\r\n+QUEUED\r\n+QUEUED\r\n*2\r\n:1\r\n:1\r\n";
+
+/// It changes the chunk that [`damage_element`] damages, adds a field, and writes a key of another partition.
+fn change_hash(key: &str) -> String {
+    format!("MULTI\nHSET {key} f100 new added 1\nINCR changes\nEXEC")
+}
+
+fn tables_in(disk: &SimDisk, dir: &str) -> Vec<PathBuf> {
+    let names = disk.list(Path::new(dir)).unwrap().into_iter().filter(|name| name.ends_with(".table"));
+    names.map(|name| Path::new(dir).join(name)).collect()
+}
+
+impl Cluster {
+    /// Writes a hash of 200 fields, of which `damaged` cannot read one chunk, and stops another node.
+    fn damage_hash(&mut self, key: &str, damaged: usize, stopped: usize) {
+        let fields = Vec::from_iter((0..200).map(|index| format!("f{index} {}", element("hash", 0, index))));
+        assert_eq!(self.ask_at(0, "ALL", &format!("HSET {key} {}", fields.join(" "))), ":200\r\n");
+        self.flush_memtable(damaged);
+        assert_eq!(self.ask_at(0, "ALL", &format!("EXPIREAT {key} 2100000000")), ":1\r\n");
+        self.stop_for_damage(stopped);
+        damage_element(&self.stop_for_damage(damaged), ".table", "hash", 0);
+        self.inject(Fault::Start(damaged));
+        self.world.advance(5 * SECOND);
+    }
+
+    fn cluster_field(&mut self, node: usize, name: &str) -> u64 {
+        let info = self.ask(node, "INFO cluster");
+        info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).unwrap().parse().unwrap()
+    }
+
+    fn lock_holders_on(&mut self, node: usize) -> usize {
+        self.world.with_coordinator(node_name(node), |it| async move { it.transactions().unwrap().lock_holders() })
+    }
+}
+
+#[test]
+fn lock_holder_that_cannot_merge_a_record_goes_on_with_other_keys() {
+    let mut trio = Cluster::with_nodes(3, 9250, SETTINGS);
+    let [executor, damaged, stopped] = preference_list(&mut trio, KEY_IN_FIRST_SLOT);
+    trio.damage_hash("hash", damaged, stopped);
+    assert_eq!(trio.ask(executor, &change_hash("hash")), CHANGED_HASH);
+    trio.expect_transactions(&[executor, damaged], &mut unused_keys());
+    assert_eq!(trio.get(damaged, "changes").as_deref(), Some("1"));
+    let reply = trio.ask(executor, "DEL hash other");
+    assert!(reply.starts_with("-MISCONF") && reply.contains("is damaged"), "{reply}");
+
+    trio.inject(Fault::Start(stopped));
+    trio.wait_for_all();
+    trio.wait_until_repaired(damaged);
+    assert_eq!(trio.ask_at(damaged, "ONE", "HMGET hash f100 added"), "*2\r\n$3\r\nnew\r\n$1\r\n1\r\n");
+    assert_eq!(trio.ask(executor, "DEL hash other"), ":1\r\n");
+    trio.world.advance(SECOND);
+    assert_eq!(trio.lock_holders_on(damaged), 0);
+}
+
+/// An executor that is no replica reads the chunks from the leader.
+#[test]
+fn transaction_reads_a_damaged_chunk_from_the_next_leader() {
+    let mut five = Cluster::with_nodes(5, 9254, ONE_REACTOR);
+    let [executor, ..] = preference_list(&mut five, KEY_IN_FIRST_SLOT);
+    let key = find_key(&mut five, |replicas| !replicas.contains(&executor));
+    let [leader, _, stopped] = preference_list(&mut five, &key);
+    five.damage_hash(&key, leader, stopped);
+    assert_eq!(five.ask(executor, &change_hash(&key)), CHANGED_HASH);
+}
+
+/// The replica that has missed the transaction reaches only the damaged one, which has restarted.
+#[test]
+fn lock_holder_that_cannot_merge_a_record_never_confirms_the_old_value() {
+    let mut five = Cluster::with_nodes(5, 9251, SETTINGS);
+    let [sound, damaged, stopped, fourth, fifth] = replicas_first(&mut five, "hash");
+    five.damage_hash("hash", damaged, stopped);
+    assert_eq!(five.ask(fourth, &change_hash("hash")), CHANGED_HASH);
+    five.expect_transactions(&[sound, damaged, fourth, fifth], &mut unused_keys());
+
+    five.stop_for_damage(damaged);
+    five.inject(Fault::Start(damaged));
+    five.world.advance(5 * SECOND);
+    five.expect_transactions(&[sound, damaged, fourth, fifth], &mut unused_keys().map(|key| format!("later{key}")));
+    assert!(five.lock_holders_on(damaged) > 0);
+    [sound, fourth, fifth].into_iter().for_each(|node| five.inject(Fault::Cut(stopped, node)));
+    five.inject(Fault::Start(stopped));
+    for _ in 0..10 {
+        five.world.advance(SECOND / 2);
+        let reply = five.try_ask(stopped, "HLEN hash").unwrap_or_default();
+        assert_ne!(reply, ":200\r\n");
+    }
+}
+
+/// One block has the stored locks, the global log and the heads of the partitions' logs.
+#[test]
+fn transactions_do_without_a_damaged_block_of_locks_and_logs() {
+    let mut trio = Cluster::with_nodes(3, 9252, ONE_REACTOR);
+    trio.stop_for_damage(2);
+    // The second table has only what each transaction writes.
+    for _ in 0..2 {
+        trio.world.advance(2 * SECOND);
+        for key in 0..12 {
+            assert_eq!(trio.ask(0, &format!("MULTI\nSET {key} v\nEXEC")), "+OK\r\n+QUEUED\r\n*1\r\n+OK\r\n");
+        }
+        trio.expect_ok(0, "MSET a 1 b 2");
+        trio.world.advance(2 * SECOND);
+        trio.flush_memtable(1);
+    }
+    let disk = trio.world.machine(node_name(1)).disk();
+    disk.flip_bit(tables_in(&disk, "/data/store").last().unwrap(), 8 * 20);
+    let locks_of_global_log = vec![0x40, 0, Database::TXN_LOGS.0, 0xff, 0xff];
+    assert!(trio.world.with_coordinator(node_name(1), |it| async move {
+        it.replica().engine().fetch(&mut vec![locks_of_global_log]).is_err()
+    }));
+    trio.stop_for_damage(0);
+    trio.inject(Fault::Start(0));
+    trio.world.advance(5 * SECOND);
+    trio.expect_transactions(&[0, 1], &mut unused_keys());
+    assert_eq!(trio.persistence_field(1, "tables_damaged"), "1");
+}
+
+#[test]
+fn flipped_bit_among_the_hints_loses_only_those_of_its_block() {
+    const KEYS: u64 = 300;
+    let mut trio = Cluster::with_nodes(3, 9253, ONE_REACTOR);
+    trio.stop_for_damage(2);
+    trio.world.advance(2 * SECOND);
+    let value = "x".repeat(30_000);
+    (0..KEYS).for_each(|key| trio.expect_ok(0, &format!("SET key{key} {value}")));
+    trio.world.advance(3 * SECOND);
+    let disk = trio.world.machine(node_name(0)).disk();
+    let table = &tables_in(&disk, "/data/hints")[0];
+    disk.flip_bit(table, 4 * disk.open(table, OpenMode::Read).unwrap().len().unwrap());
+
+    trio.inject(Fault::Start(2));
+    trio.world.advance(20 * SECOND);
+    assert_eq!(trio.cluster_field(0, "hints_delivered"), KEYS - 1);
+    assert!((0..KEYS).all(|key| trio.ask_at(2, "ONE", &format!("STRLEN key{key}")) == ":30000\r\n"));
+}
