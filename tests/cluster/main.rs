@@ -248,6 +248,12 @@
 //! | a sync first waits, on both sides, for the locks in its partition | `partition_is_not_purged_while_a_replica_has_a_lock_in_it` |
 //! | the fence of tombstone collection applies to committed records | `recovery_does_not_bring_back_a_purged_key` |
 //! | a quarantined replica grants no lock and acknowledges no write | `quarantined_replica_grants_no_lock_and_acknowledges_no_write` |
+//! | a replica's grants count key by key, and an executor does without its own | `clients_notice_nothing_from_the_start_of_a_quarantine_to_its_end`, `each_node_may_be_quarantined_for_other_partitions` |
+//! | a quarantined executor reads its own writes, and nothing else of its copy | `quarantined_executor_reads_its_own_writes_and_no_purged_value` |
+//! | no key depends on a shared log that is quarantined or damaged | `repaired_partitions_do_not_depend_on_a_log_that_waits_for_a_dead_node`, `transactions_do_without_a_damaged_block_of_locks_and_logs` |
+//! | a lock holder that cannot merge a record keeps that key locked, and no other | `lock_holder_that_cannot_merge_a_record_goes_on_with_other_keys`, `lock_holder_that_cannot_merge_a_record_never_confirms_the_old_value` |
+//! | a leader that cannot read the chunks of a key leaves it to the next replica | `transaction_reads_a_damaged_chunk_from_the_next_leader` |
+//! | damage costs only its own hints, and holds up neither expiry nor eviction | `flipped_bit_among_the_hints_loses_only_those_of_its_block`, `expiry_passes_damage_and_comes_back_after_its_repair`, `cache_mode_measures_and_samples_the_keys_behind_damage` |
 //! | a node that cannot load its locks is quarantined | `node_that_cannot_load_its_locks_is_quarantined` |
 //! | a salvage forgets the collections that it may damage, durably and first | `older_chunks_do_not_reappear`, `any_block_may_be_damaged`, `salvage_survives_a_power_loss_at_any_point` |
 //! | of nodes that find damage together, only one forgets | `replicas_that_are_damaged_together_keep_the_collection` |

@@ -8,4 +8,5 @@ mod replacing_writes;
 mod salvage;
 mod search;
 mod staged_versions;
+mod unmerged_records;
 mod uploads;
