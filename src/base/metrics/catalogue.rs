@@ -55,11 +55,11 @@ topics! {
     }
     "Clients" {
         CONNECTIONS = gauge("annulus_connections", &[], "Open client connections.");
-        CONNECTIONS_LIMIT = gauge(
-            "annulus_connections_limit",
-            &[],
-            "Maximum number of client connections (max-clients)."
-        );
+        CONNECTIONS_LIMIT =
+            gauge("annulus_connections_limit", &[], "Maximum number of client connections (max-clients).");
+        CONNECTIONS_AT_LIMIT =
+            gauge("annulus_connections_at_limit", &[], "1 at max-clients, and for 10 seconds after a rejection.");
+        CLIENTS_PAUSED = gauge("annulus_clients_paused", &[], "1 while CLIENT PAUSE holds writes or all commands.");
         CONNECTIONS_RECEIVED = counter("annulus_connections_received_total", &[], "Connections accepted.");
         CONNECTIONS_REJECTED = counter(
             "annulus_connections_rejected_total",
@@ -219,9 +219,10 @@ topics! {
             "Peers that have recently missed the node's heartbeats."
         );
         REPLICATION_FACTOR = gauge(
-            "annulus_replication_factor",
-            &["dc"],
-            "Replication factor of each data centre, as set by RING REPLICAS."
+            "annulus_replication_factor", &["dc"], "Replication factor of each data centre, as set by RING REPLICAS."
+        );
+        REPLICAS_MISSING = gauge(
+            "annulus_replicas_missing", &["dc"], "The factor minus the fewest replicas that a key has, up or down."
         );
         CLUSTER_METADATA_BYTES = gauge(
             "annulus_cluster_metadata_bytes",
@@ -586,6 +587,9 @@ topics! {
             "annulus_peer_connections_total",
             &["node"],
             "Connections opened to a peer. Each one after the first is a reconnect."
+        );
+        PEER_HANDSHAKE_FAILING = gauge(
+            "annulus_peer_handshake_failing", &["node"], "1 if a running peer does not accept a new connection."
         );
         PEER_QUEUED_BYTES = gauge(
             "annulus_peer_queued_bytes",
