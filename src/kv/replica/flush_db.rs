@@ -5,17 +5,20 @@
 //! publishes it to readers and writers. It then drops the key ranges with their counts. So every earlier write is gone,
 //! every later write has a dot above T, and no write that read older data can finish after the flush.
 //!
-//! Versions at or below T are hidden even before they are dropped. An interrupted flush stays marked as unfinished, and
-//! the reaper removes its records one by one, because newer records may share their ranges by then. The mark of
-//! a finished flush is cleared in the background; a restart before that costs only a scan.
+//! Versions at or below T are hidden even before they are dropped, but still counted. Where newer records share their range,
+//! the flush stays marked as unfinished, and the reaper removes its records one by one. The mark of a finished flush is cleared
+//! in the background; a restart before that costs only a scan.
+//!
+//! A restarted node does not know exactly when it last wrote. If that may have been after T, it reads its recent records to
+//! find the slots that it can drop.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 
-use annulus_base::types::{DATABASES, Database, Epoch, PartitionId, SLOTS, Slot};
-use annulus_model::causality::Time;
+use annulus_base::types::{DATABASES, Database, Epoch, Lsn, PartitionId, SLOTS, Slot};
+use annulus_model::causality::{RecordView, Time};
 use annulus_model::ring::Topology;
-use annulus_storage::ScanRange;
+use annulus_storage::{ScanLimit, ScanRange};
 
 use crate::ledger::Flush;
 use crate::replica::apply::Applied;
@@ -26,8 +29,13 @@ use crate::replica::key::range_end;
 use crate::replica::operation::Outcome;
 use crate::replica::{Failure, Replica, Retry};
 
+const PAGE: ScanLimit = ScanLimit { entries: 1024, bytes: 1 << 20 };
+
 /// The time of each database's last flush that this process has dropped completely.
 pub(super) type DroppedFlushes = BTreeMap<Database, Time>;
+
+/// The first engine keys of ranges in which a flush supersedes every record of earlier processes.
+type SupersededRanges = BTreeSet<Vec<u8>>;
 
 /// A flush that was decided but not completed.
 #[derive(Clone, Copy, Debug)]
@@ -74,15 +82,79 @@ impl Replica {
         if flushes.is_empty() {
             return Ok(());
         }
+        self.drop_flushed(&flushes, &mut dropped, &|| self.publish_flush_times(&flushes))
+    }
+
+    /// Drops what it can of the flushes that an earlier process has stored but not finished, so that their keys are not
+    /// counted. Call it at the start. Blocks on disk.
+    ///
+    /// # Errors
+    /// Returns storage errors. The reaper then removes the data.
+    pub fn resume_flushes(&self) -> Result<(), Failure> {
+        let mut dropped = self.flushing.lock();
+        let mut flushes = Vec::new();
+        for (database, flush) in &self.ledger.facts().flushes {
+            let is_published = flush.time <= self.flush_time(*database);
+            if !flush.is_applied && is_published && dropped.get(database) != Some(&flush.time) {
+                flushes.push((*database, flush.time));
+            }
+        }
+        if flushes.is_empty() {
+            return Ok(());
+        }
+        self.drop_flushed(&flushes, &mut dropped, &|| Ok(()))
+    }
+
+    /// Drops the ranges that have only flushed records, once `publish` has succeeded while writes are blocked.
+    fn drop_flushed(
+        &self,
+        flushes: &[(Database, Time)],
+        dropped: &mut DroppedFlushes,
+        publish: &dyn Fn() -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        let superseded = self.superseded_ranges(flushes);
         let mut published = Ok(());
         let mut needs_scan = BTreeSet::new();
         self.engine.drop_ranges(&mut || {
-            published = self.publish_flush_times(&flushes);
-            if published.is_ok() { self.droppable_ranges(&flushes, &mut needs_scan) } else { Vec::new() }
+            published = publish();
+            if published.is_ok() { self.droppable_ranges(flushes, &superseded, &mut needs_scan) } else { Vec::new() }
         })?;
         published?;
-        dropped.extend(flushes.into_iter().filter(|(database, _)| !needs_scan.contains(database)));
+        dropped.extend(flushes.iter().copied().filter(|(database, _)| !needs_scan.contains(database)));
         Ok(())
+    }
+
+    /// Examines the partitions to which an earlier process may have written after a flush.
+    fn superseded_ranges(&self, flushes: &[(Database, Time)]) -> SupersededRanges {
+        let facts = self.ledger.facts();
+        let mut superseded = SupersededRanges::new();
+        for (partition, newest) in (0..self.options.layout.partitions()).map(PartitionId).zip(&self.newest) {
+            for (database, time) in flushes {
+                // No record up to the floor LSN is later than the floor. After a later floor, all would have to be read.
+                if newest.recovered() <= *time || facts.partition(partition).floor > *time {
+                    continue;
+                }
+                let mut ranges = self.nonempty_ranges_in(partition, &[*database]);
+                ranges.retain(|range| !self.may_have_record_after(range.clone(), facts.floor_lsn(partition), *time));
+                superseded.extend(ranges.into_iter().map(|range| range.from));
+            }
+        }
+        superseded
+    }
+
+    /// Whether a record of `range` that was written after `lsn` is later than `time`, or cannot be read.
+    fn may_have_record_after(&self, mut range: ScanRange, lsn: Lsn, time: Time) -> bool {
+        loop {
+            let mut is_found = false;
+            let page = self.engine.scan_after(lsn, &range, PAGE, &mut |_, value| {
+                is_found |= !RecordView::decode(value).is_ok_and(|record| record.newest_time() <= time);
+            });
+            match page {
+                Ok(Some(next)) if !is_found => range.from = next,
+                Ok(_) => return is_found,
+                Err(_) => return true,
+            }
+        }
     }
 
     /// Marks the dropped flushes as complete in the ledger. Blocks on disk if there are new ones.
@@ -116,22 +188,32 @@ impl Replica {
         Ok(())
     }
 
-    /// Returns the ranges of the flushed databases in partitions where they have no newer writes. Adds databases that also have
-    /// keys in other partitions to `needs_scan`.
-    fn droppable_ranges(&self, flushes: &[(Database, Time)], needs_scan: &mut BTreeSet<Database>) -> Vec<ScanRange> {
+    /// Returns the ranges of the flushed databases that have no newer writes. Adds databases that also have keys in other ranges
+    /// to `needs_scan`.
+    fn droppable_ranges(
+        &self,
+        flushes: &[(Database, Time)],
+        superseded: &SupersededRanges,
+        needs_scan: &mut BTreeSet<Database>,
+    ) -> Vec<ScanRange> {
         let mut ranges = Vec::new();
         for (partition, newest) in (0..self.options.layout.partitions()).map(PartitionId).zip(&self.newest) {
             let stored = self.engine.databases_of(partition);
-            let mut droppable = Vec::new();
             for (database, time) in flushes.iter().filter(|(database, _)| stored.contains(database)) {
-                if newest.of_database(*database) <= *time {
-                    droppable.push(*database);
-                } else {
+                if newest.of_database(*database) > *time {
                     needs_scan.insert(*database);
+                    continue;
+                }
+                for range in self.nonempty_ranges_in(partition, &[*database]) {
+                    if newest.recovered() <= *time || superseded.contains(&range.from) {
+                        ranges.push(range);
+                    } else {
+                        needs_scan.insert(*database);
+                    }
                 }
             }
-            ranges.extend(self.nonempty_ranges_in(partition, &droppable));
         }
+        ranges.sort_unstable_by(|one, other| one.from.cmp(&other.from));
         ranges
     }
 

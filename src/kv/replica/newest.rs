@@ -1,4 +1,4 @@
-//! Upper bounds on the dots that this process has written to a partition.
+//! Upper bounds on the dots that a partition stores.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -11,21 +11,26 @@ use annulus_model::causality::Time;
 /// Each write raises two bounds. For the first databases they share a cache line, and no two partitions do.
 #[repr(C, align(64))]
 pub(super) struct NewestDots {
-    /// The greatest of `databases`.
+    /// The greatest of `databases` and `recovered`.
     keys: AtomicU64,
     txn_log: AtomicU64,
+    /// Only what this process has written.
     databases: [AtomicU64; DATABASES as usize],
+    /// The bound for what earlier processes have written, which can be a minute too late.
+    recovered: AtomicU64,
 }
 
 impl NewestDots {
     pub(super) fn new(time: Time) -> NewestDots {
-        let databases = std::array::from_fn(|_| AtomicU64::new(time.0));
-        NewestDots { keys: time.0.into(), txn_log: time.0.into(), databases }
+        let databases = std::array::from_fn(|_| AtomicU64::new(0));
+        NewestDots { keys: time.0.into(), txn_log: time.0.into(), databases, recovered: time.0.into() }
     }
 
+    /// Replaces the bound for earlier processes. Call it before any write.
     pub(super) fn reset(&self, time: Time) {
-        let bounds = [&self.keys, &self.txn_log].into_iter().chain(&self.databases);
-        bounds.for_each(|bound| bound.store(time.0, Ordering::Release));
+        for bound in [&self.keys, &self.txn_log, &self.recovered] {
+            bound.store(time.0, Ordering::Release);
+        }
     }
 
     /// Call it under the partition's shard lock, which excludes other writers.
@@ -40,7 +45,12 @@ impl NewestDots {
         self.databases.get(usize::from(database.0)).into_iter().for_each(raise);
     }
 
-    /// The bound for one of the clients' databases.
+    /// The bound for what earlier processes have written.
+    pub(super) fn recovered(&self) -> Time {
+        Time(self.recovered.load(Ordering::Acquire))
+    }
+
+    /// The bound for what this process has written to one of the clients' databases.
     pub(super) fn of_database(&self, database: Database) -> Time {
         Time(self.databases[usize::from(database.0)].load(Ordering::Acquire))
     }

@@ -59,3 +59,27 @@ fn starting_node_answers_no_quorum_read_from_restored_data() {
         trio.world.advance(SECOND / 100);
     }
 }
+
+/// The node knows the time of its last write only to within a minute, so it cannot tell whether the flush is later.
+#[test]
+fn node_that_missed_a_flush_counts_no_flushed_key() {
+    for (nodes, death) in [(3, CrashKind::Kill), (5, CrashKind::Power)] {
+        let mut cluster = Cluster::with_nodes(nodes, 9209, &[]);
+        let writes = Vec::from_iter((0..1500).map(|key| format!("SET k{key} v EX {}", 1000 + key))).join("\n");
+        assert_eq!(cluster.ask(2, &writes), "+OK\r\n".repeat(1500));
+        cluster.ask(2, "SELECT 1\nSET kept v");
+        cluster.world.advance(Duration::from_secs(2));
+        cluster.inject(Fault::Die(2, death));
+        cluster.retry_until_ok(0, "QUORUM", "FLUSHDB");
+        cluster.world.advance(Duration::from_secs(2));
+        cluster.inject(Fault::Start(2));
+        cluster.wait_for_all();
+        let keyspace = cluster.ask(2, "INFO keyspace");
+        assert!(!keyspace.contains("db0:"), "{keyspace}");
+        for node in cluster.nodes() {
+            assert_eq!(cluster.ask(node, "DBSIZE\nSELECT 1\nDBSIZE"), ":0\r\n+OK\r\n:1\r\n", "through {node}");
+        }
+        assert_eq!(cluster.ask_at(2, "ALL", "SET k1 new"), "+OK\r\n");
+        assert_eq!(cluster.ask(2, "DBSIZE"), ":1\r\n");
+    }
+}

@@ -93,6 +93,24 @@ fn cluster_flush_counts_at_once_beside_newer_writes_of_another_database() {
 }
 
 #[test]
+fn missed_flush_drops_all_slots_but_those_with_newer_writes() {
+    for is_stored in [false, true] {
+        let node = filled(1, &[0, 3]);
+        node.compact();
+        let time = Time::from_ms(node.now_ms() + 100);
+        node.advance(200);
+        node.set(0, "k1", b"newer");
+        if is_stored {
+            node.ledger.update(|facts| facts.start_flush(Database(0), time)).expect("a sound disk");
+        }
+        let node = node.restart();
+        node.replica.resume_flushes().expect("a sound disk");
+        node.replica.apply_flushes([(Database(0), time)]).expect("a sound disk");
+        assert_eq!((visible(&node, 0), node.count(0), node.count(3)), (1, 1, 60), "stored: {is_stored}");
+    }
+}
+
+#[test]
 fn flush_stored_with_its_topology_is_not_finished_before_it_is_applied() {
     for restarts in [false, true] {
         let mut node = filled(1, &[0, 3]);
