@@ -452,6 +452,89 @@ tests:
               description: node-1 (1) cannot reload its certificates and keeps using the old ones.
               manual: docs/monitoring.md#annulusreloadfailing
 
+  # The first failure is a rotation that has reached only some nodes.
+  - name: secrets differ
+    interval: 1m
+    input_series:
+      - {series: 'annulus_peer_handshake_failing{job="a", instance="1", node="node-2"}', values: '1x2 0x4 1x9 0x10'}
+      - {series: 'annulus_node_info{job="a", instance="1", name="node-1"}', values: '1x30'}
+    promql_expr_test:
+      - {expr: *now, eval_time: 2m}
+      - {expr: *now, eval_time: 12m}
+      - {expr: *now, eval_time: 20m}
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: AnnulusHandshakeFailing
+        exp_alerts:
+          - exp_labels: {job: a, instance: '1', name: node-1, node: node-2, severity: critical}
+            exp_annotations:
+              summary: Nodes cannot open new connections to each other
+              description: node-1 (1) cannot open a new connection to node-2.
+              manual: docs/monitoring.md#annulushandshakefailing
+
+  # The first pause is short.
+  - name: a pause is forgotten
+    interval: 1m
+    input_series:
+      - {series: 'annulus_clients_paused{job="a", instance="1"}', values: '0 1 0x4 1x9 0x10'}
+      - {series: 'annulus_clients_paused{job="a", instance="2"}', values: '0 1 0x4 1x9 0x10'}
+    promql_expr_test:
+      - {expr: *now, eval_time: 1m}
+      - {expr: *now, eval_time: 8m}
+      - {expr: *now, eval_time: 18m}
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: AnnulusClientsPaused
+        exp_alerts:
+          - exp_labels: {job: a, severity: critical}
+            exp_annotations:
+              summary: Clients are paused
+              description: CLIENT PAUSE holds the clients of a.
+              manual: docs/monitoring.md#annulusclientspaused
+
+  # The first burst ends by itself.
+  - name: connections leak
+    interval: 1m
+    input_series:
+      - {series: 'annulus_connections_at_limit{job="a", instance="1"}', values: '1x2 0x4 1x9 0x10'}
+      - {series: 'annulus_node_info{job="a", instance="1", name="node-1"}', values: '1x30'}
+    promql_expr_test:
+      - {expr: *now, eval_time: 2m}
+      - {expr: *now, eval_time: 12m}
+      - {expr: *now, eval_time: 20m}
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: AnnulusClientLimitReached
+        exp_alerts:
+          - exp_labels: {job: a, instance: '1', name: node-1, severity: warning}
+            exp_annotations:
+              summary: New connections are rejected
+              description: node-1 (1) is at max-clients.
+              manual: docs/monitoring.md#annulusclientlimitreached
+
+  # A node joins cluster a after 40 minutes. Cluster b is a single node.
+  - name: a cluster has fewer nodes than replicas
+    interval: 1m
+    input_series:
+      - {series: 'annulus_replicas_missing{job="a", instance="1", dc="dc1"}', values: '1x59'}
+      - {series: 'annulus_cluster_nodes{job="a", instance="1"}', values: '2x39 3x19'}
+      - {series: 'annulus_arcs_to_move{job="a", instance="1"}', values: '0x39 1024x19'}
+      - {series: 'annulus_replicas_missing{job="b", instance="2", dc="dc1"}', values: '2x59'}
+      - {series: 'annulus_cluster_nodes{job="b", instance="2"}', values: '1x59'}
+      - {series: 'annulus_node_info{job="a", instance="1", name="node-1"}', values: '1x59'}
+    promql_expr_test:
+      - {expr: *now, eval_time: 29m}
+      - {expr: *now, eval_time: 45m}
+    alert_rule_test:
+      - eval_time: 35m
+        alertname: AnnulusTooFewReplicas
+        exp_alerts:
+          - exp_labels: {job: a, dc: dc1, severity: warning}
+            exp_annotations:
+              summary: Keys have too few replicas
+              description: Keys in dc1 lack 1 of their replicas (a).
+              manual: docs/monitoring.md#annulustoofewreplicas
+
   # The burst in the third minute and the clients' own mistakes fire nothing.
   - name: commands time out
     interval: 1m

@@ -229,6 +229,56 @@ groups:
             {{ $labels.name }} ({{ $labels.instance }}) cannot reload its {{ $labels.files }} and keeps using the old ones.
           manual: docs/monitoring.md#annulusreloadfailing
 
+      - alert: AnnulusHandshakeFailing
+        expr: |
+          (annulus_peer_handshake_failing == 1) * on (job, instance) group_left (name) annulus_node_info
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: Nodes cannot open new connections to each other
+          description: >-
+            {{ $labels.name }} ({{ $labels.instance }}) cannot open a new connection to {{ $labels.node }}.
+          manual: docs/monitoring.md#annulushandshakefailing
+
+      - alert: AnnulusClientsPaused
+        expr: |
+          max by (job) (annulus_clients_paused) == 1
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: Clients are paused
+          description: >-
+            CLIENT PAUSE holds the clients of {{ $labels.job }}.
+          manual: docs/monitoring.md#annulusclientspaused
+
+      - alert: AnnulusClientLimitReached
+        expr: |
+          (annulus_connections_at_limit == 1) * on (job, instance) group_left (name) annulus_node_info
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: New connections are rejected
+          description: >-
+            {{ $labels.name }} ({{ $labels.instance }}) is at max-clients.
+          manual: docs/monitoring.md#annulusclientlimitreached
+
+      # Suppressed on a single node, and while rebalancing may be adding replicas.
+      - alert: AnnulusTooFewReplicas
+        expr: |
+          max by (job, dc) (annulus_replicas_missing) > 0
+          unless on (job) (annulus_arcs_to_move > 0 or annulus_cluster_nodes == 1)
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: Keys have too few replicas
+          description: >-
+            Keys in {{ $labels.dc }} lack {{ $value }} of their replicas ({{ $labels.job }}).
+          manual: docs/monitoring.md#annulustoofewreplicas
+
       # Leaves out the clients' own mistakes, such as WRONGTYPE.
       - alert: AnnulusClientErrors
         expr: |

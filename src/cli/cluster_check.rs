@@ -31,8 +31,11 @@ pub fn with_cluster_check_flags(status: Command) -> Command {
     let wait = Arg::new("wait").long("wait").value_name("SECONDS").value_parser(clap::value_parser!(u32));
     let reserve = Arg::new("reserve").long("reserve").value_name("SECONDS").value_parser(clap::value_parser!(u32));
     let reserve = reserve.requires("can-stop").conflicts_with("check");
+    let strict = Arg::new("strict").long("strict").action(ArgAction::SetTrue);
+    let strict = strict.requires("check").conflicts_with("can-stop");
     status
         .arg(check.help("List the problems of all nodes; exit with 0 if there are none, otherwise with 1"))
+        .arg(strict.help("Let --check also fail on advisories: too few replicas, or a node at max-clients"))
         .arg(can_stop.help("Exit with 0 if all quorums hold without these nodes now [default: the queried node]"))
         .arg(reserve.help("If --can-stop succeeds, count the nodes as stopped for this long, or until they restart"))
         .arg(wait.requires("question").help("Repeat --check or --can-stop for this long, until it succeeds"))
@@ -58,7 +61,10 @@ pub fn run_cluster_check(address: &str, flags: &ArgMatches) -> Result<ExitCode, 
     let asking = async {
         let deadline = Instant::now() + wait;
         loop {
-            let verdict = ask(address, &access, &words).await;
+            let mut verdict = ask(address, &access, &words).await;
+            if flags.get_flag("strict") {
+                verdict = verdict.and_then(fail_on_advisories);
+            }
             let is_final = match &verdict {
                 Ok(verdict) => verdict["ok"] == 1 || verdict["permanent"] == 1,
                 // A check waits for a node that starts. A stop is not held up by a node that does not serve.
@@ -100,6 +106,14 @@ async fn ask(address: &str, access: &Access, words: &[&str]) -> io::Result<Value
     if verdict["problems"].is_array() { Ok(verdict) } else { Err(unexpected_reply()) }
 }
 
+fn fail_on_advisories(mut verdict: Value) -> io::Result<Value> {
+    let unsupported = || io::Error::other("the node's release does not support --strict");
+    if !verdict["advisories"].as_array().ok_or_else(unsupported)?.is_empty() {
+        verdict["ok"] = 0.into();
+    }
+    Ok(verdict)
+}
+
 /// Whether the node may be serving quorums, and may answer the next time. A reset can overtake the reply at `max-clients`.
 fn is_transient(error: &io::Error) -> bool {
     use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, TimedOut, UnexpectedEof};
@@ -110,14 +124,18 @@ fn is_transient(error: &io::Error) -> bool {
 }
 
 fn describe(verdict: &Value, is_stop: bool) -> String {
-    let heading = match (is_stop, verdict["ok"] == 1) {
-        (false, true) => "all nodes are ready, and report no problem",
+    let lines_of = |name: &str| -> Vec<String> { verdict[name].as_array().into_iter().flatten().map(text).collect() };
+    let problems = lines_of("problems");
+    let advisories = lines_of("advisories");
+    let heading = match (is_stop, problems.is_empty()) {
+        (false, true) if advisories.is_empty() => "all nodes are ready, and report no problem",
+        (false, true) => "all nodes are ready",
         (false, false) => "problems:",
         (true, true) => "safe to stop",
         (true, false) if verdict["permanent"] == 1 => "not safe to stop, even with all other nodes up:",
         (true, false) => "not safe to stop now:",
     };
-    let mut lines = vec![heading.to_owned()];
-    lines.extend(verdict["problems"].as_array().into_iter().flatten().map(text));
-    lines.join("\n  ")
+    let section = |heading: &str, lines: Vec<String>| [vec![heading.to_owned()], lines].concat().join("\n  ");
+    let report = section(heading, problems);
+    if advisories.is_empty() { report } else { format!("{report}\n{}", section("advisories:", advisories)) }
 }

@@ -4,11 +4,12 @@
 //! shut down) is reported, and the settings stay unchanged.
 //! Lock order: the settings mutex is held while a change is applied; no callee takes it.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use annulus_base::types::PartitionId;
+use annulus_base::types::{NodeNumber, PartitionId};
 use annulus_config::{Change, ChangeError, OutputClass, Settings, ValueError};
 use annulus_env::worker::WorkerRunner;
 use annulus_env::{Env, Reactors};
@@ -16,7 +17,9 @@ use annulus_frontend::command::{Admin, EncodingLimits, RefusedReason, Setting, S
 use annulus_frontend::command::{ClusterSettingChange, RedisSetting, SettingDrift};
 use annulus_frontend::server::{BufferBudget, SpillFile};
 use annulus_frontend::session::{ClientRegistry, OutputLimit};
-use annulus_frontend::status::{ClusterStatus, HintsStatus, HotKeys, NodeIdentity, NodeStatus, Remedy, Warning};
+use annulus_frontend::status::{
+    ClusterStatus, HandshakeReport, HintsStatus, HotKeys, NodeIdentity, NodeStatus, Remedy, Warning,
+};
 use annulus_kv::coordinator::{Cluster, ExternalFuture, ScrubStats};
 use annulus_kv::gossip::Gossip;
 use annulus_kv::hints::HintStore;
@@ -26,6 +29,7 @@ use annulus_kv::replica::Replica;
 use annulus_kv::topology::{Agreement, MetadataListener, MetadataUpdate, MoveHistory};
 use annulus_model::ring;
 use annulus_storage::Options;
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -38,7 +42,7 @@ use crate::security::Security;
 use crate::upgrade::Upgrade;
 use crate::wiring::repair::RepairServices;
 use crate::wiring::{members, quarantine};
-use crate::{Ending, engine_options, readiness, status, users};
+use crate::{Ending, engine_options, handshakes, readiness, status, users};
 
 /// The node's interface to commands.
 pub(crate) struct NodeAdmin {
@@ -69,6 +73,8 @@ pub(crate) struct NodeAdmin {
     stop: Notify,
     /// Whether another process runs with this node's id and a later incarnation.
     has_duplicate: AtomicBool,
+    /// Whether the node has closed its clients' connections in order to leave the cluster.
+    pub(super) has_disconnected_clients: AtomicBool,
     pub(super) users: Arc<Users>,
     move_history: Mutex<MoveHistory>,
     settings: Mutex<Settings>,
@@ -138,6 +144,7 @@ impl NodeAdmin {
             commands_per_second: AtomicU64::new(0),
             stop: Notify::new(),
             has_duplicate: AtomicBool::new(false),
+            has_disconnected_clients: AtomicBool::new(false),
             users,
             move_history: Mutex::default(),
             settings: Mutex::new(settings.clone()),
@@ -370,6 +377,10 @@ impl Admin for NodeAdmin {
 
     fn unready_reason(&self) -> Option<String> {
         readiness::unready_reason(self, &self.current_settings())
+    }
+
+    fn test_handshakes(self: Arc<Self>, stopping: BTreeSet<NodeNumber>) -> BoxFuture<'static, HandshakeReport> {
+        Box::pin(async move { handshakes::test_for_check(&self, &stopping).await })
     }
 
     fn cluster(&self) -> ClusterStatus {

@@ -14,9 +14,10 @@ use annulus_model::ring::Candidate;
 use tokio_util::sync::CancellationToken;
 
 use crate::admin::NodeAdmin;
+use crate::decommission::LeaverClients;
 use crate::error::salvage_hint;
 use crate::rebalance_throttle::RebalanceThrottle;
-use crate::{Ending, preflight, users};
+use crate::{Ending, handshakes, preflight, status, users};
 
 /// How often the store is checked for failure.
 const TICK: Duration = Duration::from_millis(250);
@@ -29,6 +30,7 @@ pub(super) async fn run(
     services: Arc<Services>,
     admin: Arc<NodeAdmin>,
     joiner: Option<Candidate>,
+    clients: LeaverClients,
     stopping: CancellationToken,
 ) -> Option<Ending> {
     let (coordinator, feeds) = (Arc::clone(&services.coordinator), follow_feeds(Arc::clone(&services)));
@@ -40,12 +42,14 @@ pub(super) async fn run(
     let scrub = coordinator.scrub(admin.current_settings().duration("scrub-interval"), &scrub_stats, new_key_file);
     tokio::select! {
         biased;
-        ending = users::import_file_during(Arc::clone(&services), run_checks(services, admin, joiner, stopping)) => ending,
+        ending = users::import_file_during(Arc::clone(&services), run_checks(services, Arc::clone(&admin), joiner, stopping)) => ending,
         () = Box::pin(coordinator.evictor().run(&is_paused)) => None,
         () = Box::pin(coordinator.expire_fields(&is_paused)) => None,
         () = scrub => None,
         () = Box::pin(coordinator.catch_up_for_syncs()) => None,
         () = feeds => None,
+        () = Box::pin(clients.disconnect_after_handover(&admin)) => None,
+        () = Box::pin(handshakes::test_periodically(&admin)) => None,
     }
 }
 
@@ -58,6 +62,7 @@ async fn run_checks(
     let clock = Arc::clone(&admin.env.clock);
     let mut last = (services.stats.total_calls(), clock.monotonic());
     let (mut logged, mut warnings) = (BTreeSet::new(), BTreeSet::new());
+    let mut advisories = BTreeSet::new();
     let mut pacing = RebalanceThrottle::default();
     for tick in 1_u32.. {
         tokio::select! {
@@ -94,7 +99,8 @@ async fn run_checks(
             truncate_spill_file(&admin);
             log_corruption(&admin, &mut logged);
             admin.cluster_settings.refresh(&admin);
-            warnings = log_warning_changes(&warnings, admin.warnings());
+            warnings = log_changes(&warnings, admin.warnings(), |text| tracing::error!("{text}"));
+            advisories = log_changes(&advisories, status::logged_advisories(&admin), |text| tracing::warn!("{text}"));
             let now = (services.stats.total_calls(), clock.monotonic());
             let elapsed_ms = now.1.saturating_sub(last.1).as_millis().max(1) as u64;
             admin.set_command_rate(now.0.saturating_sub(last.0) * 1000 / elapsed_ms);
@@ -127,9 +133,9 @@ fn log_corruption(admin: &NodeAdmin, logged: &mut BTreeSet<String>) {
 }
 
 /// Logs the warnings that have appeared or cleared since `before`, and returns the current set.
-fn log_warning_changes(before: &BTreeSet<String>, now: Vec<String>) -> BTreeSet<String> {
+fn log_changes(before: &BTreeSet<String>, now: Vec<String>, log_new: impl Fn(&str)) -> BTreeSet<String> {
     let now = BTreeSet::from_iter(now);
-    now.difference(before).for_each(|warning| tracing::error!("{warning}"));
+    now.difference(before).for_each(|warning| log_new(warning));
     before.difference(&now).for_each(|warning| tracing::info!("resolved: {warning}"));
     now
 }

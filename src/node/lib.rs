@@ -16,11 +16,13 @@ mod bootstrap;
 mod cache_mode;
 mod cluster_settings;
 pub mod data_dir;
+mod decommission;
 mod engine_options;
 mod error;
 mod exit_reason;
 mod fd_budget;
 mod handover;
+mod handshakes;
 mod housekeeping;
 mod identity;
 mod logging;
@@ -157,9 +159,7 @@ impl Node {
         let joining = Arc::clone(&server);
         let mut joined = tokio::task::spawn_blocking(move || joining.join());
         if tokio::time::timeout(drain_timeout, &mut joined).await.is_err() {
-            tracing::warn!("some clients did not read their last replies in time; closing their connections");
-            services.scripts.kill_running();
-            server.kill_connections();
+            server.listeners().kill_connections();
             // Commands in progress may still be waiting for the disk. In that case the process exits without them.
             drop(tokio::time::timeout(CUT_TIMEOUT, joined).await);
         }

@@ -30,6 +30,7 @@ use crate::admin::{AdminParts, NodeAdmin};
 use crate::bootstrap::BootstrapInputs;
 use crate::cluster_settings::ClusterSettings;
 use crate::data_dir::{self, StartMode, StartedIncarnation};
+use crate::decommission::LeaverClients;
 use crate::error::Error;
 use crate::identity::{BoundAddresses, announced_ip, candidate, check_levels, member_settings};
 use crate::logging::LogControl;
@@ -164,7 +165,8 @@ impl Node {
         listeners.into_iter().for_each(|listener| server.serve(&env, listener));
         let stopping = CancellationToken::new();
         let joiner = joiner(&config.settings, &addresses, admin.identity.node_id);
-        let task = housekeeping::run(Arc::clone(&services), Arc::clone(&admin), joiner, stopping.clone());
+        let clients = LeaverClients { listeners: server.listeners(), lifecycle: Arc::clone(&progress) };
+        let task = housekeeping::run(Arc::clone(&services), Arc::clone(&admin), joiner, clients, stopping.clone());
         let (housekeeping, drain_timeout) = (tokio::spawn(task), settings.duration("drain-timeout"));
         Ok(Node { socket_file: None, admin, services, server, http, progress, drain_timeout, stopping, housekeeping })
     }
@@ -301,6 +303,11 @@ fn services(
     (tokens, cluster): (TokenSigner, Option<Arc<Cluster>>),
 ) -> Result<Arc<Services>, Error> {
     ClusterSettings::follow(admin);
+    if cluster.is_some()
+        && let Err(failure) = admin.replica.resume_flushes()
+    {
+        tracing::warn!(%failure, "cannot drop flushed keys at once; they are removed in the background");
+    }
     let purge_interval = cluster.is_none().then(|| settings.duration("purge-interval"));
     for worker in Replica::workers(&admin.replica, purge_interval) {
         admin.runner.start(Priority::Low, worker);

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use annulus_base::types::{DATABASES, Database, NodeNumber, PartitionId};
 use annulus_config::Settings;
-use annulus_env::os;
+use annulus_env::{Clock as _, os};
 use annulus_frontend::command::Admin;
 use annulus_frontend::status::{
-    ClusterStatus, ConnectionStatus, KeyspaceStatus, MemoryBudget, NodeStatus, PartitionStatus, ProcessStatus, Remedy,
-    ScrubStatus, StoreStatus, Warning,
+    ClusterStatus, ConnectionStatus, KeyspaceStatus, MemoryBudget, NodeStatus, PartitionStatus, ProcessStatus,
+    Redundancy, Remedy, ScrubStatus, StoreStatus, Warning,
 };
 use annulus_kv::coordinator::ClusterView;
 use annulus_kv::peer::{self, HandshakeFault};
@@ -22,7 +22,7 @@ use annulus_model::ring::{Member, PartitionPlacement};
 
 use crate::admin::NodeAdmin;
 use crate::wiring::{discovery, quarantine};
-use crate::{autoscale, engine_options};
+use crate::{autoscale, engine_options, handshakes};
 
 /// How long after startup members may take to respond before a warning says that they may have moved.
 const CONNECT_GRACE: Duration = Duration::from_secs(10);
@@ -58,6 +58,7 @@ pub(super) fn gather(admin: &NodeAdmin, settings: &Settings) -> NodeStatus {
         // No such worker runs, but its INFO field is part of the stable interface.
         workers.push(("lists", "state=idle,units=0,busy_ms=0,looked_at=0".to_owned()));
     }
+    let redundancy = Redundancy::of_all(&admin.agreement.current().topology());
     NodeStatus {
         uptime: admin.env.clock.monotonic().saturating_sub(admin.started),
         process: process(),
@@ -86,6 +87,8 @@ pub(super) fn gather(admin: &NodeAdmin, settings: &Settings) -> NodeStatus {
         hints_max_age: settings.duration("hints-max-age"),
         refusals: refusals(admin, settings),
         warnings: [warnings(admin, settings), Remedy::Scale.warnings(scaling.notices.clone())].concat(),
+        advisories: advisories(admin, &redundancy),
+        redundancy,
         unapplied_settings: 0,
         upgrade: admin.upgrade.status(),
         scaling,
@@ -132,7 +135,29 @@ fn refusals(admin: &NodeAdmin, settings: &Settings) -> Vec<Warning> {
     let refusal = engine.writable().err().filter(|_| engine.failure().is_none());
     let mut reported = Remedy::FreeDisk.warnings(refusal.map(|refusal| format!("new values are refused: {refusal}")));
     reported.extend(quorum_warnings(admin, settings));
+    reported.extend(pause_warning(admin));
     reported
+}
+
+fn pause_warning(admin: &NodeAdmin) -> Option<Warning> {
+    Warning::of_pause(&admin.registry, admin.replica.clock().time_source().wall_ms())
+}
+
+/// Each text stands on its own, because a check merges those of all members.
+fn advisories(admin: &NodeAdmin, redundancy: &[Redundancy]) -> Vec<Warning> {
+    let full = admin.registry.is_at_limit(admin.env.clock.wall_ms()).then(|| {
+        let limit = admin.registry.limit();
+        format!("{} has reached its limit of {limit} clients, and rejects new connections", admin.identity.name)
+    });
+    let mut advisories = Remedy::RaiseClientLimit.warnings(full);
+    advisories.extend(redundancy.iter().filter_map(Redundancy::advisory));
+    advisories
+}
+
+/// Returns the conditions to log that an operator may have intended, and that are therefore no errors.
+pub(super) fn logged_advisories(admin: &NodeAdmin) -> Vec<String> {
+    let redundancy = Redundancy::of_all(&admin.agreement.current().topology());
+    advisories(admin, &redundancy).into_iter().chain(pause_warning(admin)).map(|it| it.text).collect()
 }
 
 /// Returns the other conditions that need an operator's attention.
@@ -341,29 +366,19 @@ fn partition_status(admin: &NodeAdmin) -> PartitionStatus {
 
 /// Returns why the handshake with a member fails, if only an operator can fix it.
 fn handshake_warning(admin: &NodeAdmin, settings: &Settings, status: &peer::PeerStatus) -> Option<String> {
-    let failure = status.failure.as_ref().filter(|_| status.connected.is_none())?;
-    let needs_operator = match failure.fault {
-        HandshakeFault::Version
-        | HandshakeFault::Cluster
-        | HandshakeFault::Secret
-        | HandshakeFault::NotAdmitted
-        | HandshakeFault::Tls
-        | HandshakeFault::OtherNode => true,
-        HandshakeFault::Unreachable
-        | HandshakeFault::Itself
-        | HandshakeFault::Garbage
-        | HandshakeFault::Slow
-        | HandshakeFault::Duplicate => false,
-    };
+    let failure = status.lasting_failure()?;
     let topology = admin.agreement.current().topology();
     let name = status.target.node.and_then(|id| topology.member_by_id(id)).map_or("a node", |member| &member.name);
+    if status.connected.is_some() {
+        return Some(handshakes::failure_text(name, failure));
+    }
     let hint = match failure.fault {
         HandshakeFault::Secret if settings.text("cluster-secret").is_empty() => {
             ", and this node was started without one: if the cluster has a secret, restart this node with it"
         }
         _ => "",
     };
-    needs_operator.then(|| format!("handshake with {name} failed: {}{hint}", failure.text))
+    Some(format!("handshake with {name} failed: {}{hint}", failure.text))
 }
 
 /// Returns the cluster status as seen by the node behind `admin`.
@@ -403,6 +418,8 @@ fn connections(admin: &NodeAdmin) -> ConnectionStatus {
     let mut status = ConnectionStatus {
         count,
         pause: registry.pause.state(),
+        is_paused: pause_warning(admin).is_some(),
+        is_at_limit: registry.is_at_limit(admin.env.clock.wall_ms()),
         limit: registry.limit(),
         closed_stalled: admin.buffers.closed(),
         spill: admin.spill.status(),

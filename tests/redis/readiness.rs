@@ -9,10 +9,18 @@ use crate::command_line::annulus;
 use crate::server::Server;
 
 #[track_caller]
-fn expect_status(node: &Server, flags: &str, code: i32, text: &str) {
+pub(crate) fn expect_status(node: &Server, flags: &str, code: i32, text: &str) {
     let line = format!("status --at 127.0.0.1:{} {flags}", node.port());
     let (found, output) = annulus(&line.split(' ').collect::<Vec<_>>());
     assert!(found == Some(code) && output.contains(text), "{flags}: {found:?} {output}");
+}
+
+/// Waits until the status page of `viewer` and the log of `node` show `problem`, and `node` exports `sample`.
+pub(crate) fn expect_shown(viewer: &Server, node: &Server, problem: &str, sample: &str) {
+    wait_until("that the page shows it", || viewer.http("/page/cluster.json").contains(problem));
+    node.wait_until_it_logs(problem);
+    let metrics = node.http("/metrics");
+    assert!(metrics.lines().any(|line| line == sample), "no {sample} in {metrics}");
 }
 
 fn kill(node: &mut Server) {
@@ -152,6 +160,72 @@ fn unfinished_restore_is_reported_through_every_node() {
         client.check(&[("DEL annulus:unfinished-restore", ":1\r\n")]);
         expect_status(&nodes[0], "--check --wait 60", 0, "all nodes are ready");
     }
+}
+
+#[test]
+fn client_pause_is_reported_through_every_node() {
+    const PROBLEM: &str = "CLIENT PAUSE holds";
+    for nodes in [vec![Server::start()], start_cluster(&[])] {
+        expect_status(&nodes[0], "--check --wait 60", 0, "all nodes are ready");
+        for mode in ["WRITE", "ALL"] {
+            nodes[0].connect().check(&[(&format!("CLIENT PAUSE 3600000 {mode}"), "+OK\r\n")]);
+            for node in &nodes {
+                expect_status(node, "--check", 1, PROBLEM);
+                expect_status(node, "--json", 0, PROBLEM);
+                expect_shown(node, node, PROBLEM, "annulus_clients_paused 1");
+                assert!(node.http("/ready").starts_with("HTTP/1.1 200"));
+            }
+            nodes[0].connect().check(&[("CLIENT UNPAUSE", "+OK\r\n")]);
+            expect_status(&nodes[0], "--check --wait 60", 0, "all nodes are ready");
+            assert!(nodes[0].http("/metrics").contains("annulus_clients_paused 0\n"));
+        }
+    }
+}
+
+/// Expects that `problem` is printed, but fails only a strict check.
+#[track_caller]
+fn expect_advisory(viewer: &Server, node: &Server, problem: &str) {
+    expect_status(viewer, "--check --wait 60", 0, problem);
+    expect_status(viewer, "--check --strict", 1, problem);
+    expect_status(viewer, "--check --strict --json", 1, "\"ok\": 0");
+    assert!(node.http("/ready").starts_with("HTTP/1.1 200"));
+    assert!(node.http("/health").contains("\"status\":\"ok\""));
+}
+
+#[test]
+fn node_at_max_clients_fails_only_a_strict_check() {
+    const PROBLEM: &str = "has reached its limit of 1 clients";
+    let nodes = start_cluster(&[]);
+    expect_status(&nodes[0], "--check --wait 60", 0, "report no problem");
+    let mut client = nodes[1].connect();
+    client.check(&[("CONFIG SET max-clients 1", "+OK\r\n")]);
+    expect_advisory(&nodes[0], &nodes[1], PROBLEM);
+    expect_shown(&nodes[0], &nodes[1], PROBLEM, "annulus_connections_at_limit 1");
+    client.check(&[("CONFIG SET max-clients 10", "+OK\r\n")]);
+    expect_status(&nodes[0], "--check --strict --wait 60", 0, "report no problem");
+    expect_status(&nodes[0], "--can-stop --strict", 2, "--strict");
+}
+
+#[test]
+fn too_few_replicas_fail_only_a_strict_check() {
+    for (nodes, factor) in [(vec![Server::start()], 3), (start_cluster(&[]), 5)] {
+        let node = &nodes[0];
+        expect_status(node, "--check --wait 60", 0, "all nodes are ready");
+        node.connect().check(&[(&format!("RING REPLICAS {factor}"), "+OK\r\n")]);
+        let problem = format!("keys in dc1 have only {} of {factor} replicas", nodes.len());
+        expect_advisory(node, node, &problem);
+        expect_shown(node, node, &problem, "annulus_replicas_missing{dc=\"dc1\"} 2");
+        expect_status(node, "--json", 0, &problem);
+        node.connect().check(&[(&format!("RING REPLICAS {}", nodes.len()), "+OK\r\n")]);
+        expect_status(node, "--check --strict --wait 60", 0, "report no problem");
+    }
+}
+
+#[test]
+fn check_of_a_held_upgrade_says_what_it_leaves_out() {
+    let nodes = start_cluster(&["--upgrade-hold", "yes"]);
+    expect_advisory(&nodes[0], &nodes[0], "only the queried node tests its handshakes");
+    expect_status(&nodes[0], "--can-stop --wait 60", 0, "safe to stop");
 }
 
 #[test]

@@ -5,21 +5,23 @@
 //!
 //! Naming, parsing and storing settings is done in `config`, and gathering the status in `node`.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 
-use annulus_base::types::PartitionId;
+use annulus_base::types::{NodeNumber, PartitionId};
 use annulus_kv::coordinator::ExternalFuture;
 use annulus_kv::gossip::GossipView;
 use annulus_kv::topology::{MetadataListener, MetadataUpdate, MoveHistory};
 use annulus_model::ring::TopologyChange;
+use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 
 use crate::command::events::EventClasses;
 use crate::command::keys::encoding::EncodingLimits;
 use crate::session::OutputLimit;
-use crate::status::{ClusterStatus, NodeIdentity, NodeStatus};
+use crate::status::{ClusterStatus, HandshakeReport, NodeIdentity, NodeStatus};
 
 /// The services that the node provides to commands.
 pub trait Admin: Send + Sync {
@@ -39,6 +41,9 @@ pub trait Admin: Send + Sync {
     fn status(&self) -> NodeStatus;
     /// Returns why the node does not serve clients or does not count towards its quorums, or `None` if it does both.
     fn unready_reason(&self) -> Option<String>;
+    /// Makes the new handshakes of a check, which asks whether the nodes `stopping` can stop if there are any. Failures are
+    /// among the node's warnings afterwards.
+    fn test_handshakes(self: Arc<Self>, stopping: BTreeSet<NodeNumber>) -> BoxFuture<'static, HandshakeReport>;
     /// Returns a snapshot of the cluster. Cheap enough for commands that clients poll.
     fn cluster(&self) -> ClusterStatus;
     /// Proposes `changes` to the cluster in order, starting when the result is awaited. Completes once all are in

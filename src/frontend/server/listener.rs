@@ -64,12 +64,40 @@ pub type ResidentTask = Box<dyn FnOnce(CancellationToken, Arc<CommitQueue>) -> L
 
 /// The server for a node's client connections.
 pub struct Server {
-    services: Arc<Services>,
+    listeners: ClientListeners,
     reactors: Arc<dyn Reactors>,
     senders: Vec<mpsc::Sender<Admitted>>,
+    running: TaskTracker,
+}
+
+/// Ends the service to clients. The reactors and their resident tasks go on.
+#[derive(Clone)]
+pub struct ClientListeners {
+    services: Arc<Services>,
     stopping: CancellationToken,
     accepting: TaskTracker,
-    running: TaskTracker,
+}
+
+impl ClientListeners {
+    /// Closes the listeners and asks every connection to close after its current batch.
+    pub async fn close(&self) {
+        self.services.sentinel.withdraw(&self.services);
+        self.stopping.cancel();
+        self.accepting.close();
+        self.accepting.wait().await;
+        for client in self.services.registry.list() {
+            client.drain();
+        }
+    }
+
+    /// Closes all remaining connections, even if they have unsent replies.
+    pub fn kill_connections(&self) {
+        tracing::warn!("some clients did not read their last replies in time; closing their connections");
+        self.services.scripts.kill_running();
+        for client in self.services.registry.list() {
+            client.kill();
+        }
+    }
 }
 
 impl Server {
@@ -128,21 +156,22 @@ impl Server {
         running.close();
         let hook = move |_| signals.iter().for_each(|signal| signal.notify_one());
         services.coordinator.replica().engine().on_durable(Arc::new(hook));
-        Server {
-            services,
-            reactors,
-            senders,
-            stopping: CancellationToken::new(),
-            accepting: TaskTracker::new(),
-            running,
-        }
+        let listeners = ClientListeners { services, stopping: CancellationToken::new(), accepting: TaskTracker::new() };
+        Server { listeners, reactors, senders, running }
+    }
+
+    /// Returns the handle that closes the listeners.
+    #[must_use]
+    pub fn listeners(&self) -> ClientListeners {
+        self.listeners.clone()
     }
 
     /// Serves connections of `listener` too until the server is stopped; must be called on a runtime.
     pub fn serve(&self, env: &Env, listener: Box<dyn Listener>) {
-        let (services, clock) = (Arc::clone(&self.services), Arc::clone(&env.clock));
-        let (senders, stopping) = (self.senders.clone(), self.stopping.clone());
-        self.accepting.spawn(async move {
+        let ClientListeners { services, stopping, accepting } = self.listeners();
+        let clock = Arc::clone(&env.clock);
+        let senders = self.senders.clone();
+        accepting.spawn(async move {
             let socket = listener.path().map(|path| ClientAddress::Unix(path.display().to_string().into()));
             let local = match socket {
                 Some(_) => from_this_machine(services.admin.identity().client_address),
@@ -181,28 +210,15 @@ impl Server {
         });
     }
 
-    /// Closes the listeners and asks every connection to close after its current batch.
+    /// Closes the listeners and the connections, after which the reactors stop.
     pub async fn drain(&mut self) {
-        self.services.sentinel.withdraw(&self.services);
-        self.stopping.cancel();
-        self.accepting.close();
-        self.accepting.wait().await;
+        self.listeners.close().await;
         self.senders.clear();
-        for client in self.services.registry.list() {
-            client.drain();
-        }
     }
 
     /// Waits until the connections and the resident tasks have ended after [`Server::drain`].
     pub async fn drained(&self) {
         self.running.wait().await;
-    }
-
-    /// Closes all remaining connections, even if they have unsent replies.
-    pub fn kill_connections(&self) {
-        for client in self.services.registry.list() {
-            client.kill();
-        }
     }
 
     /// Waits until the reactors have stopped. Blocks, so it must not be called on a runtime thread.

@@ -52,7 +52,7 @@ pub use connection::ConnectionLimits;
 pub use forward::ForwardedService;
 pub use http::HttpServer;
 pub use lifecycle::Lifecycle;
-pub use listener::{ResidentTask, Server, ServerOptions};
+pub use listener::{ClientListeners, ResidentTask, Server, ServerOptions};
 pub use loading::LoadingServer;
 pub use spill::{SpillFile, SpillOptions};
 pub use tls::TlsService;

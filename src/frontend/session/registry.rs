@@ -452,6 +452,8 @@ pub struct ClientRegistry {
     next_id: AtomicU64,
     received: AtomicU64,
     rejected: AtomicU64,
+    /// When the current limit last rejected a connection, or zero.
+    rejected_ms: AtomicU64,
     limit: AtomicU64,
     // Traffic of closed connections.
     past_received_bytes: AtomicU64,
@@ -465,6 +467,8 @@ pub struct ClientRegistry {
 
 /// How far the limit may be exceeded while evicted connections are closing.
 const MAX_EXCESS_CONNECTIONS: u64 = 64;
+/// How long a node counts as full after a rejection. Connections that come and go keep it below the limit most of the time.
+const FULL_AFTER_REJECTION_MS: u64 = 10_000;
 
 impl ClientRegistry {
     /// A registry that admits at most `limit` connections at a time.
@@ -476,6 +480,7 @@ impl ClientRegistry {
             next_id: AtomicU64::new(1),
             received: AtomicU64::new(0),
             rejected: AtomicU64::new(0),
+            rejected_ms: AtomicU64::new(0),
             limit: AtomicU64::new(limit),
             past_received_bytes: AtomicU64::new(0),
             past_sent_bytes: AtomicU64::new(0),
@@ -496,6 +501,7 @@ impl ClientRegistry {
         let (count, limit) = (self.count() as u64, self.limit());
         if count >= limit && (count >= limit + MAX_EXCESS_CONNECTIONS || !self.evict_unauthenticated()) {
             self.rejected.fetch_add(1, Ordering::Relaxed);
+            self.rejected_ms.store(now_ms, Ordering::Relaxed);
             return None;
         }
         let mut clients = self.clients.lock();
@@ -573,7 +579,7 @@ impl ClientRegistry {
 
     /// Number of connections.
     #[must_use]
-    pub(crate) fn count(&self) -> usize {
+    pub fn count(&self) -> usize {
         self.clients.lock().len()
     }
 
@@ -591,7 +597,16 @@ impl ClientRegistry {
 
     /// Changes the limit. Existing connections above it stay open.
     pub fn set_limit(&self, limit: u64) {
-        self.limit.store(limit, Ordering::Relaxed);
+        if self.limit.swap(limit, Ordering::Relaxed) < limit {
+            self.rejected_ms.store(0, Ordering::Relaxed);
+        }
+    }
+
+    /// Whether the limit is reached, or has just rejected a connection.
+    #[must_use]
+    pub fn is_at_limit(&self, now_ms: u64) -> bool {
+        let rejected_ms = self.rejected_ms.load(Ordering::Relaxed);
+        self.count() as u64 >= self.limit() || rejected_ms > 0 && now_ms.abs_diff(rejected_ms) < FULL_AFTER_REJECTION_MS
     }
 
     /// Returns the bytes received and sent by closed connections. Call this before [`ClientRegistry::list`], so that no

@@ -1,8 +1,10 @@
 //! What needs an operator's attention and what to do about it, for RING, `annulus status --json` and the status page.
 
+use annulus_env::tls::format_time;
 use annulus_model::ring::Topology;
 use serde::{Deserialize, Serialize};
 
+use crate::session::{ClientRegistry, PauseMode};
 use crate::status::{ClusterStatus, MemberHealth, NodeStatus};
 
 const SALVAGE: &str = "check the disk; with three or more replicas the node repairs itself or says what it waits for, and \
@@ -25,6 +27,9 @@ pub enum Remedy {
     SyncClocks,
     Scale,
     KillScript,
+    Unpause,
+    RaiseClientLimit,
+    AddReplicas,
 }
 
 impl Remedy {
@@ -61,6 +66,13 @@ impl Remedy {
             Remedy::SyncClocks => "check that NTP runs on every machine",
             Remedy::Scale => "see `RING SCALE` and `RING HOTKEYS`, then add nodes or change the autoscale settings",
             Remedy::KillScript => "wait for it to end, or kill it through any node, which discards its changes",
+            Remedy::Unpause => "wait for it to end, or send `CLIENT UNPAUSE` to any node",
+            Remedy::RaiseClientLimit => {
+                "look for leaked connections with `CLIENT LIST`, or raise `max-clients` with `RING CONFIG SET`"
+            }
+            Remedy::AddReplicas => {
+                "wait for a rebalancing to end; otherwise add nodes, or lower the factor with `RING REPLICAS`"
+            }
         }
     }
 }
@@ -70,6 +82,17 @@ impl Remedy {
 pub struct Warning {
     pub text: String,
     pub remedy: Remedy,
+}
+
+impl Warning {
+    /// Returns a warning if `CLIENT PAUSE` is in effect at `now_ms`.
+    #[must_use]
+    pub fn of_pause(registry: &ClientRegistry, now_ms: u64) -> Option<Warning> {
+        let (mode, left_ms) = registry.pause.state().at(now_ms)?;
+        let held = if mode == PauseMode::All { "all commands" } else { "writes" };
+        let end = format_time(((now_ms + left_ms) / 1000).cast_signed());
+        Some(Warning { text: format!("CLIENT PAUSE holds {held} until {end}"), remedy: Remedy::Unpause })
+    }
 }
 
 /// A problem with its remedy.
@@ -97,7 +120,8 @@ impl NodeStatus {
         let failure = self.failure.iter().map(|text| Concern::critical(text, "fix the disk, then restart the node"));
         let refusals = self.refusals.iter().map(|it| Concern::critical(&it.text, it.remedy.text()));
         let damage = self.store.damage.first().map(|text| Concern::critical(text, SALVAGE));
-        let warnings = self.warnings.iter().map(|it| Concern::warning(&it.text, it.remedy.text()));
+        let warnings =
+            self.warnings.iter().chain(&self.advisories).map(|it| Concern::warning(&it.text, it.remedy.text()));
         failure.chain(refusals).chain(damage).chain(warnings).collect()
     }
 }

@@ -115,6 +115,8 @@ fn connections(board: &mut MetricsSnapshot, status: &NodeStatus) {
     let connections = &status.connections;
     board.gauge(&metrics::CONNECTIONS, &[], connections.count as f64);
     board.gauge(&metrics::CONNECTIONS_LIMIT, &[], connections.limit as f64);
+    board.gauge(&metrics::CONNECTIONS_AT_LIMIT, &[], flag(connections.is_at_limit));
+    board.gauge(&metrics::CLIENTS_PAUSED, &[], flag(connections.is_paused));
     board.count(&metrics::CONNECTIONS_RECEIVED, &[], connections.received);
     board.count(&metrics::CONNECTIONS_REJECTED, &[], connections.rejected);
     board.count(&metrics::CONNECTIONS_CLOSED, &[], connections.closed_stalled);
@@ -230,6 +232,9 @@ fn cluster(board: &mut MetricsSnapshot, report: &StatusReport<'_>) {
     for (dc, factor) in topology.replicas_by_dc() {
         board.gauge(&metrics::REPLICATION_FACTOR, &[dc], f64::from(factor));
     }
+    for redundancy in &status.redundancy {
+        board.gauge(&metrics::REPLICAS_MISSING, &[&redundancy.dc], redundancy.missing() as f64);
+    }
     board.gauge(&metrics::CLUSTER_METADATA_BYTES, &[], topology.metadata_bytes() as f64);
     board.gauge(&metrics::CLUSTER_SETTINGS_UNAPPLIED, &[], status.unapplied_settings as f64);
     board.gauge(&metrics::CLUSTER_PROTOCOL_LEVEL, &[], f64::from(status.upgrade.level));
@@ -296,6 +301,7 @@ fn peers(board: &mut MetricsSnapshot, topology: &Topology, peers: &[peer::PeerSt
         board.count(&metrics::PEER_REQUESTS, &labels, counted.requests);
         board.count(&metrics::PEER_TIMEOUTS, &labels, counted.timed_out);
         board.count(&metrics::PEER_CONNECTIONS, &labels, counted.connected);
+        board.gauge(&metrics::PEER_HANDSHAKE_FAILING, &labels, flag(peer.lasting_failure().is_some()));
         board.gauge(&metrics::PEER_QUEUED_BYTES, &labels, peer.queued_bytes as f64);
         board.count(&metrics::PEER_SENT_BYTES, &labels, counted.sent_bytes);
         board.count(&metrics::PEER_RECEIVED_BYTES, &labels, counted.received_bytes);

@@ -16,6 +16,7 @@ mod info;
 mod last_backup;
 mod metrics;
 mod node;
+mod redundancy;
 mod report;
 mod scaling;
 mod security;
@@ -38,8 +39,9 @@ pub use node::{
     PartitionStatus, ProcessStatus, ScrubStatus, StoreStatus,
 };
 pub(crate) use node::{MemberHealth, SpillStatus, Totals};
+pub use redundancy::Redundancy;
 pub(crate) use report::StatusReport;
 pub use scaling::ScalingStatus;
-pub use security::{ReloadStatus, SecurityStatus};
+pub use security::{HandshakeReport, ReloadStatus, SecurityStatus};
 pub(crate) use summary::NodeSummary;
 pub use upgrade::UpgradeStatus;

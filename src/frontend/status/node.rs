@@ -16,7 +16,7 @@ use annulus_model::ring::{Member, Topology};
 use annulus_storage as storage;
 
 use crate::session::PauseState;
-use crate::status::{ScalingStatus, UpgradeStatus, Warning};
+use crate::status::{Redundancy, ScalingStatus, UpgradeStatus, Warning};
 
 /// A snapshot of a node's state.
 #[derive(Clone, Debug, Default)]
@@ -75,6 +75,10 @@ pub struct NodeStatus {
     pub refusals: Vec<Warning>,
     /// Problems that need an operator's attention although all clients are served, one sentence each.
     pub warnings: Vec<Warning>,
+    /// Conditions that may be intended, or last for long. They fail neither a probe nor a check that is not strict.
+    pub advisories: Vec<Warning>,
+    /// The replicas that keys have in each data centre.
+    pub redundancy: Vec<Redundancy>,
     /// Cluster-wide settings that this node cannot apply.
     pub unapplied_settings: usize,
     /// The protocol level, and what keeps it from rising.
@@ -382,6 +386,10 @@ pub struct ConnectionStatus {
     pub watching: u64,
     /// The state of `CLIENT PAUSE`.
     pub pause: PauseState,
+    /// Whether that pause is in effect.
+    pub is_paused: bool,
+    /// Whether new connections are being rejected.
+    pub is_at_limit: bool,
     /// The connection limit.
     pub limit: u64,
     /// Connections accepted since the start.

@@ -1,10 +1,12 @@
 //! The state of TLS and of the cluster secrets, and its INFO section and metrics.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use annulus_base::metrics::{MetricsSnapshot, catalogue as metrics};
-use annulus_base::types::plain;
+use annulus_base::types::{NodeNumber, plain};
 use annulus_env::tls::{Certificate, Counters, FailureKind, Service};
+use serde::{Deserialize, Serialize};
 
 /// A snapshot of what protects a node's ports.
 #[derive(Clone, Debug, Default)]
@@ -30,6 +32,16 @@ pub struct ReloadStatus {
     pub failures: u64,
     /// Why the files on disk are not in use.
     pub error: Option<String>,
+}
+
+/// The outcome of new handshakes with members that a node is connected to.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct HandshakeReport {
+    /// Why a new connection would fail, by member.
+    pub failures: BTreeMap<NodeNumber, String>,
+    /// Set if the node is to stop, and its files of secrets or certificates differ from those in use: what would go wrong
+    /// after a restart.
+    pub restart_problems: Option<Vec<String>>,
 }
 
 impl SecurityStatus {

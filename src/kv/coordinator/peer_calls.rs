@@ -40,7 +40,19 @@ impl<Request: Serialize, Response: Serialize + DeserializeOwned> Rpc<Request, Re
     /// Like [`Cluster::ask`]. A malformed response counts as a refusal.
     #[must_use]
     pub fn ask<'a>(self, cluster: &'a Cluster, nodes: &[NodeNumber], request: &Request) -> PeerCalls<'a, Response> {
-        let PeerCalls { topic, unanswered, calls, .. } = cluster.ask(nodes, self.topic, &encode(request));
+        self.ask_within(cluster, nodes, request, cluster.options().timeout)
+    }
+
+    /// Like [`Rpc::ask`], with `limit` in place of the request timeout.
+    #[must_use]
+    pub fn ask_within<'a>(
+        self,
+        cluster: &'a Cluster,
+        nodes: &[NodeNumber],
+        request: &Request,
+        limit: Duration,
+    ) -> PeerCalls<'a, Response> {
+        let PeerCalls { topic, unanswered, calls, .. } = cluster.ask_within(nodes, self.topic, &encode(request), limit);
         PeerCalls { cluster, topic, decode: |bytes| postcard::from_bytes(bytes).ok(), unanswered, calls }
     }
 
@@ -87,9 +99,13 @@ impl Cluster {
     /// Sends a cold request to each of `nodes` at once. Those to which it cannot be sent are skipped.
     #[must_use]
     pub fn ask(&self, nodes: &[NodeNumber], topic: u8, payload: &[u8]) -> PeerCalls<'_, Vec<u8>> {
-        let (message, now) = (PeerMessage::cold(topic, payload), Instant::now());
-        let (epoch, deadline) = (self.view().topology.epoch(), now + self.options().timeout);
-        let terms = CallContext { epoch, time: Time::ZERO, now, deadline };
+        self.ask_within(nodes, topic, payload, self.options().timeout)
+    }
+
+    fn ask_within(&self, nodes: &[NodeNumber], topic: u8, payload: &[u8], limit: Duration) -> PeerCalls<'_, Vec<u8>> {
+        let message = PeerMessage::cold(topic, payload);
+        let now = Instant::now();
+        let terms = CallContext { epoch: self.view().topology.epoch(), time: Time::ZERO, now, deadline: now + limit };
         let (mut unanswered, calls) = (Vec::new(), FuturesUnordered::<Call>::new());
         for node in nodes.iter().copied().filter(|_| payload.len() < BODY_LIMIT) {
             if let Ok(response) = self.members().request(node, &message, &terms) {

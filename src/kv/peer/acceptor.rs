@@ -18,6 +18,7 @@ use tokio_util::task::TaskTracker;
 #[cfg(test)]
 use crate::peer::PeerCounters;
 use crate::peer::handshake::{self, HandshakeSide};
+use crate::peer::identity::PROBE_ID;
 use crate::peer::inbound::InboundLink;
 use crate::peer::security::Transport;
 use crate::peer::unauthenticated::HandshakeSlots;
@@ -152,6 +153,7 @@ impl PeerAcceptor {
     async fn serve(&self, connection: Box<dyn Unattached>) {
         let address = connection.peer_address();
         match self.authenticate(connection).await {
+            Ok((_, from)) if from.node == PROBE_ID => {}
             Ok((stream, from)) => {
                 Stats::add(&self.state.stats.connected, 1);
                 self.state.record_level(from.level);

@@ -7,6 +7,7 @@ use annulus_env::Stream;
 use tokio::time::timeout;
 
 use crate::peer::handshake::{self, HandshakeSide, TLS_REQUIRED};
+use crate::peer::identity::PROBE_ID;
 use crate::peer::security::Transport;
 use crate::peer::{HandshakeError, HandshakeFault, PeerIdentity, PeerParts, PeerTarget, RemoteNode};
 
@@ -36,6 +37,7 @@ async fn connect_as(parts: &PeerParts, target: PeerTarget, identity: PeerIdentit
         connected => return connected,
     };
     match in_time(parts, target, plain()).await {
+        Ok(connected) if identity.node == PROBE_ID => Ok(connected),
         Ok(connected) => {
             tracing::warn!(%address, reason = %failure, "connected to a peer without TLS, as tls-cluster optional allows");
             Ok(connected)

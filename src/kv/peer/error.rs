@@ -79,6 +79,23 @@ impl HandshakeFault {
         HandshakeFault::Duplicate,
         HandshakeFault::Tls,
     ];
+
+    /// Whether only an operator can fix it.
+    pub(super) fn needs_operator(self) -> bool {
+        match self {
+            HandshakeFault::Version
+            | HandshakeFault::Cluster
+            | HandshakeFault::Secret
+            | HandshakeFault::NotAdmitted
+            | HandshakeFault::Tls
+            | HandshakeFault::OtherNode => true,
+            HandshakeFault::Unreachable
+            | HandshakeFault::Itself
+            | HandshakeFault::Garbage
+            | HandshakeFault::Slow
+            | HandshakeFault::Duplicate => false,
+        }
+    }
 }
 
 /// A failed connection attempt.

@@ -12,6 +12,9 @@ use crate::ledger::Secret;
 use crate::peer::PeerSecurity;
 use crate::peer::error::LinkError;
 
+/// The ID under which a node tests a handshake. Under its own, the connection would supersede the one in use.
+pub(super) const PROBE_ID: NodeId = NodeId(*b"annulus-health-check");
+
 /// What a node announces and proves in a handshake.
 #[derive(Clone, Copy)]
 pub struct PeerIdentity {
@@ -72,6 +75,14 @@ impl LocalIdentity {
     #[must_use]
     pub fn with_security(self, security: Arc<PeerSecurity>) -> Self {
         LocalIdentity { security, ..self }
+    }
+
+    /// Returns the identity that tests a handshake of this node with `security`.
+    pub(super) fn for_probe(&self, security: Arc<PeerSecurity>) -> LocalIdentity {
+        let identity = PeerIdentity { node: PROBE_ID, ..*self.identity.lock() };
+        let probe = LocalIdentity::new(identity).with_security(security);
+        probe.require_level(self.required_level());
+        probe
     }
 
     /// Refuses releases below `level` from now on, and closes their connections.

@@ -58,7 +58,7 @@ pub struct PeerStatus {
     pub target: PeerTarget,
     /// The authenticated node, while connected.
     pub connected: Option<RemoteNode>,
-    /// Why the last connection attempt failed, until one succeeds.
+    /// Why the last connection attempt failed, until one succeeds. While the peer is connected, that attempt was a probe.
     pub failure: Option<HandshakeError>,
     /// Bytes waiting to be sent.
     pub queued_bytes: usize,
@@ -70,6 +70,14 @@ pub struct PeerStatus {
     pub p99: Option<Duration>,
     /// The connection's counters.
     pub counters: PeerCounters,
+}
+
+impl PeerStatus {
+    /// Returns why handshakes fail, unless the peer is merely down or a retry will succeed.
+    #[must_use]
+    pub fn lasting_failure(&self) -> Option<&HandshakeError> {
+        self.failure.as_ref().filter(|failure| self.connected.is_some() || failure.fault.needs_operator())
+    }
 }
 
 /// A node that this one sends requests to. Dropping it closes the connection and fails its requests.
@@ -173,11 +181,9 @@ impl Peer {
         if connected.is_none_or(|connected| connected.incarnation == from.incarnation) {
             return Ok(());
         }
-        let now = Instant::now();
-        let context = CallContext { epoch: Epoch(0), time: Time::ZERO, now, deadline: now + DUPLICATE_PING_TIMEOUT };
         let (node, address) = (from.node, self.shared.target.address);
-        match async { self.call(&PeerMessage::ping(), &context)?.await }.await {
-            Ok(_) => {
+        match self.ping(DUPLICATE_PING_TIMEOUT).await {
+            Ok(()) => {
                 // Older releases send no incarnation and do not know this fault.
                 let fault =
                     if from.incarnation.is_some() { HandshakeFault::Duplicate } else { HandshakeFault::NotAdmitted };
@@ -187,6 +193,33 @@ impl Peer {
             Err(CallError::TimedOut | CallError::Overloaded) => {
                 Err(HandshakeError::new(HandshakeFault::Slow, format!("node {node} may still be running at {address}")))
             }
+        }
+    }
+
+    async fn ping(&self, limit: Duration) -> Result<(), CallError> {
+        let now = Instant::now();
+        let context = CallContext { epoch: Epoch(0), time: Time::ZERO, now, deadline: now + limit };
+        let pong = self.call(&PeerMessage::ping(), &context)?;
+        pong.await.map(drop)
+    }
+
+    /// Makes a handshake on a second connection, and closes that. Returns `None` if the peer does not answer on the first
+    /// connection either, because then a failure would say nothing new.
+    pub(super) async fn probe(&self, parts: &PeerParts) -> Option<Result<(), HandshakeError>> {
+        let limit = self.responsiveness().liveness_timeout();
+        self.ping(limit).await.ok()?;
+        let outcome = connect(parts, self.shared.target).await.map(drop);
+        if outcome.as_ref().is_err_and(|error| !error.fault.needs_operator()) {
+            self.ping(limit).await.ok()?;
+        }
+        Some(outcome)
+    }
+
+    /// Stores the outcome of a probe with this node's own credentials.
+    pub(super) fn record_probe(&self, outcome: Result<(), HandshakeError>) {
+        let mut connection = self.shared.connection.lock();
+        if connection.connected.is_some() {
+            connection.failure = outcome.err();
         }
     }
 

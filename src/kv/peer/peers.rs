@@ -1,14 +1,15 @@
 //! The set of peers that this node sends requests to, by node ID.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use annulus_base::types::NodeId;
 use arc_swap::ArcSwap;
+use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
-use crate::peer::{Peer, PeerParts, PeerStatus, PeerTarget};
+use crate::peer::{HandshakeError, Peer, PeerParts, PeerSecurity, PeerStatus, PeerTarget};
 
 /// The most idle connections that a node of a large cluster pings per [`crate::peer::Options::ping_after`].
 const PINGS_PER_INTERVAL: usize = 8;
@@ -92,6 +93,46 @@ impl Peers {
         if let Some(peer) = self.known.load().get(node) {
             peer.on_inbound();
         }
+    }
+
+    /// Makes a new handshake with each of `nodes` that is connected, and returns the failures. They stay in the peers' status.
+    pub async fn probe(&self, nodes: &BTreeSet<NodeId>) -> BTreeMap<NodeId, HandshakeError> {
+        let outcomes = self.run_probes(nodes, Arc::clone(&self.parts.local.security)).await;
+        for (node, outcome) in outcomes {
+            if let Some(peer) = self.get(&node) {
+                peer.record_probe(outcome);
+            }
+        }
+        // A peer that was too slow for this probe keeps the outcome of the last one.
+        let statuses = nodes.iter().filter_map(|node| Some(self.get(node)?.status()));
+        statuses.filter_map(|status| Some((status.connected?.node, status.failure?))).collect()
+    }
+
+    /// Like [`Peers::probe`], with credentials that are not in use. The peers' status does not change.
+    pub async fn probe_with(
+        &self,
+        nodes: &BTreeSet<NodeId>,
+        security: Arc<PeerSecurity>,
+    ) -> BTreeMap<NodeId, HandshakeError> {
+        let outcomes = self.run_probes(nodes, security).await;
+        outcomes.into_iter().filter_map(|(node, outcome)| Some((node, outcome.err()?))).collect()
+    }
+
+    async fn run_probes(
+        &self,
+        nodes: &BTreeSet<NodeId>,
+        security: Arc<PeerSecurity>,
+    ) -> Vec<(NodeId, Result<(), HandshakeError>)> {
+        let parts = &PeerParts { local: Arc::new(self.parts.local.for_probe(security)), ..self.parts.clone() };
+        let mut probes = Vec::new();
+        for node in nodes {
+            probes.push(async move {
+                let peer = self.get(node)?;
+                let outcome = peer.probe(parts).await?;
+                Some((*node, outcome))
+            });
+        }
+        join_all(probes).await.into_iter().flatten().collect()
     }
 
     /// Returns the status of every peer.

@@ -45,6 +45,16 @@ impl Certificates {
         reloader.set_in_use(files);
     }
 
+    /// Reads and checks the files, without using them.
+    pub(super) fn reread(&self, disk: &dyn Disk) -> Result<Loaded, FileError> {
+        let options = self.options.lock().clone();
+        Loaded::read(disk, options)
+    }
+
+    pub(super) fn uses(&self, loaded: &Loaded) -> bool {
+        self.reloader.lock().is_in_use(&loaded.files)
+    }
+
     /// Reads the files again. If the options change meanwhile, the result is ignored, because the next read will differ.
     pub(super) fn poll(&self, disk: &dyn Disk) {
         let options = self.options.lock().clone();

@@ -31,6 +31,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// What protects a node's ports.
 pub(crate) struct Security {
     env: Env,
+    /// As at the start.
+    settings: Settings,
     certificates: Option<Certificates>,
     secret_files: Option<SecretFiles>,
     /// TLS for clients, if they are offered it.
@@ -61,6 +63,7 @@ impl Security {
             endpoint(cluster != Mode::No).map(|endpoint| PeerTls { endpoint, is_required: cluster == Mode::Yes });
         let security = Arc::new(Security {
             env: env.clone(),
+            settings: settings.clone(),
             clients: endpoint(settings.tls_port().is_some())
                 .map(|endpoint| TlsService::new(endpoint, Service::Clients, settings.allows_plain_clients())),
             http: endpoint(http != Mode::No)
@@ -69,10 +72,44 @@ impl Security {
             secret_files: SecretFiles::new(settings),
             certificates,
         });
-        if security.certificates.is_some() || security.secret_files.is_some() {
+        if security.reloads_credentials() {
             drop(tokio::spawn(watch(Arc::downgrade(&security))));
         }
         Ok(security)
+    }
+
+    /// Whether certificates or secrets can change while the node runs.
+    pub(super) fn reloads_credentials(&self) -> bool {
+        self.certificates.is_some() || self.secret_files.is_some()
+    }
+
+    /// Returns what would protect the peer connections after a restart, or `None` if the files hold what is in use. Fails if
+    /// the node would not start with them.
+    pub(super) async fn read_for_restart(self: &Arc<Self>) -> Result<Option<Arc<PeerSecurity>>, String> {
+        let (sender, receiver) = oneshot::channel();
+        let security = Arc::clone(self);
+        // A full pool drops the job, and with it the sender.
+        let _ = self.env.pool.run(Box::new(move || drop(sender.send(security.read_peer_security()))));
+        let read =
+            receiver.await.map_err(|_| "the node is too busy to read its secrets and certificates".to_owned())?;
+        read.map_err(|error| format!("the node would not start: {error}"))
+    }
+
+    /// May block on the disk.
+    fn read_peer_security(&self) -> Result<Option<Arc<PeerSecurity>>, String> {
+        let settings = self.settings.with_reread_cluster_secrets(&*self.env.disk).map_err(|error| error.to_string())?;
+        let secrets = secrets::configured(&settings);
+        let mut has_changed = secrets != self.peers.secrets();
+        let mut tls = None;
+        if let Some(certificates) = &self.certificates {
+            let loaded = certificates.reread(&*self.env.disk).map_err(|error| error.to_string())?;
+            if self.peers.uses_tls() {
+                has_changed |= !certificates.uses(&loaded);
+                let is_required = settings.tls_mode("tls-cluster") == Mode::Yes;
+                tls = Some(PeerTls { endpoint: Certificates::new(loaded).endpoint, is_required });
+            }
+        }
+        Ok(has_changed.then(|| Arc::new(PeerSecurity::new(tls, secrets))))
     }
 
     /// Checks `settings`, which result from `changes`. Any TLS setting among them reloads the files, even if its value is the same, as in

@@ -19,6 +19,10 @@ impl<T: PartialEq + Clone> Reloader<T> {
         Reloader { what, in_use, last_read: None, status: ReloadStatus::default() }
     }
 
+    pub(super) fn is_in_use(&self, contents: &T) -> bool {
+        self.in_use == *contents
+    }
+
     pub(super) fn status(&self) -> ReloadStatus {
         self.status.clone()
     }

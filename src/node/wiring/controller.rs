@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::admin::NodeAdmin;
 use crate::autoscale::AutoscaleTask;
+use crate::decommission::waits_for_clients;
 use crate::wiring::rebalance::{RebalanceReport, collect_progress};
 
 /// How often the local rebalance progress is checked.
@@ -46,7 +47,7 @@ impl ControllerTask {
                 // The new topology may assign partitions that this node must fetch.
                 self.admin.deliver_hints();
             }
-            self.publish_progress(&mut published);
+            self.publish_progress(&topology, &mut published);
             if poll.is_multiple_of(POLLS_PER_CONTROLLER_RUN) {
                 let observation = self.observe(me, &topology, begun.elapsed());
                 if let Some(change) = controller.next_change(me, &topology, &observation) {
@@ -58,10 +59,11 @@ impl ControllerTask {
     }
 
     /// Gossips the rebalance report if it differs from the last published one.
-    fn publish_progress(&self, published: &mut Option<Vec<u8>>) {
+    fn publish_progress(&self, topology: &Topology, published: &mut Option<Vec<u8>>) {
         let Some(anti_entropy) = self.admin.anti_entropy_stats() else { return };
         let has_hints = self.admin.hints().is_some_and(|hints| hints.has_pending());
-        let value = RebalanceReport::new(&anti_entropy.moves.lock(), has_hints).encode();
+        let report = RebalanceReport::new(&anti_entropy.moves.lock(), has_hints);
+        let value = report.with_clients(waits_for_clients(&self.admin, topology)).encode();
         if published.as_ref() != Some(&value) && self.gossip.set_value(Key::REBALANCE, &value).is_ok() {
             *published = Some(value);
         }

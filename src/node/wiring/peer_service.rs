@@ -142,7 +142,8 @@ impl NodeService {
             topic::DIAGNOSTICS => self.services.answer_diagnostics(bytes),
             topic::WATCH => coordinator.serve_watch_request(bytes),
             topic::SCRUB => coordinator.serve_scrub_request(from.node, bytes).await,
-            topic::CHECK => bytes.is_empty().then(|| self.services.answer_check()),
+            topic::CHECK if bytes.is_empty() => Some(self.services.answer_check()),
+            topic::CHECK => Box::pin(self.services.answer_probe(bytes)).await,
             _ => Some(refused_topic(topic)),
         }
     }

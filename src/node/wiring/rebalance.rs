@@ -2,8 +2,8 @@
 //!
 //! The gossiped value is encoded with postcard and contains, in order: the ranges of adjacent partitions that the node
 //! has copied completely (each as the epoch that began their move, first partition, count); the number of partitions
-//! still to be copied; the number still stored there although other nodes now own them, plus one if it owns any; and
-//! whether the node has hints for others.
+//! still to be copied; the number still stored there although other nodes now own them, plus one if it owns any, and at
+//! least one while it serves clients; and whether the node has hints for others.
 
 use std::collections::BTreeSet;
 
@@ -51,6 +51,11 @@ impl RebalanceReport {
             left: count(moves.to_hand_over + usize::from(!moves.owns_none)),
             keeps_hints: has_hints,
         }
+    }
+
+    /// Keeps the controller from removing a node that may have clients.
+    pub(crate) fn with_clients(self, has_clients: bool) -> RebalanceReport {
+        RebalanceReport { left: self.left.max(u32::from(has_clients)), ..self }
     }
 
     /// Encodes the report. An empty report takes no bytes.

@@ -1,13 +1,19 @@
 //! What an application sees through one node while the others are stopped, started, added, removed, killed or frozen.
 
+use std::net::SocketAddr;
 use std::time::Duration;
+
+use futures_util::future::join_all;
 
 use crate::scenarios::replication_factor::is_placed;
 use crate::sim::application::{Application, Call, assert_served};
-use crate::sim::cluster::Cluster;
+use crate::sim::cluster::{Cluster, PORT};
 use crate::sim::cluster_shape::SETTLE_TIME;
 use crate::sim::faults::{Fault, node_name};
 use crate::sim::machine::{CrashKind, PauseKind};
+use crate::sim::net::ip;
+use crate::sim::raw_replies;
+use crate::sim::world::Host;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -74,6 +80,35 @@ fn decommission_fails_no_call() {
     cluster.wait_until_ended(0, 60 * SECOND);
     cluster.world.advance(SECOND / 2);
     assert_served(application.finish(&mut cluster), SECOND);
+}
+
+/// Repeats `command` through the first node until that closes the connection. Logs each error, and each success.
+async fn repeat_until_closed(host: &Host, command: &str) {
+    let mut stream = host.boot.env.net.connect(SocketAddr::new(ip(node_name(0)), PORT)).await.unwrap();
+    while let Some(reply) = raw_replies::ask(&mut *stream, &format!("{command}\r\n"), 1).await {
+        host.log(&if reply.starts_with('-') { format!("failed: {reply}") } else { format!("done: {command}") });
+        tokio::time::sleep(SECOND / 50).await;
+    }
+    host.log("closed");
+}
+
+#[test]
+fn clients_of_a_decommissioned_node_are_disconnected_without_an_error() {
+    const COMMANDS: [&str; 5] = ["INCR n", "SET k v", "GET k", "MSET a 1 b 2", "BLPOP empty 0.05"];
+    for (nodes, seed) in [(4, 5340), (5, 5341)] {
+        let mut cluster = found(nodes, seed);
+        cluster.world.add_host("application", |host| async move {
+            join_all(COMMANDS.map(|command| repeat_until_closed(&host, command))).await;
+        });
+        cluster.leave(1, &[0]);
+        cluster.wait_until_ended(0, 60 * SECOND);
+        let events = &cluster.world.events;
+        let failures: Vec<String> = events.text().lines().filter(|it| it.contains("failed")).map(Into::into).collect();
+        assert!(failures.is_empty(), "{failures:#?}");
+        assert_eq!(events.count("application", "closed"), COMMANDS.len());
+        let increments = events.count("application", "done: INCR");
+        assert_eq!(cluster.get(1, "n"), Some(increments.to_string()), "every executed command has had its reply");
+    }
 }
 
 #[test]

@@ -11,6 +11,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 
 use crate::command_line::annulus;
+use crate::readiness::{expect_shown, expect_status};
 use crate::server::{Server, free_ports};
 use crate::tls::pki::{Pki, until};
 
@@ -285,4 +286,90 @@ fn cluster_secret_rotates_through_its_files() {
         Server::begin(&["--join", &format!("127.0.0.1:{}", nodes[0].peer_port()), "--cluster-secret", old]);
     has(&outsider.wait_until_it_ends().1, "do not have the same cluster-secret");
     assert!(nodes.iter().all(|node| !node.log().contains("long enough")));
+}
+
+const OLD_SECRET: &str = "the old secret, long enough";
+const OTHER_SECRET: &str = "do not have the same cluster-secret";
+
+/// Starts three nodes that each have the files `secret-INDEX` and, if they reload them, `previous-INDEX`.
+fn three_with_secret_files(files: &Pki, reloads: bool) -> [Server; 3] {
+    (0..3).for_each(|index| files.write(&format!("secret-{index}"), OLD_SECRET));
+    let nodes = three(|index| {
+        let mut flags = format!("--name n{index} --cluster-secret-file {}", files.path(&format!("secret-{index}")));
+        if reloads {
+            flags += &format!(" --cluster-secret-previous-file {}", files.path(&format!("previous-{index}")));
+        }
+        flags
+    });
+    expect_status(&nodes[0], "--check --wait 60", 0, "all nodes are ready");
+    nodes
+}
+
+/// Rotates the secret of the third node alone. Its connections stay open.
+fn rotate_third(files: &Pki, node: &Server, from: &str, to: &str) {
+    files.write("previous-2", from);
+    files.write("secret-2", to);
+    until("cluster_secrets_accepted:2", || info(node));
+    files.write("previous-2", "");
+    until("cluster_secrets_accepted:1", || info(node));
+}
+
+#[test]
+fn secrets_that_differ_are_found_while_the_connections_last() {
+    const OWN_SECRET: &str = "a secret of its own, long enough";
+    let files = Pki::new("ca");
+    let nodes = three_with_secret_files(&files, true);
+    let closed = || nodes.each_ref().map(|node| node.log().matches("outbound peer connection closed").count());
+    let closed_before = closed();
+    rotate_third(&files, &nodes[2], OLD_SECRET, OWN_SECRET);
+    // Nobody has to run a check.
+    until(OTHER_SECRET, || nodes[2].http("/health"));
+    for node in &nodes {
+        expect_status(node, "--check", 1, OTHER_SECRET);
+        expect_status(node, "--can-stop n2 --reserve 60", 1, OTHER_SECRET);
+    }
+    expect_shown(&nodes[1], &nodes[0], OTHER_SECRET, "annulus_peer_handshake_failing{node=\"n2\"} 1");
+    expect_whole(&nodes);
+    assert_eq!(closed(), closed_before, "a test of the handshake disturbs no connection");
+
+    rotate_third(&files, &nodes[2], OWN_SECRET, OLD_SECRET);
+    expect_status(&nodes[0], "--check --wait 60", 0, "report no problem");
+    expect_status(&nodes[0], "--can-stop n2 --wait 60", 0, "safe to stop");
+    has(&nodes[0].http("/metrics"), "annulus_peer_handshake_failing{node=\"n2\"} 0");
+}
+
+#[test]
+fn stop_check_uses_the_secret_that_a_restart_would_read() {
+    for reloads in [false, true] {
+        let files = Pki::new("ca");
+        let nodes = three_with_secret_files(&files, reloads);
+        files.write("secret-2", "a secret that is not in use yet");
+        expect_status(&nodes[2], "--can-stop", 1, OTHER_SECRET);
+        expect_status(&nodes[0], "--can-stop n2", 1, OTHER_SECRET);
+        expect_status(&nodes[2], "--can-stop n0 --wait 60", 0, "safe to stop");
+        files.write("secret-2", "");
+        expect_status(&nodes[0], "--can-stop n2", 1, "n2: the node would not start");
+        files.write("secret-2", OLD_SECRET);
+        expect_status(&nodes[0], "--can-stop n2 --wait 60", 0, "safe to stop");
+    }
+}
+
+#[test]
+fn authorities_that_differ_are_found_while_the_connections_last() {
+    let (shared, own) = (Pki::new("ca"), Pki::new("another ca"));
+    let names = ["ca.crt", "node.crt", "node.key"];
+    let (files, tls) = (Pki::new("unused"), "--tls-cluster yes --tls-cluster-name localhost");
+    names.iter().for_each(|name| files.write(name, &shared.read(name)));
+    let nodes =
+        three(|index| format!("--name n{index} {tls} {}", if index == 2 { &files } else { &shared }.flags("node")));
+    expect_status(&nodes[0], "--check --wait 60", 0, "all nodes are ready");
+
+    names.iter().for_each(|name| files.write(name, &own.read(name)));
+    until("tls_reloads:1", || info(&nodes[2]));
+    expect_status(&nodes[0], "--check", 1, "n1: a new connection to n2 would fail");
+    expect_status(&nodes[0], "--can-stop n2", 1, "would fail");
+    expect_whole(&nodes);
+
+    names.iter().for_each(|name| files.write(name, &shared.read(name)));
+    expect_status(&nodes[0], "--check --wait 60", 0, "report no problem");
 }

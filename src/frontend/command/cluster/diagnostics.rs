@@ -19,6 +19,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout, timeout_at};
 
+use crate::command::SharedScripts;
+use crate::command::admin::Admin;
 use crate::command::connection::client::shared_client_lines;
 use crate::command::context::{FinishContext, PlanContext, Services};
 use crate::command::error::{CommandError, Result};
@@ -50,13 +52,17 @@ type EncodedAnswers = BTreeMap<NodeNumber, Vec<u8>>;
 
 const RPC: Rpc<DiagnosticsRequest, Vec<u8>> = Rpc::new(topic::DIAGNOSTICS);
 
+/// Returns the node's status, with the problems that its clients' commands cause.
+pub(super) fn node_status(admin: &dyn Admin, scripts: &SharedScripts) -> NodeStatus {
+    let mut status = admin.status();
+    status.refusals.extend(scripts.overdue_warning(admin.tunables().busy_reply_ms.load(Ordering::Relaxed)));
+    status
+}
+
 impl Services {
-    /// Returns the node's status, with the problems that its clients' commands cause.
+    /// See [`node_status`].
     pub(crate) fn status(&self) -> NodeStatus {
-        let mut status = self.admin.status();
-        let threshold_ms = self.admin.tunables().busy_reply_ms.load(Ordering::Relaxed);
-        status.refusals.extend(self.shared_scripts.overdue_warning(threshold_ms));
-        status
+        node_status(&*self.admin, &self.shared_scripts)
     }
 
     /// Reads the progress key of `annulus restore` at `QUORUM`. Returns a concern unless it is certainly absent.

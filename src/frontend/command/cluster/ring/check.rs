@@ -1,7 +1,7 @@
 //! RING CHECK and RING RESERVE: ask all members whether anything is wrong, or whether some of them can be stopped now.
 //!
 //! Gossip would not do: it is seconds old, and in a rolling restart the last seconds matter. For the same reason each member
-//! pings all others.
+//! pings all others, and makes new handshakes (`probes.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,10 +19,13 @@ use annulus_resp::{Protocol, Reply};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
+use crate::command::SharedScripts;
 use crate::command::admin::Admin;
 use crate::command::arguments::{integer, is_word};
+use crate::command::cluster::diagnostics::node_status;
 use crate::command::cluster::ring::links::Links;
 use crate::command::cluster::ring::number_field;
+use crate::command::cluster::ring::probes::Probes;
 use crate::command::cluster::ring::reservations::{Reservations, wall_ms};
 use crate::command::context::{FinishContext, FinishResult, PlanContext, Services};
 use crate::command::error::{CommandError, Result};
@@ -48,6 +51,14 @@ struct Verdict {
     problems: Vec<String>,
     /// Whether the check would fail even if all members were well.
     is_permanent: bool,
+    /// They do not fail the check.
+    advisories: Vec<String>,
+}
+
+impl Verdict {
+    fn failed(problem: String) -> Verdict {
+        Verdict { problems: vec![problem], ..Verdict::default() }
+    }
 }
 
 /// The members that are to stop.
@@ -62,7 +73,7 @@ struct Check {
     admin: Arc<dyn Admin>,
     coordinator: Arc<Coordinator>,
     current: Arc<CurrentTopology>,
-    own_report: MemberReport,
+    scripts: Arc<SharedScripts>,
     levels: [ConsistencyLevel; 3],
     stop: Option<Stop>,
 }
@@ -70,7 +81,7 @@ struct Check {
 impl Services {
     /// Answers another member's `RING CHECK`.
     pub fn answer_check(&self) -> PeerMessage {
-        let mut report = own_report(self);
+        let mut report = own_report(&*self.admin, &self.coordinator, &self.shared_scripts);
         // A member of release 0.3.0 does not read the reservations itself.
         let reservations = Reservations::read(&self.coordinator, self.topology.topology().metadata());
         report.fault = report.fault.or_else(|| reservations.fault(self.admin.identity().node_number));
@@ -78,12 +89,12 @@ impl Services {
     }
 }
 
-fn own_report(services: &Services) -> MemberReport {
-    let status = services.status();
-    let cluster = services.coordinator.cluster();
+fn own_report(admin: &dyn Admin, coordinator: &Coordinator, scripts: &SharedScripts) -> MemberReport {
+    let status = node_status(admin, scripts);
+    let cluster = coordinator.cluster();
     let behind = cluster.map_or(0, |cluster| cluster.stats().catch_ups.running.load(Ordering::Relaxed));
     let faults = [
-        services.admin.unready_reason(),
+        admin.unready_reason(),
         (!status.store.accepts_writes).then(|| "the node's disk accepts no new values".to_owned()),
         status.store.damage.first().cloned(),
         (behind > 0).then(|| format!("the node is catching up with {behind} large collections")),
@@ -147,7 +158,7 @@ fn check_cluster(topology: &Topology, reports: &Reports, links: &Links) -> Verdi
     }
     let misplaced = topology.progress(&BTreeSet::new()).misplaced;
     problems.extend((misplaced > 0).then(|| format!("{misplaced} partitions have yet to move")));
-    Verdict { problems, is_permanent: false }
+    Verdict { problems, ..Verdict::default() }
 }
 
 fn check_stop(
@@ -168,7 +179,11 @@ fn check_stop(
         && lost_by_some.is_empty()
         && lost == lost_quorums(topology, levels, stopping, &BTreeSet::new());
     let causes = faults.into_values().chain(links.describe(topology));
-    Verdict { problems: lost.into_iter().chain(lost_by_some).chain(causes).collect(), is_permanent }
+    Verdict {
+        problems: lost.into_iter().chain(lost_by_some).chain(causes).collect(),
+        is_permanent,
+        advisories: Vec::new(),
+    }
 }
 
 impl Check {
@@ -188,17 +203,20 @@ impl Check {
                 Err(Failure::Unchanged) => {}
                 // An error would end the wait of a stop hook.
                 Err(Failure::Refused(why)) => {
-                    let problems = vec![format!("the reservation cannot be stored: {why}")];
-                    return Ok(Verdict { problems, is_permanent: false });
+                    return Ok(Verdict::failed(format!("the reservation cannot be stored: {why}")));
                 }
                 result => return result.map(|()| verdict),
             }
         }
-        Ok(Verdict { problems: vec!["other nodes are making reservations to stop".to_owned()], is_permanent: false })
+        Ok(Verdict::failed("other nodes are making reservations to stop".to_owned()))
     }
 
     async fn judge(&self, reservations: &Reservations) -> Verdict {
-        let mut reports = Reports::from([(self.admin.identity().node_number, self.own_report.clone())]);
+        let stopping = self.stop.as_ref().map(|stop| stop.nodes.clone()).unwrap_or_default();
+        // First, because the members' warnings include the outcome.
+        let probes = Probes::run(&self.admin, self.coordinator.cluster().map(Arc::as_ref), &stopping).await;
+        let own = own_report(&*self.admin, &self.coordinator, &self.scripts);
+        let mut reports = Reports::from([(self.admin.identity().node_number, own)]);
         let mut links = Links::default();
         if let Some(cluster) = self.coordinator.cluster() {
             add_peer_reports(cluster, &mut reports).await;
@@ -206,12 +224,17 @@ impl Check {
         }
         for (node, report) in &mut reports {
             report.fault = reservations.fault(*node).or(report.fault.take());
+            if probes.lacks(*node) {
+                report.fault.get_or_insert_with(|| "the node has not tested its handshakes".to_owned());
+            }
         }
         let topology = self.current.topology();
-        match &self.stop {
-            Some(stop) => check_stop(&topology, &reports, &links, &self.levels, &stop.nodes),
-            None => check_cluster(&topology, &reports, &links),
+        if self.stop.is_none() {
+            return Verdict { advisories: probes.advisories(), ..check_cluster(&topology, &reports, &links) };
         }
+        let mut verdict = check_stop(&topology, &reports, &links, &self.levels, &stopping);
+        verdict.problems.extend(probes.restart_problems(&topology, &stopping));
+        verdict
     }
 }
 
@@ -266,7 +289,7 @@ fn start_check(planning: &mut PlanContext<'_>, stop: Option<Stop>) {
         admin: Arc::clone(&services.admin),
         coordinator: Arc::clone(&services.coordinator),
         current: Arc::clone(&services.topology),
-        own_report: own_report(services),
+        scripts: Arc::clone(&services.shared_scripts),
         // Updates and transactions need a majority at any level.
         levels: [ConsistencyLevel::Quorum, services.levels.read().0, services.levels.write().0],
         stop,
@@ -289,12 +312,14 @@ pub(in crate::command) fn is_failed_check(reply: &[u8]) -> bool {
 }
 
 fn put_verdict(verdict: &Verdict, reply: &mut Reply<'_>) {
-    reply.map(3);
+    reply.map(4);
     number_field(reply, "ok", u64::from(verdict.problems.is_empty()));
     number_field(reply, "permanent", u64::from(verdict.is_permanent));
-    reply.bulk(b"problems");
-    reply.array(verdict.problems.len());
-    verdict.problems.iter().for_each(|problem| reply.bulk(problem.as_bytes()));
+    for (name, lines) in [("problems", &verdict.problems), ("advisories", &verdict.advisories)] {
+        reply.bulk(name.as_bytes());
+        reply.array(lines.len());
+        lines.iter().for_each(|line| reply.bulk(line.as_bytes()));
+    }
 }
 
 pub(super) fn finish_check(finishing: &mut FinishContext<'_>) -> FinishResult {

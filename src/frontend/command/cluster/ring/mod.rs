@@ -8,6 +8,7 @@ mod hot_keys;
 mod links;
 mod moves;
 mod plan;
+mod probes;
 mod replicas;
 mod reservations;
 mod scale;
@@ -39,8 +40,11 @@ use crate::status::{Concern, NodeStatus};
 
 pub(in crate::command) use check::is_failed_check;
 
-const COLD: CommandFlags =
-    CommandFlags::UNBATCHED.with(CommandFlags::LOADING).with(CommandFlags::STALE).with(CommandFlags::ALLOW_BUSY);
+const COLD: CommandFlags = CommandFlags::UNBATCHED
+    .with(CommandFlags::LOADING)
+    .with(CommandFlags::STALE)
+    .with(CommandFlags::ALLOW_BUSY)
+    .with(CommandFlags::ALLOW_PAUSED);
 const ADMIN: CommandFlags =
     CommandFlags::UNBATCHED.with(CommandFlags::ADMIN).with(CommandFlags::NO_MULTI).with(CommandFlags::NOSCRIPT);
 const CHANGES: CommandFlags = ADMIN.with(CommandFlags::AUDITED);
@@ -215,7 +219,7 @@ fn finish_ring(finishing: &mut FinishContext<'_>) -> FinishResult {
     let ring = RingView::new(finishing);
     let status = finishing.services.status();
     let reply = &mut finishing.reply;
-    reply.map(18);
+    reply.map(19);
     let topology = &ring.topology;
     number_field(reply, "epoch", topology.epoch().0);
     number_field(reply, "nodes", topology.members().len() as u64);
@@ -253,6 +257,9 @@ fn finish_ring(finishing: &mut FinishContext<'_>) -> FinishResult {
     scans.iter().for_each(|line| reply.bulk(line.as_bytes()));
     text_field(reply, "placement", topology.placement_name());
     number_field(reply, "replica-sets", topology.replica_sets() as u64);
+    reply.bulk(b"advisories");
+    reply.array(status.advisories.len());
+    status.advisories.iter().for_each(|advisory| reply.bulk(advisory.text.as_bytes()));
     FinishResult::Done
 }
 
