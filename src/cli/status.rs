@@ -116,6 +116,7 @@ impl ClusterStatus {
             ("in progress on the queried node", self.lines("scans")),
             ("upgrade", self.lines("upgrade")),
             ("warnings from the queried node", self.lines("concerns")),
+            ("advisories", self.lines("advisories")),
         ];
         for (heading, lines) in sections {
             if !lines.is_empty() {
