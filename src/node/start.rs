@@ -131,8 +131,7 @@ impl Node {
         let parts = PeerWiringParts { ledger, hlc, addresses, replica: Arc::clone(&replica), previous, was_unclean };
         let wiring = PeerWiring::open(&env, settings, parts, &peers)?;
         wiring.check_or_update_address(&candidate, settings).await?;
-        let (agreement, gossip) = (Arc::clone(&wiring.agreement), Arc::clone(&wiring.gossip));
-        if agreement.current().topology().is_multi_node() {
+        if wiring.agreement.current().topology().is_multi_node() {
             // From here on, only gossip reads the machine's own wall clock.
             env.clock = Arc::<TimeSource>::clone(replica.clock().time_source());
         }
@@ -141,8 +140,8 @@ impl Node {
             reactors: Arc::clone(&reactors),
             identity,
             replica,
-            agreement,
-            gossip,
+            agreement: Arc::clone(&wiring.agreement),
+            gossip: Arc::clone(&wiring.gossip),
             peers: Arc::clone(&wiring.peers),
             upgrade: Arc::clone(&wiring.upgrade),
             security: Arc::clone(&peers.security),
