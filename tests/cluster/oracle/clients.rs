@@ -2,7 +2,6 @@
 
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
-use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -32,6 +31,8 @@ pub(crate) struct Round {
     host: Rc<Host>,
     pub(crate) workload: RefCell<Workload>,
     pub(crate) history: RefCell<Vec<Operation>>,
+    /// How many operations of the history have been checked for failures.
+    pub(crate) judged: Cell<usize>,
     connections: Cell<usize>,
     declares_keys: bool,
     pub(crate) is_subscribed: Cell<bool>,
@@ -67,6 +68,7 @@ impl Round {
             host: Rc::clone(host),
             workload: RefCell::new(workload),
             history: RefCell::default(),
+            judged: Cell::new(0),
             connections: Cell::new(0),
             declares_keys,
             is_subscribed: Cell::new(false),
@@ -77,7 +79,11 @@ impl Round {
         self.host.events.now().as_millis() as i64
     }
 
-    fn next_connection(&self) -> usize {
+    fn may_write(&self) -> bool {
+        self.history.borrow().iter().filter(|operation| operation.is_unknown_write()).count() < MAX_OPEN_WRITES
+    }
+
+    pub(crate) fn next_connection(&self) -> usize {
         self.connections.update(|count| count + 1);
         self.connections.get()
     }
@@ -140,8 +146,7 @@ impl Round {
         let longest_pause_ms = rng.pick(&[1, 4, 12]);
         for _ in 0..2 + rng.below(5) {
             sleep(Duration::from_millis(rng.below(longest_pause_ms))).await;
-            let open_writes = self.history.borrow().iter().filter(|operation| operation.is_unknown_write()).count();
-            let pipelines = match open_writes < MAX_OPEN_WRITES {
+            let pipelines = match self.may_write() {
                 true => self.workload.borrow_mut().next_pipelines(),
                 false => vec![vec![rng.pick(&Vec::from_iter(&self.workload.borrow().reads())).clone()]],
             };
@@ -180,6 +185,15 @@ impl Round {
         let mut connection = self.connect(node).await?;
         for pipeline in &pipelines {
             self.send(&mut connection, pipeline).await?;
+        }
+        Some(())
+    }
+
+    /// Sends requests one by one, until one fails.
+    pub(crate) async fn try_all(self: Rc<Self>, node: &'static str, requests: Vec<Request>) -> Option<()> {
+        let mut connection = self.connect(node).await?;
+        for request in requests.chunks(1).filter(|request| request[0].is_read_only() || self.may_write()) {
+            self.send(&mut connection, request).await?.then_some(())?;
         }
         Some(())
     }
@@ -225,6 +239,13 @@ impl Round {
         Some(replies)
     }
 
+    /// Sends a command outside the history.
+    pub(crate) async fn ask_once(self: Rc<Self>, node: &'static str, words: Vec<Vec<u8>>) -> Option<RespValue> {
+        let mut connection = self.connect(node).await?;
+        connection.stream.write_all(&encode_command(&words)).await.ok()?;
+        connection.read().await
+    }
+
     /// Records the messages of the round's channels, each channel as a connection of its own.
     pub(crate) async fn subscribe(self: Rc<Self>, node: &'static str) -> Option<()> {
         let mut connection = self.connect(node).await?;
@@ -249,18 +270,12 @@ impl Round {
         }
     }
 
-    /// Writes values of the given size to other keys, which have these `numbers`.
-    pub(crate) async fn fill_memtables(
-        self: Rc<Self>,
-        node: &'static str,
-        numbers: Range<usize>,
-        value_bytes: usize,
-    ) -> Option<()> {
+    /// Writes values of the given size, outside the history.
+    pub(crate) async fn fill(self: Rc<Self>, node: &'static str, keys: Vec<String>, value_bytes: usize) -> Option<()> {
         let mut connection = self.connect(node).await?;
         // The MSET then runs key by key, and holds up no transaction.
         connection.ask("CONSISTENCY WRITE LOCAL_QUORUM").await?;
         let value = "x".repeat(value_bytes);
-        let keys = Vec::from_iter(numbers.map(|number| format!("{{filler}}{number}")));
         let pairs = keys.iter().flat_map(|key| [key.as_str(), value.as_str()]);
         connection.stream.write_all(&encode_words(["MSET"].into_iter().chain(pairs))).await.ok()?;
         connection.read().await.map(drop)

@@ -44,6 +44,7 @@ impl Command {
         match self.name() {
             "KEYS" => Vec::new(),
             "XGROUP" => arguments.skip(1).take(1).collect(),
+            "BITOP" => arguments.skip(1).collect(),
             "XREAD" | "XREADGROUP" => arguments.rev().skip(1).take(1).collect(),
             "MGET" | "DEL" | "EXISTS" | "SINTER" | "SUNIONSTORE" => arguments.collect(),
             "MSET" | "MSETNX" => arguments.step_by(2).collect(),
@@ -185,6 +186,12 @@ impl Operation {
 
     pub(crate) fn is_unknown_write(&self) -> bool {
         matches!(self.outcome, Outcome::Unknown(_) | Outcome::Stranded) && !self.request.is_read_only()
+    }
+
+    /// Whether it is a SET or an update of one key, whose outcome is lost with the node that runs it.
+    pub(crate) fn is_unknown_update(&self) -> bool {
+        let is_transaction = matches!(self.request.commands[0].name(), "DEL" | "XREADGROUP");
+        self.is_unknown_write() && self.request.slot().is_some() && !is_transaction
     }
 
     /// Whether it has replaced or deleted the value of `key`, and has not used it otherwise.

@@ -26,7 +26,36 @@ const OFF_ON_ONE_NODE: &[Feature] = &[
     Feature::Finalize,
     Feature::Regroups,
     Feature::GroupLeaders,
+    Feature::FileDamage,
+    Feature::Pairs,
 ];
+/// The long events of a pair, repeated by their frequency. Here, a node that is killed or stopped stays down for a while.
+const PAIRED: &[Feature] = {
+    use Feature::*;
+    &[
+        Damage,
+        Damage,
+        Damage,
+        FileDamage,
+        FileDamage,
+        Restores,
+        Restores,
+        Restores,
+        Joins,
+        Joins,
+        Replacements,
+        Replacements,
+        Decommissions,
+        Decommissions,
+        Kills,
+        Kills,
+        GracefulStops,
+        Backups,
+        Flushes,
+        Regroups,
+        Finalize,
+    ]
+};
 /// The `max-data-bytes` of a cache: the keys of a round or two.
 pub(crate) const CACHE_BYTES: u64 = 1024;
 const HEALTHY_ROUNDS: usize = 12;
@@ -142,10 +171,20 @@ pub(crate) enum Feature {
     Regroups,
     /// A cluster-wide `cluster-mode no`, with which one node leads all partitions of a group.
     GroupLeaders,
+    /// BITOP, whose sources are long with `Uploads`.
+    Bitmaps,
+    /// A bit flips in any other file than the store's SSTables.
+    FileDamage,
+    /// Commands must succeed during a fault too, while their keys have a sound, reachable majority.
+    Availability,
+    /// Two long events overlap.
+    Pairs,
+    /// A backup is open during the other event of a pair.
+    Backups,
 }
 
 /// All features, by the percentage of seeds that have them.
-fn frequencies() -> [(u64, &'static [Feature]); 17] {
+fn frequencies() -> [(u64, &'static [Feature]); 21] {
     use Feature::*;
     [
         (100, &[MessageOrder, MultiKey]),
@@ -184,6 +223,10 @@ fn frequencies() -> [(u64, &'static [Feature]); 17] {
         (30, &[Times, ClosedConnections, Damage, StrandedSets]),
         (70, &[Uploads]),
         (40, &[Groups, Regroups, GroupLeaders]),
+        (50, &[Bitmaps, Pairs]),
+        (20, &[FileDamage]),
+        (100, &[Availability]),
+        (0, &[Backups]),
     ]
 }
 
@@ -196,11 +239,22 @@ fn named_in(variable: &str) -> Vec<Feature> {
     std::env::var(variable).unwrap_or_default().split_whitespace().map(find).collect()
 }
 
+/// Returns `None` if no two of `events` go together. Two replacements would need `annulus recover`.
+fn draw_pair(events: &[Feature], rng: &mut Rng) -> Option<[Feature; 2]> {
+    use Feature::*;
+    let pairs = events.iter().flat_map(|first| events.iter().map(move |second| [*first, *second]));
+    let pairs = Vec::from_iter(pairs.filter(|[first, second]| {
+        first != second || matches!(first, Damage | FileDamage | Restores | Joins | Decommissions | Kills)
+    }));
+    (!pairs.is_empty()).then(|| rng.pick(&pairs))
+}
+
 #[derive(Clone, Debug)]
 pub(crate) struct Mix {
     pub(crate) seed: u64,
     pub(crate) nodes: usize,
     features: BTreeSet<Feature>,
+    pair: Option<[Feature; 2]>,
     repeats: usize,
 }
 
@@ -215,7 +269,12 @@ impl Mix {
         let mut mix = Mix::draw_among(seed, &[nodes as u64]);
         mix.features.retain(|feature| matches!(feature, Lists | Hashes | Sets | SortedSets | Streams));
         mix.features.extend(features);
-        Mix { repeats: FOCUSED_REPEATS, ..mix }
+        Mix { pair: None, repeats: FOCUSED_REPEATS, ..mix }
+    }
+
+    /// Like [`Mix::focus`], with a pair of events.
+    pub(crate) fn focus_on_pair(seed: u64, nodes: usize, pair: [Feature; 2], features: &[Feature]) -> Mix {
+        Mix { pair: Some(pair), ..Mix::focus(seed, nodes, &[features, &[Feature::Pairs]].concat()) }
     }
 
     fn draw_among(seed: u64, sizes: &[u64]) -> Mix {
@@ -225,7 +284,8 @@ impl Mix {
         for (percent, group) in frequencies() {
             features.extend(group.iter().copied().filter(|_| rng.below(100) < percent));
         }
-        if std::env::var("ANNULUS_CLUSTER_ONLY").is_ok() {
+        let is_restricted = std::env::var("ANNULUS_CLUSTER_ONLY").is_ok();
+        if is_restricted {
             features = named_in("ANNULUS_CLUSTER_ONLY").into_iter().collect();
         }
         features.extend(named_in("ANNULUS_CLUSTER_ON"));
@@ -235,15 +295,31 @@ impl Mix {
         if !features.contains(&Feature::HeldLevel) {
             features.remove(&Feature::Finalize);
         }
-        let stays_held = features.contains(&Feature::HeldLevel) && !features.contains(&Feature::Finalize);
-        let is_grouped = features.contains(&Feature::Groups) && !features.contains(&Feature::HeldLevel);
-        if stays_held || is_grouped {
+        if features.contains(&Feature::Groups) {
             features.remove(&Feature::Regroups);
         }
         if !features.contains(&Feature::SizeLimits) {
             features.remove(&Feature::Uploads);
         }
-        Mix { seed, nodes, features, repeats: 1 }
+        // A pair may have events that the mix lacks, or rare ones would hardly ever meet.
+        let is_allowed = |kind: &Feature| match kind {
+            Feature::Regroups | Feature::Finalize => features.contains(kind),
+            _ => features.contains(kind) || !is_restricted && !off.contains(kind),
+        };
+        let events = Vec::from_iter(PAIRED.iter().copied().filter(is_allowed));
+        let is_drawn = features.remove(&Feature::Pairs);
+        let pair = match named_in("ANNULUS_CLUSTER_PAIR")[..] {
+            [first, second] if nodes > 1 => Some([first, second]),
+            [] if is_drawn => draw_pair(&events, &mut rng),
+            [] | [_, _] => None,
+            _ => panic!("ANNULUS_CLUSTER_PAIR has to name two events"),
+        };
+        features.extend(pair.map(|_| Feature::Pairs));
+        Mix { seed, nodes, features, pair, repeats: 1 }
+    }
+
+    pub(crate) fn pair(&self) -> [Feature; 2] {
+        self.pair.unwrap()
     }
 
     pub(crate) fn is_focused(&self) -> bool {

@@ -1,9 +1,10 @@
-//! Checks that the history of all connections is one that a single Redis could have produced, and that all commands
-//! succeed again soon after the faults end.
+//! Checks that the history of all connections is one that a single Redis could have produced, that commands succeed
+//! while their keys have a sound majority (`impairments.rs`), and that repairs and moves end.
 //!
 //! A seed draws a cluster size and a set of features (`mix.rs`), and runs many short rounds (`run/`). In each round a few
 //! clients (`clients.rs`) send random requests (`workload.rs`) on a few new keys, in some rounds under faults
-//! (`outage.rs`). Then `search.rs` looks for an order in which the model (`model.rs`) gives the same replies.
+//! (`outage.rs`) or during long events (`run/events.rs`, `run/pairs.rs`). Then `search.rs` looks for an order in which the
+//! model (`model.rs`) gives the same replies.
 //!
 //! | variable | effect |
 //! | --- | --- |
@@ -11,11 +12,14 @@
 //! | `ANNULUS_CLUSTER_NODES` | runs on this many nodes |
 //! | `ANNULUS_CLUSTER_OFF`, `ANNULUS_CLUSTER_ON` | switch features off or on, such as `Ttls Kills`; see `mix.rs` |
 //! | `ANNULUS_CLUSTER_ONLY` | switches off all features but these |
+//! | `ANNULUS_CLUSTER_PAIR` | the two events that overlap, such as `Restores Joins` |
 //! | `ANNULUS_CLUSTER_THRESHOLDS` | shrinks only these of the seed's thresholds, such as `FrameBytes RunKeys` |
 //! | `ANNULUS_CLUSTER_BUG` | the bugs that `planted.rs` has to catch, or `all` |
 
+mod archive;
 mod clients;
 pub(crate) mod history;
+mod impairments;
 mod mix;
 pub(crate) mod model;
 mod outage;
@@ -36,7 +40,7 @@ use crate::oracle::run::Run;
 use crate::scenarios::random_registers::env_number;
 
 /// They cover all cluster sizes and features in about a minute.
-const FIXED_SEEDS: &[u64] = &[5, 9, 104, 105, 114, 124, 134, 138, 200, 202, 205, 476];
+const FIXED_SEEDS: &[u64] = &[9, 74, 105, 124, 134, 138, 185, 200, 202, 227, 249, 269];
 
 #[test]
 fn histories_are_those_of_a_single_redis() {
@@ -56,5 +60,13 @@ fn histories_with_uploads_are_those_of_a_single_redis() {
     let common = [SizeLimits, Uploads, Hashes, Chunks, Ttls, FieldTtls, Multi, Pipelines, Scripts, SmallThresholds];
     for (seed, nodes, fault) in [(1, 1, PowerLoss), (2, 3, Kills), (3, 5, Cuts)] {
         Run::start(Mix::focus(seed, nodes, &[&common[..], &[fault]].concat())).complete();
+    }
+}
+
+#[test]
+fn pairs_of_events_lose_nothing() {
+    use Feature::*;
+    for (seed, pair) in [(1, [Backups, Kills])] {
+        Run::start(Mix::focus_on_pair(seed, 3, pair, &[Availability, Multi, Scripts])).complete();
     }
 }

@@ -362,8 +362,25 @@ impl Execution<'_> {
                 }
                 if name == "MSET" { status("OK") } else { integer(1) }
             }
+            ["BITOP", "OR", to, ref sources @ ..] => self.store_bitwise_or(to, sources)?,
             _ => self.collection_command(words)?,
         })
+    }
+
+    /// All strings are ASCII, and so is the result.
+    fn store_bitwise_or(&mut self, to: &str, sources: &[&str]) -> CommandResult {
+        let mut bytes: Vec<u8> = Vec::new();
+        for source in sources {
+            let text = text_of(&self.string(source)?).unwrap_or_default();
+            bytes.resize(bytes.len().max(text.len()), 0);
+            bytes.iter_mut().zip(text.bytes()).for_each(|(byte, other)| *byte |= other);
+        }
+        let length = bytes.len();
+        self.remove(to);
+        if length > 0 {
+            self.put(to, Entry::new(Value::String(String::from_utf8(bytes).unwrap())));
+        }
+        Ok(integer(length))
     }
 
     /// A blocking command pops at some instant of its wait, or finds its key empty at one.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use annulus_env::sim::{Fault as DiskFault, OperationKind, SimDisk};
 use annulus_kv::ledger::Ledger;
 
+use crate::oracle::impairments::Impairment;
 use crate::oracle::mix::{Feature, Mix};
 use crate::sim::cluster::Cluster;
 use crate::sim::faults::{Fault, Rng, node_name};
@@ -24,7 +25,8 @@ const OTHER_FAULTS: &[Feature] = &[
     Feature::GracefulStops,
 ];
 /// The faults that a focused mix does not repeat.
-pub(crate) const LONG_FAULTS: [Feature; 6] = [
+pub(crate) const LONG_FAULTS: [Feature; 7] = [
+    Feature::Pairs,
     Feature::Joins,
     Feature::Backlog,
     Feature::Replacements,
@@ -33,8 +35,14 @@ pub(crate) const LONG_FAULTS: [Feature; 6] = [
     Feature::Regroups,
 ];
 /// The faults that have a schedule of their own.
-const SCHEDULED_FAULTS: &[Feature] =
-    &[Feature::Stalls, Feature::SlowWriters, Feature::ClosedConnections, Feature::Damage, Feature::StrandedSets];
+const SCHEDULED_FAULTS: &[Feature] = &[
+    Feature::Stalls,
+    Feature::SlowWriters,
+    Feature::ClosedConnections,
+    Feature::Damage,
+    Feature::StrandedSets,
+    Feature::FileDamage,
+];
 /// Longest time from SHUTDOWN until the process exits.
 const STOP_LIMIT: Duration = Duration::from_secs(30);
 
@@ -58,8 +66,9 @@ impl Outage {
         Outage { kind, node, snapshot, exits: cluster.world.events.count(node_name(node), "ended") }
     }
 
-    pub(crate) fn begin(&mut self, cluster: &mut Cluster, mix: &Mix, rng: &mut Rng) {
+    pub(crate) fn begin(&mut self, cluster: &mut Cluster, mix: &Mix, rng: &mut Rng) -> Vec<Impairment> {
         let node = self.node;
+        let mut impairments = vec![Impairment::Failure, Impairment::Absence(node)];
         let disk = cluster.world.machine(node_name(node)).disk();
         cluster.world.log(&format!("{:?} on {}", self.kind, node_name(node)));
         match self.kind {
@@ -67,6 +76,7 @@ impl Outage {
             Feature::PowerLoss => {
                 for node in if rng.one_in(3) { cluster.nodes() } else { vec![node] } {
                     cluster.inject(Fault::Die(node, CrashKind::Power));
+                    impairments.push(Impairment::Absence(node));
                 }
             }
             Feature::Pauses => cluster.inject(Fault::Pause(node, PauseKind::Process)),
@@ -79,6 +89,7 @@ impl Outage {
             Feature::ClockSteps => {
                 let step_ms = rng.pick(&[-1, 1]) * rng.pick(&[50, 400, 20_000, 86_400_000]);
                 cluster.inject(rng.pick(&[Fault::Skew(node, step_ms), Fault::SkewAll(step_ms)]));
+                impairments = vec![Impairment::Cluster];
             }
             Feature::Restores => {
                 let snapshot = self.snapshot.take().unwrap();
@@ -86,14 +97,20 @@ impl Outage {
                 cluster.inject(Fault::Die(node, CrashKind::Kill));
                 cluster.world.machine(node_name(node)).set_disk(snapshot);
                 cluster.inject(Fault::Start(node));
+                impairments.push(Impairment::Loss(node));
             }
             Feature::NarrowLinks => {
                 let factor = if mix.has(Feature::FullMemtables) { 64 } else { 1 };
                 cluster.world.network.limit_bandwidth(factor * rng.pick(&[4 << 10, 16 << 10, 64 << 10]));
+                impairments = vec![Impairment::Cluster];
             }
-            Feature::GracefulStops => drop(cluster.send(node, "SHUTDOWN")),
+            Feature::GracefulStops => {
+                cluster.send(node, "SHUTDOWN");
+                impairments = vec![Impairment::Absence(node)];
+            }
             other => panic!("{other:?} is no fault"),
         }
+        impairments
     }
 
     /// Affects all links of the node, or about half of them, so that the other nodes disagree about it.
@@ -115,7 +132,7 @@ impl Outage {
         }
     }
 
-    fn await_exit(&self, cluster: &mut Cluster) {
+    pub(crate) fn await_exit(&self, cluster: &mut Cluster) {
         let name = node_name(self.node);
         cluster.world.advance_until(STOP_LIMIT, |events| events.count(name, "ended") > self.exits);
         if cluster.world.has_ended(name) {

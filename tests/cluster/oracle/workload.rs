@@ -32,6 +32,7 @@ static FAMILIES: [Family; 7] = [
             (Feature::SizeLimits, "SETRANGE K 1100 x"),
             (Feature::Chunks, "SETRANGE K 3999 xy"),
             (Feature::Uploads, "SET K U,SET K U,SET K U NX,SET K U GET,SETRANGE K 13000 x,SETRANGE K 40000 x"),
+            (Feature::Bitmaps, "BITOP OR K K J,BITOP OR K J K,BITOP OR K J,SET K E,SET K E"),
         ],
     },
     Family {
@@ -117,6 +118,7 @@ pub(crate) struct Workload {
     is_flush_race: bool,
     /// The strings that such a race or a schedule has written.
     extra_keys: Vec<String>,
+    extra_hashes: Vec<String>,
 }
 
 impl Workload {
@@ -135,6 +137,7 @@ impl Workload {
             is_crosswise: mix.has(Feature::Pipelines) && rng.one_in(5),
             is_flush_race: mix.has(Feature::FlushRaces) && rng.one_in(4),
             extra_keys: Vec::new(),
+            extra_hashes: Vec::new(),
             values: 0,
             stream_ids: 0,
             mix: mix.clone(),
@@ -143,6 +146,17 @@ impl Workload {
             families,
             forms,
         }
+    }
+
+    /// For a round that overlaps others, whose histories would lack its flushes.
+    pub(crate) fn forbid_flushes(&mut self) {
+        self.flushes_left = 0;
+        self.is_flush_race = false;
+    }
+
+    /// Gives each key a slot of its own.
+    pub(crate) fn spread_keys(&mut self) {
+        self.has_one_slot = false;
     }
 
     /// The rounds of a run use the same few partitions, so that new writes meet the collection of old tombstones.
@@ -325,6 +339,14 @@ impl Workload {
         keys
     }
 
+    /// Like [`Workload::add_strings`], for hashes.
+    pub(crate) fn add_hashes(&mut self, count: usize) -> Vec<String> {
+        let first = self.extra_hashes.len();
+        let keys = Vec::from_iter((first..first + count).map(|number| self.key(&format!("table{number}"))));
+        self.extra_hashes.extend(keys.clone());
+        keys
+    }
+
     /// A few transactions on new counters, whose replies show if one has run twice.
     pub(crate) fn counting_transactions(&mut self) -> Vec<Pipeline> {
         let keys = self.add_strings(2);
@@ -364,6 +386,7 @@ impl Workload {
             reads.extend(keys.iter().map(|key| Request::parse(Form::Plain, &family.read.replace('K', key))));
         }
         reads.extend(self.extra_keys.iter().map(|key| Request::parse(Form::Plain, &format!("GET {key}"))));
+        reads.extend(self.extra_hashes.iter().map(|key| Request::parse(Form::Plain, &format!("HGETALL {key}"))));
         reads
     }
 

@@ -49,6 +49,12 @@ impl EventLog {
         self.lines.borrow().iter().filter(|line| line.contains(&of_host) && line.contains(what)).count()
     }
 
+    /// The latest event of `host`.
+    pub(crate) fn last_of(&self, host: &str) -> String {
+        let of_host = format!(" {host}: ");
+        self.lines.borrow().iter().rfind(|line| line.contains(&of_host)).cloned().unwrap_or_default()
+    }
+
     /// The whole log as text.
     pub(crate) fn text(&self) -> String {
         self.lines.borrow().join("\n")

@@ -1,9 +1,13 @@
 //! Runs the rounds of one seed, and checks the history of each.
 
-mod membership;
+mod availability;
+mod backups;
+mod events;
+mod pairs;
 mod replicas;
 mod schedules;
 mod storage;
+mod upgrade;
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -13,10 +17,12 @@ use tokio::task::JoinHandle;
 
 use crate::oracle::clients::Round;
 use crate::oracle::history::{Command, Form, Operation, Outcome, PADDING, Request};
+use crate::oracle::impairments::{Impairment, Impairments};
 use crate::oracle::mix::{Feature, Mix};
 use crate::oracle::model::Tolerance;
 use crate::oracle::outage::{Outage, SECOND_FAULTS};
 use crate::oracle::report::verify;
+use crate::oracle::run::pairs::Overlap;
 #[cfg(debug_assertions)]
 use crate::oracle::thresholds::SmallThresholds;
 use crate::oracle::workload::Workload;
@@ -53,10 +59,12 @@ pub(crate) struct Run {
     clients: Vec<JoinHandle<()>>,
     /// Whether there has been no fault or overload, so that no request may fail.
     is_healthy: bool,
-    /// No request that is sent from then on may fail.
-    quiet_from: Duration,
-    /// A node that may exit for good at any time.
-    leaving: Option<usize>,
+    impairments: Impairments,
+    /// The nodes that the current long events happen to. They may be down at any time.
+    victims: Vec<usize>,
+    overlap: Option<Overlap>,
+    /// Keys outside the histories, which make repairs and moves last.
+    ballast: Vec<String>,
     /// Dropped after the cluster.
     #[cfg(debug_assertions)]
     thresholds: SmallThresholds,
@@ -82,8 +90,10 @@ impl Run {
             rounds: Vec::new(),
             clients: Vec::new(),
             is_healthy: true,
-            quiet_from: Duration::ZERO,
-            leaving: None,
+            impairments: Impairments::default(),
+            victims: Vec::new(),
+            overlap: None,
+            ballast: Vec::new(),
             #[cfg(debug_assertions)]
             thresholds,
         }
@@ -109,7 +119,7 @@ impl Run {
         if !self.is_healthy && !self.mix.is_focused() {
             self.quiet_round();
         }
-        self.compare_replicas();
+        self.compare_replicas(&[]);
         self.read_old_keys();
         self.await_eviction();
         let all = Vec::from_iter(self.rounds.iter().flat_map(|round| round.history.take()));
@@ -118,31 +128,45 @@ impl Run {
     }
 
     fn run_fault(&mut self, kind: Feature) {
-        self.is_healthy = false;
-        self.quiet_from = Duration::MAX;
+        use Feature::*;
+        self.begin_fault();
+        // These overload or disturb more than a minority.
+        if matches!(kind, Backlog | SlowWriters | ClosedConnections) {
+            self.impair([Impairment::Cluster]);
+        }
         match kind {
-            Feature::Joins => self.join(),
-            Feature::Replacements => self.replace(),
-            Feature::Decommissions => self.decommission(),
-            Feature::Finalize => self.finalize(),
-            Feature::Regroups => self.regroup(),
-            Feature::Backlog => self.backlog_round(),
-            Feature::Stalls => self.stall_round(),
-            Feature::SlowWriters => self.slow_writer_round(),
-            Feature::ClosedConnections => self.closing_round(),
-            Feature::StrandedSets => self.stranded_round(),
-            Feature::Damage => self.damage_round(),
+            Pairs => self.pair_round(self.mix.pair()),
+            Joins | Replacements | Decommissions | Regroups | Damage | FileDamage => self.event_round(kind),
+            Finalize => self.finalize(),
+            Backlog => self.backlog_round(),
+            Stalls => self.stall_round(),
+            SlowWriters => self.slow_writer_round(),
+            ClosedConnections => self.closing_round(),
+            StrandedSets => self.stranded_round(),
             kind => self.fault_round(kind),
         }
-        self.quiet_from = self.now() + QUIET_TIME;
+        self.impairments.end_all(self.now() + QUIET_TIME);
+    }
+
+    fn begin_fault(&mut self) {
+        self.is_healthy = false;
+        if !self.mix.has(Feature::Availability) {
+            self.impair([Impairment::Cluster]);
+        }
     }
 
     /// Waits until no command may fail any more, and then takes each path through each node.
     fn quiet_round(&mut self) {
-        self.advance(self.quiet_from.saturating_sub(self.now()).as_millis() as u64);
+        self.await_quiet();
         let round = self.begin_round();
         self.start_clients(&round);
         self.end_round(&round, &self.cluster.nodes());
+    }
+
+    /// Lets the earlier faults pass, and waits until no command may fail any more.
+    fn await_quiet(&mut self) {
+        self.impairments.end_all(self.now() + QUIET_TIME);
+        self.advance(self.impairments.quiet_from().saturating_sub(self.now()).as_millis() as u64);
     }
 
     fn now(&self) -> Duration {
@@ -153,10 +177,17 @@ impl Run {
         node_name(self.rng.pick(&self.cluster.nodes()))
     }
 
-    /// A node that is not leaving.
-    fn staying_node(&mut self) -> usize {
-        let staying = self.cluster.nodes().into_iter().filter(|node| Some(*node) != self.leaving);
-        self.rng.pick(&Vec::from_iter(staying))
+    /// The nodes that no long event happens to.
+    fn bystanders(&self) -> Vec<usize> {
+        self.cluster.nodes().into_iter().filter(|node| !self.victims.contains(node)).collect()
+    }
+
+    fn first_bystander(&self) -> usize {
+        self.bystanders()[0]
+    }
+
+    fn bystander(&mut self) -> usize {
+        self.rng.pick(&self.bystanders())
     }
 
     /// Advances time. The process of a node that has stopped exits.
@@ -191,10 +222,14 @@ impl Run {
         // These few clients would never make a node busy.
         #[cfg(debug_assertions)]
         annulus_kv::planted::force_spreading(self.mix.seed % 3 != self.rounds.len() as u64 % 3);
-        let workload = Workload::new(&self.mix, self.rounds.len(), Rng(self.rng.next()));
+        let mut workload = Workload::new(&self.mix, self.rounds.len(), Rng(self.rng.next()));
+        if self.overlap.is_some() {
+            workload.forbid_flushes();
+        }
         let declares_keys = !self.mix.has(Feature::UndeclaredKeys) || self.rng.one_in(2);
         let round = Rc::new(Round::new(&self.host, workload, declares_keys));
         round.history.replace(self.pending_flushes());
+        round.judged.set(round.history.borrow().len());
         self.rounds.push(Rc::clone(&round));
         let script_ms = self.rng.pick(&[5, 40, 150]);
         self.set_script_time(if self.mix.has(Feature::SlowScripts) { script_ms } else { 0 });
@@ -230,6 +265,7 @@ impl Run {
 
     /// Lets the flushes of some nodes fall behind, so that flow control is active for the next seconds.
     fn overload_flushes(&mut self, round: &Rc<Round>) {
+        self.impair([Impairment::Cluster]);
         self.draw_flush_times(&[0, 100, 150]);
         self.fill_memtables(round, 5);
         self.advance(1000);
@@ -249,7 +285,8 @@ impl Run {
         let value_bytes = if self.mix.has(Feature::SizeLimits) { 1000 } else { 200_000 };
         let (node, keys) = (self.random_node(), count * FILLER_BYTES / value_bytes);
         for first in (0..keys).step_by(FILLER_KEYS) {
-            self.spawn(Rc::clone(round).fill_memtables(node, first..keys.min(first + FILLER_KEYS), value_bytes));
+            let names = (first..keys.min(first + FILLER_KEYS)).map(|number| format!("{{filler}}{number}"));
+            self.spawn(Rc::clone(round).fill(node, names.collect(), value_bytes));
         }
     }
 
@@ -281,36 +318,38 @@ impl Run {
         self.clients.clear();
     }
 
+    /// Runs a client whose requests are in no history, and returns its result.
+    fn await_client<T: 'static>(&mut self, client: impl Future<Output = Option<T>> + 'static) -> Option<T> {
+        let result = Rc::new(RefCell::new(None));
+        let shared = Rc::clone(&result);
+        self.spawn(async move { shared.replace(client.await) });
+        self.await_clients(&Rc::clone(self.rounds.last().unwrap()), self.now() + RECOVERY_LIMIT);
+        result.take()
+    }
+
     /// Waits for the clients, requires that reads succeed and that writes succeed through `nodes`, and checks the history.
     fn end_round(&mut self, round: &Rc<Round>, nodes: &[usize]) {
         let deadline = self.now() + RECOVERY_LIMIT;
         self.await_clients(round, deadline);
         let workload = round.workload.borrow();
-        let reads = (node_name(self.staying_node()), workload.reads());
+        let reads = (node_name(self.bystander()), workload.reads());
         let probes = nodes.iter().map(|node| (node_name(*node), [workload.probes(), workload.reads()].concat()));
         for (node, requests) in [reads].into_iter().chain(probes) {
             self.spawn(Rc::clone(round).retry_all(node, requests));
             self.await_clients(round, deadline);
         }
-        // At level 2, a pipeline that runs on another node has one TIME.
-        let pipelines_share_time = self.mix.has(Feature::HeldLevel) && self.mix.has(Feature::Pipelines);
         let tolerance = Tolerance {
             clock_ms: if self.is_healthy { HEALTHY_SKEW_MS } else { MAX_SKEW_MS },
             slot_order: self.mix.has(Feature::SlotOrdering),
             subscriber_count: !self.is_healthy,
             message_order: !self.is_healthy || !self.mix.has(Feature::MessageOrder),
-            time_order: !self.is_healthy && self.mix.has(Feature::ClockSteps) || pipelines_share_time,
+            time_order: !self.is_healthy && self.mix.has(Feature::ClockSteps),
             evictable: self.mix.evictable(),
         };
         if let Err(report) = verify(&round.history.borrow(), tolerance) {
             self.fail(&report);
         }
-        let history = round.history.borrow();
-        let is_quiet = |one: &&Operation| Duration::from_millis(one.call_ms as u64) >= self.quiet_from;
-        if history.iter().filter(is_quiet).any(|one| one.outcome.is_failure()) {
-            let lines = Vec::from_iter(history.iter().filter(is_quiet).map(Operation::to_string)).join("\n");
-            self.fail(&format!("commands failed without a recent fault:\n{}", lines.replace(PADDING, "")));
-        }
+        self.check_availability(round);
     }
 
     fn plain_round(&mut self) {
@@ -343,7 +382,8 @@ impl Run {
             self.start_clients(&round);
             self.advance(5);
             self.advance_up_to(40);
-            outage.begin(&mut self.cluster, &self.mix, &mut self.rng);
+            let impairments = outage.begin(&mut self.cluster, &self.mix, &mut self.rng);
+            self.impair(impairments);
         }
         if kind == Feature::FullDisks {
             (0..2).for_each(|_| self.fill_memtables(&round, 1));
@@ -368,6 +408,7 @@ impl Run {
     /// Lets one of `nodes` miss some writes, and keeps the rest of them from repairing it.
     fn leave_behind(&mut self, round: &Rc<Round>, nodes: &[usize]) {
         let lagging = self.rng.pick(nodes);
+        self.impair([Impairment::Failure, Impairment::Absence(lagging)]);
         self.cluster.inject(Fault::Die(lagging, CrashKind::Kill));
         self.start_clients(round);
         self.advance(300);
@@ -383,7 +424,7 @@ impl Run {
 
     /// The reply to RING KEY, which names the replicas in leader order.
     fn placement_of(&mut self, key: &str) -> String {
-        self.cluster.ask(self.cluster.nodes()[0], &format!("RING KEY {key}"))
+        self.cluster.ask(self.first_bystander(), &format!("RING KEY {key}"))
     }
 
     fn leader_of(&mut self, key: &str) -> usize {

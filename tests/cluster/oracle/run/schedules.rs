@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use crate::oracle::history::{Operation, Outcome};
+use crate::oracle::impairments::Impairment;
 use crate::oracle::mix::Feature;
 use crate::oracle::run::{KEY_IN_FIRST_SLOT, RECOVERY_LIMIT, Run};
 use crate::oracle::workload::{slow_script, writes_beside};
@@ -29,6 +30,7 @@ impl Run {
         self.start_clients(&round);
         self.advance(5);
         self.advance_up_to(40);
+        self.impair([Impairment::Failure, Impairment::Absence(victim)]);
         for [victim, other] in links.iter().copied() {
             self.cluster.world.log(&format!("Stalls between {victim} and {other}"));
             match self.rng.below(4) {
@@ -162,6 +164,7 @@ impl Run {
         // Some have then been stored, and are on their way to the other replicas.
         self.advance(6);
         self.advance_up_to(4);
+        self.impair([Impairment::Failure, Impairment::Absence(victim)]);
         self.cluster.isolate(victim);
         self.advance(5);
         self.cluster.inject(Fault::Die(victim, CrashKind::Kill));
