@@ -1,6 +1,10 @@
 //! Tests that a node with a bad disk or a cut link leaves leading to the other replicas, and takes it back.
 
+use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
+
+use annulus_kv::ledger::Ledger;
 
 use crate::scenarios::key_locks_cluster::replicas_first;
 use crate::scenarios::schedules::preference_list;
@@ -148,4 +152,26 @@ fn absent_node_makes_no_other_unfit() {
             assert_eq!([1, 2].map(|node| info(&mut cluster, node, "cluster_cut_links")), ["0"; 2], "{fault:?}");
         }
     }
+}
+
+/// For some seconds after each change of leaders, only the first candidate runs a partition's updates.
+#[test]
+fn quarantined_first_replica_fails_no_update_during_a_join() {
+    let mut cluster = Cluster::with_nodes(3, 5217, &[]);
+    cluster.inject(Fault::Die(2, CrashKind::Kill));
+    let disk = Arc::new(cluster.world.machine(node_name(2)).disk());
+    Ledger::open(disk, Path::new("/data")).unwrap().mark_restored(1).unwrap();
+    // The quarantine lasts, because each partition takes a round trip.
+    [0, 1].into_iter().for_each(|node| cluster.inject(Fault::Delay(node, 2, 20)));
+    cluster.inject(Fault::Start(2));
+    cluster.wait_for_all();
+    cluster.join(0);
+    while cluster.ask(0, "RING").contains("moving-arcs\r\n:0\r\n") {
+        cluster.world.advance(SECOND / 4);
+    }
+    for key in 0..60 {
+        assert_eq!(cluster.ask(key % 2, &format!("INCR key{key}")), ":1\r\n", "key{key}");
+        cluster.world.advance(SECOND / 20);
+    }
+    assert!(!cluster.ask(2, "INFO persistence").contains("data_setback:none"));
 }

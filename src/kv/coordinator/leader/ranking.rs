@@ -17,11 +17,17 @@ impl Cluster {
         self.rank(&nodes.collect::<NodeOrder>(), self.is_ready(), Responsiveness::is_unresponsive)
     }
 
-    /// The members that may lead a partition, in the order of [`Cluster::rank_leaders`].
+    /// The members that may lead a partition, in the order of [`Cluster::rank_leaders`]. Quarantined ones come last.
     pub(in crate::coordinator) fn leader_candidates(&self, placement: &PartitionPlacement) -> NodeOrder {
         let nodes = in_order(placement, &self.borrow_view().preferred_leaders);
         let mut order = self.rank_leaders(nodes.into_iter());
         order.retain(|node| *node != self.me() || self.coordinates(placement));
+        // Such a member refuses to lead, and the next would refuse because it is not the first.
+        if let Some(quarantine) = self.quarantine.if_active()
+            && !quarantine.needs_all_replicas(placement)
+        {
+            order.sort_by_key(|node| quarantine.contains(*node, placement));
+        }
         order
     }
 
