@@ -126,7 +126,10 @@ fn log_corruption(admin: &NodeAdmin, logged: &mut BTreeSet<String>) {
     for damage in admin.replica.engine().damage() {
         if !logged.contains(&damage) {
             let remedy = salvage_hint(admin.identity().data.as_ref());
-            tracing::error!("{damage}: reads of the affected keys fail, all other keys are served; {remedy}");
+            tracing::error!(
+                "{damage}: all other keys are served; with three or more replicas the node repairs itself, and otherwise \
+                 reads of the affected keys fail: {remedy}"
+            );
             logged.insert(damage);
         }
     }

@@ -40,7 +40,7 @@ fn mix_for(bug: Bug, seed: u64) -> Mix {
         OverwriteInheritsBase => (3, &[StrandedSets]),
         ReplicaDropsTombstone => (3, &[ReadBack]),
         RestoreSkipsQuarantine => (3, &[Restores, LaggingReplica, ReadBack]),
-        AnswersIgnoreFloor => (3, &[Restores, Joins, Purges, Multi, ReadBack]),
+        AnswersIgnoreFloor => return Mix::focus_on_pair(seed, 3, [Restores, Restores], &[Purges, Multi, ReadBack]),
         ReadOvertakesWrite => (3, &[Pipelines]),
         KeysExpireInsideTxn => (3, &[Multi, Scripts, UnevenLinks, Ttls]),
         FenceRejectsCommit => (5, &[Backlog, Purges]),

@@ -204,10 +204,6 @@ fn node_that_joins_during_a_quarantine_revives_no_deleted_key() {
     cluster.wait_for_all();
     keys.iter().for_each(|key| cluster.copy_record(key, 2, new));
     assert!(keys.iter().filter(|key| cluster.stored_versions(new, key) > 0).count() >= 8);
-    // The first transactions on some moving partitions time out during a quarantine, even on keys that were never written.
-    cluster.advance_until_true("the other key can be locked", |it| {
-        !it.ask(0, "MULTI\nGET other\nSET elsewhere 1\nEXEC").contains("TIMEOUT")
-    });
     check_cases(&mut cluster, &cases);
     assert!(cluster.is_quarantined(2));
     cluster.check_deleted_after_repair(&[2, new], &keys);
