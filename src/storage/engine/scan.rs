@@ -63,8 +63,7 @@ impl Engine {
         let mut shards = FIRST_SHARDS.max(limit.entries / SHARD_ENTRIES);
         while part.from < part.to {
             let memory = self.shared.copy_memtables(&part, limit, shards);
-            let visited = self.shared.visit_part(&part, &memory, tables, &mut page, visit);
-            if let Some(next) = visited.inspect_err(|error| self.shared.record_corruption(error))? {
+            if let Some(next) = self.shared.visit_part(&part, &memory, tables, &mut page, visit)? {
                 return Ok(Some(next));
             }
             part.from = memory.end;
