@@ -346,7 +346,7 @@ fn every_corruption_is_detected() {
         }
         assert!(matches!(format::decode(&bytes[..at]), Err(LedgerDecodeError::Corrupt { .. })), "cut at {at}");
     }
-    assert_eq!(format::decode(&format::with_head(10, b"what comes")), Err(LedgerDecodeError::Future { version: 10 }));
+    assert_eq!(format::decode(&format::with_head(11, b"what comes")), Err(LedgerDecodeError::Future { version: 11 }));
 }
 
 /// Flips a bit in one copy of the ledger.
@@ -400,10 +400,10 @@ fn open_fails_with_advice_if_no_copy_is_intact() {
     let reading = Ledger::read(&disk, Path::new(DIR)).expect("the other is sound");
     assert!(matches!(reading.copy_error, Some(Error::TooLarge { .. })), "read before its length is looked at");
     drop(reading);
-    let later = format::with_head(10, b"what comes");
+    let later = format::with_head(11, b"what comes");
     file.truncate(later.len() as u64).and_then(|()| file.write_at(&later, 0)).expect("no limit");
     let error = open(&disk).err().expect("from the future").to_string();
-    assert_eq!(error, "ledger srv/data/ledger has format 10, this version reads up to 9");
+    assert_eq!(error, "ledger srv/data/ledger has format 11, this version reads up to 10");
 }
 
 #[test]

@@ -68,7 +68,8 @@ mod tests {
                 };
                 Vote { node, response: KeyResponse::Granted(grant), disk_full: None }
             });
-            let count = |votes: &[Vote<'_>]| count_votes(&requirement, executor, votes);
+            let count =
+                |votes: &[Vote<'_>]| count_votes(&requirement, requirement.set_of([leader, third]), executor, votes);
             assert!(count_without_stale_copy(actor, &mut votes[..2], count).is_err(), "its own grant has counted");
             let locked = count_without_stale_copy(actor, &mut votes, count).expect("locked");
             assert_eq!((&locked.holders[..], &*locked.record), (&[leader, third][..], expected));

@@ -140,7 +140,7 @@ fn foreign_protocol_gets_no_reply() {
 #[test]
 fn duplicate_refusal_needs_a_proof() {
     let refusal = [HandshakeFault::Duplicate as u8, 0, 0];
-    let hello = [&b"annulus\n"[..], &[1, 0, 59], &[9; 20], &[2; 20 + 32]].concat();
+    let hello = [&b"annulus\n"[..], &[1, 0, 91], &[9; 20], &[2; 20 + 32]].concat();
     let after_hello = [&[0][..], &hello, &refusal, &[0; 32]].concat();
     for (answer, expected) in [(refusal.to_vec(), HandshakeFault::NotAdmitted), (after_hello, HandshakeFault::Secret)] {
         run(async {
