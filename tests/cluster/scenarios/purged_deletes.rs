@@ -90,7 +90,7 @@ impl Cluster {
         self.inject(Fault::Start(node));
     }
 
-    fn is_quarantined(&mut self, node: usize) -> bool {
+    pub(super) fn is_quarantined(&mut self, node: usize) -> bool {
         self.persistence_field(node, "data_setback") != "none"
     }
 

@@ -65,10 +65,6 @@ impl Cluster {
     pub(super) fn expect_transactions(&mut self, nodes: &[usize], keys: &mut impl Iterator<Item = String>) {
         self.expect_replies(nodes, &[&ONE_KEY[..], &TWO_KEYS].concat(), keys);
     }
-
-    fn is_quarantined(&mut self, node: usize) -> bool {
-        self.persistence_field(node, "data_setback") != "none"
-    }
 }
 
 pub(super) fn unused_keys() -> impl Iterator<Item = String> {
