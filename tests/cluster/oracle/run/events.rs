@@ -104,7 +104,7 @@ impl Run {
 
     pub(super) fn begin_event(&mut self, event: &mut Event) {
         use Feature::*;
-        if matches!(event.kind, Joins | Decommissions | Regroups) {
+        if matches!(event.kind, Joins | Replacements | Decommissions | Regroups) {
             self.impair([Impairment::Moves]);
         }
         match (event.kind, event.node) {
