@@ -156,6 +156,8 @@ fn move_tree(disk: &dyn Disk, from: &Path, to: &Path) -> io::Result<()> {
         return if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) };
     };
     disk.make_dir(to)?;
+    // Otherwise a power loss could take the new directory, with the files that have durably moved into it.
+    disk.sync_dir(to.parent().unwrap_or(to))?;
     names.iter().try_for_each(|name| move_tree(disk, &from.join(name), &to.join(name)))?;
     disk.sync_dir(to)?;
     disk.sync_dir(from)?;
