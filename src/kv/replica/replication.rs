@@ -257,8 +257,33 @@ impl Replica {
         if !theirs.versions().any(|version| is_delta(&version)) {
             return self.merge_into(&mut SingleKeyCells { engine: &self.engine, fetched }, cell, (theirs, origin));
         }
-        self.merge_large(cell, (theirs, origin.commit), fetched, |cells, theirs| {
+        let result = self.merge_large(cell, (theirs, origin.commit), fetched, |cells, theirs| {
             self.merge_into(cells, cell, (theirs, origin))
+        })?;
+        if matches!(result, MergeResult::MissingBase) && origin.commit.is_none() {
+            return self.refuse_without_base(cell, theirs, origin.fence, fetched);
+        }
+        Ok(result)
+    }
+
+    /// Answers a record that lacks a base here. If the fence rejects all its new versions, their elements may be purged
+    /// everywhere, and its sender must not wait for them to arrive.
+    fn refuse_without_base(
+        &self,
+        cell: &[u8],
+        theirs: &RecordView<'_>,
+        fence: Time,
+        fetched: &[Fetched],
+    ) -> Result<MergeResult, Failure> {
+        let own_fence = self.gc.floors.fence(self.partition_of_cell(cell));
+        let mut is_fenced = false;
+        let read = self.read_record(cell, fetched, &mut |mine| {
+            let mut new_versions = theirs.versions().filter(|version| !mine.covers(version.dot));
+            is_fenced = fence < own_fence && new_versions.all(|version| version.dot.time <= own_fence);
+        })?;
+        Ok(match read {
+            ReadResult::Done(position) if is_fenced => MergeResult::Fenced(position),
+            _ => MergeResult::MissingBase,
         })
     }
 

@@ -59,6 +59,20 @@ pub(super) fn assert_stored(node: &TestReplica, record: &Record) {
 }
 
 #[test]
+fn delta_without_a_base_is_obsolete_behind_the_fence() {
+    let (one, other) = pair();
+    let old = (0..400).map(|number| push(&one, number)).last().expect("there are records");
+    let new = push(&one, 400);
+    let merge = |record: &Record| merge_record(&other, "list", &record.view(), REPAIR);
+    assert!(matches!(merge(&old), MergeResult::MissingBase));
+    let partition = other.replica.partition_of(Database(0), b"list");
+    other.replica.gc().floors.raise_fence(partition, old.view().newest_time());
+    assert!(matches!(merge(&old), MergeResult::Fenced(_)));
+    assert!(matches!(merge(&new), MergeResult::MissingBase));
+    assert!(list(&other).is_empty());
+}
+
+#[test]
 fn only_deltas_are_replicated() {
     let (one, other) = pair();
     for number in 0..400 {
