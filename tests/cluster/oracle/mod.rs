@@ -66,7 +66,7 @@ fn histories_with_uploads_are_those_of_a_single_redis() {
 #[test]
 fn pairs_of_events_lose_nothing() {
     use Feature::*;
-    for (seed, pair) in [(1, [Backups, Kills])] {
+    for (seed, pair) in [(1, [Backups, Kills]), (1, [Restores, Joins]), (2, [Replacements, Damage])] {
         Run::start(Mix::focus_on_pair(seed, 3, pair, &[Availability, Multi, Scripts])).complete();
     }
 }
