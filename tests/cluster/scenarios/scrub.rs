@@ -71,13 +71,16 @@ impl Cluster {
     }
 }
 
-/// Returns a cluster in which a chunk on node 1 is damaged after compaction has come to rest, and the right elements.
+/// Compaction samples the blocks of a small table every ten seconds, and would find the damage too.
+const UNREAD_TIME: Duration = Duration::from_secs(7);
+
+/// Returns a cluster in which a chunk on node 1 is damaged, and the right elements. Nothing reads it for `UNREAD_TIME`.
 fn damage_unread_chunk(overrides: Overrides) -> (Cluster, Vec<Vec<RespValue>>) {
     let mut trio = Cluster::with_nodes(3, 6711, overrides);
     trio.write_generation(0);
     let expected = trio.elements(0);
     trio.flush_memtable(1);
-    trio.world.advance(10 * SECOND);
+    trio.world.advance(11 * SECOND);
     damage_middle(&trio.world.machine(node_name(1)).disk());
     (trio, expected)
 }
@@ -85,12 +88,12 @@ fn damage_unread_chunk(overrides: Overrides) -> (Cluster, Vec<Vec<RespValue>>) {
 #[test]
 fn only_the_scrub_finds_a_damaged_block_that_nobody_reads() {
     let (mut trio, _) = damage_unread_chunk(&[("scrub-interval", "0s")]);
-    trio.world.advance(30 * SECOND);
+    trio.world.advance(UNREAD_TIME);
     trio.stop_for_damage(1);
     assert_eq!(trio.check_offline(1), ["block checksum mismatch"]);
 
-    let (mut trio, expected) = damage_unread_chunk(&[("scrub-interval", "20s")]);
-    trio.wait_for_scrubs(1, 1);
+    let (mut trio, expected) = damage_unread_chunk(&[("scrub-interval", "2s")]);
+    trio.world.advance(UNREAD_TIME);
     trio.wait_until_repaired(1);
     assert_eq!(trio.wrong_keys(&expected), []);
     trio.stop_for_damage(1);
