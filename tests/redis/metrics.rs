@@ -51,7 +51,7 @@ fn nodes_write_every_metric_of_the_catalogue() {
     };
     let (cluster_only, others): (Vec<_>, Vec<_>) =
         missing(&standalone.http("/metrics")).into_iter().partition(is_cluster_only);
-    assert_eq!((cluster_only.len(), others), (30, vec![never_salvaged]), "{cluster_only:?}");
+    assert_eq!((cluster_only.len(), others), (31, vec![never_salvaged]), "{cluster_only:?}");
 }
 
 /// The warnings of `promtool` about older metric names are known. Only CI must have the tool.
