@@ -30,7 +30,7 @@ const OFF_ON_ONE_NODE: &[Feature] = &[
     Feature::Pairs,
 ];
 /// The long events of a pair, repeated by their frequency. Here, a node that is killed or stopped stays down for a while.
-const PAIRED: &[Feature] = {
+fn paired_events() -> &'static [Feature] {
     use Feature::*;
     &[
         Damage,
@@ -55,7 +55,7 @@ const PAIRED: &[Feature] = {
         Regroups,
         Finalize,
     ]
-};
+}
 /// The `max-data-bytes` of a cache: the keys of a round or two.
 pub(crate) const CACHE_BYTES: u64 = 1024;
 const HEALTHY_ROUNDS: usize = 12;
@@ -306,7 +306,7 @@ impl Mix {
             Feature::Regroups | Feature::Finalize => features.contains(kind),
             _ => features.contains(kind) || !is_restricted && !off.contains(kind),
         };
-        let events = Vec::from_iter(PAIRED.iter().copied().filter(is_allowed));
+        let events = Vec::from_iter(paired_events().iter().copied().filter(is_allowed));
         let is_drawn = features.remove(&Feature::Pairs);
         let pair = match named_in("ANNULUS_CLUSTER_PAIR")[..] {
             [first, second] if nodes > 1 => Some([first, second]),
