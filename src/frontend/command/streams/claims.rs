@@ -116,7 +116,8 @@ fn claim(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Draft<'_
                 continue;
             };
             let deliveries = match pending.get(&id) {
-                Some(old) if now_ms.saturating_sub(old.delivered_ms as i64) >= claim.idle_ms => old.deliveries,
+                // An earlier delivery may have had a later time than this command.
+                Some(old) if now_ms.saturating_sub(old.delivered_ms as i64).max(0) >= claim.idle_ms => old.deliveries,
                 None if claim.is_forced => 1,
                 _ => continue,
             };
