@@ -28,6 +28,8 @@ enum Rule {
     TrustsQuarantinedCover,
     /// A salvage does not wait for the quarantine of others.
     TakesNoTurns,
+    /// The earlier syncs still count when another replica turns out to be quarantined.
+    KeepsEarlierSyncs,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -64,6 +66,8 @@ struct Replica {
     has_fence: bool,
     /// The syncs that have counted since its loss.
     synced: [bool; 3],
+    /// The replicas that were quarantined in one of them.
+    found_quarantined: [bool; 3],
     /// Whether one of them was with a complete replica, and not partial.
     has_complete_source: bool,
 }
@@ -77,6 +81,7 @@ impl Replica {
             is_up: true,
             has_fence,
             synced: [false; 3],
+            found_quarantined: [false; 3],
             has_complete_source: false,
         }
     }
@@ -112,7 +117,7 @@ impl State {
 
     fn is_sound(&self, replica: Replica) -> bool {
         let is_purged = self.is_delete && self.is_below_floor && replica.role == Role::Complete;
-        // A salvage cannot know that the others are unable to read a collection that it forgets.
+        // The lost range overlaps the collection, so this copy is damaged too, although it may still supply edits.
         let is_any_unreadable = self.replicas.iter().any(|other| other.damage == Damage::Unreadable);
         let is_doomed = self.is_collection && replica.damage == Damage::Nearby && is_any_unreadable;
         replica.damage != Damage::Unreadable
@@ -135,10 +140,7 @@ impl State {
         if self.replicas.iter().all(|replica| replica.role != Role::Pending) {
             faulty.push(Replica::new(Record::Absent, Role::Pending, false));
         }
-        // A sync with a quarantined replica is not repeated, so a restore in the middle of a repair is beyond these rules.
-        if self.replicas.iter().all(|other| other.synced == [false; 3]) {
-            faulty.push(Replica::new(Record::Old, Role::Restored, false));
-        }
+        faulty.push(Replica::new(Record::Old, Role::Restored, false));
         if replica.role == Role::Pending || self.faults == self.max_faults {
             faulty.clear();
         }
@@ -213,6 +215,11 @@ impl State {
         }
         if !is_refused {
             mine.has_fence |= defers;
+            let is_new_loss = mine.is_quarantined() && theirs.is_quarantined() && !mine.found_quarantined[peer];
+            if is_new_loss && self.rule != Rule::KeepsEarlierSyncs {
+                mine.found_quarantined[peer] = true;
+                mine.synced = [false; 3];
+            }
             let is_trusted = theirs.role == Role::Complete || self.rule == Rule::TrustsQuarantinedCover;
             mine.has_complete_source |= !is_partial && is_trusted;
             mine.synced[peer] |= match mine.role {
@@ -340,4 +347,9 @@ fn partial_response_shows_what_is_readable_and_proves_no_absence() {
     for rule in [Rule::TrustsPartialAbsence, Rule::TrustsQuarantinedCover] {
         assert!(violations(rule, 3).contains(&"a write is lost"), "{}", rule as u8);
     }
+}
+
+#[test]
+fn syncs_are_repeated_after_the_loss_of_another_replica() {
+    assert!(!violations(Rule::KeepsEarlierSyncs, 3).is_empty());
 }

@@ -21,7 +21,8 @@ use crate::replica::{Damage, Failure, LostRecords, Replica};
 /// gossiped apart from the others.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RepairProgress {
-    /// The members with which it has compared all shared partitions.
+    /// The members with which it has compared all shared partitions. Empty from [`ProtocolLevel::INTACT_PARTITIONS`] on,
+    /// because a move can give such a member further partitions.
     pub compared: BTreeSet<NodeNumber>,
     /// The members for whose partitions an operator has ended the quarantine.
     pub skipped: BTreeSet<NodeNumber>,
@@ -232,12 +233,17 @@ impl Replica {
         Ok(self.ledger.make_up_for(loss)?)
     }
 
+    /// Whether a quarantine ends for one partition after another.
+    pub(crate) fn has_intact_partitions(&self) -> bool {
+        self.ledger.facts().level() >= ProtocolLevel::INTACT_PARTITIONS
+    }
+
     /// Like [`Replica::mark_repaired`], for some partitions. Does nothing below [`ProtocolLevel::INTACT_PARTITIONS`].
     ///
     /// # Errors
     /// Fails if the ledger cannot be written.
     pub(crate) fn mark_intact(&self, loss: SuspectData, partitions: &BTreeSet<PartitionId>) -> Result<(), Failure> {
-        if self.ledger.facts().level() >= ProtocolLevel::INTACT_PARTITIONS {
+        if self.has_intact_partitions() {
             self.fence_lost_promises(|partition| partitions.contains(&partition))?;
             self.ledger.mark_intact(loss, partitions)?;
         }

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use annulus_env::sim::SimDisk;
+
 use crate::scenarios::damaged_tables::{ONE_REACTOR, SETTINGS, damage_texts, element};
 use crate::scenarios::key_locks_cluster::{preference_list, replicas_first};
 use crate::scenarios::quarantine::snapshot;
@@ -380,4 +382,63 @@ fn quarantine_that_waits_names_the_remedy_and_no_time() {
     fixture.cluster.world.advance(20 * SECOND);
     let status = fixture.cluster.ask(0, "RING");
     assert!(!status.contains("min left") && status.contains(&format!("start {}", node_name(2))), "{status}");
+}
+
+impl Fixture {
+    fn restore(&mut self, node: usize, disk: SimDisk) {
+        self.kill(node);
+        self.cluster.world.machine(node_name(node)).set_disk(disk);
+    }
+
+    fn cut_only(&mut self, links: &[(usize, usize)]) {
+        self.cluster.inject(Fault::Heal);
+        links.iter().for_each(|(one, other)| self.cluster.inject(Fault::Cut(*one, *other)));
+    }
+
+    #[track_caller]
+    fn assert_quarantined(&mut self, node: usize) {
+        let status = self.cluster.ask(node, "RING");
+        assert!(status.contains("it is quarantined"), "{status}");
+    }
+}
+
+/// The writes pass from node 2 to node 1, between the syncs of node 0 with the two.
+#[test]
+fn repair_asks_again_if_another_replica_is_restored_meanwhile() {
+    let mut fixture = Fixture::new(3, 9217, ONE_REACTOR, Data::Strings);
+    let [first, second, third] = [0, 1, 2].map(|node| snapshot(&mut fixture.cluster, node));
+    fixture.write_strings(2, "ALL", TAGS[0], 1);
+    fixture.restore(0, first);
+    fixture.restore(1, second);
+    fixture.cut_only(&[(0, 2), (1, 2)]);
+    [0, 1].into_iter().for_each(|node| fixture.cluster.inject(Fault::Start(node)));
+    fixture.cluster.world.advance(40 * SECOND);
+    fixture.cut_only(&[(0, 1), (0, 2)]);
+    fixture.cluster.world.advance(40 * SECOND);
+    fixture.restore(2, third);
+    fixture.cut_only(&[(0, 1), (1, 2)]);
+    fixture.cluster.inject(Fault::Start(2));
+    fixture.cluster.world.advance(40 * SECOND);
+    fixture.assert_quarantined(0);
+    fixture.cut_only(&[]);
+    fixture.check_all();
+}
+
+/// Node 0 has synced all that it shares with node 3, which then takes over partitions of node 2.
+#[test]
+fn quarantine_waits_for_a_replica_that_a_move_has_added() {
+    let mut fixture = Fixture::new(4, 9218, ONE_REACTOR, Data::Strings);
+    let disk = snapshot(&mut fixture.cluster, 0);
+    fixture.restore(0, disk);
+    fixture.cut_only(&[(0, 2)]);
+    fixture.cluster.inject(Fault::Start(0));
+    fixture.cluster.world.advance(40 * SECOND);
+    fixture.cluster.inject(Fault::Delay(0, 3, 10));
+    fixture.cluster.leave(1, &[2]);
+    fixture.wait_until(&[0], |cluster, node| {
+        let status = cluster.ask(node, "RING");
+        assert!(!status.contains("it counts towards quorums"), "{status}");
+        !status.contains("it is quarantined")
+    });
+    fixture.check(&[0, 1, 3], "ONE");
 }

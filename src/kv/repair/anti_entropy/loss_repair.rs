@@ -37,7 +37,9 @@ pub(super) struct LossRepair {
     left: BTreeMap<NodeNumber, VecDeque<PartitionId>>,
     /// The members that have been reachable with nothing left to sync.
     compared: BTreeSet<NodeNumber>,
-    /// The partitions that were synced with any member since the last store.
+    /// The syncs, by member and partition, that have found the member quarantined.
+    found_quarantined: BTreeSet<(NodeNumber, PartitionId)>,
+    /// The partitions that were synced with any member, and are not stored as intact yet.
     synced: BTreeSet<PartitionId>,
     store_at: Duration,
     /// When the first sync ended, and how many have since.
@@ -51,6 +53,7 @@ pub(super) struct LossRepair {
     missing: BTreeMap<PartitionId, MissingKeys>,
     /// The partitions whose lost records up to the purge floor a complete replica has supplied.
     restored_to_floor: BTreeSet<PartitionId>,
+    has_warned_of_overlap: bool,
 }
 
 impl LossRepair {
@@ -62,6 +65,7 @@ impl LossRepair {
             lost,
             left: BTreeMap::new(),
             compared: BTreeSet::new(),
+            found_quarantined: BTreeSet::new(),
             synced: BTreeSet::new(),
             store_at: Duration::ZERO,
             rate: None,
@@ -70,6 +74,7 @@ impl LossRepair {
             records: replica.lost_records(loss),
             missing: BTreeMap::new(),
             restored_to_floor: BTreeSet::new(),
+            has_warned_of_overlap: false,
         }
     }
 
@@ -113,9 +118,9 @@ impl LossRepair {
         let peer = job.peer();
         let mut lost = self.records.as_ref().map(|it| MissingKeys::within(it.ranges.clone())).unwrap_or_default();
         let missing = self.missing.entry(partition).or_insert_with(|| lost.clone());
+        lost.remove_covered(peer);
         if !peer.is_quarantined && !placement.is_pending(node) {
             missing.remove_covered(peer);
-            lost.remove_covered(peer);
             if lost.is_empty() && !peer.is_below_floor {
                 self.restored_to_floor.insert(partition);
             }
@@ -123,13 +128,24 @@ impl LossRepair {
         let is_any_down = self.records.is_some() && placement.nodes().any(|other| transport.is_down(other));
         // A quarantined member is asked again if this node may have to do without another.
         let needs_cover = if peer.is_quarantined { is_any_down } else { peer.is_partial() };
-        if needs_cover && !missing.is_empty() {
-            // The others may have been quarantined when they were asked.
-            for left in self.left.values_mut().filter(|left| peer.is_partial() && !left.contains(&partition)) {
-                left.push_back(partition);
-            }
+        let is_uncovered = needs_cover && !missing.is_empty();
+        // It may have passed a write on to a member that was asked earlier, and then lost it.
+        let is_new_loss = peer.is_quarantined && self.found_quarantined.insert((node, partition));
+        // The others may have been quarantined when they were asked.
+        if is_new_loss || is_uncovered && peer.is_partial() {
+            self.ask_all_again(partition);
+        }
+        if is_uncovered {
             self.count_failure();
             return false;
+        }
+        let is_below_floor = self.records.as_ref().is_some_and(|records| records.is_below_floor);
+        if !lost.is_empty() && !is_below_floor && !std::mem::replace(&mut self.has_warned_of_overlap, true) {
+            tracing::warn!(
+                partition = partition.0,
+                member = node.0,
+                "another replica is damaged where this node has lost data; a write that only these two had is lost"
+            );
         }
         self.progressed_at = now;
         self.failures = 0;
@@ -137,6 +153,12 @@ impl LossRepair {
         self.synced.insert(partition);
         self.rate = Some(self.rate.map_or((now, 0), |(since, count)| (since, count + 1)));
         true
+    }
+
+    fn ask_all_again(&mut self, partition: PartitionId) {
+        for left in self.left.values_mut().filter(|left| !left.contains(&partition)) {
+            left.push_back(partition);
+        }
     }
 
     pub(super) fn count_failure(&mut self) {
@@ -213,7 +235,9 @@ impl LossRepair {
             let has_any = || self.lost.iter().any(|partition| has_both(topology.partition(*partition)));
             is_complete &= is_synced && (self.compared.contains(&node) || !has_any());
         }
-        replica.update_repair_progress(self.loss, |progress| progress.compared.extend(&self.compared));
+        if !replica.has_intact_partitions() {
+            replica.update_repair_progress(self.loss, |progress| progress.compared.extend(&self.compared));
+        }
         replica.set_repair_stalled(self.is_stalled(now));
         let awaits_log = topology.stores_global_log(me) && replica.global_log_loss().is_some();
         if is_complete && !awaits_log {
@@ -222,8 +246,11 @@ impl LossRepair {
         } else if now >= self.store_at && !self.synced.is_empty() {
             self.store_at = now + STORE_INTERVAL;
             let is_repaired = |partition: &PartitionId| self.is_repaired(topology.partition(*partition));
-            replica.mark_intact(self.loss, &self.synced.iter().copied().filter(is_repaired).collect())?;
-            self.synced.clear();
+            let repaired: BTreeSet<PartitionId> = self.synced.iter().copied().filter(is_repaired).collect();
+            if !repaired.is_empty() {
+                replica.mark_intact(self.loss, &repaired)?;
+                self.synced.retain(|partition| !repaired.contains(partition));
+            }
         }
         Ok(())
     }
@@ -244,8 +271,10 @@ impl LossRepair {
         self.compared.insert(node);
     }
 
+    /// During a move, every write is on a majority of the old replicas too, so the pending ones need not be asked.
     fn is_repaired(&self, placement: &PartitionPlacement) -> bool {
         let is_synced = |node: NodeNumber| self.left.get(&node).is_some_and(|left| !left.contains(&placement.id));
-        !placement.is_moving() && placement.nodes().all(|node| node == self.me || is_synced(node))
+        placement.replicas.iter().any(|replica| replica.node == self.me)
+            && placement.replicas.iter().all(|replica| replica.node == self.me || is_synced(replica.node))
     }
 }
