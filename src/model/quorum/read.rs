@@ -69,6 +69,8 @@ pub struct ReadQuorum {
     asked: MemberSet,
     /// Members whose record is awaited.
     fetching: MemberSet,
+    /// Members whose record is overdue, and for which no further member could be asked.
+    overdue: MemberSet,
     failed: MemberSet,
     complete: MemberSet,
     /// Members whose responses form the quorum.
@@ -98,6 +100,7 @@ impl ReadQuorum {
             responses: response,
             asked: none,
             fetching: none,
+            overdue: none,
             failed: none,
             complete: none,
             responders: none,
@@ -345,9 +348,21 @@ impl ReadQuorum {
                     self.compare()
                 }
             },
-            ReadPhase::Comparing => self.compare(),
+            ReadPhase::Comparing => {
+                self.replace_overdue_responders();
+                self.compare()
+            }
             ReadPhase::Writing => self.write_back(),
             ReadPhase::Done => QuorumAction::Wait,
+        }
+    }
+
+    /// Forms the quorum without the members whose records are overdue, once later responses allow that.
+    fn replace_overdue_responders(&mut self) {
+        let overdue = self.overdue.intersection(self.fetching).intersection(self.responders);
+        let others = self.answered().without(overdue);
+        if !overdue.is_empty() && self.requirement.status(others, self.failed) == QuorumStatus::Met {
+            self.responders = others;
         }
     }
 
@@ -388,7 +403,8 @@ impl ReadQuorum {
         }
         let others = self.answered().without(MemberSet::single(slow));
         if self.requirement.substitute((others, self.asked.union(self.failed)), &self.order).is_none() {
-            return QuorumAction::Wait;
+            self.overdue.insert(slow);
+            return self.advance();
         }
         // Its digest is useless if its record never arrives.
         self.responses[slow] = MemberResponse::default();

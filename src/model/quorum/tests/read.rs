@@ -371,6 +371,26 @@ fn slow_member_is_hedged_and_later_repaired() {
 }
 
 #[test]
+fn late_response_replaces_a_member_whose_record_is_overdue() {
+    let old = blind_set(&empty_record(), (1, 5));
+    let new = blind_set(&old, (2, 9));
+    for is_hedged_first in [false, true] {
+        let (mut replicas, mut read) = start(vec![old.clone(), new.clone(), new.clone()], ConsistencyLevel::Quorum);
+        replicas.answer(&mut read, QuorumRequest { node: node(1), form: ResponseForm::Record });
+        replicas.apply(read.hedge(node(2)));
+        replicas.answer(&mut read, QuorumRequest { node: node(2), form: ResponseForm::Digest });
+        assert_eq!(replicas.asks.pop(), Some(QuorumRequest { node: node(2), form: ResponseForm::Record }));
+        replicas.asks = vec![QuorumRequest { node: node(3), form: ResponseForm::Digest }];
+        if !is_hedged_first {
+            replicas.run(&mut read);
+        }
+        replicas.apply(read.hedge(node(2)));
+        replicas.run(&mut read);
+        assert_eq!((replicas.done.is_some(), read.merged()), (true, Some(&new)));
+    }
+}
+
+#[test]
 fn member_that_hangs_mid_read_is_hedged() {
     let old = blind_set(&empty_record(), (1, 5));
     let new = blind_set(&old, (2, 9));
