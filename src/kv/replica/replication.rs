@@ -306,6 +306,8 @@ impl Replica {
             let theirs = theirs.after_flush(self.flush_time(database));
             if origin.may_be_late && is_late(mine, &theirs, (self.gc.closed_until(partition), op.purge_floor())) {
                 fenced = 1;
+                // No reproposal would make it acceptable, and its sender would retry for ever.
+                is_deposed = false;
                 return Ok((Outcome::Absent, Verdict::Keep));
             }
             // The context would be stored without its version. It would delete that version everywhere, or the one that

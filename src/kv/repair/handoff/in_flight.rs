@@ -120,7 +120,11 @@ impl HintBatch {
                         {
                             entry.awaited_acks -= 1;
                         }
-                        WriteAnswer::Refused(_) => self.errors.refused += 1,
+                        WriteAnswer::Refused(refusal) => {
+                            let key = String::from_utf8_lossy(&entry.hint.key);
+                            tracing::debug!(%key, member = node.0, ?refusal, "a hint was refused");
+                            self.errors.refused += 1;
+                        }
                     }
                 }
             }

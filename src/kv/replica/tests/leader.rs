@@ -51,6 +51,22 @@ fn promise_rejects_results_of_lower_ballots() {
 }
 
 #[test]
+fn hint_from_before_the_close_is_obsolete_whatever_its_ballot() {
+    let a = member(1);
+    a.replica.adopt_replica_lists(&Topology::uniform_with_layout(a.replica.layout(), 2, 2)).expect("nothing has to go");
+    let old = set(&a, "k", b"old", &Context::new());
+    let result = computed(&a, &old.view(), ballot(1));
+    a.advance(60_000);
+    let partition = a.replica.partition_of(Database(0), b"k");
+    let close = (PurgeStep::Close, NodeNumber(0), Time::from_ms(a.now_ms() - 10_000));
+    assert_eq!(a.replica.purge_step(close, &[partition]).expect("a sound disk"), [true]);
+    a.replica.leadership().promise(&[(partition, ballot(2))]).expect("a sound disk");
+    let hint = RecordOrigin { may_be_late: true, ..REPAIR };
+    assert!(matches!(merge_record(&a, "k", &result.view(), hint), MergeResult::Fenced(_)));
+    assert_eq!(read_record(&a, "k"), old);
+}
+
+#[test]
 fn new_replica_lists_end_older_ballots() {
     let a = member(1);
     let topology = Topology::uniform_with_layout(a.replica.layout(), 2, 2);
