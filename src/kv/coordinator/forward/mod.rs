@@ -423,8 +423,8 @@ impl Coordinator {
         reported
     }
 
-    /// Sends the commands to one of `members`, and also to the next as soon as that one hangs. The first answer is
-    /// used.
+    /// Sends the commands to one of `members`, and also to the next as soon as that one hangs or fails. The first
+    /// answer is used.
     async fn send_hedged(&self, cluster: &Cluster, members: &[NodeNumber], call: ForwardCall<'_>) -> ForwardAttempt {
         let mut asked = FuturesUnordered::new();
         let (mut reported, mut epoch_mismatch) = (ForwardAttempt::Unreachable, false);
@@ -447,6 +447,9 @@ impl Coordinator {
                 match timeout(limit, asked.next()).await {
                     Ok(Some((from, sent_epoch, Ok(frame)))) => {
                         match self.parse_replies(cluster, (from, &frame), call.expected) {
+                            Some(replies) if matches!(replies.first(), Some(Err(Failure::TimedOut(_)))) => {
+                                reported = ForwardAttempt::Done(replies);
+                            }
                             Some(replies) => return ForwardAttempt::Done(replies),
                             None => {
                                 (reported, epoch_mismatch) =
@@ -706,6 +709,19 @@ mod tests {
         let target = ForwardTarget { members: &[], retry: ForwardRetry::IfUnsent, receipt: None, as_of };
         let replies = trio.run(coordinator.forward(target, &incr));
         assert!(matches!(replies.as_deref(), Some([Err(Failure::NotFirst)])), "{replies:?}");
+    }
+
+    #[test]
+    fn read_goes_to_the_next_member_if_a_disk_fails() {
+        let trio = TestCluster::with_size(3, 3);
+        trio.fail_forwarded(3, 1);
+        let spans = [Span { start: 0, len: 3 }, Span { start: 3, len: 1 }];
+        let arguments = Args::new(b"GETk", &spans);
+        let get = [OutboundCommand::new(arguments, Database(0), ConsistencyLevels::default(), RespVersion::Resp2)];
+        let members = &[NodeNumber(1), NodeNumber(2)];
+        let target = ForwardTarget { members, retry: ForwardRetry::IfSlow, receipt: None, as_of: None };
+        let replies = trio.run(trio.members[2].coordinator.forward(target, &get));
+        assert!(matches!(replies.as_deref(), Some([Ok(reply)]) if reply.node == NodeNumber(2)), "{replies:?}");
     }
 
     #[test]

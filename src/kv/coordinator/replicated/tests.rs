@@ -89,6 +89,8 @@ struct TestLinks {
     forwarded: Mutex<Vec<usize>>,
     /// The reply that members give to forwarded commands that they accept.
     replies: Mutex<(CommandVerdict, &'static [u8])>,
+    /// The member whose disk fails when it runs forwarded commands.
+    failing: Mutex<Option<NodeNumber>>,
     /// The keys of the accepted commands.
     accepted: Mutex<Vec<Vec<u8>>>,
     /// Links that appear connected but drop all messages.
@@ -132,6 +134,11 @@ impl Members for TestLinks {
             self.records.fetch_add(items.len(), Ordering::Relaxed);
         }
         let forwarded = match PeerRequest::decode(&request) {
+            Ok(PeerRequest::Forward(_)) if *self.failing.lock() == Some(node) => {
+                let mut answers = wire::MessageBuilder::new(MessageKind::ForwardAnswer);
+                answers.push(&wire::Reply::Refused(Refusal::bare(RefusalReason::Failed)));
+                Some(answers.finish())
+            }
             Ok(PeerRequest::Forward(commands)) => Some(self.serve_forwarded(&service, commands)),
             _ => None,
         };
@@ -261,6 +268,7 @@ impl TestCluster {
                     records,
                     forwarded,
                     replies,
+                    failing: Mutex::default(),
                     accepted: taken,
                     returns_empty_pages: finds_little,
                 })
@@ -286,6 +294,11 @@ impl TestCluster {
     /// Makes the members that `node` asks for pages return one empty slot at a time.
     pub(in crate::coordinator) fn return_empty_pages(&self, node: u16) {
         self.links[usize::from(node) - 1].returns_empty_pages.store(true, Ordering::Relaxed);
+    }
+
+    /// Makes `member` report a failure for the command that `node` forwards to it.
+    pub(in crate::coordinator) fn fail_forwarded(&self, node: u16, member: u16) {
+        *self.links[usize::from(node) - 1].failing.lock() = Some(NodeNumber(member));
     }
 
     pub(in crate::coordinator) fn heal(&self) {
