@@ -1,8 +1,10 @@
-"""What is recorded in bench/results, brought to where people read it: docs/performance.md, the README, and two pictures.
+"""What is recorded in bench/results, brought to where people read it: its README.md, the project's README, and two pictures.
 
 A page has places for it, between `<!-- figures: NAME -->` and `<!-- end -->`; all else on it is written by hand.
+The text of bench/results/README.md is in bench/results.md.in.
 """
 
+import csv
 import datetime
 import json
 import os
@@ -14,7 +16,8 @@ from harness.servers import ROOT
 from rounds import chosen, plot, summary
 
 RESULTS = ROOT / "bench" / "results"
-PAGES = [ROOT / "README.md", ROOT / "docs" / "performance.md"]
+# Each page, and the file that has its text.
+PAGES = {ROOT / "README.md": ROOT / "README.md", RESULTS / "README.md": ROOT / "bench" / "results.md.in"}
 PLACE = re.compile(r"(?<=<!-- figures: )(\S+)( -->\n).*?(?=<!-- end -->)", re.DOTALL)
 
 
@@ -49,6 +52,9 @@ def stale() -> list[pathlib.Path]:
 def made() -> dict[pathlib.Path, str]:
     """The text of every file that shows what is recorded."""
     records = {path.stem: json.loads(path.read_text()) for path in RESULTS.glob("*.json")}
-    pages = {page: PLACE.sub(lambda found: f"{found[1]}{found[2]}{summary.BLOCKS[found[1]](records)}", page.read_text()) for page in PAGES}
+    records["soak"]["samples"] = list(csv.DictReader((RESULTS / "soak.csv").read_text().splitlines()))
+    pages = {
+        page: PLACE.sub(lambda found: f"{found[1]}{found[2]}{summary.BLOCKS[found[1]](records)}", source.read_text()) for page, source in PAGES.items()
+    }
     pictures = {"one-node": chosen.one_node(records), "three-nodes": chosen.three_nodes(records)}
     return pages | {RESULTS / f"{name}.svg": plot.svg(panels) for name, panels in pictures.items()}

@@ -1,4 +1,4 @@
-"""The tables of docs/performance.md that show the record of `bench/scaling`."""
+"""The tables of bench/results/README.md that show the record of `bench/scaling`."""
 
 Table = tuple[list[str], list[list[str]]]
 GAINS = {

@@ -1,4 +1,4 @@
-"""The tables of docs/performance.md and the README: a selection from bench/results, as Markdown.
+"""The tables of bench/results/README.md and the README: a selection from bench/results, as Markdown.
 
 Every function takes all records by name and depends on nothing else, so the same records give the same text.
 """
@@ -6,10 +6,9 @@ Every function takes all records by name and depends on nothing else, so the sam
 import re
 import statistics
 
-from rounds import application_rows, chosen, consumers, engine_rows, nodes_table, plot, scaling_table, ycsb_table
+from rounds import application_rows, chosen, consumers, engine_rows, nodes_table, operations_tables, plot, scaling_table, ycsb_table
 from rounds.complexity import report as complexity
-
-Records = dict[str, dict]
+from rounds.markdown import Records, markdown
 
 # Durability, load as recorded, label.
 ONE_NODE = [
@@ -51,12 +50,6 @@ ENGINE = {
     ("fill", "write_amplification"): "Write amplification, inserts",
     ("settle", "disk_share"): "Disk bytes per data byte",
 }
-
-
-def markdown(head: list[str], rows: list[list[str]], labels: int = 1) -> str:
-    """A table whose first `labels` columns are text and whose other columns are numbers."""
-    rule = ["---"] * labels + ["---:"] * (len(head) - labels)
-    return "".join(f"| {' | '.join(cells)} |\n" for cells in [head, rule, *rows])
 
 
 def rate(value: float) -> str:
@@ -295,6 +288,13 @@ def method(records: Records) -> str:
         "types": ("Collections", records["types"]["command"]),
         "large-set": ("One set of 10M members", "bench/types --members 10000000"),
         "engines": ("Engine", f"bench/engines/run{'' if scale == 1 else f' --scale {scale:g}'}"),
+        "keys": ("Many keys", "bench/keys"),
+        "soak": ("Soak test", f"bench/soak --large-factor {records['soak']['options']['large_factor']}"),
+        "long": ("Long commands", "bench/long"),
+        "large": ("Large values", "bench/large"),
+        "cache": ("Cache hit ratio", "bench/cache"),
+        "tls": ("TLS", "bench/tls"),
+        "backup": ("Backups", "bench/backup"),
     }
     commands |= {"ycsb": ("More data than memory", "bench/ycsb")} if "ycsb" in records else {}
     if "applications" in records:
@@ -360,5 +360,12 @@ BLOCKS = {
     "moves": moves,
     "nodes": nodes_table.table,
     "engines": engines,
+    "keys": operations_tables.keys,
+    "terabyte": operations_tables.terabyte,
+    "soak": operations_tables.soak,
+    "large": operations_tables.large,
+    "cache": operations_tables.cache,
+    "tls": operations_tables.tls,
+    "backup": operations_tables.backup,
     "method": method,
 }

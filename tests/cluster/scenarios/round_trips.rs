@@ -1,4 +1,4 @@
-//! Counts the round trips between nodes that a call takes. `docs/performance.md` has the same table.
+//! Counts the round trips between nodes that a call takes. `bench/results.md.in` has the same table.
 
 use std::time::Duration;
 
