@@ -191,20 +191,9 @@ impl Connection {
             due = due.filter(|_| tried.len() < keys.len());
             for (index, key) in tried.into_iter().filter_map(|index| Some((index, *keys.get(index)?))) {
                 let command = BlockedCommand { resolved, args, key, kind, group, stream_ids, is_announced };
-                match self.retry(work, &command).await.inspect_err(|_| waiter.pass_on(index))? {
-                    RetryOutcome::Waits(delay) => {
-                        due = due.into_iter().chain(delay.map(|delay| Instant::now() + delay.min(FOREVER))).min();
-                    }
-                    RetryOutcome::Replied(verdict) => {
-                        if verdict.is_error() {
-                            // The element is still there, so pass the wake-up on to the next waiter.
-                            waiter.pass_on(index);
-                        }
-                        // Idle time counts from now, not from the start of the wait.
-                        client.active_ms.store(work.batch.now_ms(), Ordering::Relaxed);
-                        return Ok(());
-                    }
-                }
+                let outcome = self.retry_as_waiter(work, &command, &client, &waiter, index).await?;
+                let RetryOutcome::Waits(delay) = outcome else { return Ok(()) };
+                due = due.into_iter().chain(delay.map(|delay| Instant::now() + delay.min(FOREVER))).min();
             }
             // After the first retry, which ignores the queue order: a client listed as blocked is served in order.
             blocked.get_or_insert_with(|| BlockedGuard::new(&client));
@@ -219,6 +208,27 @@ impl Connection {
                 throttle.admit(asleep).await;
             }
         }
+    }
+
+    /// Retries `command` at the key that `waiter` knows by `index`.
+    async fn retry_as_waiter(
+        &mut self,
+        work: &mut BufferSet,
+        command: &BlockedCommand<'_>,
+        client: &Client,
+        waiter: &WaitTicket<'_>,
+        index: usize,
+    ) -> Result<RetryOutcome, ConnectionClosed> {
+        let outcome = self.retry(work, command).await.inspect_err(|_| waiter.pass_on(index))?;
+        if let RetryOutcome::Replied(verdict) = &outcome {
+            if verdict.is_error() {
+                // The element is still there, so pass the wake-up on to the next waiter.
+                waiter.pass_on(index);
+            }
+            // Idle time counts from now, not from the start of the wait.
+            client.active_ms.store(work.batch.now_ms(), Ordering::Relaxed);
+        }
+        Ok(outcome)
     }
 
     /// Waits for the next event that concerns `waiter`, for at most `pause`.

@@ -341,11 +341,7 @@ impl ForwardedService {
                 }
                 Disposition::NextPage(id) => Box::pin(stage.answer_page_request(id)).await,
                 Disposition::CloseReply(id) => services.remote_replies.close(id),
-                Disposition::Planned(mut run) => {
-                    if stage.step(&mut run, command.arguments) != FinishResult::Done {
-                        stage.write_error(&MULTI_STEP);
-                    }
-                }
+                Disposition::Planned(mut run) => stage.finish_in_one_step(&mut run, command.arguments),
                 Disposition::Transaction => {
                     if let Some(Envelope::Txn { header, body, .. }) = Envelope::decode(command.arguments) {
                         verdict = Box::pin(stage.run_forwarded_txn(header, body, &self.scripting)).await;
@@ -462,6 +458,14 @@ impl ForwardedService {
 }
 
 impl ExecContext<'_> {
+    /// Writes the reply of a forwarded command, or an error if the command needs another step.
+    #[inline]
+    fn finish_in_one_step(&mut self, run: &mut RunningCommand, args: Args<'_>) {
+        if self.step(run, args) != FinishResult::Done {
+            self.write_error(&MULTI_STEP);
+        }
+    }
+
     /// Whether a command did not run because another node has become the leader.
     fn lost_leadership(&self, run: &RunningCommand) -> bool {
         let Range { start, end } = run.operations();

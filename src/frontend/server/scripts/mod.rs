@@ -279,10 +279,7 @@ impl ExecContext<'_> {
         let (program, keys) = match Program::prepare(self.services, interpreter, part, function) {
             Ok(prepared) => prepared,
             Err(error) => {
-                let before = self.output.len();
-                self.session.record_error(&error.0, true);
-                self.reply().error(error.as_bytes());
-                self.end(before, Some(part.resolved));
+                self.refuse_script(part, &error);
                 return Ok(Duration::ZERO);
             }
         };
@@ -330,6 +327,14 @@ impl ExecContext<'_> {
         self.session.writes.take_from(&mut session.writes, self.batch.now());
         self.end(before, Some(part.resolved));
         Ok(elapsed)
+    }
+
+    /// Replies with `error` to a command whose script cannot start.
+    fn refuse_script(&mut self, part: &ParsedCommand<'_>, error: &CommandError) {
+        let before = self.output.len();
+        self.session.record_error(&error.0, true);
+        self.reply().error(error.as_bytes());
+        self.end(before, Some(part.resolved));
     }
 
     /// Records the class of a script's reply at offset `start`, if it is an error. Returns the error if it aborts the attempt,
