@@ -73,7 +73,8 @@ impl Backlog {
             return Poll::Ready(Ok(0));
         }
         if self.tail.len() >= BLOCK_BYTES {
-            let (spill, bytes) = (Arc::clone(&self.spill), Arc::new(take(&mut self.tail)));
+            let spill = Arc::clone(&self.spill);
+            let bytes = Arc::new(take(&mut self.tail));
             self.writing = Some((Arc::clone(&bytes), spill_job(&self.coordinator, move || spill.write(&bytes))));
             ready!(self.poll_written(context))?;
         }

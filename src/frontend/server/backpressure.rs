@@ -29,7 +29,8 @@ impl PacedWrite {
 
     pub(super) async fn wait(&self, coordinator: &Coordinator) {
         let engine = coordinator.replica().engine();
-        let (mut done, mut last_progress) = (engine.background_bytes(), Instant::now());
+        let mut done = engine.background_bytes();
+        let mut last_progress = Instant::now();
         while engine.is_paced(self.goal) && last_progress.elapsed() < MAX_CLIENT_DELAY {
             sleep(PACE_POLL).await;
             if std::mem::replace(&mut done, engine.background_bytes()) < done {

@@ -398,7 +398,8 @@ mod tests {
 
     #[test]
     fn few_short_requests_pass_those_that_wait_for_priority() {
-        let (limit, short) = (64 << 20, 2 * FREE_BYTES);
+        let limit = 64 << 20;
+        let short = 2 * FREE_BYTES;
         let buffers = BufferBudget::new(limit);
         let admit = |bytes, needed| {
             let mut share = BufferShare::new(&buffers);
@@ -406,7 +407,8 @@ mod tests {
             share.try_pass(needed);
             (share.admission(Duration::ZERO) == BufferAdmission::Now, share)
         };
-        let (first, long) = (admit(limit, limit), admit(short, 4 << 20));
+        let first = admit(limit, limit);
+        let long = admit(short, 4 << 20);
         assert!(first.0 && !long.0);
         let mut passed = Vec::from_iter((0..MAX_PASSES).map(|_| admit(short, short)));
         assert!(passed.iter().all(|(is_admitted, _)| *is_admitted) && !admit(short, short).0);

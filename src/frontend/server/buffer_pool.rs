@@ -208,7 +208,8 @@ impl BufferPool {
 
     /// Returns a set to the pool, or frees it if it or the pool is too large.
     pub(super) fn put(&self, mut work: Box<BufferSet>) {
-        let (bytes, free_bytes) = (work.clear(), self.free_bytes.get());
+        let bytes = work.clear();
+        let free_bytes = self.free_bytes.get();
         if bytes <= MAX_POOLED_SET_BYTES && free_bytes + bytes <= MAX_POOL_BYTES {
             self.free_bytes.set(free_bytes + bytes);
             self.free.borrow_mut().push((work, bytes));

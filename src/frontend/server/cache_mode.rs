@@ -15,7 +15,8 @@ impl ExecContext<'_> {
         if inspects || self.session.client.no_touch.load(Ordering::Relaxed) {
             return;
         }
-        let (eviction, now_ms) = (self.services.coordinator.replica().eviction(), self.batch.now().own_ms());
+        let eviction = self.services.coordinator.replica().eviction();
+        let now_ms = self.batch.now().own_ms();
         for index in resolved.command.key_indexes(args) {
             eviction.touch(self.session.database, args.get(index), now_ms);
         }

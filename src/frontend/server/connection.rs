@@ -349,7 +349,8 @@ impl Connection {
 
     /// Waits until the full buffer budget admits this connection.
     pub(super) async fn wait_for_budget(&mut self, work: &mut BufferSet) -> Result<(), ConnectionClosed> {
-        let (mut begun, mut turns) = (self.reactor.clock.monotonic(), self.share.priority_turns());
+        let mut begun = self.reactor.clock.monotonic();
+        let mut turns = self.share.priority_turns();
         loop {
             self.update_share(work);
             let now = self.reactor.clock.monotonic();

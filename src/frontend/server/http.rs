@@ -81,14 +81,16 @@ impl HttpServer {
             .fallback(|| async { (StatusCode::NOT_FOUND, "not found; try /, /metrics, /health, /ready or /live\n") })
             .with_state(state)
             .merge(page);
-        let (stopping, connections) = (CancellationToken::new(), EvictableConnections::new(MAX_CONNECTIONS, LIFETIME));
+        let stopping = CancellationToken::new();
+        let connections = EvictableConnections::new(MAX_CONNECTIONS, LIFETIME);
         let serving = listeners.into_iter().map(|listener| {
             let acceptor = AxumListener {
                 listener,
                 connections: Arc::clone(&connections),
                 backoff: AcceptBackoff::new("the HTTP port"),
             };
-            let (router, stop) = (router.clone(), stopping.clone().cancelled_owned());
+            let router = router.clone();
+            let stop = stopping.clone().cancelled_owned();
             AbortOnDropHandle::new(tokio::spawn(async move {
                 if let Err(error) = axum::serve(acceptor, router).with_graceful_shutdown(stop).await {
                     tracing::error!(%error, "the HTTP server has failed");
@@ -154,7 +156,8 @@ impl Health {
     }
 
     fn from_services(services: &Services) -> (StatusCode, Health) {
-        let (identity, status) = (services.admin.identity(), services.status());
+        let identity = services.admin.identity();
+        let status = services.status();
         let (code, word) = classify(&status);
         let health = Health {
             status: word,

@@ -117,8 +117,11 @@ impl Server {
         let signals: Vec<Arc<Notify>> = (0..reactors.count()).map(|_| Arc::default()).collect();
         let senders = signals.iter().zip(residents).enumerate().map(|(index, (signal, resident))| {
             let (sender, receiver) = mpsc::channel(HANDOFF_QUEUE_LEN);
-            let (env, services, options) = (env.clone(), Arc::clone(&services), options.clone());
-            let (signal, key_queues) = (Arc::clone(signal), Arc::clone(&key_queues));
+            let env = env.clone();
+            let services = Arc::clone(&services);
+            let options = options.clone();
+            let signal = Arc::clone(signal);
+            let key_queues = Arc::clone(&key_queues);
             let forward_batcher = Arc::clone(&forward_batcher);
             let shared = ShutdownSync {
                 busy: (busy.token(), busy.clone()),
@@ -177,7 +180,8 @@ impl Server {
                 Some(_) => from_this_machine(services.admin.identity().client_address),
                 None => listener.local_address(),
             };
-            let (mut next, mut backoff) = (0, AcceptBackoff::new("clients"));
+            let mut next = 0;
+            let mut backoff = AcceptBackoff::new("clients");
             let refusals = Arc::new(Semaphore::new(MAX_REFUSALS));
             loop {
                 let accepted = tokio::select! {
@@ -239,7 +243,8 @@ fn from_this_machine(address: SocketAddr) -> SocketAddr {
 async fn refuse(connection: Box<dyn Unattached>, refusals: &Arc<Semaphore>) {
     let turn = Arc::clone(refusals).acquire_owned().await;
     let refusing = async move {
-        let (_turn, mut stream) = (turn, connection.attach()?);
+        let _turn = turn;
+        let mut stream = connection.attach()?;
         stream.write_all(b"-ERR max number of clients reached\r\n").await?;
         stream.flush().await
     };

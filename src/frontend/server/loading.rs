@@ -65,9 +65,11 @@ impl LoadingServer {
         mode: &'static str,
         sentinel_port: Option<u16>,
     ) -> LoadingServer {
-        let (stop, connections) = (CancellationToken::new(), EvictableConnections::new(MAX_CONNECTIONS, LIFETIME));
+        let stop = CancellationToken::new();
+        let connections = EvictableConnections::new(MAX_CONNECTIONS, LIFETIME);
         let acceptors = listeners.into_iter().map(|listener| {
-            let (stop, connections) = (stop.clone(), Arc::clone(&connections));
+            let stop = stop.clone();
+            let connections = Arc::clone(&connections);
             let mode = if sentinel_port == Some(listener.local_address().port()) { "sentinel" } else { mode };
             let context = Arc::new(LoadingContext { lifecycle: Arc::clone(lifecycle), users: Arc::clone(users), mode });
             AbortOnDropHandle::new(tokio::spawn(async move {
@@ -123,7 +125,8 @@ struct LoadingConnection {
 
 impl LoadingConnection {
     fn new(stream: EvictableStream, context: Arc<LoadingContext>) -> LoadingConnection {
-        let (trust, user) = (context.initial_trust(), DEFAULT_USER.to_vec());
+        let trust = context.initial_trust();
+        let user = DEFAULT_USER.to_vec();
         LoadingConnection { stream, context, trust, user, protocol: Protocol::Resp2, is_closing: false }
     }
 
@@ -133,8 +136,10 @@ impl LoadingConnection {
     }
 
     async fn answer_all(&mut self) -> io::Result<()> {
-        let (mut scanner, mut spans) = (Scanner::new(LIMITS), Vec::new());
-        let (mut input, mut output) = (Vec::new(), Vec::new());
+        let mut scanner = Scanner::new(LIMITS);
+        let mut spans = Vec::new();
+        let mut input = Vec::new();
+        let mut output = Vec::new();
         while !self.is_closing && self.stream.read_buf(&mut input).await? > 0 {
             while !self.is_closing {
                 scanner.set_auth(self.trust);
@@ -290,7 +295,9 @@ impl LoadingConnection {
     }
 
     fn info(&self) -> String {
-        let (version, pid, waits_for) = (env!("CARGO_PKG_VERSION"), std::process::id(), self.loading_reason());
+        let version = env!("CARGO_PKG_VERSION");
+        let pid = std::process::id();
+        let waits_for = self.loading_reason();
         let mode = self.context.mode;
         format!(
             "# Server\r\nredis_version:{REDIS_VERSION}\r\nannulus_version:{version}\r\nredis_mode:{mode}\r\n\
@@ -325,7 +332,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn clients_get_loading_reason_until_node_serves() {
-        let (net, address) = (SimNet::default(), SocketAddr::from(([127, 0, 0, 1], 1)));
+        let net = SimNet::default();
+        let address = SocketAddr::from(([127, 0, 0, 1], 1));
         let listener = net.listen(address).await.expect("a free port");
         let lifecycle = Lifecycle::new();
         lifecycle.set_waiting_for("two more nodes have to come");
@@ -368,7 +376,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn early_client_is_left_for_the_real_server() {
-        let (net, address) = (SimNet::default(), SocketAddr::from(([127, 0, 0, 1], 1)));
+        let net = SimNet::default();
+        let address = SocketAddr::from(([127, 0, 0, 1], 1));
         let loading = LoadingServer::serve(
             vec![net.listen(address).await.expect("a free port")],
             &Lifecycle::new(),

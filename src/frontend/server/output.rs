@@ -129,7 +129,8 @@ impl Connection {
             return None;
         }
         let output = Arc::new(take(&mut work.output));
-        let (spill, lent) = (Arc::clone(&self.reactor.spill), Arc::clone(&output));
+        let spill = Arc::clone(&self.reactor.spill);
+        let lent = Arc::clone(&output);
         let written = spill_job(&self.reactor.services.coordinator, move || spill.write(&lent[sent..])).await;
         if let Err(error) = &written {
             tracing::debug!(address = %self.session.client.address, %error, "cannot spill a reply");
@@ -202,7 +203,8 @@ impl Connection {
     /// Closes the connection if `unsent_bytes` and its push messages exceed its output limit. While the buffer budget is
     /// scarce, any large amount with unread push messages does, because it starves other clients.
     fn check_output_limit(&self, unsent_bytes: usize) -> Result<(), ConnectionClosed> {
-        let (client, tunables) = (&self.session.client, self.reactor.services.admin.tunables());
+        let client = &self.session.client;
+        let tunables = self.reactor.services.admin.tunables();
         client.reply_bytes.store(unsent_bytes as u64, Ordering::Relaxed);
         let limit = if client.is_subscribed() { &tunables.message_limit } else { &tunables.reply_limit };
         let bytes = unsent_bytes + client.outbox.pending_bytes();

@@ -21,7 +21,8 @@ use crate::server::pipeline::command::{ExecContext, ParsedCommand};
 impl Connection {
     /// Returns the error, and logs the denial, if the connection's user may not run this command.
     pub(super) fn permission_error(&self, resolved: ResolvedCommand, args: Args<'_>) -> Option<CommandError> {
-        let (client, reactor) = (&*self.session.client, &self.reactor);
+        let client = &*self.session.client;
+        let reactor = &self.reactor;
         let forbidden = client.with_restricted_user(|user| user.check(resolved, args))?.err()?;
         let context = if self.session.queue.is_some() { DenialContext::Multi } else { DenialContext::TopLevel };
         let source = DenialSource { client, command: resolved.command.name, context, now_ms: reactor.clock.wall_ms() };
@@ -51,7 +52,8 @@ impl ExecContext<'_> {
     /// Logs what the scripts of the client's `command` were refused, on this node or on another.
     #[cold]
     pub(super) fn log_script_denials(&mut self, command: &str) {
-        let (client, now_ms) = (&*self.session.client, self.batch.now_ms());
+        let client = &*self.session.client;
+        let now_ms = self.batch.now_ms();
         let source = DenialSource { client, command, context: DenialContext::Script, now_ms };
         for denial in std::mem::take(&mut self.session.script_denials) {
             self.services.record_denial(denial, source);

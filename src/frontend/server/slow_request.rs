@@ -80,7 +80,8 @@ impl Connection {
 
     /// The queue of an open `MULTI` block would stay in memory, and such connections delay only each other.
     fn should_spill(&self, work: &BufferSet) -> bool {
-        let (memory, bytes) = (&self.reactor.buffers.memory, work.input.len().saturating_sub(self.scanner.consumed()));
+        let memory = &self.reactor.buffers.memory;
+        let bytes = work.input.len().saturating_sub(self.scanner.consumed());
         self.request_wait >= STALL_CHECK_INTERVAL
             && bytes >= MIN_SPILLED_BYTES
             && memory.buffer_bytes() >= memory.limit() / 2
@@ -93,7 +94,8 @@ impl Connection {
 
     /// Moves the partial request to a backlog, and fills that until the request is complete or the spill file has no room.
     async fn spill_request(&mut self, work: &mut BufferSet) -> Result<(), ConnectionClosed> {
-        let (mut request, mut end) = (take(&mut work.input), RequestEnd::new());
+        let mut request = take(&mut work.input);
+        let mut end = RequestEnd::new();
         request.drain(..self.scanner.consumed());
         let mut is_over = end.is_within(&request);
         work.spans.clear();

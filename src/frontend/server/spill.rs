@@ -228,7 +228,8 @@ mod tests {
     fn blocks_keep_their_bytes_while_others_are_freed_and_reused() {
         let (_, spill) = spill_file(4, 0);
         let bytes: Vec<u8> = (0..2 * BLOCK_BYTES + 7).map(|index| (index % 251) as u8).collect();
-        let (first, kept) = (spill.write(b"first").unwrap(), spill.write(&bytes).unwrap());
+        let first = spill.write(b"first").unwrap();
+        let kept = spill.write(&bytes).unwrap();
         assert!(matches!(spill.write(b"more"), Err(SpillError::Limit)));
         drop(first);
         assert!(matches!(spill.write(&bytes), Err(SpillError::Limit)));
@@ -254,7 +255,8 @@ mod tests {
     #[test]
     fn file_takes_half_of_the_space_above_the_reserve() {
         let (_, spill) = spill_file(1000, 60);
-        let (mut space, mut blocks) = (spill.space.lock(), 0);
+        let mut space = spill.space.lock();
+        let mut blocks = 0;
         while space.allocate(&spill.options, (100 - blocks) * BLOCK).is_ok() {
             blocks += 1;
         }

@@ -46,7 +46,8 @@ mod tests {
 
     #[test]
     fn time_slice_excludes_time_spent_waiting() {
-        let (mut slice, start) = (TimeSlice::default(), Duration::from_secs(7));
+        let mut slice = TimeSlice::default();
+        let start = Duration::from_secs(7);
         assert!(!slice.is_expired(start), "it begins with the first question");
         assert!(!slice.is_expired(start + TIME_SLICE / 2));
         assert!(slice.is_expired(start + TIME_SLICE));

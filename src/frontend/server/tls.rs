@@ -53,7 +53,8 @@ struct Port {
 
 impl TlsService {
     pub fn new(endpoint: Arc<Endpoint>, service: Service, allows_plain: bool) -> Arc<Self> {
-        let (allows_plain, turns) = (AtomicBool::new(allows_plain), Semaphore::new(MAX_HANDSHAKES));
+        let allows_plain = AtomicBool::new(allows_plain);
+        let turns = Semaphore::new(MAX_HANDSHAKES);
         Arc::new(TlsService { endpoint, service, allows_plain, turns, logged: Mutex::default() })
     }
 
@@ -107,7 +108,8 @@ impl TlsService {
 
     /// Whether to log a failure. A misconfigured client retries forever.
     fn should_log(&self, ip: IpAddr, kind: FailureKind) -> bool {
-        let (mut logged, now) = (self.logged.lock(), Instant::now());
+        let mut logged = self.logged.lock();
+        let now = Instant::now();
         logged.retain(|_, at| now.duration_since(*at) < LOG_SUPPRESSION);
         let is_logged = logged.len() < MAX_LOGGED_FAILURES && !logged.contains_key(&(ip, kind));
         if is_logged {
@@ -123,7 +125,8 @@ impl Port {
     }
 
     async fn open(self, stream: Box<dyn Stream>, address: SocketAddr) -> io::Result<Box<dyn Stream>> {
-        let (service, mut stream) = (&self.service, PeekedStream::new(stream));
+        let service = &self.service;
+        let mut stream = PeekedStream::new(stream);
         // A plain client may stay silent until it has a command. One that closes first is a port probe, and is not reported.
         let starts_tls = if self.allows_plain() {
             Ok(stream.starts_tls().await)
@@ -288,7 +291,8 @@ mod tests {
         assert_eq!(served.await.unwrap(), Some(b'*'));
         service.set_allows_plain(false);
         for bytes in [&b""[..], b"\x16\x03"] {
-            let (begun, (_client, served)) = (Instant::now(), connect(&net, &*listener, bytes).await);
+            let begun = Instant::now();
+            let (_client, served) = connect(&net, &*listener, bytes).await;
             assert_eq!((served.await.unwrap(), begun.elapsed()), (None, HANDSHAKE_TIMEOUT));
         }
         assert_eq!(service.endpoint.counters(Service::Clients).failures(FailureKind::Timeout), 2);

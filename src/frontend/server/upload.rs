@@ -44,7 +44,8 @@ impl Connection {
         argument: LongArgument,
     ) -> Result<(), ConnectionClosed> {
         let coordinator = Arc::clone(&self.reactor.services.coordinator);
-        let (begun, bytes) = (Args::new(&work.input, &work.spans[argument.earlier.clone()]), argument.bytes);
+        let begun = Args::new(&work.input, &work.spans[argument.earlier.clone()]);
+        let bytes = argument.bytes;
         let limit = || coordinator.replica().large_store().max_string_bytes_for(begun.get(1).len());
         let is_wanted = |limit: &usize| argument.exceeds_limit || bytes <= *limit && self.prefers_upload(begun);
         let Some(limit) = may_upload_next(begun).then(limit).flatten().filter(is_wanted) else {
@@ -58,7 +59,8 @@ impl Connection {
         }
         let (upload, handle) = coordinator.begin_upload((self.session.database, begun.get(1)), bytes);
         // The input from `start` on has not been written yet.
-        let (line, mut start) = (argument.line, 0);
+        let line = argument.line;
+        let mut start = 0;
         for offset in (0..bytes).step_by(UPLOAD_PAGE_BYTES) {
             let len = UPLOAD_PAGE_BYTES.min(bytes - offset);
             if work.input.len() < line.end + start + len {

@@ -95,7 +95,9 @@ impl ClockFile {
             Some(file) => file,
             None => self.open_or_create()?,
         };
-        let (slew, seen_ms, greatest) = (self.slew, sample.wall_ms, sample.greatest);
+        let slew = self.slew;
+        let seen_ms = sample.wall_ms;
+        let greatest = sample.greatest;
         file.write_at(&encode(&SavedClock { slew, seen_ms, greatest }), 0)?;
         if is_first || self.is_unsaved {
             file.sync()?;
@@ -135,7 +137,9 @@ fn decode(bytes: &[u8]) -> Option<SavedClock> {
         VERSION => BYTES,
         _ => return None,
     };
-    let (wall_ms, own_ms, seen_ms) = (reader.u64().ok()?, reader.u64().ok()?, reader.u64().ok()?);
+    let wall_ms = reader.u64().ok()?;
+    let own_ms = reader.u64().ok()?;
+    let seen_ms = reader.u64().ok()?;
     let greatest = if length == BYTES { Time(reader.u64().ok()?) } else { Time::ZERO };
     let is_intact = reader.u64().ok()? == crc64(bytes.get(..length - 8)?);
     is_intact.then(|| SavedClock { slew: ClockSlew::new(wall_ms, own_ms), seen_ms, greatest })
@@ -197,7 +201,8 @@ mod tests {
 
     #[test]
     fn copy_preserves_clock_state() {
-        let (disk, [data, to]) = (SimMachine::new(1).env().disk, ["data", "copy"].map(Path::new));
+        let disk = SimMachine::new(1).env().disk;
+        let [data, to] = ["data", "copy"].map(Path::new);
         [data, to].iter().for_each(|dir| disk.make_dir(dir).expect("a sound disk"));
         copy(&*disk, data, to).expect("there is nothing to copy");
         let (mut clock_file, found) = ClockFile::open(&disk, data);

@@ -172,7 +172,8 @@ impl TimeSource {
     /// Returns the current time, given a recent reading of the monotonic clock.
     #[inline]
     fn at(&self, monotonic: Duration) -> Moment {
-        let (wall_ms, monotonic_ms) = (self.clock.wall_ms(), monotonic.as_millis() as u64);
+        let wall_ms = self.clock.wall_ms();
+        let monotonic_ms = monotonic.as_millis() as u64;
         // Acquire: a thread that sees the offset after a step also sees that the two times differ.
         let offset_ms = self.wall_offset_ms.load(Ordering::Acquire);
         let drift = wall_ms.wrapping_sub(monotonic_ms).wrapping_sub(offset_ms);
@@ -257,7 +258,8 @@ impl TimeSource {
         // Extrapolates a time from `at` to now.
         let passed_ms = (monotonic_ms + state.slept_ms).saturating_sub(at.as_millis() as u64);
         let now = |then_ms: u64| then_ms.saturating_add(passed_ms);
-        let (wall_ms, time_ms) = (now(median.wall_ms), median.time_ms.map(now));
+        let wall_ms = now(median.wall_ms);
+        let time_ms = median.time_ms.map(now);
         let Some(median_ms) = state.median_ms else {
             let own_ms = time_ms.unwrap_or_else(|| slew_after_restart(state.saved, wall_ms).to_node_ms(wall_ms));
             return self.set(&mut state, monotonic_ms, (wall_ms, own_ms));
@@ -523,7 +525,8 @@ impl NodeClock {
     #[must_use]
     pub fn clock_notice(&self) -> Option<String> {
         let ahead_ms = self.time_source.ahead_ms();
-        let (by, direction) = (ahead_ms.unsigned_abs(), if ahead_ms > 0 { "back" } else { "forward" });
+        let by = ahead_ms.unsigned_abs();
+        let direction = if ahead_ms > 0 { "back" } else { "forward" };
         (by >= REPORT_THRESHOLD_MS).then(|| {
             let seconds = by / 1000;
             let clock = if self.is_standalone.load(Ordering::Relaxed) {
@@ -588,7 +591,9 @@ impl NodeClock {
     /// Updates the clock file if that is due. `position` is the end of the WAL, `greatest` bounds all stored timestamps. Blocks on
     /// the disk.
     pub(crate) fn save(&self, position: Lsn, greatest: Time) {
-        let (monotonic, now, changes) = (self.monotonic(), self.now(), self.time_source.take_changed_slew());
+        let monotonic = self.monotonic();
+        let now = self.now();
+        let changes = self.time_source.take_changed_slew();
         let sample = ClockSample { wall_ms: now.wall_ms, monotonic, position, greatest, new_slew: changes };
         if let Err(error) = self.clock_file.lock().save(&sample) {
             tracing::debug!(%error, "cannot save the clock state");
@@ -617,7 +622,8 @@ fn read_clocks(clock: &dyn Clock) -> (u64, u64) {
 }
 
 fn warn_clock_step(wall_ms: u64, expected_ms: u64, when: &str) {
-    let (by_ms, direction) = (wall_ms.abs_diff(expected_ms), if wall_ms < expected_ms { "back" } else { "forward" });
+    let by_ms = wall_ms.abs_diff(expected_ms);
+    let direction = if wall_ms < expected_ms { "back" } else { "forward" };
     if by_ms >= REPORT_THRESHOLD_MS {
         tracing::warn!(
             by_ms,
@@ -653,7 +659,8 @@ mod tests {
     #[test]
     fn own_time_advances_evenly_across_clock_steps() {
         let (clock, time_source) = new_time_source();
-        let (mut passed, mut changes) = (0, 0);
+        let mut passed = 0;
+        let mut changes = 0;
         for set in [HOUR as i64, -(HOUR as i64), 300, -90, 40 * 365 * 24 * HOUR as i64, -7] {
             clock.set_wall_ms(clock.wall_ms().wrapping_add_signed(set));
             for _ in 0..10 {

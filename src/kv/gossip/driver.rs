@@ -161,7 +161,8 @@ impl Gossip {
     /// Adopts the members of `topology` and publishes its epoch. New members count as up until their silence shows
     /// otherwise, and as disconnected until a connection is observed.
     pub fn set_topology(&self, topology: &Topology) {
-        let (mut state, now) = (self.state.lock(), self.now());
+        let mut state = self.state.lock();
+        let now = self.now();
         state.set_topology(topology, now);
         self.store_view(&state, now);
         drop(state);
@@ -314,8 +315,8 @@ impl Gossip {
         let Some(node) = peer.target().node else { return };
         let mut state = self.state.lock();
         let reports_time = time > Time::ZERO;
-        let (is_first, read) =
-            (!state.clocks.knows(node), ClockReading { wall_ms, time_ms: reports_time.then(|| time.wall_ms()) });
+        let is_first = !state.clocks.knows(node);
+        let read = ClockReading { wall_ms, time_ms: reports_time.then(|| time.wall_ms()) };
         state.clocks.record(node, read, round_trip);
         if is_first {
             self.changed.notify_one();

@@ -225,7 +225,8 @@ impl GossipState {
             // The connection itself logs this.
             GossipEvent::Reachable { .. } => {}
             GossipEvent::DuplicateId { incarnation } => {
-                let (node, new_incarnation) = (self.me, incarnation.0);
+                let node = self.me;
+                let new_incarnation = incarnation.0;
                 tracing::error!(
                     %node,
                     life = new_incarnation,
@@ -243,7 +244,8 @@ impl Gossip {
         let now = self.now();
         let clocks = state.update_clocks(&self.time, self.max_skew);
         let view = self.store_view(&state, now);
-        let (mut events, ahead) = (state.new_events(&view), state.member_with_newer_topology(&view));
+        let mut events = state.new_events(&view);
+        let ahead = state.member_with_newer_topology(&view);
         events.extend(clocks);
         events.iter().for_each(|event| state.log(event));
         drop(state);

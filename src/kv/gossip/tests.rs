@@ -213,7 +213,8 @@ fn down_node_is_reported_once() {
         gossip.state.lock().new_events(&view)
     };
     let accusers = vec![id(1), id(2)];
-    let (down, suspected) = (Liveness::Down(accusers.clone()), Liveness::Suspected(vec![id(1)]));
+    let down = Liveness::Down(accusers.clone());
+    let suspected = Liveness::Suspected(vec![id(1)]);
     assert_eq!(publish(&suspected), []);
     assert_eq!(publish(&down), [GossipEvent::Down { node: id(3), accusers }]);
     assert_eq!(publish(&down), []);

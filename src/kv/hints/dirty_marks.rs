@@ -52,8 +52,8 @@ impl HintStore {
     /// [`HintStore::clear_mark`].
     #[must_use]
     pub(crate) fn dirty_partitions(&self, node: NodeNumber) -> Vec<(PartitionId, u64)> {
-        let (first, last) =
-            (DirtyMark { node, partition: PartitionId(0) }, DirtyMark { node, partition: PartitionId(u16::MAX) });
+        let first = DirtyMark { node, partition: PartitionId(0) };
+        let last = DirtyMark { node, partition: PartitionId(u16::MAX) };
         self.marks.lock().all.range(first..=last).map(|(mark, sequence)| (mark.partition, *sequence)).collect()
     }
 

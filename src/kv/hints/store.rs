@@ -272,7 +272,8 @@ impl HintStore {
             let accounts = self.usage.lock();
             (accounts.bytes(), accounts.is_complete())
         };
-        let (stats, options) = (self.engine.stats(), engine_options(&self.settings));
+        let stats = self.engine.stats();
+        let options = engine_options(&self.settings);
         HintStats {
             nodes,
             bytes,
@@ -431,9 +432,8 @@ enum RecordMerge {
 }
 
 fn merge_records(first: &[u8], second: &[u8]) -> RecordMerge {
-    let (Ok(mine), Ok(theirs)) = (RecordView::decode(first), RecordView::decode(second)) else {
-        return RecordMerge::Impossible;
-    };
+    let Ok(mine) = RecordView::decode(first) else { return RecordMerge::Impossible };
+    let Ok(theirs) = RecordView::decode(second) else { return RecordMerge::Impossible };
     match merge(&mine, &theirs, PurgeBounds::default()) {
         Ok(merged) if merged.plan.adds_to(&mine) => {
             let mut bytes = Vec::with_capacity(merged.plan.encoded_len());

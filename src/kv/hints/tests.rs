@@ -100,7 +100,8 @@ fn bytes_of(key: &str, record: &Record) -> u64 {
 #[test]
 fn records_merge_per_key_and_survive_power_loss() {
     let mut fixture = TestStore::new(1 << 20);
-    let (one, sibling) = (record(None, (1, 5), b"one"), record(None, (2, 6), b"beside"));
+    let one = record(None, (1, 5), b"one");
+    let sibling = record(None, (2, 6), b"beside");
     let two = record(Some(&one), (1, 7), b"two");
     [&two, &one, &sibling].into_iter().for_each(|record| fixture.store(AWAY, "k", record));
     fixture.store(AWAY, "l", &one);

@@ -122,7 +122,8 @@ impl UsageByNode {
     }
 
     fn add(&mut self, engine_key: &[u8], size: HintSize) {
-        let (Some((bytes, at_ms)), Some((node, ..))) = (size, parse_hint_key(engine_key)) else { return };
+        let Some((bytes, at_ms)) = size else { return };
+        let Some((node, ..)) = parse_hint_key(engine_key) else { return };
         let usage = self.nodes.entry(node).or_default();
         usage.oldest_ms = if usage.count == 0 { at_ms } else { usage.oldest_ms.min(at_ms) };
         usage.count += 1;
@@ -131,7 +132,8 @@ impl UsageByNode {
     }
 
     fn subtract(&mut self, engine_key: &[u8], size: HintSize) {
-        let (Some((bytes, _)), Some((node, ..))) = (size, parse_hint_key(engine_key)) else { return };
+        let Some((bytes, _)) = size else { return };
+        let Some((node, ..)) = parse_hint_key(engine_key) else { return };
         let usage = self.nodes.entry(node).or_default();
         assert!(usage.count > 0 && usage.bytes >= bytes as u64, "removed a hint that was never counted");
         usage.count -= 1;

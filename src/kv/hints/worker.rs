@@ -238,7 +238,8 @@ impl HintScan {
     }
 
     fn track_oldest(&mut self, engine_key: &[u8], size: HintSize) {
-        let (Some((node, ..)), Some((_, at_ms))) = (format::parse_hint_key(engine_key), size) else { return };
+        let Some((node, ..)) = format::parse_hint_key(engine_key) else { return };
+        let Some((_, at_ms)) = size else { return };
         // The hints of one node are contiguous.
         match self.oldest.last_mut() {
             Some((last, oldest)) if *last == node => *oldest = at_ms.min(*oldest),

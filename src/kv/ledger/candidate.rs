@@ -97,7 +97,8 @@ impl Candidacy {
     /// # Errors
     /// [`Error::Io`].
     pub fn keep(&mut self) -> Result<(), Error> {
-        let (name, next) = (self.dir.join(CANDIDATE_NAME), self.dir.join(NEXT_CANDIDATE_NAME));
+        let name = self.dir.join(CANDIDATE_NAME);
+        let next = self.dir.join(NEXT_CANDIDATE_NAME);
         // Rewrite even an existing file: its writer may have been killed, or hit a device error, before it was durable.
         remove(&*self.disk, &next)?;
         let file = self.disk.open(&next, OpenMode::CreateNew)?;

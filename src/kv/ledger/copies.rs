@@ -84,7 +84,8 @@ fn read_one(disk: &dyn Disk, path: PathBuf) -> Result<(Facts, u64), Error> {
 pub(super) fn prepare(disk: &dyn Disk, dir: &Path, (facts, sequence): (&Facts, u64)) -> Result<(), Error> {
     let bytes = format::encode(facts, sequence);
     if bytes.len() > format::MAX_BYTES {
-        let (bytes, limit) = (bytes.len() as u64, format::MAX_BYTES);
+        let bytes = bytes.len() as u64;
+        let limit = format::MAX_BYTES;
         return Err(Error::TooLarge { path: dir.join(NAMES[0]), bytes, limit });
     }
     for name in NEXT_NAMES {

@@ -202,7 +202,8 @@ fn read_incarnations(reader: &mut Reader<'_>, facts: &mut Facts) -> Result<(), L
     let count = reader.varint().map_err(short)?;
     for _ in 0..count {
         let node = NodeNumber(reader.u16().map_err(short)?);
-        let (last, before) = (Incarnation(reader.u64().map_err(short)?), Incarnation(reader.u64().map_err(short)?));
+        let last = Incarnation(reader.u64().map_err(short)?);
+        let before = Incarnation(reader.u64().map_err(short)?);
         let is_next = facts.incarnations.last_key_value().is_none_or(|(&last, _)| last < node);
         check(reader, is_next && before < last && last <= MAX_INCARNATION, "incarnations out of order or range")?;
         facts.incarnations.insert(node, KnownIncarnations { last, before });
@@ -274,7 +275,8 @@ fn read_body(reader: &mut Reader<'_>, version: u32) -> Result<(Facts, u64), Ledg
     let count = reader.varint().map_err(short)?;
     for _ in 0..count {
         let database = Database(reader.u8().map_err(short)?);
-        let (time, is_applied) = (read_time(reader)?, read_mark(reader)?);
+        let time = read_time(reader)?;
+        let is_applied = read_mark(reader)?;
         let is_next = facts.flushes.last_key_value().is_none_or(|(&last, _)| last < database);
         check(reader, is_next && database.0 < DATABASES, "databases out of order or range")?;
         facts.flushes.insert(database, Flush { time, is_applied });
@@ -282,7 +284,9 @@ fn read_body(reader: &mut Reader<'_>, version: u32) -> Result<(Facts, u64), Ledg
     let count = reader.varint().map_err(short)?;
     for _ in 0..count {
         let partition = PartitionId(reader.u16().map_err(short)?);
-        let (closed, fence, floor) = (read_time(reader)?, read_time(reader)?, read_time(reader)?);
+        let closed = read_time(reader)?;
+        let fence = read_time(reader)?;
+        let floor = read_time(reader)?;
         let is_next = facts.partitions.last_key_value().is_none_or(|(&last, _)| last < partition);
         check(reader, is_next && partition.0 < facts.layout.partitions(), "partitions out of order or range")?;
         check(reader, floor <= fence, "a purge floor above its fence")?;

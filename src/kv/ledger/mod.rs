@@ -387,7 +387,8 @@ fn locked(error: io::Error, dir: &Path) -> Error {
 }
 
 fn initial_membership(node_id: NodeId, random: &dyn Random, layout: PartitionLayout) -> Membership {
-    let (mut cluster_id, mut secret) = (ClusterId([0; 20]), Secret([0; 32]));
+    let mut cluster_id = ClusterId([0; 20]);
+    let mut secret = Secret([0; 32]);
     random.fill(&mut cluster_id.0);
     random.fill(&mut secret.0);
     Membership { node_id, node_number: FOUNDER, cluster_id, secret, layout, topology: None }

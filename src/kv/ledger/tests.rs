@@ -244,7 +244,8 @@ fn data_loss_is_marked_atomically_with_the_new_incarnation() {
 #[test]
 fn salvage_makes_flushes_pending_again() {
     let ledger = found(&SimDisk::new(1)).expect("an empty disk");
-    let (database, time) = (Database(3), Time(77));
+    let database = Database(3);
+    let time = Time(77);
     let flushed = ledger.update(|facts| {
         facts.start_flush(database, time);
         facts.finish_flush(database, time);
@@ -301,7 +302,8 @@ fn unclean_shutdown_across_a_reboot_marks_data_loss() {
 
 #[test]
 fn previous_peer_incarnation_is_tracked() {
-    let (mut facts, node) = (sample(), NodeNumber(9));
+    let mut facts = sample();
+    let node = NodeNumber(9);
     let before = |facts: &Facts, now| facts.incarnation_before(node, Incarnation(now)).0;
     assert_eq!(before(&facts, 5), 0);
     assert!(facts.hear_of(node, Incarnation(3)) && !facts.hear_of(node, Incarnation(3)));

@@ -189,7 +189,8 @@ impl PeerAcceptor {
 
     /// Whether to log a refusal, which is so unless the same one was logged recently.
     pub(super) fn should_log(&self, ip: IpAddr, fault: HandshakeFault) -> bool {
-        let (mut logged, now) = (self.state.logged.lock(), Instant::now());
+        let mut logged = self.state.logged.lock();
+        let now = Instant::now();
         logged.retain(|_, at| now.duration_since(*at) < LOG_SUPPRESSION);
         let is_new = !logged.contains_key(&(ip, fault)) && logged.len() < MAX_LOGGED_REFUSALS;
         if is_new {

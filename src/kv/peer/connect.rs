@@ -24,7 +24,8 @@ pub(super) async fn connect(parts: &PeerParts, target: PeerTarget) -> Connected 
 }
 
 async fn connect_as(parts: &PeerParts, target: PeerTarget, identity: PeerIdentity) -> Connected {
-    let (security, address) = (&parts.local.security, target.address);
+    let security = &parts.local.security;
+    let address = target.address;
     let plain = async || introduce(parts, target, identity, security.plain(parts.net.connect(address).await?)).await;
     let Some(tls) = &security.tls else { return in_time(parts, target, plain()).await };
     let stream = in_time(parts, target, async { Ok(parts.net.connect(address).await?) }).await?;

@@ -71,7 +71,8 @@ mod tests {
     #[test]
     fn small_frames_overtake_large_ones() {
         let body: Vec<u8> = (0..2 * Threshold::FragmentBytes.get() + 1).map(|index| (index % 251) as u8).collect();
-        let (mut large, mut stream) = (LargeFrames::default(), Vec::new());
+        let mut large = LargeFrames::default();
+        let mut stream = Vec::new();
         (1..=2).for_each(|request| large.push(header(request), body.clone().into()));
         large.put_next(&mut stream);
         put_frame(&mut stream, &header(3), b"small");

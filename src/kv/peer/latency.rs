@@ -71,7 +71,8 @@ impl LatencyHistogram {
             cumulative += u64::from(*count);
             cumulative >= rank
         })?;
-        let (doubling, quarter) = (reached as u32 / STEPS_PER_DOUBLING, reached as u64 % u64::from(STEPS_PER_DOUBLING));
+        let doubling = reached as u32 / STEPS_PER_DOUBLING;
+        let quarter = reached as u64 % u64::from(STEPS_PER_DOUBLING);
         Some(Duration::from_micros(((5 + quarter) << doubling) / 4))
     }
 }

@@ -109,11 +109,14 @@ impl Peer {
     #[must_use]
     pub fn start(parts: PeerParts, target: PeerTarget) -> Peer {
         let queue = Arc::new(SendQueue::new(&parts.options, Arc::clone(&parts.local)));
-        let (connection, has_inbound, reconnect) = (Mutex::default(), AtomicBool::default(), Notify::new());
+        let connection = Mutex::default();
+        let has_inbound = AtomicBool::default();
+        let reconnect = Notify::new();
         let is_connecting_back = AtomicBool::default();
         let shared = Arc::new(Shared { target, queue, connection, has_inbound, is_connecting_back, reconnect });
         let stop = CancellationToken::new();
-        let (task, stopped) = (Arc::clone(&shared), stop.clone());
+        let task = Arc::clone(&shared);
+        let stopped = stop.clone();
         tokio::spawn(async move {
             tokio::select! {
                 biased;
@@ -181,7 +184,8 @@ impl Peer {
         if connected.is_none_or(|connected| connected.incarnation == from.incarnation) {
             return Ok(());
         }
-        let (node, address) = (from.node, self.shared.target.address);
+        let node = from.node;
+        let address = self.shared.target.address;
         match self.ping(DUPLICATE_PING_TIMEOUT).await {
             Ok(()) => {
                 // Older releases send no incarnation and do not know this fault.
@@ -262,9 +266,12 @@ impl Peer {
     pub fn status(&self) -> PeerStatus {
         let queue = &self.shared.queue;
         let (queued_bytes, in_flight) = queue.load();
-        let (p50, p99, counters) = (queue.quantile(500), queue.quantile(990), queue.stats.counters());
+        let p50 = queue.quantile(500);
+        let p99 = queue.quantile(990);
+        let counters = queue.stats.counters();
         let connection = self.shared.connection.lock();
-        let (connected, failure) = (connection.connected, connection.failure.clone());
+        let connected = connection.connected;
+        let failure = connection.failure.clone();
         PeerStatus { target: self.shared.target, connected, failure, queued_bytes, in_flight, p50, p99, counters }
     }
 }

@@ -144,7 +144,8 @@ impl RequestSlab {
         &mut self,
         mut error_for: impl FnMut(&InFlightRequest) -> Option<CallError>,
     ) -> (Vec<Waker>, u64) {
-        let (mut wakers, mut count) = (Vec::new(), 0);
+        let mut wakers = Vec::new();
+        let mut count = 0;
         for slot in &mut self.slots {
             let SlotState::Waiting { waiting, waker } = &mut slot.state else { continue };
             let Some(error) = error_for(waiting) else { continue };

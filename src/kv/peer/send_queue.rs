@@ -167,7 +167,8 @@ impl SendQueue {
             MessageKind::Ping => state.pinged_at.get_or_insert(sent_at),
             _ => state.due_since.get_or_insert(sent_at),
         };
-        let (kind, time_left_ms) = (message.kind(), context.time_left_ms());
+        let kind = message.kind();
+        let time_left_ms = context.time_left_ms();
         let header = FrameHeader { kind, request, epoch: context.epoch, time: context.time, time_left_ms };
         if let Some(body) = message.divisible_body() {
             state.fragmented.push(header, body.clone());
@@ -251,7 +252,8 @@ impl SendQueue {
     pub(super) fn deliver(&self, frames: &mut Vec<Frame>, now: Instant) -> bool {
         let mut wakers = Vec::with_capacity(frames.len());
         let mut is_valid = true;
-        let (mut state, mut latency) = (self.state.lock(), self.latency.lock());
+        let mut state = self.state.lock();
+        let mut latency = self.latency.lock();
         (state.last_received, state.pinged_at) = (Some(now), None);
         // A pong is no progress on other requests.
         let responses = frames.iter().filter(|frame| frame.header.kind != MessageKind::Pong).count();
@@ -315,15 +317,21 @@ impl SendQueue {
 
     pub(super) fn responsiveness(&self) -> Responsiveness {
         let state = self.state.lock();
-        let (heard, due, pinged) = (state.last_received, state.due_since, state.pinged_at);
-        let (last_progress, connected_at) = (state.last_progress, state.opened_at);
+        let heard = state.last_received;
+        let due = state.due_since;
+        let pinged = state.pinged_at;
+        let last_progress = state.last_progress;
+        let connected_at = state.opened_at;
         drop(state);
         let now = Instant::now();
         let since = |begun: Option<Instant>| begun.map_or(Duration::ZERO, |begun| now.saturating_duration_since(begun));
-        let (silence, overdue, ping_overdue) = (since(heard), since(due).max(since(pinged)), since(pinged));
+        let silence = since(heard);
+        let overdue = since(due).max(since(pinged));
+        let ping_overdue = since(pinged);
         let since_progress = last_progress.map(|progress| now.saturating_duration_since(progress));
         let latency = self.latency.lock();
-        let (median, p99) = (latency.median(), latency.p99());
+        let median = latency.median();
+        let p99 = latency.p99();
         Responsiveness { median, p99, silence, overdue, ping_overdue, since_progress, connected_at }
     }
 

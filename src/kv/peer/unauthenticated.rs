@@ -43,7 +43,8 @@ impl HandshakeSlots {
         {
             eviction.cancel();
         }
-        let (number, eviction) = (self.next.fetch_add(1, Ordering::Relaxed), CancellationToken::new());
+        let number = self.next.fetch_add(1, Ordering::Relaxed);
+        let eviction = CancellationToken::new();
         occupied.insert(number, (address, eviction.clone()));
         HandshakeSlot { slots: Arc::clone(self), id: number, eviction }
     }
@@ -78,7 +79,8 @@ mod tests {
 
     #[test]
     fn oldest_connection_of_the_busiest_address_is_evicted() {
-        let (flooder, member) = (IpAddr::from([10, 0, 0, 1]), IpAddr::from([10, 0, 0, 2]));
+        let flooder = IpAddr::from([10, 0, 0, 1]);
+        let member = IpAddr::from([10, 0, 0, 2]);
         let slots = HandshakeSlots::new(3);
         let first = slots.acquire(member);
         let flood: Vec<_> = (0..5).map(|_| slots.acquire(flooder)).collect();

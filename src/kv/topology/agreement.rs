@@ -190,7 +190,8 @@ impl Agreement {
     pub fn offer_topology(&self, encoded: &[u8]) -> bool {
         let Ok(topology) = Topology::decode(encoded) else { return false };
         let Ok(value) = PaxosValue::new(encoded) else { return false };
-        let (instance, known) = (topology.epoch(), self.current.epoch());
+        let instance = topology.epoch();
+        let known = self.current.epoch();
         let mut received = self.received.lock();
         if instance > received.as_ref().map_or(known, |received| received.instance.max(known)) {
             *received = Some(Decided { instance, value });
@@ -212,8 +213,10 @@ impl Agreement {
         if let Some(preparation) = self.adopter.prepare(&topology) {
             preparation.await;
         }
-        let (ledger, adopter) = (self.ledger.clone(), Arc::clone(&self.adopter));
-        let (known, now_ms) = (self.current.topology(), self.env.clock.wall_ms());
+        let ledger = self.ledger.clone();
+        let adopter = Arc::clone(&self.adopter);
+        let known = self.current.topology();
+        let now_ms = self.env.clock.wall_ms();
         let stale = topology.newly_assigned(&known, ledger.facts().node_number);
         let was_dropped = topology.recovery_dropped(&known, self.me);
         let encoded = decided.value.clone();

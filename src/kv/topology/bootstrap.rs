@@ -55,7 +55,8 @@ impl PendingBootstrap {
     }
 
     fn answer(&self, request: &IncomingRequest) -> PeerMessage {
-        let (now, wall_ms) = (self.env.clock.monotonic(), self.env.clock.wall_ms());
+        let now = self.env.clock.monotonic();
+        let wall_ms = self.env.clock.wall_ms();
         match WireRequest::decode(&request.frame) {
             Ok(WireRequest::Cold { topic: topic::TOPOLOGY, bytes }) => match TopologyRequest::decode(bytes) {
                 Some(TopologyRequest::Join(join) | TopologyRequest::JoinInDc(join))

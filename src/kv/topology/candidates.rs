@@ -85,7 +85,8 @@ impl CandidateSet {
 
 /// Returns the reason for rejecting a node whose clock is off by more than `max_skew`.
 pub(super) fn skew_error(request: &JoinRequest, wall_ms: u64, max_skew: Duration) -> Option<String> {
-    let (theirs, limit) = (request.wall_ms, max_skew.as_millis() as u64);
+    let theirs = request.wall_ms;
+    let limit = max_skew.as_millis() as u64;
     let skew = theirs.abs_diff(wall_ms);
     let direction = if theirs > wall_ms { "ahead of" } else { "behind" };
     (skew > limit).then(|| {

@@ -487,7 +487,8 @@ mod tests {
         let topology = ordered.with_rotated_lists();
         let live = topology.members().iter().map(|member| member.number).collect();
         let view = ControllerView { live, ..ControllerView::default() };
-        let (mut controller, me) = (Controller::default(), NodeNumber(1));
+        let mut controller = Controller::default();
+        let me = NodeNumber(1);
         for _ in 0..2 {
             assert_eq!(controller.next_change(me, &topology, &view), Some(TopologyChange::Ordered));
         }

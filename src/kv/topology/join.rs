@@ -58,7 +58,8 @@ pub async fn join(
     mut changed: impl FnMut(&JoinState),
 ) -> Result<JoinGrant, JoinError> {
     let mut peers = BTreeMap::new();
-    let (mut last, mut resolved_at) = (None, None::<Instant>);
+    let mut last = None;
+    let mut resolved_at = None::<Instant>;
     loop {
         let mut state = None;
         if resolved_at.is_none_or(|at| at.elapsed() >= RESOLVE_INTERVAL) {
@@ -84,7 +85,8 @@ pub async fn join(
 /// Resolves `seeds` and starts connecting to the addresses that are not yet in `peers`. Returns the reason if a name
 /// does not resolve. Addresses that no name resolves to any more are dropped, unless a lookup failed.
 async fn resolve_seeds(parts: &PeerParts, seeds: &[String], peers: &mut BTreeMap<SocketAddr, Peer>) -> Option<String> {
-    let (mut addresses, mut failure) = (BTreeSet::new(), None);
+    let mut addresses = BTreeSet::new();
+    let mut failure = None;
     for place in seeds {
         match timeout(REQUEST_TIMEOUT, parts.net.resolve(place)).await {
             Ok(Ok(found)) => addresses.extend(found),

@@ -94,7 +94,8 @@ impl Agreement {
                 Err(refusal) if self.is_latest_everywhere(&base).await => return Err(refusal),
                 Err(refusal) => (base.with_next_epoch(), Err(refusal)),
             };
-            let (value, mut was_offered) = (PaxosValue::new(&next.encode()).map_err(Error::from)?, false);
+            let value = PaxosValue::new(&next.encode()).map_err(Error::from)?;
+            let mut was_offered = false;
             let mut on_accept = |offered: &PaxosValue| was_offered |= *offered == value;
             let decided = self.decide_observed(&base, value.clone(), deadline, &mut on_accept).await?;
             self.learn(&decided).await?;
@@ -141,7 +142,8 @@ impl Agreement {
     /// Sends the current topology to the members, and waits a limited time until they have adopted it. Members that are
     /// disconnected or hang fetch it later.
     pub async fn wait_for_adoption(&self) {
-        let (topology, request) = (self.current.topology(), TopologyRequest::Decided(self.current.decided()));
+        let topology = self.current.topology();
+        let request = TopologyRequest::Decided(self.current.decided());
         let responds =
             |id: &_| self.peers.get(id).is_some_and(|peer| peer.responsiveness().ping_overdue < ADOPTION_TIMEOUT);
         let others = topology.members().iter().map(|member| member.id).filter(|id| *id != self.me && responds(id));

@@ -179,7 +179,8 @@ fn new_move(
         let is_other = |node: &NodeNumber| other.iter().all(|replica| replica.node != *node);
         list.iter().map(|replica| replica.node).filter(is_other).collect()
     };
-    let (from, to) = (without(&placement.replicas, next), without(next, &placement.replicas));
+    let from = without(&placement.replicas, next);
+    let to = without(next, &placement.replicas);
     ObservedMove { partition, from, to, since_ms: now_ms, started: placement.changed, target: next.clone() }
 }
 
@@ -199,7 +200,8 @@ mod tests {
 
     #[test]
     fn moves_are_recorded_from_start_to_finish() {
-        let (four, five) = (Topology::uniform(4, 3), Topology::uniform(5, 3));
+        let four = Topology::uniform(4, 3);
+        let five = Topology::uniform(5, 3);
         let mut history = MoveHistory::default();
         history.observe(&four, 10);
         let mut topology = four;

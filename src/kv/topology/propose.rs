@@ -229,7 +229,8 @@ impl Agreement {
 
     /// Returns the numbers of voters that must agree, that exist and that are reachable.
     fn voter_counts(&self, base: &Topology) -> (usize, usize, usize) {
-        let (live, voters) = (self.connected_members(base), base.voters());
+        let live = self.connected_members(base);
+        let voters = base.voters();
         (voters.len() / 2 + 1, voters.len(), voters.iter().filter(|voter| live.contains(voter)).count())
     }
 }

@@ -143,7 +143,8 @@ struct TestMember {
 
 impl TestMember {
     fn propose(&self, change: &TopologyChange) -> impl Future<Output = Result<Arc<Topology>, Error>> + use<> {
-        let (agreement, change) = (Arc::clone(&self.agreement), change.clone());
+        let agreement = Arc::clone(&self.agreement);
+        let change = change.clone();
         async move { agreement.propose(&change, Instant::now() + TIMEOUT).await }
     }
 
@@ -233,7 +234,8 @@ async fn start_as(candidate: Candidate, net: &SimNet, (number, disk): (u8, SimDi
     let acceptor =
         PeerAcceptor::new(Rc::new(MemberService(Arc::clone(&agreement))), local, env.random, Options::default());
     let serving = tokio::task::spawn_local(Rc::new(acceptor).run(listener, stop.clone()));
-    let (following, stopping) = (Arc::clone(&agreement), stop.clone());
+    let following = Arc::clone(&agreement);
+    let stopping = stop.clone();
     let following = tokio::task::spawn_local(async move { following.run(candidate, stopping).await });
     TestMember { agreement, adopted, disk, stop, tasks: vec![serving, following] }
 }
@@ -319,7 +321,8 @@ fn nothing_is_decided_without_a_majority_of_voters() {
         assert!(refused.to_string().starts_with(expected), "{refused}");
         assert_eq!(members[0].epoch(), 1);
         let [third, second] = disks;
-        let (second, third) = (start(2, &net, second).await, start(3, &net, third).await);
+        let second = start(2, &net, second).await;
+        let third = start(3, &net, third).await;
         // The next proposer, whichever node that is, finds any value accepted back then.
         let topology = third.propose(&TopologyChange::Flush(Database(1), 5)).await.unwrap();
         assert_eq!(topology.flushed_to(Database(1)), 5);
@@ -350,7 +353,8 @@ fn vote_survives_power_loss() {
 
 /// Simulates a proposer that sends `member` a prepare or an accept for a flush and then disappears.
 async fn leave_round_open(member: &TestMember, is_accepted: bool) {
-    let (instance, ballot) = (Epoch(2), PaxosBallot { round: 1, proposer: id(2) });
+    let instance = Epoch(2);
+    let ballot = PaxosBallot { round: 1, proposer: id(2) };
     let flushed = first_topology().apply(&TopologyChange::Flush(Database(3), 77)).unwrap();
     let vote = if is_accepted {
         paxos::PaxosRequest::Accept(Accept { instance, ballot, value: PaxosValue::new(&flushed.encode()).unwrap() })
@@ -469,7 +473,9 @@ fn piggybacked_topology_is_adopted_without_fetching() {
         let third = members[0].propose(&weight(1, 8)).await.unwrap();
         // There is no other node that it could ask.
         let isolated = start(3, &SimNet::default(), member_disk(3)).await;
-        let (first, second, third) = (first_topology().encode(), second.encode(), third.encode());
+        let first = first_topology().encode();
+        let second = second.encode();
+        let third = third.encode();
         assert!(!isolated.agreement.offer_topology(b"no topology") && !isolated.agreement.offer_topology(&first));
         assert!(isolated.agreement.offer_topology(&third) && isolated.agreement.offer_topology(&second));
         wait_until(|| isolated.epoch() == 3).await;
@@ -728,7 +734,8 @@ fn three_candidates_bootstrap_in_any_start_order() {
         let states: Arc<Mutex<BTreeMap<u8, Vec<JoinState>>>> = Arc::default();
         let mut joining = Vec::new();
         for number in [2, 3] {
-            let (parts, states) = (parts(number, &net), Arc::clone(&states));
+            let parts = parts(number, &net);
+            let states = Arc::clone(&states);
             joining.push(tokio::task::spawn_local(async move {
                 let reported = |state: &JoinState| states.lock().entry(number).or_default().push(state.clone());
                 join(parts, &[candidate(1).peer.to_string()], false, || join_request(number), reported).await

@@ -215,7 +215,8 @@ mod tests {
 
     #[test]
     fn lines_of_level_2_are_classified() {
-        let (none, unknown) = (ErrorClass::no_effect, ErrorClass::unknown_effect);
+        let none = ErrorClass::no_effect;
+        let unknown = ErrorClass::unknown_effect;
         for (line, expected) in [
             ("WRONGTYPE Operation against a key", none(ErrorKind::WrongType)),
             ("NOGROUP No such key 'k'", none(ErrorKind::NoGroup)),

@@ -55,7 +55,8 @@ pub struct Piggyback<'a> {
 
 impl<'a> Piggyback<'a> {
     fn take(reader: &mut Reader<'a>) -> Result<Self, WireError> {
-        let (ballot, answer) = (read_ballot(reader)?, reader.prefixed()?);
+        let ballot = read_ballot(reader)?;
+        let answer = reader.prefixed()?;
         let mut within = Reader::new(answer);
         ReadAnswer::take(&mut within)?;
         within.end()?;
@@ -169,8 +170,10 @@ impl<'a> DecodeItem<'a> for IncomingCommand<'a> {
         let database = read_database(reader)?;
         let protocol = reader.u8()?;
         let has = |flag| protocol & flag != 0;
-        let (is_conditional, has_piggyback) = (has(IS_CONDITIONAL), has(HAS_PIGGYBACK));
-        let (wants_receipt, wants_verdict) = (has(WANTS_RECEIPT), has(WANTS_VERDICT));
+        let is_conditional = has(IS_CONDITIONAL);
+        let has_piggyback = has(HAS_PIGGYBACK);
+        let wants_receipt = has(WANTS_RECEIPT);
+        let wants_verdict = has(WANTS_VERDICT);
         let protocol = match protocol & !(IS_CONDITIONAL | WANTS_RECEIPT | HAS_PIGGYBACK | WANTS_VERDICT) {
             2 => RespVersion::Resp2,
             3 => RespVersion::Resp3,
@@ -184,7 +187,8 @@ impl<'a> DecodeItem<'a> for IncomingCommand<'a> {
             true => Some(Piggyback::take(reader)?),
             false => None,
         };
-        let (read_level, write_level) = (read_level(reader)?, read_level(reader)?);
+        let read_level = take_level(reader)?;
+        let write_level = take_level(reader)?;
         let arguments = ForwardedArgs::take(reader)?;
         Ok(IncomingCommand {
             database,
@@ -200,7 +204,7 @@ impl<'a> DecodeItem<'a> for IncomingCommand<'a> {
     }
 }
 
-fn read_level<'a>(reader: &mut Reader<'a>) -> Result<&'a str, WireError> {
+fn take_level<'a>(reader: &mut Reader<'a>) -> Result<&'a str, WireError> {
     let level = reader.prefixed()?;
     let level = if level.len() <= LEVEL_LIMIT { str::from_utf8(level).ok() } else { None };
     level.ok_or(WireError::Text)

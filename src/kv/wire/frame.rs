@@ -169,7 +169,8 @@ fn read_header(frame: &[u8]) -> Result<(FrameHeader, u8), WireError> {
     let kind = reader.u8()?;
     let flags = kind & (MORE_FRAGMENTS | LAST_FRAGMENT);
     let kind = MessageKind::from_byte(kind ^ flags).ok_or_else(|| WireError::value("kind", kind))?;
-    let (request, epoch) = (reader.u64()?, Epoch(reader.u64()?));
+    let request = reader.u64()?;
+    let epoch = Epoch(reader.u64()?);
     let time = read_time(&mut reader)?;
     let time_left_ms = reader.u32()?;
     if kind.is_answer() && time_left_ms != 0 {

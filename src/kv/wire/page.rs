@@ -59,7 +59,9 @@ impl<'a> KeyPageRequest<'a> {
     pub(super) fn decode(body: &'a [u8]) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
         let database = read_database(&mut reader)?;
-        let (cursor, end_slot, examine) = (reader.u64()?, reader.u16()?, reader.u32()?);
+        let cursor = reader.u64()?;
+        let end_slot = reader.u16()?;
+        let examine = reader.u32()?;
         if end_slot > SLOTS {
             return Err(WireError::value("end of a page", end_slot));
         }
@@ -118,7 +120,9 @@ impl<'a> KeyPageResponse<'a> {
 
     pub(super) fn decode(body: &'a [u8]) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
-        let (next, examined, announced) = (reader.u64()?, reader.varint()?, reader.varint()?);
+        let next = reader.u64()?;
+        let examined = reader.varint()?;
+        let announced = reader.varint()?;
         let most = reader.remaining() / KEY_BYTES;
         let count = usize::try_from(announced).ok().filter(|count| *count <= most);
         let count = count.ok_or(WireError::TooMany { what: "keys", announced, most })?;

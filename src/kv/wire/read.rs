@@ -203,7 +203,8 @@ impl<'a> DecodeItem<'a> for ReadAnswer<'a> {
                 versions: None,
             }),
             kind @ (DIGEST | SOURCED) => {
-                let (floor, entries) = (read_time(reader)?, read_entries(reader)?);
+                let floor = read_time(reader)?;
+                let entries = read_entries(reader)?;
                 let versions = if kind == DIGEST {
                     EncodedVersions::Plain(read_versions(reader)?)
                 } else {
@@ -212,7 +213,8 @@ impl<'a> DecodeItem<'a> for ReadAnswer<'a> {
                 ReadAnswer::RecordDigest(RecordDigest { floor, entries, versions: Some(versions) })
             }
             RECORD => {
-                let (floor, fence) = (read_time(reader)?, read_time(reader)?);
+                let floor = read_time(reader)?;
+                let fence = read_time(reader)?;
                 ReadAnswer::Record { floor, fence, record: reader.prefixed()? }
             }
             LIMITED => ReadAnswer::Outline {
@@ -405,7 +407,8 @@ fn checked_dot(dot: Dot) -> Result<Dot, WireError> {
 fn entry_dot(entry: &[u8]) -> Dot {
     let mut reader = Reader::new(entry);
     // This cannot fail, because there are at least 16 bytes.
-    let (actor, time) = (reader.u64().unwrap_or_default(), reader.u64().unwrap_or_default());
+    let actor = reader.u64().unwrap_or_default();
+    let time = reader.u64().unwrap_or_default();
     Dot::new(Actor::from_bits(actor), Time(time))
 }
 

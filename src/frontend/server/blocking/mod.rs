@@ -160,16 +160,22 @@ impl Connection {
         let Some(spec) = resolved.command.blocking_spec(command.args()) else { return Ok(()) };
         let mut order = self.key_order(resolved, command.args(), &spec);
         let BlockingSpec { timeout, keys, kind, group } = spec;
-        let (args, group) = (command.args(), group.map(|group| command.args().get(group)));
-        let (services, client) = (Arc::clone(&self.reactor.services), Arc::clone(&self.session.client));
-        let (waiting, database) = (services.coordinator.replica().waiting(), self.session.database);
+        let args = command.args();
+        let group = group.map(|group| command.args().get(group));
+        let services = Arc::clone(&self.reactor.services);
+        let client = Arc::clone(&self.session.client);
+        let waiting = services.coordinator.replica().waiting();
+        let database = self.session.database;
         let after = resolved.command.stream_positions(args, &keys, stream_ids);
         let enter = || waiting.register(database, keys.iter().map(|key| args.get(*key)), (kind, group), &after);
         let mut woken = if waiting.uses_wakeups() { WakeReason::Registered } else { WakeReason::RetryDue };
         let mut waiter = enter();
         client.set_last_command(resolved.index);
         let mut deadline = std::pin::pin!(sleep_until(Instant::now() + timeout.unwrap_or(FOREVER)));
-        let (mut due, mut blocked, mut throttle, mut is_announced) = (None, None, WakeupThrottle::default(), false);
+        let mut due = None;
+        let mut blocked = None;
+        let mut throttle = WakeupThrottle::default();
+        let mut is_announced = false;
         loop {
             let tried: Vec<usize> = match woken {
                 WakeReason::Registered => Vec::new(),
@@ -279,7 +285,8 @@ impl Connection {
         let services = Arc::clone(&self.reactor.services);
         let waiting = services.coordinator.replica().waiting();
         let begun = self.reactor.clock.monotonic();
-        let (mut waited, mut checks) = (Duration::ZERO, 0);
+        let mut waited = Duration::ZERO;
+        let mut checks = 0;
         while !waiting.is_quiescent() && waited < MAX_WRITER_WAIT {
             match checks < SPIN_CHECKS {
                 true => tokio::task::yield_now().await,

@@ -57,7 +57,8 @@ impl Connection {
         }
         let mut others = order.keys.clone();
         others.swap_remove(woken);
-        let (coordinator, database) = (&self.reactor.services.coordinator, self.session.database);
+        let coordinator = &self.reactor.services.coordinator;
+        let database = self.session.database;
         if Box::pin(coordinator.are_untouched(database, &others, order.since)).await {
             return vec![woken];
         }

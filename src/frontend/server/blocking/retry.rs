@@ -63,8 +63,10 @@ impl Connection {
         let args = Args::new(&work.input, &work.spans[spans]);
         let wait = resolved.command.blocking_spec(args).filter(|_| !resolved.command.flags.has(CommandFlags::READONLY));
         let Some(BlockingSpec { keys, kind, group, .. }) = wait else { return Ok(false) };
-        let (made, receipt) = (OwnedArgs::copy_of(args), work.batch.receipt().cloned());
-        let (args, group) = (made.args(), group.map(|group| made.args().get(group)));
+        let made = OwnedArgs::copy_of(args);
+        let receipt = work.batch.receipt().cloned();
+        let args = made.args();
+        let group = group.map(|group| made.args().get(group));
         let mut would_block = self.may_block(work, &ParsedCommand { resolved, args });
         if would_block {
             for key in keys {
@@ -83,7 +85,8 @@ impl Connection {
 
     /// Whether the command is valid and, if it is an XREADGROUP, asks for new entries only.
     fn may_block(&mut self, work: &mut BufferSet, &ParsedCommand { resolved, args }: &ParsedCommand<'_>) -> bool {
-        let (command, levels) = (resolved.command, self.session.levels);
+        let command = resolved.command;
+        let levels = self.session.levels;
         let is_valid = self.exec_context(work).0.plan(resolved, args).is_ok();
         self.session.levels = levels;
         let mut ids = args.iter().skip(args.count().saturating_sub(command.key_indexes(args).count()));
@@ -103,8 +106,10 @@ impl Connection {
         if let Some(error) = self.permission_error(resolved, args) {
             return Ok(self.unblock_with(work, &error));
         }
-        let (coordinator, flags) = (&self.reactor.services.coordinator, resolved.command.flags);
-        let (is_standalone, pops) = (coordinator.is_standalone(), !flags.has(CommandFlags::READONLY));
+        let coordinator = &self.reactor.services.coordinator;
+        let flags = resolved.command.flags;
+        let is_standalone = coordinator.is_standalone();
+        let pops = !flags.has(CommandFlags::READONLY);
         // A transaction with the exclusive lock wakes clients before it commits, and XREAD does not wait for that lock.
         let is_early = !pops && coordinator.replica().is_locked_exclusively();
         if pops {
@@ -224,7 +229,9 @@ impl Connection {
         self.clear_batch(work);
         let BufferSet { batch, output, .. } = work;
         let reactor = &*self.reactor;
-        let (session, services, coordinator) = (&mut self.session, &*reactor.services, &reactor.services.coordinator);
+        let session = &mut self.session;
+        let services = &*reactor.services;
+        let coordinator = &reactor.services.coordinator;
         output.clear();
         let mut stage = ExecContext {
             session,

@@ -61,7 +61,8 @@ impl Connection {
     }
 
     async fn last_id(&self, key: &[u8]) -> Result<Vec<u8>, CommandError> {
-        let (services, session) = (&self.reactor.services, &self.session);
+        let services = &self.reactor.services;
+        let session = &self.session;
         let probe = match services.is_below_level(ProtocolLevel::FORWARDED_XREAD) {
             true => OwnedArgs::from_iter([&b"XINFO"[..], b"STREAM", key]),
             false => OwnedArgs::from_iter([LAST_ID_PROBE.name.as_bytes(), key]),

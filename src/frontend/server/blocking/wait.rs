@@ -26,12 +26,14 @@ impl Connection {
         resolved: ResolvedCommand,
         spans: Range<usize>,
     ) -> Result<(), ConnectionClosed> {
-        let (services, mut step) = (Arc::clone(&self.reactor.services), RequestStep::Finish(resolved));
+        let services = Arc::clone(&self.reactor.services);
+        let mut step = RequestStep::Finish(resolved);
         // Planning reports invalid arguments.
         if let Ok(spec) = WaitSpec::parse(Args::new(&work.input, &work.spans[spans.clone()]))
             && self.has_to_wait(spec.goal)
         {
-            let (begun, mut writes) = (self.reactor.clock.monotonic(), std::mem::take(&mut self.session.writes));
+            let begun = self.reactor.clock.monotonic();
+            let mut writes = std::mem::take(&mut self.session.writes);
             self.session.client.set_last_command(resolved.index);
             if let Some(error) = self.block(work, (&services, &mut writes), &spec).await? {
                 step = RequestStep::Refuse(error, Some(resolved));
@@ -72,8 +74,8 @@ impl Connection {
         if self.session.tracking.is_some() {
             services.tracking.begin_blocking(client.id, services.push_limits());
         }
-        let (deadline, reached) =
-            (sleep(spec.timeout.map_or(FOREVER, |it| it.min(FOREVER))), reach(services, writes, spec.goal));
+        let deadline = sleep(spec.timeout.map_or(FOREVER, |it| it.min(FOREVER)));
+        let reached = reach(services, writes, spec.goal);
         tokio::pin!(deadline, reached);
         loop {
             tokio::select! {

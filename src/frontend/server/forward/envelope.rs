@@ -155,7 +155,8 @@ mod tests {
     #[test]
     fn denials_return_with_the_reply() {
         let sent = DenialReason::ALL.map(|reason| Denial::new(reason, b"k"));
-        let (mut bytes, mut received) = (b"+OK\r\n".to_vec(), Vec::new());
+        let mut bytes = b"+OK\r\n".to_vec();
+        let mut received = Vec::new();
         attach_denials(&mut bytes, &sent);
         detach_denials(&mut bytes, &mut received).expect("a valid reply");
         assert_eq!((bytes, received), (b"+OK\r\n".to_vec(), sent.to_vec()));

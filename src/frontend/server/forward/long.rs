@@ -64,7 +64,8 @@ pub(super) fn stale_stream(reply: &Result<ForwardedReply, Failure>, sent: Instan
 impl ExecContext<'_> {
     /// Answers a forwarded command whose operation was long.
     pub(super) fn return_long(&mut self, resolved: ResolvedCommand, args: Args<'_>) {
-        let (coordinator, protocol) = (&self.services.coordinator, protocol_of(self.session));
+        let coordinator = &self.services.coordinator;
+        let protocol = protocol_of(self.session);
         let begin = |snapshot| StreamedReply::begin(coordinator, (resolved.command, args), snapshot, protocol);
         let Some(reply) = self.batch.take_snapshot().and_then(begin) else { return self.output.push(RUN_AS_TXN) };
         match self.services.remote_replies.open(coordinator, reply) {

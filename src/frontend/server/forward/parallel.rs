@@ -64,7 +64,10 @@ impl ParallelGroup {
             let args = entry_args(work, index);
             let Some(database) = work.database_of(entry) else { break };
             let mut slots = resolved.command.key_indexes(args).map(|key| slot_of(database, args.get(key)));
-            let (Some(slot), None) = (slots.next(), slots.next()) else { break };
+            let Some(slot) = slots.next() else { break };
+            if slots.next().is_some() {
+                break;
+            }
             if *assigned.entry(slot).or_insert(assignment) != assignment {
                 break;
             }
@@ -111,9 +114,12 @@ impl Connection {
             Box::pin(self.check_fence_in_batch(work)).await?;
         }
         let ParallelGroup { commands, remote, local_end } = group;
-        let (reactor, planned, sent) = (Rc::clone(&self.reactor), work.batch.arena_bytes(), Instant::now());
+        let reactor = Rc::clone(&self.reactor);
+        let planned = work.batch.arena_bytes();
+        let sent = Instant::now();
         let BufferSet { input, spans, entries, batch, .. } = &mut *work;
-        let (input, session) = (&**input, &self.session);
+        let input = &**input;
+        let session = &self.session;
         let remote = remote.iter().map(async |share| {
             let RemoteShare { target, commands } = share;
             let args = commands.iter().map(|index| Args::new(input, &spans[entries[*index].spans.clone()]));
@@ -130,7 +136,8 @@ impl Connection {
         let (replies, ()) = join(join_all(remote), local).await;
         let (replies, _reservations): (Vec<_>, Vec<_>) = replies.into_iter().unzip();
         let mut replies: BTreeMap<usize, _> = replies.into_iter().flatten().collect();
-        let (mut next, mut window) = (commands.start, usize::MAX);
+        let mut next = commands.start;
+        let mut window = usize::MAX;
         while next < commands.end {
             if let Some(reply) = replies.remove(&next) {
                 let Some((node, id)) = stale_stream(&reply, sent) else {

@@ -40,7 +40,8 @@ impl Connection {
         let as_of = coordinator.epoch();
         match coordinator.route(&work.batch, &work.input, first..work.batch.len()) {
             Some(members) => {
-                let (levels, database) = (work.batch.levels(first), self.session.database);
+                let levels = work.batch.levels(first);
+                let database = self.session.database;
                 let repeat = if resolved.command.flags.has(CommandFlags::READONLY) {
                     ForwardRetry::IfSlow
                 } else {
@@ -129,7 +130,8 @@ impl Connection {
         work: &mut BufferSet,
         commands: Range<usize>,
     ) -> Result<(), ConnectionClosed> {
-        let (until, planned) = (work.entries[commands.end - 1].operations.end, work.batch.arena_bytes());
+        let until = work.entries[commands.end - 1].operations.end;
+        let planned = work.batch.arena_bytes();
         if work.entries.len() == 1 {
             self.reactor.services.coordinator.execute_shared(&mut work.batch, &work.input).await;
         }
@@ -166,8 +168,10 @@ impl Connection {
     fn leader_target(&self, work: &BufferSet, index: usize) -> Option<ForwardRoute> {
         let entry = work.entries.get(index)?;
         let coordinator = &self.reactor.services.coordinator;
-        let (database, key) = (work.database_of(entry)?, first_key(entry_args(work, index))?);
-        let (as_of, members) = (coordinator.epoch(), coordinator.leader_candidates((database, key)));
+        let database = work.database_of(entry)?;
+        let key = first_key(entry_args(work, index))?;
+        let as_of = coordinator.epoch();
+        let members = coordinator.leader_candidates((database, key));
         let levels = match &entry.step {
             RequestStep::Forward(_, target) => target.levels,
             _ => work.batch.levels(entry.operations.start),
@@ -182,9 +186,11 @@ impl Connection {
         commands: Range<usize>,
         target: &ForwardRoute,
     ) -> Result<usize, ConnectionClosed> {
-        let (receipt, started) = (work.batch.receipt().cloned(), Instant::now());
+        let receipt = work.batch.receipt().cloned();
+        let started = Instant::now();
         if commands.len() == 1 && receipt.is_none() {
-            let (protocol, args) = (wire_protocol(&self.session), entry_args(work, commands.start));
+            let protocol = wire_protocol(&self.session);
+            let args = entry_args(work, commands.start);
             if let Some(reply) = self.reactor.forward_batched(target, protocol, args).await {
                 return self.write_forwarded_reply(work, commands.start, reply).await.map(|()| 1);
             }

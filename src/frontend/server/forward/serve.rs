@@ -210,7 +210,9 @@ impl ForwardedService {
     }
 
     fn sender(&self, request: &IncomingRequest, is_shared: bool) -> Option<ForwardSender> {
-        let (coordinator, id, time) = (&self.services.coordinator, request.from.node, request.frame.header.time);
+        let coordinator = &self.services.coordinator;
+        let id = request.from.node;
+        let time = request.frame.header.time;
         let cluster = coordinator.cluster()?;
         let is_plausible = coordinator.replica().clock().observe(time, cluster.options().max_skew);
         let time = if is_plausible { time } else { Time::ZERO };
@@ -304,13 +306,19 @@ impl ForwardedService {
     /// Runs commands that have the same session settings. Returns the reason if it stops early.
     async fn execute_group(&self, commands: &[OutgoingCommand<'_>], response: &mut Response) -> Option<RefusalReason> {
         let first = commands.first()?;
-        let (mut session, body) = (self.session(first, response), first.arguments.buffer());
-        let (mut batch, mut output) = (self.new_batch(first.watched, response), Vec::new());
-        let (services, session, batch, output) = (&*self.services, &mut session, &mut batch, &mut output);
+        let mut session = self.session(first, response);
+        let body = first.arguments.buffer();
+        let mut batch = self.new_batch(first.watched, response);
+        let mut output = Vec::new();
+        let services = &*self.services;
+        let session = &mut session;
+        let batch = &mut batch;
+        let output = &mut output;
         let mut stage = ExecContext { session, services, batch, output, is_isolated: false, is_counted: false };
         let dispositions = plan_group(&mut stage, commands, response.sender);
         stage.batch.limit_work(self.may_return_long(commands));
-        let (until, planned) = (stage.batch.len(), stage.batch.arena_bytes());
+        let until = stage.batch.len();
+        let planned = stage.batch.arena_bytes();
         if response.stop_reason().is_none() && are_all_planned(&dispositions) {
             services.coordinator.execute_shared(stage.batch, body).await;
         }

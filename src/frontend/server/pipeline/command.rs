@@ -129,7 +129,8 @@ impl ExecContext<'_> {
     #[cold]
     #[inline(never)]
     fn step_with_events(&mut self, run: &mut RunningCommand, args: Args<'_>) -> FinishResult {
-        let (command, database) = (run.resolved.command, self.session.database);
+        let command = run.resolved.command;
+        let database = self.session.database;
         let record = |exec: &mut Self, run: &RunningCommand, has_failed| {
             let operations = run.operations.start..run.operations.end.min(exec.batch.done());
             exec.services
@@ -260,7 +261,8 @@ impl ExecContext<'_> {
         part: &ParsedCommand<'_>,
         max_bytes: usize,
     ) {
-        let (input, services) = (part.args.buffer(), self.services);
+        let input = part.args.buffer();
+        let services = self.services;
         loop {
             services.coordinator.advance_locked(locked, self.batch, input, run.operations.end);
             if self.step_within(&mut run, part, max_bytes) == FinishResult::Done {
@@ -316,7 +318,8 @@ impl ExecContext<'_> {
 
     /// Runs an already planned command to completion.
     pub(crate) async fn resume(&mut self, mut run: RunningCommand, part: &ParsedCommand<'_>, max_bytes: usize) {
-        let (input, services) = (part.args.buffer(), self.services);
+        let input = part.args.buffer();
+        let services = self.services;
         loop {
             services.coordinator.execute(ExecMode::Each, self.batch, input, run.operations.end).await;
             if self.step_within(&mut run, part, max_bytes) == FinishResult::Done {

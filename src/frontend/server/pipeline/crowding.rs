@@ -73,7 +73,8 @@ impl Connection {
         for index in 0.. {
             let Some(request) = self.peek_request(work, index) else { break };
             let is_exec = request.has(CommandFlags::RUNS_QUEUE);
-            let (spans, is_multi) = (request.spans.clone(), request.is_multi());
+            let spans = request.spans.clone();
+            let is_multi = request.is_multi();
             bytes += (spans.len() + if is_exec { self.queued_arguments() } else { 0 }) * self.argument_bytes();
             bytes += self.value_bytes(&work.spans[spans]);
             if bytes > max_bytes {

@@ -190,7 +190,8 @@ impl Connection {
         self.time_slice.end();
         let now = self.reactor.clock.monotonic();
         if durable.is_ok() {
-            let (services, waited) = (&self.reactor.services, now.saturating_sub(begun));
+            let services = &self.reactor.services;
+            let waited = now.saturating_sub(begun);
             services.stats.count_commit_wait(waited);
             if waited >= LatencyMonitor::RESOLUTION {
                 services.record_latency(LatencyEvent::CommitWait, waited, self.reactor.clock.wall_ms());

@@ -36,7 +36,8 @@ impl<'a> KeyTurn<'a> {
     /// Takes the turn for `key` if the connection's last command had that key too, and otherwise gives its turn up.
     /// Returns whether it has had to wait.
     pub(super) async fn follow(&self, key: Option<&[u8]>, last_hash: &mut Option<u64>) -> bool {
-        let (held, hash) = (self.guard.take(), key.map(|key| FixedState::default().hash_one(key)));
+        let held = self.guard.take();
+        let hash = key.map(|key| FixedState::default().hash_one(key));
         let is_repeated = std::mem::replace(last_hash, hash) == hash;
         let Some(hash) = hash.filter(|_| is_repeated) else { return false };
         let queue = &self.queues.0[hash as usize % QUEUES];
@@ -75,7 +76,8 @@ mod tests {
             let last = &mut None;
             keys.iter().all(|key| turn.follow(Some(key.as_bytes()), last).now_or_never().is_some())
         };
-        let (one, other) = (KeyTurn::new(&queues), KeyTurn::new(&queues));
+        let one = KeyTurn::new(&queues);
+        let other = KeyTurn::new(&queues);
         assert!(take(&one, &["a", "a", "a"]));
         assert!(take(&other, &["a", "b", "b", "a"]) && !take(&other, &["a", "a"]));
         assert!(one.run(pin!(pending::<()>())).now_or_never().is_none());

@@ -98,7 +98,8 @@ impl WriteTurns {
     }
 
     fn try_begin(&self, write: LargeWrite) -> Result<Arc<CancellationToken>, Obstacle> {
-        let (mut unfinished, now) = (self.unfinished.lock(), Instant::now());
+        let mut unfinished = self.unfinished.lock();
+        let now = Instant::now();
         let has_same_slot = |it: &UnfinishedWrite| write.slot.is_some() && it.write.slot == write.slot;
         if let Some(stalled) = unfinished.iter().find(|it| it.stalls_at <= now && has_same_slot(it)) {
             return Err(Obstacle::SameSlot(Arc::clone(&stalled.end)));
@@ -135,7 +136,8 @@ impl Connection {
 
     /// Queueing a command for a later `EXEC` writes nothing.
     fn peek_large_write(&mut self, work: &mut BufferSet) -> Option<LargeWrite> {
-        let (mut bytes, mut queued) = (0, self.session.queue.as_ref().map(|_| self.queued_bytes()));
+        let mut bytes = 0;
+        let mut queued = self.session.queue.as_ref().map(|_| self.queued_bytes());
         let mut largest: Option<(usize, Request)> = None;
         for index in 0.. {
             let Some(request) = self.peek_request(work, index) else { break };
@@ -176,7 +178,9 @@ mod tests {
 
     /// When each write begins, given its slot and how long it takes. Times are in halves of [`STALLED_AFTER`].
     async fn starts(writes: &[(u16, u32)]) -> Vec<u128> {
-        let (turns, begun, half) = (Arc::new(WriteTurns::default()), Instant::now(), STALLED_AFTER / 2);
+        let turns = Arc::new(WriteTurns::default());
+        let begun = Instant::now();
+        let half = STALLED_AFTER / 2;
         let run = async |&(slot, time): &(u16, u32)| {
             let _turn = Arc::clone(&turns).take(LargeWrite { units: RUNNING_UNITS, slot: Some(Slot(slot)) }).await;
             let start = begun.elapsed().as_millis() / half.as_millis();

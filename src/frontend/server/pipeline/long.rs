@@ -75,10 +75,12 @@ impl Connection {
         work: &mut BufferSet,
         (index, resolved): (usize, ResolvedCommand),
     ) -> Result<(), ConnectionClosed> {
-        let (snapshot, entry) = (work.batch.take_snapshot(), &work.entries[index]);
-        let (args, levels) =
-            (Args::new(&work.input, &work.spans[entry.spans.clone()]), work.batch.levels(entry.operations.start));
-        let (coordinator, protocol) = (&self.reactor.services.coordinator, protocol_of(&self.session));
+        let snapshot = work.batch.take_snapshot();
+        let entry = &work.entries[index];
+        let args = Args::new(&work.input, &work.spans[entry.spans.clone()]);
+        let levels = work.batch.levels(entry.operations.start);
+        let coordinator = &self.reactor.services.coordinator;
+        let protocol = protocol_of(&self.session);
         match snapshot
             .and_then(|snapshot| StreamedReply::begin(coordinator, (resolved.command, args), snapshot, protocol))
         {
@@ -120,20 +122,25 @@ impl Connection {
             // The first attempt has had no effect.
             self.begin_batch_receipt(work);
         }
-        let (reactor, before, mut batch) = (&*self.reactor, work.output.len(), Batch::default());
-        let (services, replica) = (&*reactor.services, reactor.services.coordinator.replica());
+        let reactor = &*self.reactor;
+        let before = work.output.len();
+        let mut batch = Batch::default();
+        let services = &*reactor.services;
+        let replica = reactor.services.coordinator.replica();
         batch.clear(replica.clock().now_at(reactor.clock.monotonic()));
         batch.set_commit_queue(&reactor.commit);
         if let Some(receipt) = work.batch.receipt().filter(|_| has_receipt) {
             batch.set_receipt(0, Arc::clone(receipt));
         }
         // The later commands of the batch have been planned, so the session already shows their SELECT and CONSISTENCY.
-        let (last_database, last_levels) = (self.session.database, self.session.levels);
+        let last_database = self.session.database;
+        let last_levels = self.session.levels;
         self.session.select(work.database_of(&work.entries[index]).unwrap_or(last_database));
         self.session.levels = SessionLevels::new(levels.read, levels.write);
         let args = Args::new(&work.input, &work.spans[work.entries[index].spans.clone()]);
-        let (session, output, is_isolated) =
-            (&mut self.session, &mut work.output, services.coordinator.is_standalone());
+        let session = &mut self.session;
+        let output = &mut work.output;
+        let is_isolated = services.coordinator.is_standalone();
         let mut stage = ExecContext { session, services, batch: &mut batch, output, is_isolated, is_counted: true };
         let command = ParsedCommand { resolved, args };
         let has_replied = match reason {
@@ -166,11 +173,14 @@ impl Connection {
         index: usize,
         source: PageSource,
     ) -> Result<(), ConnectionClosed> {
-        let (reactor, before, mut deadline) =
-            (Rc::clone(&self.reactor), work.output.len(), Instant::now() + GRACE_PERIOD);
-        let (mut rest, mut is_partly_sent) = (Some(source), false);
+        let reactor = Rc::clone(&self.reactor);
+        let before = work.output.len();
+        let mut deadline = Instant::now() + GRACE_PERIOD;
+        let mut rest = Some(source);
+        let mut is_partly_sent = false;
         while let Some(source) = rest.take_if(|_| self.session.replies.is_on()) {
-            let (begun, page) = (Instant::now(), source.next_page(&reactor, !is_partly_sent).await);
+            let begun = Instant::now();
+            let page = source.next_page(&reactor, !is_partly_sent).await;
             match page {
                 Ok((page, next)) => {
                     work.output.extend_from_slice(&page);

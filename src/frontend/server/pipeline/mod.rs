@@ -419,7 +419,8 @@ impl Connection {
 
     /// Refuses a request immediately. All earlier requests must have been answered.
     pub(super) fn refuse_now(&mut self, work: &mut BufferSet, error: CommandError) {
-        let (index, before) = (work.entries.len(), work.output.len());
+        let index = work.entries.len();
+        let before = work.output.len();
         self.refuse(work, error);
         self.reply_without_running(work, index);
         self.end_entry(work, index, before);
@@ -455,7 +456,8 @@ impl Connection {
         }
         let planned = work.batch.arena_bytes();
         let mut prefetched_until = 0;
-        let (count, receipt_index) = (work.entries.len(), work.batch.receipt().and_then(|_| last_keyed_command(work)));
+        let count = work.entries.len();
+        let receipt_index = work.batch.receipt().and_then(|_| last_keyed_command(work));
         for index in 0..receipt_index.unwrap_or(count) {
             if index % COMMANDS_PER_CLOCK_CHECK == COMMANDS_PER_CLOCK_CHECK - 1 {
                 self.yield_if_due().await;
@@ -560,7 +562,8 @@ impl Connection {
     #[inline]
     pub(super) fn exec_context<'a>(&'a mut self, work: &'a mut BufferSet) -> (ExecContext<'a>, &'a [u8], &'a [Span]) {
         let BufferSet { input, spans, batch, output, .. } = work;
-        let (session, services) = (&mut self.session, &*self.reactor.services);
+        let session = &mut self.session;
+        let services = &*self.reactor.services;
         let exec = ExecContext { session, services, batch, output, is_isolated: false, is_counted: true };
         (exec, input, spans)
     }

@@ -22,7 +22,8 @@ impl BufferSet {
     /// covered.
     #[inline]
     pub(crate) fn coalesce_or_prefetch(&mut self, coordinator: &Coordinator, commands: Range<usize>) -> usize {
-        let (replica, entries) = (coordinator.replica(), &self.entries[commands]);
+        let replica = coordinator.replica();
+        let entries = &self.entries[commands];
         let first = entries[0].operations.start;
         let name = |entry: &RequestEntry| entry.step.command().map(|resolved| resolved.index);
         if entries[0].operations.len() > 1 && self.batch.cell(first).is_some_and(|one| one.action.is_write()) {

@@ -21,11 +21,14 @@ impl Connection {
         resolved: ResolvedCommand,
         spans: Range<usize>,
     ) -> Result<(), ConnectionClosed> {
-        let (services, client) = (Arc::clone(&self.reactor.services), Arc::clone(&self.session.client));
+        let services = Arc::clone(&self.reactor.services);
+        let client = Arc::clone(&self.session.client);
         client.set_last_command(resolved.index);
         // It writes nothing, so CLIENT PAUSE need not wait for it.
         client.end_execution();
-        let (begun, waited, arrived) = (self.reactor.clock.monotonic(), self.waited, self.arrived);
+        let begun = self.reactor.clock.monotonic();
+        let waited = self.waited;
+        let arrived = self.arrived;
         let contents = self.session.rdb_request.contents;
         let stream = match Box::pin(RdbStream::start(&services, contents)).await {
             Ok(stream) => stream,

@@ -34,7 +34,8 @@ impl Connection {
     pub(crate) fn begin_batch_receipt(&mut self, work: &mut BufferSet) {
         let Some(index) = last_keyed_command(work) else { return };
         let entry = &work.entries[index];
-        let (first, name) = (entry.operations.start, entry.spans.start);
+        let first = entry.operations.start;
+        let name = entry.spans.start;
         self.begin_receipt(work, first, name);
     }
 

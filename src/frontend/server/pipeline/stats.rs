@@ -49,7 +49,8 @@ impl Connection {
     #[inline]
     pub(crate) fn end_lap(&self, work: &mut BufferSet, laps: &mut LapTimer, now: Duration) {
         let spent = now.saturating_sub(laps.started).saturating_sub(self.waited);
-        let (first, took) = (laps.ended, spent.saturating_sub(laps.spent));
+        let first = laps.ended;
+        let took = spent.saturating_sub(laps.spent);
         (laps.ended, laps.spent) = (work.entries.len(), spent);
         if SlowLog::is_slow(self.reactor.services.admin.tunables(), took) {
             self.log_slow(work, first, took);
@@ -66,7 +67,8 @@ impl Connection {
     /// Counts the calls of a batch whose replies are ready.
     #[inline]
     pub(crate) fn count_calls(&self, work: &BufferSet, took: BatchTiming) {
-        let (stats, mut first) = (&self.reactor.services.stats, 0);
+        let stats = &self.reactor.services.stats;
+        let mut first = 0;
         for (long, share_ns) in &work.slow {
             stats.count_batch(work.calls(first..long.start), took);
             stats.count_batch(work.calls(long.clone()), BatchTiming { share_ns: *share_ns, ..took });

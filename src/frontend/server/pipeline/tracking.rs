@@ -77,7 +77,8 @@ impl Connection {
                 collector.end_command(args_at(&entry.spans));
             }
         }
-        let (services, KeyCollector { keys, tracking, records_scripts }) = (&self.reactor.services, collector);
+        let services = &self.reactor.services;
+        let KeyCollector { keys, tracking, records_scripts } = collector;
         self.session.script_keys = records_scripts.then(Box::default);
         if tracking.is_some() {
             self.session.tracking = tracking;
@@ -92,7 +93,8 @@ impl Connection {
     /// Queues the invalidations that the executed batch has caused or has held back.
     #[cold]
     pub(super) fn end_tracking(&mut self, work: &mut BufferSet, keys: &mut BatchKeys) {
-        let (services, id) = (&self.reactor.services, self.session.client.id);
+        let services = &self.reactor.services;
+        let id = self.session.client.id;
         if let Some(used) = self.session.script_keys.take() {
             let written = used.in_order().filter(|(usage, _)| *usage == KeyUse::Write);
             keys.writes.extend(written.map(|(_, key)| Box::from(key)));

@@ -79,7 +79,8 @@ impl Connection {
         laps: &mut LapTimer,
         turn: &KeyTurn<'_>,
     ) -> Result<(), ConnectionClosed> {
-        let (mut batchable, mut end) = (0, laps.started + MAX_SHARED_TIME);
+        let mut batchable = 0;
+        let mut end = laps.started + MAX_SHARED_TIME;
         work.batch.limit_work(self.reactor.services.coordinator.is_standalone());
         while self.may_run_unbatched(work) {
             if self.has_woken_waiters(work) {
@@ -122,7 +123,8 @@ impl Connection {
 
     /// Whether more input is available and no feature needs a step after each individual command.
     fn may_run_unbatched(&self, work: &BufferSet) -> bool {
-        let (services, session) = (&self.reactor.services, &self.session);
+        let services = &self.reactor.services;
+        let session = &self.session;
         (!work.scanned.is_empty() || work.input.len() > self.scanner.consumed())
             && (services.coordinator.is_standalone() || session.queue.is_some() && !services.tracking.is_used())
             && !session.is_restricted()

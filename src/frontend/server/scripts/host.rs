@@ -191,7 +191,9 @@ impl CommandHost for ScriptHost<'_, '_> {
             record_keys(keys, resolved, args);
         }
         self.session.protocol = protocol.version() as u8;
-        let (first, kept, part) = (self.batch.len(), self.batch.arena_bytes(), ParsedCommand { resolved, args });
+        let first = self.batch.len();
+        let kept = self.batch.arena_bytes();
+        let part = ParsedCommand { resolved, args };
         let before = reply.len();
         if let Some(mut run) = self.exec_context(reply).begin(&part, NO_LIMIT) {
             loop {

@@ -58,7 +58,8 @@ pub(super) struct ScriptRuntime {
 
 impl ScriptRuntime {
     pub(super) fn new(services: &Arc<Services>, clock: &Arc<dyn Clock>) -> ScriptRuntime {
-        let (services, clock) = (Arc::clone(services), Arc::clone(clock));
+        let services = Arc::clone(services);
+        let clock = Arc::clone(clock);
         ScriptRuntime { services, clock, vms: Default::default(), seeds: Cell::default() }
     }
 
@@ -86,7 +87,8 @@ impl ScriptVm {
     fn new(services: &Services, clock: &Arc<dyn Clock>, generation: u64) -> ScriptVm {
         let options = Options { memory_bytes: services.admin.tunables().script_memory_bytes };
         let session = Session::new(services.registry.peer_client(), AuthState::Authenticated, services.levels);
-        let (interpreter, clock) = (Interpreter::new(Arc::clone(clock), options), Arc::clone(clock));
+        let interpreter = Interpreter::new(Arc::clone(clock), options);
+        let clock = Arc::clone(clock);
         ScriptVm { interpreter, clock, session, generation }
     }
 
@@ -209,8 +211,10 @@ impl ExecContext<'_> {
     /// Sends `commands` to the MONITOR clients, each script followed by the commands that it has called.
     #[cold]
     pub(super) fn feed_monitors(&mut self, commands: &[ParsedCommand<'_>]) {
-        let (trace, now_ms) = (self.session.script_trace.take().unwrap_or_default(), self.batch.now_ms());
-        let (caller, mut scripts) = (CommandSource::Client(&self.session.client.address), trace.scripts(now_ms));
+        let trace = self.session.script_trace.take().unwrap_or_default();
+        let now_ms = self.batch.now_ms();
+        let caller = CommandSource::Client(&self.session.client.address);
+        let mut scripts = trace.scripts(now_ms);
         for part in commands.iter().filter(|part| is_monitored(part.resolved.command)) {
             let mut lines = monitor_line(part.args, self.session.database, (caller, now_ms));
             if part.is_script() {
@@ -227,7 +231,8 @@ impl ExecContext<'_> {
         part: &ParsedCommand<'_>,
         context: &ScriptContext<'_>,
     ) -> Result<(), Abort> {
-        let (scripting, seed) = (context.scripting, context.next_seed());
+        let scripting = context.scripting;
+        let seed = context.next_seed();
         let mut vm = scripting.vm(part);
         let function = context.find_function(part);
         if let Some((library, _)) = &function
@@ -285,7 +290,8 @@ impl ExecContext<'_> {
         };
         (session.database, session.levels) = (self.session.database, self.session.levels);
         session.remote_subscribers.clone_from(&self.session.remote_subscribers);
-        let (before, protocol) = (self.output.len(), protocol_of(self.session));
+        let before = self.output.len();
+        let protocol = protocol_of(self.session);
         let is_read_only = program.is_read_only() || part.resolved.command.flags.has(CommandFlags::READONLY);
         let user = self.session.client.restricted_user();
         let mut caller = ScriptHost {

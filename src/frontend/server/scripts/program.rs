@@ -67,7 +67,8 @@ impl Program {
                 interpreter.run(&Invocation { script, keys, arguments, seed }, limits, host, reply)
             }
             Program::Function(library, index) => {
-                let (name, library) = (&library.functions[*index].name, &library.source);
+                let name = &library.functions[*index].name;
+                let library = &library.source;
                 interpreter.call(&FunctionCall { library, name, keys, arguments, seed }, limits, host, reply)
             }
         }

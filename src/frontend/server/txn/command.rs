@@ -97,10 +97,12 @@ impl Reactor {
         epoch: Epoch,
     ) -> CommandVerdict {
         let first = run.operations().start;
-        let (levels, database) = (stage.batch.levels(first), stage.session.database);
+        let levels = stage.batch.levels(first);
+        let database = stage.session.database;
         stage.batch.discard_from(first);
         let target = ForwardRoute { members: candidates, epoch, levels, repeat: ForwardRetry::IfUnsent, database };
-        let (before, receipt) = (stage.output.len(), stage.batch.receipt().cloned());
+        let before = stage.output.len();
+        let receipt = stage.batch.receipt().cloned();
         if let Some(receipt) = &receipt {
             record_forward(receipt, part, &target);
         }

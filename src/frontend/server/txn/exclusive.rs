@@ -51,7 +51,8 @@ async fn run_commands(stage: &mut ExecContext<'_>, txn: &Txn<'_>) -> Result<TxnO
     }
     let mut rest = txn.commands;
     while let Some(command) = rest.first() {
-        let (arena, count) = (stage.batch.arena_bytes(), txn.commands_for_thread(rest));
+        let arena = stage.batch.arena_bytes();
+        let count = txn.commands_for_thread(rest);
         let together = &rest[..count];
         rest = &rest[count.max(1)..];
         stage.check_short_input(command)?;

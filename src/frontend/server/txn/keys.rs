@@ -69,7 +69,8 @@ fn parse_database(argument: &[u8]) -> Option<Database> {
 
 /// Whether a command may need keys that its arguments do not name. SORT does only with a pattern or with GET.
 pub(in crate::server) fn needs_whole_store(part: &ParsedCommand<'_>) -> bool {
-    let (command, args) = (part.resolved.command, part.args);
+    let command = part.resolved.command;
+    let args = part.args;
     let refers_to_keys = |argument: &[u8]| argument.contains(&b'*') || argument.eq_ignore_ascii_case(b"GET");
     command.flags.has(CommandFlags::GLOBAL)
         && (command.keys == KeyRange::NONE || (2..args.count()).any(|index| refers_to_keys(args.get(index))))

@@ -14,7 +14,8 @@ use crate::server::txn::runner::{Abort, Txn, TxnOutcome};
 use crate::server::txn::watch;
 
 pub(super) async fn attempt(stage: &mut ExecContext<'_>, txn: &Txn<'_>) -> Result<TxnOutcome, Abort> {
-    let (keys, services) = (lock_set(txn, stage.session.database), stage.services);
+    let keys = lock_set(txn, stage.session.database);
+    let services = stage.services;
     let mut locked = services.coordinator.lock(&keys).await.map_err(Abort::Failure)?.ok_or(Abort::TooLarge)?;
     let outcome = run_locked(stage, txn, &mut locked)?;
     if outcome == TxnOutcome::Done {

@@ -192,7 +192,8 @@ async fn run_slowly(
 ) -> Result<TxnOutcome, Abort> {
     let mut rest = txn.commands;
     while let Some(command) = rest.first() {
-        let (arena, count) = (stage.batch.arena_bytes(), txn.commands_for_thread(rest));
+        let arena = stage.batch.arena_bytes();
+        let count = txn.commands_for_thread(rest);
         let together = &rest[..count];
         rest = &rest[count.max(1)..];
         stage.check_short_input(command)?;

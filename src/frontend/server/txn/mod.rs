@@ -71,7 +71,8 @@ impl Connection {
         let BufferSet { input, spans: all, batch, output, entries, replies, .. } = work;
         let reactor = &*self.reactor;
         let is_standalone = reactor.services.coordinator.is_standalone();
-        let (session, services) = (&mut self.session, &*reactor.services);
+        let session = &mut self.session;
+        let services = &*reactor.services;
         let before = output.len();
         let mut stage = ExecContext { session, services, batch, output, is_isolated: is_standalone, is_counted: true };
         let command = ParsedCommand { resolved, args: Args::new(input, &all[spans.clone()]) };

@@ -212,7 +212,8 @@ impl Reactor {
         let mut logs = LogRoute::new(txns, cluster.level(), txn.commands, &keys);
         let mut lost_attempts = 0;
         let attempt = async || {
-            let (epoch, begun) = (coordinator.epoch(), Instant::now());
+            let epoch = coordinator.epoch();
+            let begun = Instant::now();
             let log = logs.next_log();
             let txn = ClusterTxn { role: logs.role(), ..txn };
             let remote = log.map(|log| (log, txns.log_leaders(log)));

@@ -134,8 +134,9 @@ impl<'a> Txn<'a> {
         watched: &'a [Watched],
         scripting: &'a ScriptRuntime,
     ) -> Txn<'a> {
-        let (discovered, scripts, levels) =
-            (BTreeSet::new(), ScriptContext::new(scripting), ConsistencyLevels::default());
+        let discovered = BTreeSet::new();
+        let scripts = ScriptContext::new(scripting);
+        let levels = ConsistencyLevels::default();
         Txn {
             commands,
             watched,
@@ -175,7 +176,8 @@ impl<'a> Txn<'a> {
 
     /// Runs the transaction, starting in `scope`, and appends its replies to the output.
     pub(super) async fn run(&mut self, stage: &mut ExecContext<'_>, mut scope: TxnScope) -> TxnOutcome {
-        let (start, settings) = (OutputMark::new(stage), stage.session.settings());
+        let start = OutputMark::new(stage);
+        let settings = stage.session.settings();
         let mut retries = RetryCounts::default();
         stage.session.txn_error = None;
         stage.session.remote_subscribers = None;

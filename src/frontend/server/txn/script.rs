@@ -15,7 +15,8 @@ use crate::server::scripts::NO_SCRIPT;
 /// # Errors
 /// The SHA-1 is unknown, or the source does not compile.
 pub(super) fn for_forwarding(part: &ParsedCommand<'_>, services: &Services) -> Result<OwnedArgs, CommandError> {
-    let (argument, cache) = (part.args.get(1), &services.scripts);
+    let argument = part.args.get(1);
+    let cache = &services.scripts;
     if is_evalsha(part) {
         let script = ScriptSha::parse(argument).and_then(|digest| cache.get(digest)).ok_or(NO_SCRIPT)?;
         return Ok(as_eval(part, script.text()));

@@ -49,7 +49,8 @@ impl ExecContext<'_> {
         txn: &Txn<'_>,
         turn: &mut Option<TxnTurn>,
     ) -> Result<(), Abort> {
-        let (services, is_counted) = (Arc::clone(txn.scripts.services()), self.is_counted);
+        let services = Arc::clone(txn.scripts.services());
+        let is_counted = self.is_counted;
         if txn.is_long && !txn.has_used_thread.replace(true) {
             services.long_commands.fetch_add(1, Ordering::Relaxed);
         }
@@ -66,10 +67,12 @@ impl ExecContext<'_> {
         let name = if parts.iter().any(ParsedCommand::is_script) { "script" } else { "long-command" };
         let was_limited = self.batch.limit_work(false);
         let stand_in = Session::new(Arc::clone(&self.session.client), self.session.trust, self.session.levels);
-        let (session, batch) = (std::mem::replace(self.session, stand_in), std::mem::take(self.batch));
+        let session = std::mem::replace(self.session, stand_in);
+        let batch = std::mem::take(self.batch);
         // Shared, so that it is not lost with the job if the thread cannot be started.
         let state = Arc::new(Mutex::new(Some((session, batch, std::mem::take(self.output), turn.take()))));
-        let (lent, thread) = (Arc::clone(&state), Arc::clone(&scripts));
+        let lent = Arc::clone(&state);
+        let thread = Arc::clone(&scripts);
         let job = move || {
             let mut lent = lent.lock();
             let Some((session, batch, output, turn)) = &mut *lent else { return Ok(()) };

@@ -10,7 +10,8 @@ use crate::session::Watched;
 
 /// Whether any of the `watched` keys, all of which are locked, has changed.
 pub(super) fn has_changed(stage: &mut ExecContext<'_>, locked: &mut impl TxnView, watched: &[Watched]) -> bool {
-    let (now, replica) = (stage.batch.now(), stage.services.coordinator.replica());
+    let now = stage.batch.now();
+    let replica = stage.services.coordinator.replica();
     for watched in watched {
         let key = watched.as_key();
         if let WatchState::Changed(position) = locked.check_watched(replica, key, now) {

@@ -90,7 +90,8 @@ impl ExecContext<'_> {
         let dots: Vec<Dot> = reply.bytes.chunks(MARKED_DOT_BYTES).map_while(decode_dot).collect();
         reply.bytes.drain(..dots.len() * MARKED_DOT_BYTES);
         self.batch.traces().add_own_dots(&dots);
-        let (session, now) = (&mut *self.session, self.batch.now());
+        let session = &mut *self.session;
+        let now = self.batch.now();
         if let Some([FLUSH_MARKER, flushes @ ..]) = reply.bytes.first_chunk::<9>().copied() {
             session.flushes.merge(Flushes(u64::from_le_bytes(flushes)));
             reply.bytes.drain(..=flushes.len());
@@ -118,7 +119,8 @@ impl ExecContext<'_> {
             let flags = part.resolved.command.flags;
             flags.has(CommandFlags::WRITE) || part.is_script() && !flags.has(CommandFlags::READONLY)
         };
-        let (session, now) = (&mut *self.session, self.batch.now());
+        let session = &mut *self.session;
+        let now = self.batch.now();
         if !txn.commands.iter().any(|part| may_write(&part)) {
             return;
         }

@@ -42,7 +42,8 @@ async fn check_round_trips<N: Net + Clone + 'static>(net: N) {
     assert_eq!((status.counters.requests, status.counters.responses, status.in_flight), (501, 501, 0));
     assert!(status.p50.is_some() && status.p50 <= status.p99);
     assert_eq!(server.acceptor.counters().requests, 501);
-    let (sent, received) = (status.counters.sent_bytes, server.acceptor.counters().received_bytes);
+    let sent = status.counters.sent_bytes;
+    let received = server.acceptor.counters().received_bytes;
     assert_eq!(sent, received);
     server.stop().await;
     wait_until(|| !client.peer.is_connected()).await;

@@ -96,7 +96,8 @@ fn joining_node_with_the_join_secret_is_admitted() {
 fn repeated_refusals_are_logged_rarely() {
     run(async {
         let server = TestServer::start(&SimNet::default(), "10.0.0.2:1", identity(2), Options::default()).await;
-        let (one, other) = ([10, 0, 0, 3].into(), [10, 0, 0, 4].into());
+        let one = [10, 0, 0, 3].into();
+        let other = [10, 0, 0, 4].into();
         let should_log = |from, fault| server.acceptor.should_log(from, fault);
         assert!(should_log(one, HandshakeFault::Cluster) && !should_log(one, HandshakeFault::Cluster));
         assert!(should_log(one, HandshakeFault::Secret) && should_log(other, HandshakeFault::Cluster));

@@ -127,8 +127,10 @@ impl TestServer {
         service: Echo,
     ) -> TestServer {
         let listener = net.listen(address.parse().unwrap()).await.unwrap();
-        let (address, service) = (listener.local_address(), Rc::new(service));
-        let (local, random) = (Arc::new(LocalIdentity::new(identity)), Arc::new(SeededRandom::new(2)));
+        let address = listener.local_address();
+        let service = Rc::new(service);
+        let local = Arc::new(LocalIdentity::new(identity));
+        let random = Arc::new(SeededRandom::new(2));
         let acceptor = Rc::new(PeerAcceptor::new(Rc::<Echo>::clone(&service), Arc::clone(&local), random, options));
         let stop = CancellationToken::new();
         let task = tokio::task::spawn_local(Rc::clone(&acceptor).run(listener, stop.clone()));

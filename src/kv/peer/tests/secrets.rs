@@ -53,7 +53,8 @@ fn proof_from_another_tls_session_is_refused() {
                 binding,
                 ..HandshakeSide::new(identity(number), None, &SeededRandom::new(1))
             };
-            let (initiator, responder) = (side(1, theirs), side(2, Some([1; 32])));
+            let initiator = side(1, theirs);
+            let responder = side(2, Some([1; 32]));
             let (mut one, mut other) = tokio::io::duplex(1024);
             let (initiated, responded) = tokio::join!(
                 handshake::initiate(&mut one, &initiator, ProtocolLevel::OLDEST, None),

@@ -107,7 +107,8 @@ impl DcView<'_> {
 
     fn is_limited_by_hot_key(&self, load: &DcLoad) -> bool {
         let up = members_of(self.topology, self.dc).filter(|member| !self.observed.node(member.number).is_down);
-        let (mut all, mut hot) = (0_u128, 0_u128);
+        let mut all = 0_u128;
+        let mut hot = 0_u128;
         for traffic in up.filter_map(|member| self.observed.traffic.get(&member.number)) {
             let rate = u128::from(traffic.commands_per_second);
             all += rate;
@@ -212,7 +213,8 @@ impl DcScaler {
         if !is_sustained || lost.is_leaving || view.rules.scale_in == ScaleInPolicy::Highest {
             return None;
         }
-        let (Member { name, zone, .. }, time) = (lost, format_duration(time));
+        let Member { name, zone, .. } = lost;
+        let time = format_duration(time);
         let Some(by) = by else {
             let message =
                 format!("{name} has been down for {time}: restart it, or start another node in its zone {zone}");
@@ -232,7 +234,9 @@ impl DcScaler {
     /// Tracks the change in progress, and starts the cooldown when it ends.
     fn track_change(&mut self, view: &DcView<'_>) -> Option<DraftDecision> {
         let PendingChange { since, target } = self.change?;
-        let (now, window, members) = (view.observed.now, view.rules.window, view.member_count());
+        let now = view.observed.now;
+        let window = view.rules.window;
+        let members = view.member_count();
         let took = now.saturating_sub(since);
         let wait = |what: String| Some(DraftDecision::new(DecisionKind::Idle, what));
         match target {
@@ -271,8 +275,10 @@ impl DcScaler {
 
     /// Requests nodes if there are too few.
     fn grow(&mut self, view: &DcView<'_>, load: &DcLoad) -> Option<DraftDecision> {
-        let (now, AutoscaleRules { max_nodes: most, window, .. }) = (view.observed.now, *view.rules);
-        let (members, holders) = (view.member_count(), view.data_nodes().count() as u32);
+        let now = view.observed.now;
+        let AutoscaleRules { max_nodes: most, window, .. } = *view.rules;
+        let members = view.member_count();
+        let holders = view.data_nodes().count() as u32;
         let is_sustained = self.high_since.is_some_and(|since| now.saturating_sub(since) >= window);
         // With fewer nodes than replicas, every node stores everything, so an extra node would be just as busy.
         let would_help = holders >= view.replicas();
@@ -300,7 +306,8 @@ impl DcScaler {
 
     /// Removes one node if there are too many.
     fn shrink(&mut self, view: &DcView<'_>, load: &DcLoad) -> Option<DraftDecision> {
-        let (now, time) = (view.observed.now, SCALE_IN_WINDOWS * view.rules.window);
+        let now = view.observed.now;
+        let time = SCALE_IN_WINDOWS * view.rules.window;
         let least = view.min_nodes().max(view.replicas());
         let is_sustained = self.low_since.is_some_and(|since| now.saturating_sub(since) >= time);
         if !is_sustained || view.data_nodes().count() as u32 <= least {

@@ -98,7 +98,8 @@ impl DcLoad {
 
     /// Describes the current load and the load expected with `then` nodes. `time` says how long the load has lasted.
     pub(super) fn describe(&self, then: u32, time: &str) -> String {
-        let (nodes, then) = (self.nodes.max(1), then.max(1));
+        let nodes = self.nodes.max(1);
+        let then = then.max(1);
         let (name, of, sum) = if self.disk > HIGH_DISK && self.load <= HIGH_LOAD * self.nodes {
             ("fullest disk", "of", self.disk * nodes)
         } else {

@@ -185,7 +185,8 @@ impl Autoscaler {
         }
         self.was_unblocked = blocker.is_none();
         self.scalers.retain(|dc, _| topology.dcs().contains(dc.as_str()));
-        let (mut decisions, mut blocker) = (Vec::new(), blocker);
+        let mut decisions = Vec::new();
+        let mut blocker = blocker;
         for dc in topology.dcs() {
             let view = DcView { topology, observed, rules, dc, blocker, down: &self.down };
             let decision = self.scalers.entry(dc.to_owned()).or_default().decide(&view);

@@ -95,7 +95,8 @@ impl Fixture {
 
     /// Adds or removes nodes some time after the decision, with all partitions moved at once.
     fn provision(&mut self) {
-        let (nodes, wanted) = (self.nodes(), self.wanted());
+        let nodes = self.nodes();
+        let wanted = self.wanted();
         let leaving = self.topology.members().iter().filter(|member| member.is_leaving).count() as u32;
         let then = if wanted > nodes && self.has_nodes { wanted } else { nodes - leaving };
         if then == nodes {
