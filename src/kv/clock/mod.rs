@@ -149,7 +149,7 @@ impl TimeSource {
     pub(crate) fn new(clock: Arc<dyn Clock>, slew: ClockSlew, seen_ms: u64) -> Self {
         let (wall_ms, monotonic_ms) = read_clocks(&*clock);
         let asleep = clock.asleep();
-        let next = slew_after_restart((slew, seen_ms), wall_ms);
+        let next = slew_after_restart(slew, seen_ms, wall_ms);
         if next != slew {
             warn_clock_step(wall_ms, seen_ms, "since this node last ran");
         }
@@ -261,8 +261,9 @@ impl TimeSource {
         let wall_ms = now(median.wall_ms);
         let time_ms = median.time_ms.map(now);
         let Some(median_ms) = state.median_ms else {
-            let own_ms = time_ms.unwrap_or_else(|| slew_after_restart(state.saved, wall_ms).to_node_ms(wall_ms));
-            return self.set(&mut state, monotonic_ms, (wall_ms, own_ms));
+            let (slew, seen_ms) = state.saved;
+            let own_ms = time_ms.unwrap_or_else(|| slew_after_restart(slew, seen_ms, wall_ms).to_node_ms(wall_ms));
+            return self.set(&mut state, monotonic_ms, wall_ms, own_ms);
         };
         let known_ms = monotonic_ms.wrapping_add(median_ms);
         let own_ms = state.slew.to_node_ms(known_ms);
@@ -281,12 +282,12 @@ impl TimeSource {
         let has_ended = state.slew != ClockSlew::default() && state.slew.ahead_ms(known_ms) == 0;
         if was_stepped || diverged.is_some() || has_ended {
             let wall_ms = if was_stepped { wall_ms } else { known_ms };
-            self.set(&mut state, monotonic_ms, (wall_ms, diverged.unwrap_or(own_ms)));
+            self.set(&mut state, monotonic_ms, wall_ms, diverged.unwrap_or(own_ms));
         }
     }
 
     /// Sets both times on a member whose time is confirmed.
-    fn set(&self, state: &mut ClockState, monotonic_ms: u64, (wall_ms, own_ms): (u64, u64)) {
+    fn set(&self, state: &mut ClockState, monotonic_ms: u64, wall_ms: u64, own_ms: u64) {
         let before = state.slew;
         let median_ms = wall_ms.wrapping_sub(monotonic_ms);
         state.slew = if wall_ms == own_ms { ClockSlew::default() } else { ClockSlew::new(wall_ms, own_ms) };
@@ -342,7 +343,7 @@ impl TimeSource {
             let monotonic_ms = self.clock.monotonic().as_millis() as u64;
             let wall_ms = monotonic_ms.wrapping_add(median_ms).wrapping_add(slept_ms);
             let own_ms = state.slew.to_node_ms(wall_ms);
-            self.set(state, monotonic_ms, (wall_ms, own_ms));
+            self.set(state, monotonic_ms, wall_ms, own_ms);
         }
         slept_ms
     }
@@ -602,7 +603,7 @@ impl NodeClock {
 }
 
 /// Returns the slew after a restart at `wall_ms`, such that the own time does not go backwards from the saved state.
-fn slew_after_restart((slew, seen_ms): (ClockSlew, u64), wall_ms: u64) -> ClockSlew {
+fn slew_after_restart(slew: ClockSlew, seen_ms: u64, wall_ms: u64) -> ClockSlew {
     let is_behind = wall_ms.saturating_add(TOLERANCE_MS) < seen_ms;
     if is_behind { ClockSlew::new(wall_ms, slew.to_node_ms(seen_ms)) } else { slew }
 }

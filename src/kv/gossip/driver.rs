@@ -303,7 +303,7 @@ impl Gossip {
             Some(response) if response.is_response() => self.receive(&response, peer.target().node),
             _ => None,
         };
-        self.record_clocks(&peer, (clock, frame.header.time), (asked, answered));
+        self.record_clocks(&peer, clock, frame.header.time, asked, answered);
         if let Some(close) = close {
             // The response is empty, so do not wait for it.
             drop(self.send(&peer, &close.encode()));
@@ -311,13 +311,13 @@ impl Gossip {
     }
 
     /// Records a sample of the wall clock and cluster time of `peer`, taken between the two given moments.
-    fn record_clocks(&self, peer: &Peer, (wall_ms, time): (u64, Time), round_trip: (Duration, Duration)) {
+    fn record_clocks(&self, peer: &Peer, wall_ms: u64, time: Time, asked: Duration, answered: Duration) {
         let Some(node) = peer.target().node else { return };
         let mut state = self.state.lock();
         let reports_time = time > Time::ZERO;
         let is_first = !state.clocks.knows(node);
         let read = ClockReading { wall_ms, time_ms: reports_time.then(|| time.wall_ms()) };
-        state.clocks.record(node, read, round_trip);
+        state.clocks.record(node, read, (asked, answered));
         if is_first {
             self.changed.notify_one();
         }

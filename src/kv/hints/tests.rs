@@ -85,7 +85,7 @@ impl TestStore {
 }
 
 /// Builds a record in which one version by `actor` replaces `old`.
-fn record(old: Option<&Record>, (actor, time): (u64, u64), payload: &[u8]) -> Record {
+fn record(old: Option<&Record>, actor: u64, time: u64, payload: &[u8]) -> Record {
     let none = RecordView::default();
     let old = old.map(Record::view).unwrap_or(none);
     let version =
@@ -100,9 +100,9 @@ fn bytes_of(key: &str, record: &Record) -> u64 {
 #[test]
 fn records_merge_per_key_and_survive_power_loss() {
     let mut fixture = TestStore::new(1 << 20);
-    let one = record(None, (1, 5), b"one");
-    let sibling = record(None, (2, 6), b"beside");
-    let two = record(Some(&one), (1, 7), b"two");
+    let one = record(None, 1, 5, b"one");
+    let sibling = record(None, 2, 6, b"beside");
+    let two = record(Some(&one), 1, 7, b"two");
     [&two, &one, &sibling].into_iter().for_each(|record| fixture.store(AWAY, "k", record));
     fixture.store(AWAY, "l", &one);
     fixture.store(OTHER, "k", &one);
@@ -120,7 +120,7 @@ fn records_merge_per_key_and_survive_power_loss() {
     assert_eq!(fixture.hints.stats().stored, 5);
     fixture = TestStore::open(fixture.machine.crash(), Durability::Sync, 1 << 20);
     assert_eq!((fixture.usage(AWAY), fixture.hints.stats().is_counted), ((0, 0), false), "counted later");
-    fixture.store(AWAY, "k", &record(Some(&two), (1, 9), b"three"));
+    fixture.store(AWAY, "k", &record(Some(&two), 1, 9, b"three"));
     fixture.run_worker();
     assert_eq!((fixture.usage(OTHER), fixture.hints.stats().is_counted), (before.1, true));
     assert_eq!(fixture.usage(AWAY), (2, before.0.1 + 2), "`three` is 2 bytes longer than `two`");
@@ -131,7 +131,7 @@ fn worker_writes_out_appends_without_sync() {
     for durability in [Durability::EverySec, Durability::None] {
         let mut fixture = TestStore::open(SimMachine::new(1), durability, 1 << 20);
         fixture.run_worker();
-        fixture.store(AWAY, "k", &record(None, (1, 5), b"one"));
+        fixture.store(AWAY, "k", &record(None, 1, 5, b"one"));
         assert!(!matches!(fixture.worker.work(), WorkState::Idle(_)));
         let fixture = TestStore::open(fixture.machine.kill(), durability, 1 << 20);
         assert_eq!(fixture.page(AWAY).len(), 1);
@@ -141,10 +141,10 @@ fn worker_writes_out_appends_without_sync() {
 #[test]
 fn overflow_is_counted_and_marks_the_partition() {
     let fixture = TestStore::new(600);
-    let large = record(None, (1, 5), &[7; 400]);
+    let large = record(None, 1, 5, &[7; 400]);
     fixture.store(AWAY, "a", &large);
     fixture.store(AWAY, "b", &large);
-    fixture.store(OTHER, "a", &record(None, (1, 5), b"small"));
+    fixture.store(OTHER, "a", &record(None, 1, 5, b"small"));
     let stats = fixture.hints.stats();
     assert_eq!((stats.stored, stats.overflowed, stats.dirty_partitions), (2, 1, 1));
     assert_eq!(stats.bytes, fixture.usage(AWAY).1 + fixture.usage(OTHER).1);
@@ -160,7 +160,7 @@ fn overflow_is_counted_and_marks_the_partition() {
 #[test]
 fn mark_survives_power_loss_until_compared() {
     let mut fixture = TestStore::new(10);
-    let one = record(None, (1, 5), b"one");
+    let one = record(None, 1, 5, b"one");
     let lose = |fixture: &TestStore| fixture.store(AWAY, "k", &one);
     let marked = |fixture: &TestStore| fixture.hints.dirty_partitions(AWAY).first().copied();
     lose(&fixture);
@@ -183,7 +183,7 @@ fn mark_survives_power_loss_until_compared() {
 #[test]
 fn no_hint_is_stored_for_a_non_member() {
     let fixture = TestStore::new(1 << 20);
-    fixture.store(NodeNumber(9), "k", &record(None, (1, 5), b"one"));
+    fixture.store(NodeNumber(9), "k", &record(None, 1, 5, b"one"));
     let stats = fixture.hints.stats();
     assert_eq!((stats.non_members, stats.stored, stats.nodes), (1, 0, Vec::new()));
 }
@@ -191,25 +191,25 @@ fn no_hint_is_stored_for_a_non_member() {
 #[test]
 fn updated_hint_is_not_removed() {
     let fixture = TestStore::new(1 << 20);
-    let one = record(None, (1, 5), b"one");
+    let one = record(None, 1, 5, b"one");
     fixture.store(AWAY, "k", &one);
-    let two = record(Some(&one), (1, 7), b"two");
+    let two = record(Some(&one), 1, 7, b"two");
     fixture.store(AWAY, "k", &two);
     fixture.remove_delivered("k", &one);
     assert_eq!(fixture.page(AWAY), [("k".to_owned(), two.clone())]);
-    fixture.remove_delivered("k", &record(Some(&two), (2, 9), b"three"));
+    fixture.remove_delivered("k", &record(Some(&two), 2, 9, b"three"));
     assert_eq!((fixture.page(AWAY).len(), fixture.usage(AWAY), fixture.hints.stats().delivered), (0, (0, 0), 1));
 }
 
 #[test]
 fn expired_hint_is_dropped_and_marks_the_partition() {
     let mut fixture = TestStore::new(1 << 20);
-    let one = record(None, (1, 5), b"one");
+    let one = record(None, 1, 5, b"one");
     fixture.store(AWAY, "old", &one);
     fixture.store(AWAY, "added-to", &one);
     fixture.machine.clock.advance(HOUR / 2);
     fixture.store(AWAY, "young", &one);
-    fixture.store(AWAY, "added-to", &record(Some(&one), (1, 7), b"two"));
+    fixture.store(AWAY, "added-to", &record(Some(&one), 1, 7, b"two"));
     fixture.run_worker();
     assert_eq!(fixture.usage(AWAY).0, 3, "nothing is too old yet");
     fixture.machine.clock.advance(HOUR / 2 + Duration::from_millis(1));
@@ -228,12 +228,12 @@ fn expired_hint_is_dropped_and_marks_the_partition() {
 #[test]
 fn record_merges_with_a_hint_on_disk() {
     let mut fixture = TestStore::new(1 << 20);
-    let one = record(None, (1, 5), b"one");
+    let one = record(None, 1, 5, b"one");
     fixture.store(AWAY, "k", &one);
     fixture.hints.engine.freeze().expect("a sound disk");
     fixture.store(AWAY, "l", &one);
     fixture.hints.engine.freeze().expect("a sound disk");
-    let sibling = record(None, (2, 6), b"beside");
+    let sibling = record(None, 2, 6, b"beside");
     fixture.store(AWAY, "k", &sibling);
     assert_eq!(fixture.page(AWAY)[0].1, one, "no reactor reads a table");
     fixture.run_worker();
@@ -246,7 +246,7 @@ fn record_merges_with_a_hint_on_disk() {
 #[test]
 fn corrupt_hints_are_dropped_and_new_ones_stored() {
     let fixture = TestStore::new(1 << 20);
-    let one = record(None, (1, 5), b"one");
+    let one = record(None, 1, 5, b"one");
     fixture.store(AWAY, "k", &one);
     fixture.store(OTHER, "k", &one);
     fixture.hints.engine.freeze().expect("a sound disk");
@@ -273,7 +273,7 @@ fn corrupt_hints_are_dropped_and_new_ones_stored() {
 #[test]
 fn space_of_removed_hints_is_reclaimed() {
     let mut fixture = TestStore::new(1 << 20);
-    let one = record(None, (1, 5), b"one");
+    let one = record(None, 1, 5, b"one");
     let keys: Vec<String> = (0..1500).map(|number| format!("k{number}")).collect();
     keys.iter().for_each(|key| fixture.store(AWAY, key, &one));
     fixture.store(OTHER, "k", &one);

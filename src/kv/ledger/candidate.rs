@@ -120,7 +120,7 @@ impl Candidacy {
     /// If the membership belongs to another node.
     pub fn become_member(self, membership: Membership) -> Result<Ledger, Error> {
         assert_eq!(membership.node_id, self.id(), "the membership belongs to another node");
-        let ledger = Ledger::with((Arc::clone(&self.disk), &self.dir), self.lock, (Facts::new(membership), 0));
+        let ledger = Ledger::with(Arc::clone(&self.disk), &self.dir, self.lock, Facts::new(membership), 0);
         let mut writer = ledger.inner.writer.lock();
         ledger.inner.replace(&mut writer, &ledger.facts())?;
         drop(writer);

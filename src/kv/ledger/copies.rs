@@ -81,7 +81,7 @@ fn read_one(disk: &dyn Disk, path: PathBuf) -> Result<(Facts, u64), Error> {
 }
 
 /// Writes and fsyncs the temporary copies in `dir`. The current copies are untouched.
-pub(super) fn prepare(disk: &dyn Disk, dir: &Path, (facts, sequence): (&Facts, u64)) -> Result<(), Error> {
+pub(super) fn prepare(disk: &dyn Disk, dir: &Path, facts: &Facts, sequence: u64) -> Result<(), Error> {
     let bytes = format::encode(facts, sequence);
     if bytes.len() > format::MAX_BYTES {
         let bytes = bytes.len() as u64;

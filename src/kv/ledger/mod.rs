@@ -128,7 +128,7 @@ impl Ledger {
         // A process killed between the rename and the fsync leaves a state that is visible now but that a power loss
         // would undo. Make it durable before publishing it.
         disk.sync_dir(dir)?;
-        Ok(Ledger::with((disk, dir), lock, (found.facts, found.sequence)))
+        Ok(Ledger::with(disk, dir, lock, found.facts, found.sequence))
     }
 
     /// Creates the ledger of a new node in `dir`, as the only member of a new cluster with the partitions of `layout`.
@@ -152,11 +152,11 @@ impl Ledger {
         }
         let mut copy = Facts { has_store: true, ..facts.clone() };
         copy.mark_suspect(Cause::Restored, now_ms);
-        copies::prepare(disk, dir, (&copy, 1))?;
+        copies::prepare(disk, dir, &copy, 1)?;
         Ok(copies::install(disk, dir)?)
     }
 
-    fn with((disk, dir): (Arc<dyn Disk>, &Path), lock: Box<dyn FileLock>, (facts, sequence): (Facts, u64)) -> Self {
+    fn with(disk: Arc<dyn Disk>, dir: &Path, lock: Box<dyn FileLock>, facts: Facts, sequence: u64) -> Self {
         let shown = ArcSwap::from_pointee(facts);
         let writer = Mutex::new(Writer { sequence, is_poisoned: false });
         Ledger { inner: Arc::new(Inner { disk, dir: dir.to_owned(), _lock: lock, shown, writer }) }
@@ -353,7 +353,7 @@ impl Inner {
             return Err(Error::Poisoned { path: self.path() });
         }
         let sequence = writer.sequence + 1;
-        copies::prepare(&*self.disk, &self.dir, (facts, sequence))?;
+        copies::prepare(&*self.disk, &self.dir, facts, sequence)?;
         // So far the old files are untouched. After a failure from here on, it is unknown which state a restart finds.
         // Continuing with either one could issue a dot twice, so this process stops writing.
         copies::install(&*self.disk, &self.dir).map_err(|source| {

@@ -163,8 +163,10 @@ impl PeerAcceptor {
                 let inbound = InboundLink::new(
                     &*self.service,
                     &self.state.stats,
-                    (stream, from),
-                    (&self.state.options, &self.state.local),
+                    stream,
+                    from,
+                    &self.state.options,
+                    &self.state.local,
                 );
                 let superseded = CancellationToken::new();
                 self.state.latest.lock().insert(from.node, superseded.clone()).inspect(CancellationToken::cancel);

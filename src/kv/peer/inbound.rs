@@ -93,8 +93,10 @@ impl<'a> InboundLink<'a> {
     pub(super) fn new(
         service: &'a dyn PeerService,
         stats: &'a Stats,
-        (stream, from): (Box<dyn Stream>, RemoteNode),
-        (options, local): (&Options, &'a LocalIdentity),
+        stream: Box<dyn Stream>,
+        from: RemoteNode,
+        options: &Options,
+        local: &'a LocalIdentity,
     ) -> Self {
         let now = Instant::now();
         // A live peer sends requests or pings. Twice its own timeout leaves room for delays.

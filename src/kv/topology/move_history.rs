@@ -101,7 +101,7 @@ impl MoveHistory {
                 self.finish(observed, placement, now_ms);
             }
             if let Some(next) = &placement.next {
-                self.in_progress.insert(partition, new_move((partition, placement), next, now_ms));
+                self.in_progress.insert(partition, new_move(partition, placement, next, now_ms));
             }
         }
         self.moving_since = topology.is_moving().then(|| self.moving_since.unwrap_or((now_ms, self.completed)));
@@ -171,7 +171,8 @@ impl MoveHistory {
 }
 
 fn new_move(
-    (partition, placement): (PartitionId, &PartitionPlacement),
+    partition: PartitionId,
+    placement: &PartitionPlacement,
     next: &PreferenceList,
     now_ms: u64,
 ) -> ObservedMove {

@@ -202,11 +202,11 @@ fn candidacy(disk: &SimDisk, number: u8) -> Candidacy {
 }
 
 async fn start(number: u8, net: &SimNet, disk: SimDisk) -> TestMember {
-    start_as(candidate(number), net, (number, disk)).await
+    start_as(candidate(number), net, number, disk).await
 }
 
 /// Starts a member that announces itself as `candidate`.
-async fn start_as(candidate: Candidate, net: &SimNet, (number, disk): (u8, SimDisk)) -> TestMember {
+async fn start_as(candidate: Candidate, net: &SimNet, number: u8, disk: SimDisk) -> TestMember {
     let env = env(number, net, &disk);
     let ledger = Ledger::open(Arc::clone(&env.disk), Path::new(DIR)).unwrap();
     let local = Arc::new(LocalIdentity::new(identity(number, Some(CLUSTER))));
@@ -454,7 +454,7 @@ fn member_announces_its_new_address() {
         let clients = |member: &TestMember| member.agreement.current().topology().member_by_id(id(3)).unwrap().clients;
         let disk = members.pop().unwrap().stop().await;
         let moved = Candidate { clients: SocketAddr::from(([10, 0, 0, 3], 7)), ..candidate(3) };
-        members.push(start_as(moved.clone(), &net, (3, disk)).await);
+        members.push(start_as(moved.clone(), &net, 3, disk).await);
         wait_until(|| members.iter().all(|member| clients(member) == moved.clients)).await;
         members[2].agreement.announce_once(&moved).await.unwrap();
         assert_eq!(members[2].epoch(), 2, "once is enough");

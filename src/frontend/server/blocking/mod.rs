@@ -141,7 +141,7 @@ impl Connection {
             services.tracking.begin_blocking(self.session.client.id, services.push_limits());
         }
         let begun = self.reactor.clock.monotonic();
-        let waited = self.wait_for_elements(work, (resolved, spans), &carried).await;
+        let waited = self.wait_for_elements(work, resolved, spans, &carried).await;
         let elapsed = self.reactor.clock.monotonic().saturating_sub(begun);
         // Time spent blocked at the client's request does not count as latency.
         self.waited += elapsed;
@@ -153,7 +153,8 @@ impl Connection {
     async fn wait_for_elements(
         &mut self,
         work: &mut BufferSet,
-        (resolved, spans): (ResolvedCommand, Range<usize>),
+        resolved: ResolvedCommand,
+        spans: Range<usize>,
         stream_ids: &[u8],
     ) -> Result<(), ConnectionClosed> {
         let command = OwnedArgs::copy_of(Args::new(&work.input, &work.spans[spans]));
@@ -208,7 +209,7 @@ impl Connection {
             }
             let asleep = Instant::now();
             let pause = due.map(|due| due.saturating_duration_since(asleep));
-            woken = self.next_wake(work, (&client, &waiter), (deadline.as_mut(), pause)).await;
+            woken = self.next_wake(work, &client, &waiter, deadline.as_mut(), pause).await;
             is_announced = waiting.uses_wakeups() && matches!(woken, WakeReason::KeyWritten(_));
             if is_announced {
                 throttle.admit(asleep).await;
@@ -241,8 +242,10 @@ impl Connection {
     async fn next_wake(
         &mut self,
         work: &mut BufferSet,
-        (client, waiter): (&Client, &WaitTicket<'_>),
-        (deadline, pause): (Pin<&mut Sleep>, Option<Duration>),
+        client: &Client,
+        waiter: &WaitTicket<'_>,
+        deadline: Pin<&mut Sleep>,
+        pause: Option<Duration>,
     ) -> WakeReason {
         client.end_execution();
         tokio::select! {

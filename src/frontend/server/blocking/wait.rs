@@ -35,7 +35,7 @@ impl Connection {
             let begun = self.reactor.clock.monotonic();
             let mut writes = std::mem::take(&mut self.session.writes);
             self.session.client.set_last_command(resolved.index);
-            if let Some(error) = self.block(work, (&services, &mut writes), &spec).await? {
+            if let Some(error) = self.block(work, &services, &mut writes, &spec).await? {
                 step = RequestStep::Refuse(error, Some(resolved));
             }
             self.session.writes = writes;
@@ -65,7 +65,8 @@ impl Connection {
     async fn block(
         &mut self,
         work: &mut BufferSet,
-        (services, writes): (&Services, &mut ClientWrites),
+        services: &Services,
+        writes: &mut ClientWrites,
         spec: &WaitSpec,
     ) -> Result<Option<CommandError>, ConnectionClosed> {
         let client = Arc::clone(&self.session.client);

@@ -132,7 +132,7 @@ impl Connection {
             _ => work.batch.levels(entry.operations.start),
         };
         let resolved = entry.step.command().ok_or(ConnectionClosed)?;
-        self.run_long(work, (index, resolved), levels).await;
+        self.run_long(work, index, resolved, levels).await;
         Ok(())
     }
 }

@@ -73,7 +73,8 @@ impl Connection {
     pub(super) async fn finish_long(
         &mut self,
         work: &mut BufferSet,
-        (index, resolved): (usize, ResolvedCommand),
+        index: usize,
+        resolved: ResolvedCommand,
     ) -> Result<(), ConnectionClosed> {
         let snapshot = work.batch.take_snapshot();
         let entry = &work.entries[index];
@@ -89,7 +90,7 @@ impl Connection {
                 self.stream_reply(work, index, PageSource::Local(reply)).await
             }
             None => {
-                self.run_long(work, (index, resolved), levels).await;
+                self.run_long(work, index, resolved, levels).await;
                 Ok(())
             }
         }
@@ -99,7 +100,8 @@ impl Connection {
     pub(crate) async fn run_long(
         &mut self,
         work: &mut BufferSet,
-        (index, resolved): (usize, ResolvedCommand),
+        index: usize,
+        resolved: ResolvedCommand,
         levels: ConsistencyLevels,
     ) {
         self.rerun(work, index, resolved, levels, RerunReason::Long).await;

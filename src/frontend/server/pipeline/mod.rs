@@ -531,7 +531,7 @@ impl Connection {
             }
             if let Some(resolved) = run.if_long(&work.batch) {
                 work.output.truncate(before);
-                Box::pin(self.finish_long(work, (index, resolved))).await?;
+                Box::pin(self.finish_long(work, index, resolved)).await?;
                 work.batch.refresh_time(self.reactor.services.coordinator.replica());
                 return Ok(());
             }

@@ -33,7 +33,7 @@ use crate::command::{
 use crate::server::pipeline::command::{ExecContext, ParsedCommand, protocol_of};
 use crate::server::pipeline::is_monitored;
 use crate::server::scripts::host::{ScriptHost, ScriptLocks};
-use crate::server::scripts::program::{FoundFunction, Program};
+use crate::server::scripts::program::{FoundFunction, Program, ScriptInput};
 use crate::server::txn::{Abort, MAX_TXN_REPLY_BYTES};
 use crate::session::{CommandSource, Session, monitor_line};
 
@@ -45,6 +45,15 @@ const LOAD_TIME: Duration = Duration::from_millis(20);
 const LUA_STEP_BYTES: usize = 1 << 20;
 
 pub(super) const NO_SCRIPT: CommandError = CommandError::text("NOSCRIPT No matching script. Please use EVAL.");
+
+/// The parameters of one run of a script.
+struct ScriptRun {
+    limits: ScriptLimits,
+    /// The seed of its random numbers.
+    seed: u64,
+    /// The monotonic time from which its duration counts.
+    begun: Duration,
+}
 
 /// The per-reactor state for running scripts.
 pub(super) struct ScriptRuntime {
@@ -244,7 +253,7 @@ impl ExecContext<'_> {
         let begun = scripting.clock.monotonic();
         let limits = ScriptLimits { deadline: Some(begun + context.time_left.get()), running: None };
         let locks = ScriptLocks::locked(locked, context.speculates);
-        let evaluated = self.evaluate(&mut vm, locks, (part, function), (limits, seed, begun));
+        let evaluated = self.evaluate(&mut vm, locks, part, function, ScriptRun { limits, seed, begun });
         drop(vm);
         // Excludes the wait for locks or for the disk.
         let spent = match &evaluated {
@@ -265,13 +274,14 @@ impl ExecContext<'_> {
         }
     }
 
-    /// Runs a script under the locks in `locks` and writes its reply. Returns the time elapsed since `begun`.
+    /// Runs a script under the locks in `locks` and writes its reply. Returns the time elapsed since `run.begun`.
     fn evaluate(
         &mut self,
         vm: &mut ScriptVm,
         locks: ScriptLocks<'_>,
-        (part, function): (&ParsedCommand<'_>, FoundFunction),
-        (limits, seed, begun): (ScriptLimits, u64, Duration),
+        part: &ParsedCommand<'_>,
+        function: FoundFunction,
+        run: ScriptRun,
     ) -> Result<Duration, Abort> {
         if self.output.len() > MAX_TXN_REPLY_BYTES {
             self.session.record_error(&REPLY_FULL.0, true);
@@ -299,7 +309,7 @@ impl ExecContext<'_> {
             services: self.services,
             batch: self.batch,
             locks,
-            running: limits.running.clone().map(|script| (script, &**clock)),
+            running: run.limits.running.clone().map(|script| (script, &**clock)),
             is_read_only,
             user: user.as_deref(),
             denials: &mut self.session.script_denials,
@@ -309,13 +319,13 @@ impl ExecContext<'_> {
             calls: SmallVec::new(),
             lookups: LookupCounts::default(),
         };
-        let call = (part.args.from(3).first(keys), part.args.from(3 + keys), seed);
-        let run = program.run(interpreter, call, limits, &mut caller, &mut Reply::new(self.output, protocol));
+        let input = ScriptInput::new(part.args, keys, run.seed);
+        let result = program.run(interpreter, input, run.limits, &mut caller, &mut Reply::new(self.output, protocol));
         let ScriptHost { missing, calls, lookups, locks, .. } = caller;
         self.session.flushes.merge(std::mem::take(&mut session.flushes));
         self.session.guessed_channels.append(&mut session.guessed_channels);
         let error = session.txn_error.take().or_else(|| self.classify_script_reply(before, interpreter));
-        let ended = match run {
+        let ended = match result {
             Err(StopReason::Killed) => Err(Abort::Killed),
             _ if !missing.is_empty() || locks.is_speculative() => Err(Abort::MissingKeys(missing)),
             _ if error.is_some() => Ok(()),
@@ -327,7 +337,7 @@ impl ExecContext<'_> {
         }
         ended?;
         self.session.txn_error = self.session.txn_error.take().or(error);
-        let elapsed = clock.monotonic().saturating_sub(begun);
+        let elapsed = clock.monotonic().saturating_sub(run.begun);
         self.count_script_calls(&calls, lookups, elapsed);
         session.write_levels.drain(..).for_each(|level| self.session.record_write(level));
         self.session.writes.take_from(&mut session.writes, self.batch.now());

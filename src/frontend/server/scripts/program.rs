@@ -20,6 +20,20 @@ const MAX_SHOWN_BYTES: usize = 64 << 10;
 /// unknown function.
 pub(super) type FoundFunction = Option<(Arc<Library>, usize)>;
 
+/// What a script or a function is called with.
+pub(super) struct ScriptInput<'a> {
+    keys: Args<'a>,
+    arguments: Args<'a>,
+    seed: u64,
+}
+
+impl<'a> ScriptInput<'a> {
+    /// Splits the arguments of an EVAL or FCALL that has `key_count` keys.
+    pub(super) fn new(args: Args<'a>, key_count: usize, seed: u64) -> Self {
+        ScriptInput { keys: args.from(3).first(key_count), arguments: args.from(3 + key_count), seed }
+    }
+}
+
 /// What EVAL, FCALL and their variants run.
 pub(super) enum Program {
     Script(Arc<Script>),
@@ -57,11 +71,12 @@ impl Program {
     pub(super) fn run(
         &self,
         interpreter: &Interpreter,
-        (keys, arguments, seed): (Args<'_>, Args<'_>, u64),
+        input: ScriptInput<'_>,
         limits: ScriptLimits,
         host: &mut dyn CommandHost,
         reply: &mut Reply<'_>,
     ) -> Result<(), StopReason> {
+        let ScriptInput { keys, arguments, seed } = input;
         match self {
             Program::Script(script) => {
                 interpreter.run(&Invocation { script, keys, arguments, seed }, limits, host, reply)

@@ -14,7 +14,7 @@ use crate::command::Services;
 use crate::server::pipeline::command::{ExecContext, ParsedCommand};
 use crate::server::scripts::host::ScriptLocks;
 use crate::server::scripts::program::{FoundFunction, called_function};
-use crate::server::scripts::{ScriptContext, ScriptRuntime};
+use crate::server::scripts::{ScriptContext, ScriptRun, ScriptRuntime};
 use crate::server::txn::Abort;
 
 /// How soon the end of an overdue script is noticed, if its thread goes on with other commands.
@@ -90,7 +90,8 @@ impl ScriptThread {
         let begun = self.clock.monotonic();
         let mut vm = runtime.vm(command);
         let refusal = vm.reserve_memory(&self.services, exec.batch.reserved_script_bytes());
-        let result = exec.evaluate(&mut vm, locks, (command, call.function.clone()), (limits, call.seed, begun));
+        let run = ScriptRun { limits, seed: call.seed, begun };
+        let result = exec.evaluate(&mut vm, locks, command, call.function.clone(), run);
         self.end();
         match refusal.get() {
             Some(bytes) => {

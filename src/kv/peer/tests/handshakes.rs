@@ -14,12 +14,11 @@ use crate::peer::{HandshakeFault, Options, Peer, PeerIdentity, PeerTarget};
 
 /// Connects `initiator` to `responder`, expecting node 2. Both must report the expected fault, and the initiator's error
 /// must contain the expected text.
-fn check_refused(initiator: PeerIdentity, responder: PeerIdentity, expected: (HandshakeFault, &str)) {
-    let (fault, message) = expected;
+fn check_refused(initiator: PeerIdentity, responder: PeerIdentity, fault: HandshakeFault, message: &str) {
     run(async {
         let net = SimNet::default();
         let service = Echo { refused: Some(node(66)), ..Echo::default() };
-        let server = TestServer::with_service(&net, "10.0.0.2:1", (responder, Options::default()), service).await;
+        let server = TestServer::with_service(&net, "10.0.0.2:1", responder, Options::default(), service).await;
         let (parts, events) = parts(net, initiator, Options::default());
         let peer = Peer::start(parts, PeerTarget { node: Some(node(2)), address: server.address });
         wait_until(|| peer.status().failure.is_some()).await;
@@ -36,42 +35,42 @@ fn check_refused(initiator: PeerIdentity, responder: PeerIdentity, expected: (Ha
 #[test]
 fn another_cluster_is_refused() {
     let other = PeerIdentity { cluster: Some(ClusterId([8; 20])), ..identity(1) };
-    check_refused(other, identity(2), (HandshakeFault::Cluster, "different clusters"));
+    check_refused(other, identity(2), HandshakeFault::Cluster, "different clusters");
 }
 
 #[test]
 fn impostor_at_a_member_address_is_refused() {
     let impostor = PeerIdentity { cluster: None, secret: Secret([0; 32]), ..identity(2) };
-    check_refused(identity(1), impostor, (HandshakeFault::Cluster, "is in no cluster"));
+    check_refused(identity(1), impostor, HandshakeFault::Cluster, "is in no cluster");
 }
 
 #[test]
 fn another_secret_is_refused() {
     let other = PeerIdentity { secret: Secret([6; 32]), ..identity(1) };
-    check_refused(other, identity(2), (HandshakeFault::Secret, "cluster-secret"));
+    check_refused(other, identity(2), HandshakeFault::Secret, "cluster-secret");
 }
 
 #[test]
 fn connection_to_self_is_refused() {
-    check_refused(identity(2), identity(2), (HandshakeFault::Itself, "connected to itself"));
+    check_refused(identity(2), identity(2), HandshakeFault::Itself, "connected to itself");
 }
 
 #[test]
 fn another_node_at_the_address_is_refused() {
-    check_refused(identity(1), identity(3), (HandshakeFault::OtherNode, "answers at the address of"));
+    check_refused(identity(1), identity(3), HandshakeFault::OtherNode, "answers at the address of");
 }
 
 #[test]
 fn removed_node_is_refused_with_advice() {
-    check_refused(identity(66), identity(2), (HandshakeFault::NotAdmitted, "empty directory"));
+    check_refused(identity(66), identity(2), HandshakeFault::NotAdmitted, "empty directory");
 }
 
 #[test]
 fn joining_node_needs_the_join_secret() {
     let outsider = PeerIdentity { cluster: None, join_secret: Secret([6; 32]), ..identity(7) };
-    check_refused(outsider, identity(2), (HandshakeFault::Secret, "cluster-secret"));
+    check_refused(outsider, identity(2), HandshakeFault::Secret, "cluster-secret");
     let impostor = PeerIdentity { secret: Secret([4; 32]), ..identity(7) };
-    check_refused(impostor, identity(2), (HandshakeFault::Secret, "cluster-secret"));
+    check_refused(impostor, identity(2), HandshakeFault::Secret, "cluster-secret");
 }
 
 #[test]

@@ -117,13 +117,14 @@ struct TestServer {
 
 impl TestServer {
     async fn start(net: &dyn Net, address: &str, identity: PeerIdentity, options: Options) -> TestServer {
-        TestServer::with_service(net, address, (identity, options), Echo::default()).await
+        TestServer::with_service(net, address, identity, options, Echo::default()).await
     }
 
     async fn with_service(
         net: &dyn Net,
         address: &str,
-        (identity, options): (PeerIdentity, Options),
+        identity: PeerIdentity,
+        options: Options,
         service: Echo,
     ) -> TestServer {
         let listener = net.listen(address.parse().unwrap()).await.unwrap();

@@ -377,7 +377,7 @@ fn advise_mode_reports_without_acting() {
 }
 
 /// Returns the cluster with one more node in this data centre and zone.
-fn with_node(topology: &Topology, number: u8, (dc, zone): (&str, &str)) -> Topology {
+fn with_node(topology: &Topology, number: u8, dc: &str, zone: &str) -> Topology {
     let newcomer = Topology::uniform(number, 3).members().last().expect("there are some").to_candidate();
     let newcomer = Candidate { dc: dc.to_owned(), zone: zone.to_owned(), ..newcomer };
     topology.apply(&TopologyChange::Present(newcomer)).expect("it may come")
@@ -391,7 +391,7 @@ fn newly_joined_node_replaces_a_lost_one() {
         fixture.overrides = vec![(2, NodeObservation { load: None, disk: 0, is_down: true })];
         fixture.advance(10 * MINUTE, |_| 200);
         // The orchestrator has started another node by itself.
-        fixture.topology = with_node(&fixture.topology, 5, ("dc", "zone-2"));
+        fixture.topology = with_node(&fixture.topology, 5, "dc", "zone-2");
         fixture
     };
     let mut fixture = lost(ScaleInPolicy::Last);
@@ -416,13 +416,13 @@ fn newly_joined_node_replaces_a_lost_one() {
         let mut fixture = Fixture::new(4);
         fixture.overrides = vec![(2, down)];
         fixture.advance(if is_late { MINUTE } else { Duration::ZERO }, |_| 200);
-        fixture.topology = with_node(&fixture.topology, 5, ("dc", zone));
+        fixture.topology = with_node(&fixture.topology, 5, "dc", zone);
         fixture.advance(20 * MINUTE, |_| 200);
         fixture.assert_logged(&[missing]);
     }
     let mut fixture = Fixture::new(5);
     fixture.overrides = vec![(2, down), (3, down)];
-    fixture.topology = with_node(&fixture.topology, 6, ("dc", "zone-2"));
+    fixture.topology = with_node(&fixture.topology, 6, "dc", "zone-2");
     fixture.advance(20 * MINUTE, |_| 200);
     fixture.assert_logged(&[]);
 }
@@ -431,7 +431,7 @@ fn newly_joined_node_replaces_a_lost_one() {
 fn largest_zone_shrinks_and_only_one_node_leaves() {
     let three = Topology::uniform(3, 3);
     let more = [(4, "zone-1"), (5, "zone-1"), (6, "zone-2")];
-    let topology = more.iter().fold(three, |topology, (number, zone)| with_node(&topology, *number, ("dc", zone)));
+    let topology = more.iter().fold(three, |topology, (number, zone)| with_node(&topology, *number, "dc", zone));
     let leaver = |topology: &Topology, victim| {
         let mut fixture = Fixture::new(3);
         (fixture.topology, fixture.rules.scale_in) = (topology.apply(&TopologyChange::Placed).expect("it may"), victim);
@@ -442,7 +442,7 @@ fn largest_zone_shrinks_and_only_one_node_leaves() {
     };
     assert_eq!(leaver(&topology, ScaleInPolicy::Last), ["node-5"]);
     assert_eq!(leaver(&topology, ScaleInPolicy::Highest), ["node-6"]);
-    let both = (7..=10).fold(topology, |topology, number| with_node(&topology, number, ("far", "zone")));
+    let both = (7..=10).fold(topology, |topology, number| with_node(&topology, number, "far", "zone"));
     assert_eq!(leaver(&both, ScaleInPolicy::Last).len(), 1);
 }
 
