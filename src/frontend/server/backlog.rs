@@ -102,7 +102,9 @@ impl Backlog {
     fn poll_written(&mut self, context: &mut Context<'_>) -> Poll<Result<(), SpillError>> {
         if let Some((_, job)) = &mut self.writing {
             let written = ready!(job.as_mut().poll(context));
-            if let Some((bytes, _)) = self.writing.take().filter(|_| written.is_err()) {
+            if let Some((bytes, _)) = self.writing.take()
+                && written.is_err()
+            {
                 self.tail = Arc::unwrap_or_clone(bytes);
             }
             self.blocks.extend(written?);

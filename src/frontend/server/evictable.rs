@@ -46,7 +46,7 @@ impl EvictableConnections {
         let evicted = {
             let mut slots = self.slots.lock();
             let idlest = (0..slots.len()).min_by_key(|index| slots[*index].last_activity.load(Ordering::Relaxed));
-            let evicted = idlest.filter(|_| slots.len() >= self.limit).map(|index| slots.swap_remove(index));
+            let evicted = if slots.len() >= self.limit { idlest.map(|index| slots.swap_remove(index)) } else { None };
             slots.push(Arc::clone(&slot));
             evicted
         };

@@ -81,7 +81,10 @@ impl Connection {
         let mut may_spill = work.output.capacity() >= MIN_SPILLED_BYTES;
         self.update_share(work);
         // Others may wait for these reservations only as long as spilling can end the wait.
-        let mut memory = Some(work.batch.take_memory()).filter(|_| may_spill);
+        let mut memory = Some(work.batch.take_memory());
+        if !may_spill {
+            memory = None;
+        }
         memory.iter_mut().for_each(BatchMemory::shrink_read);
         self.write_turn = None;
         loop {

@@ -67,7 +67,10 @@ impl Gossip {
         let is_current = membership.incarnation(remote.node) == remote.incarnation
             && membership.is_reachable(remote.node, self.now())
             && reported.is_some_and(|reported| reported <= epoch);
-        match membership.offered_level(remote.node).filter(|_| is_current) {
+        if !is_current {
+            return UpgradeReadiness::Unknown;
+        }
+        match membership.offered_level(remote.node) {
             Some(ProtocolLevel::LATEST) => UpgradeReadiness::Ready,
             Some(_) => UpgradeReadiness::Holding,
             None => UpgradeReadiness::Unknown,

@@ -174,7 +174,9 @@ impl GossipState {
         let open: BTreeSet<NodeId> = view.passwordless_members().collect();
         events.extend(open.difference(&self.passwordless).map(|node| GossipEvent::NoPassword { node: *node }));
         self.passwordless = open;
-        if let Some(incarnation) = view.duplicate.filter(|_| self.duplicate != view.duplicate) {
+        if let Some(incarnation) = view.duplicate
+            && self.duplicate != view.duplicate
+        {
             self.duplicate = view.duplicate;
             events.push(GossipEvent::DuplicateId { incarnation });
         }

@@ -81,7 +81,7 @@ impl GossipView {
     pub(crate) fn passwordless_members(&self) -> impl Iterator<Item = NodeId> {
         let asks = |asked: bool| move |(_, node): &(&NodeId, &NodeView)| node.measurements.asks_password == Some(asked);
         let is_mixed = self.nodes.iter().any(|node| asks(true)(&node));
-        self.nodes.iter().filter(asks(false)).filter(move |_| is_mixed).map(|(id, _)| *id)
+        self.nodes.iter().filter(move |node| is_mixed && asks(false)(node)).map(|(id, _)| *id)
     }
 
     /// Nodes that want to join, with their published requests.

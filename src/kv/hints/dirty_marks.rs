@@ -113,7 +113,9 @@ impl HintStore {
         loop {
             let mut found = Vec::new();
             let next = self.engine.scan(&range, PAGE, &mut |engine_key, value| {
-                found.extend(format::parse_mark_key(engine_key).filter(|_| !value.is_empty()));
+                if !value.is_empty() {
+                    found.extend(format::parse_mark_key(engine_key));
+                }
             })?;
             let mut marks = self.marks.lock();
             for mark in found {

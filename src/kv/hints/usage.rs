@@ -62,7 +62,7 @@ impl UsageByNode {
             RecountState::Running { to, changed } => engine_key >= &to[..] && changed.insert(engine_key.to_vec()),
             RecountState::Done => false,
         };
-        let before = before.filter(|_| !is_first);
+        let before = if is_first { None } else { before };
         let was_there = before.is_some();
         self.subtract(engine_key, before);
         self.add(engine_key, after);

@@ -151,7 +151,7 @@ fn read(disk: &dyn Disk, path: &Path) -> Result<Option<Claim>, Error> {
         file.read_at(&mut bytes, 0)?;
     }
     let text = str::from_utf8(&bytes).ok().and_then(|text| text.strip_suffix('\n'));
-    let claim = text.filter(|_| is_whole).and_then(parse);
+    let claim = if is_whole { text.and_then(parse) } else { None };
     claim.map(Some).ok_or_else(|| Error::Corrupt { path: path.to_owned(), offset: 0, what: NO_CLAIM.into() })
 }
 

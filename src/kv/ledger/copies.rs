@@ -56,7 +56,7 @@ pub(super) fn read(disk: &dyn Disk, dir: &Path) -> Result<ValidCopy, Error> {
         (Ok((facts, sequence)), Err(copy_error)) | (Err(copy_error), Ok((facts, sequence))) => {
             // Formats without a sequence number had only one copy.
             let is_usual = sequence == 0 && matches!(copy_error, Error::Missing { .. });
-            Ok(ValidCopy { facts, sequence, copy_error: Some(copy_error).filter(|_| !is_usual) })
+            Ok(ValidCopy { facts, sequence, copy_error: if is_usual { None } else { Some(copy_error) } })
         }
         (Err(Error::Missing { path }), Err(Error::Missing { .. })) => Err(Error::Missing { path }),
         (Err(first), Err(second)) => Err(Error::Lost { dir: dir.to_owned(), what: format!("{first}; {second}") }),

@@ -209,7 +209,7 @@ impl PeerAcceptor {
 
     /// Admits an authenticated node if it is no duplicate, the limit allows it and the service agrees.
     async fn admit(&self, from: RemoteNode) -> Result<(), HandshakeError> {
-        let peers = self.state.peers.as_ref().filter(|_| from.cluster.is_some());
+        let peers = if from.cluster.is_some() { self.state.peers.as_ref() } else { None };
         if let Some(peer) = peers.and_then(|peers| peers.get(&from.node)) {
             peer.refuse_duplicate(&from).await?;
         }

@@ -257,7 +257,7 @@ impl<'a> InboundLink<'a> {
     /// urgent ones are timed by progress. No timer is needed, because a peer that awaits responses sends pings.
     fn report_progress(&mut self) {
         let since = std::mem::replace(&mut self.overdue_until, self.last_received);
-        let stall = self.service.stall_progress().filter(|_| !self.serving.is_empty());
+        let stall = if self.serving.is_empty() { None } else { self.service.stall_progress() };
         if stall.is_some_and(|progress| progress > since && progress.elapsed() < MAX_PROGRESS_AGE) {
             self.put_pong(PROGRESS_ID, Epoch(0), Time::ZERO);
         }
@@ -318,7 +318,9 @@ impl<'a> InboundLink<'a> {
         let message = limit_response(BODY_LIMIT, kind, message);
         assert!(kind.is_answered_by(message.kind()), "{:?} is not a response to {kind:?}", message.kind());
         let header = FrameHeader { kind: message.kind(), request, epoch, time, time_left_ms: 0 };
-        if let Some(body) = message.divisible_body().filter(|_| self.from.cluster.is_some()) {
+        if let Some(body) = message.divisible_body()
+            && self.from.cluster.is_some()
+        {
             self.fragmented.push(header, body.clone());
         } else {
             put_frame(&mut self.output, &header, message.body());

@@ -151,8 +151,7 @@ impl Peer {
     /// Returns the authenticated node, while it is connected.
     #[must_use]
     pub fn remote(&self) -> Option<RemoteNode> {
-        let is_open = self.is_connected();
-        self.shared.connection.lock().connected.filter(|_| is_open)
+        if self.is_connected() { self.shared.connection.lock().connected } else { None }
     }
 
     /// Treats the peer as disconnected until the next connection, but still awaits the requests in flight.

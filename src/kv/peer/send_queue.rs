@@ -312,7 +312,7 @@ impl SendQueue {
     #[cfg(test)]
     pub(super) fn silence(&self) -> Option<Duration> {
         let state = self.state.lock();
-        state.last_received.filter(|_| state.is_open).map(|heard| heard.elapsed())
+        if state.is_open { state.last_received.map(|heard| heard.elapsed()) } else { None }
     }
 
     pub(super) fn responsiveness(&self) -> Responsiveness {

@@ -154,7 +154,10 @@ impl Controller {
             partition.nodes().any(|node| partition.is_pending(node) && !view.live.contains(&node))
         };
         let timeout = |partition: &PartitionPlacement| {
-            let next = partition.next.as_ref().filter(|_| is_majority(&partition.replicas))?;
+            let next = partition.next.as_ref()?;
+            if !is_majority(&partition.replicas) {
+                return None;
+            }
             if is_majority(next) { is_away(partition).then_some(NODE_AWAY_TIMEOUT) } else { Some(NO_QUORUM_TIMEOUT) }
         };
         let since = |key| self.stalled.get(&key).map_or(view.now, |(since, _)| *since);
@@ -220,10 +223,13 @@ impl Controller {
             return None;
         }
         let change = TopologyChange::Step(asked.1.clone());
-        let has_effect = changes_topology(topology, &change);
-        (self.last_idle_step, self.done_since) =
-            (Some(asked).filter(|_| !has_effect), self.done_since.filter(|_| !has_effect));
-        has_effect.then_some(change)
+        if !changes_topology(topology, &change) {
+            self.last_idle_step = Some(asked);
+            return None;
+        }
+        self.last_idle_step = None;
+        self.done_since = None;
+        Some(change)
     }
 
     fn remove_departed(&self, topology: &Topology, now: Duration, moves: &MoveStatus) -> Option<TopologyChange> {

@@ -195,7 +195,9 @@ impl Connection {
                 WakeReason::Released(UnblockReason::Error) => return self.reply_unblocked(work),
                 WakeReason::Disconnected => return Err(ConnectionClosed),
             };
-            due = due.filter(|_| tried.len() < keys.len());
+            if tried.len() >= keys.len() {
+                due = None;
+            }
             for (index, key) in tried.into_iter().filter_map(|index| Some((index, *keys.get(index)?))) {
                 let command = BlockedCommand { resolved, args, key, kind, group, stream_ids, is_announced };
                 let outcome = self.retry_as_waiter(work, &command, &client, &waiter, index).await?;

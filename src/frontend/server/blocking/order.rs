@@ -34,7 +34,7 @@ impl Connection {
         let replica = self.reactor.services.coordinator.replica();
         let has_choice = spec.keys.len() > 1 && replica.waiting().uses_wakeups();
         KeyOrder {
-            keys: spec.keys.iter().filter(|_| has_choice).map(|key| args.get(*key)).collect(),
+            keys: if has_choice { spec.keys.iter().map(|key| args.get(*key)).collect() } else { Vec::new() },
             kind: spec.kind,
             group: spec.group.map(|group| args.get(group)),
             pops: !resolved.command.flags.has(CommandFlags::READONLY),

@@ -61,8 +61,11 @@ impl Connection {
         spans: Range<usize>,
     ) -> Result<bool, ConnectionClosed> {
         let args = Args::new(&work.input, &work.spans[spans]);
-        let wait = resolved.command.blocking_spec(args).filter(|_| !resolved.command.flags.has(CommandFlags::READONLY));
+        let wait = resolved.command.blocking_spec(args);
         let Some(BlockingSpec { keys, kind, group, .. }) = wait else { return Ok(false) };
+        if resolved.command.flags.has(CommandFlags::READONLY) {
+            return Ok(false);
+        }
         let made = OwnedArgs::copy_of(args);
         let receipt = work.batch.receipt().cloned();
         let args = made.args();

@@ -98,7 +98,9 @@ impl Reactor {
                 self.services.coordinator.cluster().map_or(Failure::Stopping, |cluster| cluster.no_coordinator_error());
             return vec![Err(failure); commands.len()];
         }
-        if let Some(first) = commands.first_mut().filter(|_| destination.retry == ForwardRetry::IfUnsent) {
+        if let Some(first) = commands.first_mut()
+            && destination.retry == ForwardRetry::IfUnsent
+        {
             first.key = first_key(first.args);
         }
         // Plain reads gain nothing from it, and a receipt has to list every replica that was asked.
@@ -117,15 +119,18 @@ impl Reactor {
         args: Args<'_>,
         receipt: Option<&Receipt>,
     ) -> Result<ForwardedReply, Failure> {
-        let user = session.client.restricted_user().filter(|_| envelope::may_run_scripts(args));
-        let message =
-            user.map(|user| Envelope::AsUser { name: &user.name, rules: &user.permissions(), command: args }.encode());
+        let message = match session.client.restricted_user() {
+            Some(user) if envelope::may_run_scripts(args) => {
+                Some(Envelope::AsUser { name: &user.name, rules: &user.permissions(), command: args }.encode())
+            }
+            _ => None,
+        };
         let is_traced = session.script_trace.is_some() && envelope::may_run_scripts(args);
         let args = message.as_ref().map_or(args, OwnedArgs::args);
         let traced = is_traced.then(|| Envelope::Traced(args).encode());
         let args = traced.as_ref().map_or(args, OwnedArgs::args);
         let mut reply = self.forward_checked(target, session, args, receipt).await?;
-        if let Some(trace) = session.script_trace.as_mut().filter(|_| is_traced) {
+        if is_traced && let Some(trace) = session.script_trace.as_mut() {
             trace.extend(&envelope::detach(&mut reply.bytes)?);
         }
         if message.is_some() {

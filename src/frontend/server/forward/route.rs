@@ -215,7 +215,9 @@ impl Connection {
         let replied = replies.len();
         for (earlier, (index, reply)) in commands.zip(replies).enumerate() {
             // No command behind a streamed reply has run.
-            if let Some((node, id)) = long::stale_stream(&reply, started).filter(|_| earlier > 0) {
+            if let Some((node, id)) = long::stale_stream(&reply, started)
+                && earlier > 0
+            {
                 Box::pin(self.reactor.close_reply(node, id)).await;
                 return Ok(earlier);
             }

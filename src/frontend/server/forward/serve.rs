@@ -199,7 +199,8 @@ impl ForwardedService {
         let sender = self.sender(request, is_shared);
         let execution = pin!(self.execute(commands, self.deadline(request), sender, progress.clone()));
         // A transaction may take any time, and its sender looks out for a hung disk.
-        let watched = progress.filter(|_| !is_txn(commands)).zip(self.services.coordinator.cluster());
+        let is_watched = progress.is_some() && !is_txn(commands);
+        let watched = if is_watched { progress.zip(self.services.coordinator.cluster()) } else { None };
         let Some((progress, cluster)) = watched else { return execution.await };
         progress.watch(cluster, execution).await.unwrap_or_else(|| {
             let mut items = Items::new(MessageKind::ForwardAnswer);
@@ -416,7 +417,7 @@ impl ForwardedService {
         is_last: bool,
     ) {
         let mut encoded = None;
-        if let Some(receipt) = stage.batch.receipt().filter(|_| is_last) {
+        if is_last && let Some(receipt) = stage.batch.receipt() {
             // A failure is detected again before the response is sent.
             drop(self.commit.wait(stage.batch.position()).await);
             receipt.end();
@@ -430,7 +431,10 @@ impl ForwardedService {
         }
         let reply = &**stage.output;
         let receipt = encoded.as_deref().unwrap_or_default();
-        let error = stage.session.last_error.filter(|_| !self.services.is_below_level(ProtocolLevel::TYPED_ERRORS));
+        let error = match stage.session.last_error {
+            Some(_) if self.services.is_below_level(ProtocolLevel::TYPED_ERRORS) => None,
+            error => error,
+        };
         response.items.push(&match (error, verdict) {
             (None, None) if encoded.is_none() => wire::Reply::Bytes(reply),
             (None, None) => wire::Reply::WithReceipt { reply, receipt },

@@ -332,7 +332,9 @@ impl ExecContext<'_> {
     pub(crate) fn begin(&mut self, part: &ParsedCommand<'_>, max_bytes: usize) -> Option<RunningCommand> {
         let before = self.output.len();
         // Commands called by a script appear in the receipt under the script's name.
-        if let Some(receipt) = self.batch.receipt().filter(|_| self.is_counted) {
+        if let Some(receipt) = self.batch.receipt()
+            && self.is_counted
+        {
             receipt.begin_command(part.args.get(0));
         }
         let planned = match before > max_bytes {

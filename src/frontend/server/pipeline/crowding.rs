@@ -97,7 +97,9 @@ impl Connection {
         };
         let bytes = (work.spans.len() - first_span + queued) * self.argument_bytes();
         let value_bytes = self.value_bytes(&work.spans[first_span..]);
-        if let Some(purpose) = room.purpose.filter(|_| bytes + value_bytes > FREE_BYTES) {
+        if let Some(purpose) = room.purpose
+            && bytes + value_bytes > FREE_BYTES
+        {
             let memory = self.reactor.services.coordinator.client_memory();
             let bytes = bytes.min(memory.limit() / LARGEST_BATCH_DIVISOR);
             let bytes = (bytes + value_bytes).min(memory.limit() / LARGEST_VALUES_DIVISOR);

@@ -39,7 +39,10 @@ impl<'a> KeyTurn<'a> {
         let held = self.guard.take();
         let hash = key.map(|key| FixedState::default().hash_one(key));
         let is_repeated = std::mem::replace(last_hash, hash) == hash;
-        let Some(hash) = hash.filter(|_| is_repeated) else { return false };
+        if !is_repeated {
+            return false;
+        }
+        let Some(hash) = hash else { return false };
         let queue = &self.queues.0[hash as usize % QUEUES];
         let guard = held.or_else(|| queue.try_lock().ok());
         let waits = guard.is_none();

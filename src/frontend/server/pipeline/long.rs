@@ -131,7 +131,7 @@ impl Connection {
         let replica = reactor.services.coordinator.replica();
         batch.clear(replica.clock().now_at(reactor.clock.monotonic()));
         batch.set_commit_queue(&reactor.commit);
-        if let Some(receipt) = work.batch.receipt().filter(|_| has_receipt) {
+        if has_receipt && let Some(receipt) = work.batch.receipt() {
             batch.set_receipt(0, Arc::clone(receipt));
         }
         // The later commands of the batch have been planned, so the session already shows their SELECT and CONSISTENCY.

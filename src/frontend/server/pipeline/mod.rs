@@ -210,9 +210,11 @@ impl Connection {
         if services.coordinator.is_standalone() {
             return None;
         }
-        match self.session.queue.as_ref().filter(|_| resolved.command.flags.has(CommandFlags::RUNS_QUEUE)) {
-            Some(queue) => services.shared_scripts.fetch_missing((0..queue.count()).map(|index| queue.command(index))),
-            None => services.shared_scripts.fetch_missing([args]),
+        match &self.session.queue {
+            Some(queue) if resolved.command.flags.has(CommandFlags::RUNS_QUEUE) => {
+                services.shared_scripts.fetch_missing((0..queue.count()).map(|index| queue.command(index)))
+            }
+            _ => services.shared_scripts.fetch_missing([args]),
         }
     }
 

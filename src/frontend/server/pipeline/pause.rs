@@ -65,7 +65,10 @@ impl Connection {
         let (mode, left) = self.reactor.services.client_pause()?;
         let Scanned::Request(spans) = work.scanned.front()? else { return None };
         let args = Args::new(&work.input, &work.spans[spans.clone()]);
-        let resolved = resolve(args).ok().filter(|_| self.session.is_authenticated())?;
+        let resolved = resolve(args).ok()?;
+        if !self.session.is_authenticated() {
+            return None;
+        }
         let command = resolved.command;
         let is_held = match (mode, &self.session.queue) {
             (PauseMode::All, _) => !is_never_held(command),

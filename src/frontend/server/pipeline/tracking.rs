@@ -27,7 +27,9 @@ impl KeyCollector {
             self.tracking.iter_mut().for_each(|tracking| tracking.has_caching_call = true);
         }
         let keys = || command.key_indexes(args).map(|index| Box::from(args.get(index)));
-        if let Some(tracking) = self.tracking.filter(|_| has(CommandFlags::RUNS_SCRIPT)) {
+        if let Some(tracking) = self.tracking
+            && has(CommandFlags::RUNS_SCRIPT)
+        {
             self.records_scripts = true;
             self.keys.tracks_scripts |= tracking.tracks_reads();
             return self.keys.declared.extend(keys());
@@ -57,9 +59,12 @@ impl Connection {
         let args_at = |spans: &std::ops::Range<usize>| Args::new(&work.input, &work.spans[spans.clone()]);
         if let Gathered::Atomic(resolved, spans) = gathered {
             collector.add(resolved.command, args_at(spans), false);
-            let queue = self.session.queue.as_ref().filter(|_| resolved.command.flags.has(CommandFlags::RUNS_QUEUE));
-            for args in queue.into_iter().flat_map(|queue| (0..queue.count()).map(|index| queue.command(index))) {
-                resolve(args).into_iter().for_each(|queued| collector.add(queued.command, args, false));
+            if let Some(queue) = &self.session.queue
+                && resolved.command.flags.has(CommandFlags::RUNS_QUEUE)
+            {
+                for args in (0..queue.count()).map(|index| queue.command(index)) {
+                    resolve(args).into_iter().for_each(|queued| collector.add(queued.command, args, false));
+                }
             }
             collector.end_command(args_at(spans));
         }

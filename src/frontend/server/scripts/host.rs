@@ -213,7 +213,9 @@ impl CommandHost for ScriptHost<'_, '_> {
         // The operations point into a buffer that the next command reuses.
         self.batch.drop_done(first);
         self.batch.truncate_arena(kept);
-        if let Some((script, clock)) = self.running.as_ref().filter(|_| self.locks.is_speculative()) {
+        if let Some((script, clock)) = self.running.as_ref()
+            && self.locks.is_speculative()
+        {
             // A wrong guess may also keep it in a loop that calls no command.
             let now = clock.monotonic();
             script.set_deadline(now + now.saturating_sub(script.since).max(MIN_GUESS_TIME));

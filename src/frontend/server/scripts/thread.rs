@@ -115,9 +115,13 @@ impl ScriptThread {
             let running = self.state.lock().running.clone();
             let elapsed = running.as_ref().map(|script| self.clock.monotonic().saturating_sub(script.since));
             let left = threshold.saturating_sub(elapsed.unwrap_or_default());
-            overdue = running.filter(|_| left.is_zero()).map(|script| {
-                overdue.take().unwrap_or_else(|| self.services.coordinator.mark_script_overdue(script.kind()))
-            });
+            if let Some(script) = running
+                && left.is_zero()
+            {
+                overdue.get_or_insert_with(|| self.services.coordinator.mark_script_overdue(script.kind()));
+            } else {
+                overdue = None;
+            }
             if let Ok(result) = timeout(if left.is_zero() { OVERDUE_POLL } else { left }, &mut thread).await {
                 return result;
             }

@@ -60,7 +60,9 @@ impl Reactor {
             }
         };
         let is_lost = replied.as_ref().map_or_else(may_have_run, |reply| reply.verdict == CommandVerdict::Unknown);
-        if let Some(attempt) = attempt.filter(|_| is_lost) {
+        if let Some(attempt) = attempt
+            && is_lost
+        {
             match Box::pin(txns.look_up(&attempt, txn.levels.write)).await {
                 AttemptOutcome::Committed { reply, executor } => replied = Ok(committed(reply, executor)),
                 AttemptOutcome::Unconfirmed(failure) => replied = Err(failure),

@@ -198,7 +198,10 @@ async fn run_slowly(
         rest = &rest[count.max(1)..];
         stage.check_short_input(command)?;
         txn.scripts.follow_libraries(command);
-        if let Some(turn) = turn.as_mut().filter(|_| count == 0 && txn.starts_unit(command)) {
+        if let Some(turn) = turn.as_mut()
+            && count == 0
+            && txn.starts_unit(command)
+        {
             stage.batch.begin_unit(turn);
         }
         match turn {

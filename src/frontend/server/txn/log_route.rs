@@ -45,7 +45,7 @@ impl<'a> LogRoute<'a> {
 
     /// The log for the next attempt, or `None` if the transaction has no keys yet.
     pub(super) fn next_log(&mut self) -> Option<PartitionId> {
-        let spread_log = self.spread.as_ref().filter(|_| self.needed.is_none()).and_then(SpreadTxn::next_log);
+        let spread_log = if self.needed.is_none() { self.spread.as_ref().and_then(SpreadTxn::next_log) } else { None };
         self.is_spread = spread_log.is_some();
         self.needed.or(spread_log).or_else(|| self.txns.log_for(self.keys))
     }

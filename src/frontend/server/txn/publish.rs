@@ -45,7 +45,10 @@ impl ChannelLookup {
 
     /// Asks the other nodes, if there is anything to ask.
     pub(super) async fn run(&mut self, exec: &mut ExecContext<'_>) {
-        let Some(cluster) = exec.services.coordinator.cluster().filter(|_| !self.unknown.is_empty()) else { return };
+        let Some(cluster) = exec.services.coordinator.cluster() else { return };
+        if self.unknown.is_empty() {
+            return;
+        }
         self.lookups += 1;
         let known = Arc::make_mut(exec.session.remote_subscribers.get_or_insert_default());
         let channels = (self.lookups <= MAX_LOOKUPS).then_some(&self.unknown);

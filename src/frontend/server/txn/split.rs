@@ -97,7 +97,9 @@ impl<'a> SplitExec<'a> {
             if commands.iter().any(is_change) { Some(LibraryDraft::new(exec.services).await?) } else { None };
         let mut library_bytes = 0;
         for command in commands {
-            if let Some(draft) = draft.as_mut().filter(|_| is_change(command)) {
+            if let Some(draft) = draft.as_mut()
+                && is_change(command)
+            {
                 draft.apply(command.args).await?;
             }
             if command.is_function()
@@ -203,21 +205,27 @@ impl<'a> SplitExec<'a> {
     /// they get its error instead.
     pub(super) async fn finish(&self, exec: &mut ExecContext<'_>, replies: &[u8], is_committed: bool) {
         let error = split_replies(replies).next().unwrap_or_default();
-        let class = exec.session.last_error.filter(|_| !is_committed);
+        let class = if is_committed { None } else { exec.session.last_error };
         let mut replies = split_replies(replies);
         for step in &self.steps {
             match step {
                 Step::Setup(..) => _ = replies.next(),
                 Step::Publish(_, surplus) => {
-                    let reply = replies.next().filter(|_| exec.session.replies.is_on()).unwrap_or_default();
+                    let reply = match replies.next() {
+                        Some(reply) if exec.session.replies.is_on() => reply,
+                        _ => &[],
+                    };
                     match reply.trim_ascii_end().strip_prefix(b":").and_then(parse_i64) {
                         Some(count) => exec.reply().integer((count - *surplus as i64).max(0)),
                         None => exec.output.extend_from_slice(reply),
                     }
                 }
                 Step::Executor(command, _) => {
-                    let reply = replies.next().filter(|_| exec.session.replies.is_on());
-                    exec.output.extend_from_slice(reply.unwrap_or_default());
+                    if let Some(reply) = replies.next()
+                        && exec.session.replies.is_on()
+                    {
+                        exec.output.extend_from_slice(reply);
+                    }
                     exec.session.levels.end_next();
                     if self.scripts.is_some() && command.is_script() {
                         // Caches the source of an EVAL again, in case a SCRIPT FLUSH came before it.

@@ -97,7 +97,7 @@ impl ExecContext<'_> {
     ) -> Result<(), Abort> {
         let runtime = scripts.runtime();
         for ThreadCommand { resolved, args, starts_unit, call } in commands {
-            if let Some(turn) = turn.as_mut().filter(|_| *starts_unit) {
+            if *starts_unit && let Some(turn) = turn.as_mut() {
                 self.batch.begin_unit(turn);
             }
             let command = ParsedCommand { resolved: *resolved, args: args.args() };

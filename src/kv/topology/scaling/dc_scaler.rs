@@ -140,7 +140,10 @@ impl DcView<'_> {
     /// If exactly one member is down and it is in this data centre, returns it, the time when it went down, and any
     /// node that has since joined its zone.
     fn lost_member(&self) -> Option<(&Member, Duration, Option<&Member>)> {
-        let (node, (since, last)) = self.down.first_key_value().filter(|_| self.down.len() == 1)?;
+        if self.down.len() != 1 {
+            return None;
+        }
+        let (node, (since, last)) = self.down.first_key_value()?;
         let lost = members_of(self.topology, self.dc).find(|member| member.number == *node && member.weight > 0)?;
         let takes_its_place = |member: &&Member| member.number > *last && member.zone == lost.zone;
         Some((lost, *since, self.data_nodes().find(takes_its_place)))
@@ -201,7 +204,7 @@ impl DcScaler {
         let needs_attention =
             is_on && (self.is_unfulfilled || kind == DecisionKind::Blocked(ScalingBlocker::AtMaximum));
         let status = ScalingAssessment { dc: view.dc.to_owned(), wanted, says: message, is_notice: needs_attention };
-        ScalingDecision { status, is_new, leaver: leaver.filter(|_| is_on) }
+        ScalingDecision { status, is_new, leaver: if is_on { leaver } else { None } }
     }
 
     /// Replaces a lost member with a node that has joined since. Where names are reused, the lost member comes back

@@ -190,9 +190,10 @@ impl Autoscaler {
         for dc in topology.dcs() {
             let view = DcView { topology, observed, rules, dc, blocker, down: &self.down };
             let decision = self.scalers.entry(dc.to_owned()).or_default().decide(&view);
-            let leaver =
-                decision.leaver.and_then(|id| topology.member_by_id(id)).filter(|_| rules.mode == AutoscaleMode::On);
-            blocker = blocker.or(leaver.map(|leaver| ScalingBlocker::Leaving(leaver.number)));
+            if rules.mode == AutoscaleMode::On {
+                let leaver = decision.leaver.and_then(|id| topology.member_by_id(id));
+                blocker = blocker.or(leaver.map(|leaver| ScalingBlocker::Leaving(leaver.number)));
+            }
             decisions.push(decision);
         }
         decisions

@@ -85,7 +85,9 @@ impl Fixture {
                 if decision.is_new {
                     self.log.push((self.observed.now, decision.status.says));
                 }
-                if let Some(id) = decision.leaver.filter(|_| self.removal_succeeds) {
+                if let Some(id) = decision.leaver
+                    && self.removal_succeeds
+                {
                     self.topology = self.topology.apply(&TopologyChange::Absent(id)).expect("it may leave");
                 }
             }
