@@ -58,8 +58,8 @@ impl Connection {
             return Ok(());
         }
         let (upload, handle) = coordinator.begin_upload((self.session.database, begun.get(1)), bytes);
-        // The input from `start` on has not been written yet.
         let line = argument.line;
+        // The input from `start` on has not been written yet.
         let mut start = 0;
         for offset in (0..bytes).step_by(UPLOAD_PAGE_BYTES) {
             let len = UPLOAD_PAGE_BYTES.min(bytes - offset);

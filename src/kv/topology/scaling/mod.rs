@@ -178,7 +178,7 @@ impl Autoscaler {
             return topology.dcs().into_iter().map(|dc| disabled_decision(topology, dc)).collect();
         }
         self.track_down_nodes(topology, observed);
-        let blocker = ScalingBlocker::find(topology, observed);
+        let mut blocker = ScalingBlocker::find(topology, observed);
         if blocker.is_none() && !self.was_unblocked {
             // Load measured while scaling was blocked says little about what follows.
             self.scalers.values_mut().for_each(DcScaler::reset_measurements);
@@ -186,7 +186,6 @@ impl Autoscaler {
         self.was_unblocked = blocker.is_none();
         self.scalers.retain(|dc, _| topology.dcs().contains(dc.as_str()));
         let mut decisions = Vec::new();
-        let mut blocker = blocker;
         for dc in topology.dcs() {
             let view = DcView { topology, observed, rules, dc, blocker, down: &self.down };
             let decision = self.scalers.entry(dc.to_owned()).or_default().decide(&view);
