@@ -6,7 +6,7 @@ use crate::server::{Server, bulks};
 
 /// The reply of Redis 7.2.11 to `COMMAND LIST`, sorted.
 const REDIS_COMMANDS: &str = include_str!("../data/redis-7.2-commands.txt");
-const PAGE: &str = include_str!("../../docs/redis.md");
+const PAGE: &str = include_str!("../../docs/differences.md");
 
 /// The names in the first column of the table whose header starts with `header`, written as `COMMAND LIST` does.
 fn listed(header: &str) -> BTreeSet<String> {
@@ -41,7 +41,7 @@ fn the_manual_lists_every_missing_command_of_redis() {
         (missing.difference(&listed).collect(), listed.difference(&missing).collect());
     assert!(
         unlisted.is_empty() && present.is_empty(),
-        "add to docs/redis.md: {unlisted:?}; remove from it: {present:?}"
+        "add to docs/differences.md: {unlisted:?}; remove from it: {present:?}"
     );
 }
 
