@@ -1,9 +1,11 @@
-//! Checks the source tree for what rustfmt, clippy and rustdoc do not: module layers, vocabulary, size limits and links.
+//! Checks the source tree for what rustfmt, clippy and rustdoc do not: module layers, vocabulary, size limits, links and
+//! the length of the manual.
 //!
 //! The source is read as tokens, so comments and strings never trigger a rule.
 
 mod layers;
 mod links;
+mod manual;
 mod rules;
 mod source;
 mod vocabulary;
