@@ -116,8 +116,7 @@ def soak(records: Records) -> str:
     ]
     others = "; ".join(name for name in missed if name not in SOAK_GROWTH)
     return "\n".join([
-        f"The run had {found['load']['keys']:,} keys. The capacity was {found['capacity']['rate']:,.0f} calls per second, "
-        f"so clients sent {found['rate']:,.0f}.\n",
+        f"The run had {found['load']['keys']:,} keys. Clients sent {found['rate']:,.0f} calls/s, of a capacity of {found['capacity']['rate']:,.0f}.\n",
         markdown(head, [soak_phase(phase) for phase in shown], 2),
         markdown(["Operation", "Result"], recoveries),
         markdown(["Growth", "Factor", "Goal, at most", ""], growth),

@@ -1,9 +1,12 @@
 """What applications are built on: the locks of redis-py and django-redis, the rate limiters of `limits`, Redlock.
 
 Usage: applications.py PORT CLUSTER_PORT, with a Python that has these libraries. Each does its main job, by its own scripts.
+The examples of docs/clients.md run too.
 """
 
 import pathlib
+import re
+import subprocess
 import sys
 import threading
 import time
@@ -24,6 +27,12 @@ HERE = pathlib.Path(__file__).resolve().parent
 PORT = int(sys.argv[1])
 URL = f"redis://127.0.0.1:{PORT}"
 WORKERS, TURNS = 4, 10
+PAGE = HERE.parents[1] / "docs" / "clients.md"
+EXAMPLE = re.compile(r"^```(\w+)\n(.*?)^```", re.DOTALL | re.MULTILINE)
+PRINTS = re.compile(r"(?:#|//) prints (.*)")
+INTERPRETERS = {"python": [sys.executable, "-"], "js": ["node", "--input-type=module"]}
+# The ports of `annulus local`, which the examples use.
+LOCAL_PORT = re.compile(r"\b(?:6379|6380|6381)\b")
 
 
 def locks(client: redis.Redis) -> None:
@@ -110,6 +119,24 @@ def by_hand(client: redis.Redis) -> None:
         expect(pipeline.execute(), [11, b"11"])
 
 
+def run_example(language: str, source: str, ports: list[int]) -> None:
+    """Runs an example on these nodes. It must print what its comments say."""
+    program = LOCAL_PORT.sub(lambda port: str(ports[(int(port[0]) - 6379) % len(ports)]), source)
+    done = subprocess.run(INTERPRETERS[language], input=program, cwd=HERE, capture_output=True, text=True, timeout=60, check=False)
+    if done.returncode:
+        raise AssertionError(f"ended with {done.returncode}: {done.stderr[-1000:]}")
+    expect(done.stdout.splitlines(), PRINTS.findall(source), "the output")
+
+
+def run_examples(client: redis.Redis, report: Report) -> None:
+    """Runs every fenced block of the page."""
+    ports = [int(address.rpartition(":")[2]) for address in client.cluster("NODES")]
+    examples = EXAMPLE.findall(PAGE.read_text())
+    report.run(f"{PAGE.name} has examples in each language", expect, {language for language, _ in examples}, set(INTERPRETERS))
+    for language, source in examples:
+        report.run(f"{PAGE.name}: {source.splitlines()[0]}", run_example, language, source, ports)
+
+
 def main() -> None:
     """Runs every library on an empty server."""
     report = Report()
@@ -124,6 +151,9 @@ def main() -> None:
     report.run("limits: sliding window", limited, SlidingWindowCounterRateLimiter)
     report.run("django-redis", cached)
     report.run_program("redlock", ["node", HERE / "redlock.mjs", PORT], 30)
+    # No Redis is a cluster and its own Sentinel at once.
+    if "annulus_version" in client.info("server"):
+        run_examples(client, report)
     print(f"{time.monotonic() - begun:.1f} s")
     exit_with(report)
 
