@@ -37,7 +37,7 @@ const MAX_WORDS: &[(&str, usize)] = &[
     ("docs/performance.md", 1200),
     ("docs/repair.md", 1850),
     ("docs/security.md", 550),
-    ("docs/sizing.md", 600),
+    ("docs/sizing.md", 500),
     ("docs/tls.md", 850),
     ("docs/troubleshooting.md", 1800),
     ("docs/upgrading.md", 700),
