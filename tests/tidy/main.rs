@@ -6,6 +6,7 @@
 mod layers;
 mod links;
 mod manual;
+mod packing;
 mod rules;
 mod source;
 mod vocabulary;

@@ -1,7 +1,7 @@
 //! The style rules. Each is a function from a parsed file to its violations, and has a test that breaks it.
 
 use crate::source::{Mention, Source};
-use crate::{layers, vocabulary};
+use crate::{layers, packing, vocabulary};
 
 const FUNCTION_LINES: usize = 70;
 const FILE_LINES: usize = 800;
@@ -18,6 +18,7 @@ type Rule = fn(&Source) -> Vec<String>;
 const RULES: &[Rule] = &[
     layers::check,
     vocabulary::check,
+    packing::check,
     relative_paths,
     globs,
     header,
