@@ -28,7 +28,8 @@
 //! | `kv` | `wire`, `ledger`, `clock` | messages between nodes, node metadata, time |
 //! | | `replica`, `hints`, `peer` | local records and key locks, hinted handoff storage, connections between nodes |
 //! | | `gossip`, `repair`, `topology` | failure detection; anti-entropy, rebalancing, tombstone GC; ring agreement |
-//! | | `coordinator` | runs a batch locally or by quorum; transactions, wake-ups, catch-ups of large collections, backups, eviction |
+//! | | `coordinator` | runs a batch locally or by quorum; leaders, transactions, catch-ups of large collections |
+//! | | `services` | backups, the scrub, `WAIT`, wake-ups, eviction, field expiry, broadcasts, watches of absent keys |
 //! | `frontend` | `session`, `status`, `command` | connection state, INFO and metrics, the command table |
 //! | | `server` | connections, pipelines, transactions, forwarding; HTTP probes and the status page |
 //! | `config` | | the table of settings |
@@ -54,6 +55,7 @@
 //!
 //! `Coordinator` runs batches. It is built on three types, each of which owns its state and uses those before it: `ReplicaIo` waits
 //! for the disk, `Leader` holds this node's ballots, and `Transactions` has its executors and logs. Only members have the last two.
+//! `kv/services` has the features that are built on it, each with its own type.
 //!
 //! # Invariants
 //!

@@ -9,6 +9,7 @@ pub mod peer;
 pub mod planted;
 pub mod repair;
 pub mod replica;
+pub mod services;
 pub mod thresholds;
 pub mod topology;
 pub mod wire;

@@ -20,12 +20,13 @@ use annulus_frontend::session::{ClientRegistry, OutputLimit};
 use annulus_frontend::status::{
     ClusterStatus, HandshakeReport, HintsStatus, HotKeys, NodeIdentity, NodeStatus, Remedy, Warning,
 };
-use annulus_kv::coordinator::{Cluster, ExternalFuture, ScrubStats};
+use annulus_kv::coordinator::{Cluster, ExternalFuture};
 use annulus_kv::gossip::Gossip;
 use annulus_kv::hints::HintStore;
 use annulus_kv::peer::Peers;
 use annulus_kv::repair::AntiEntropyStats;
 use annulus_kv::replica::Replica;
+use annulus_kv::services::ScrubStats;
 use annulus_kv::topology::{Agreement, MetadataListener, MetadataUpdate, MoveHistory};
 use annulus_model::ring;
 use annulus_storage::Options;

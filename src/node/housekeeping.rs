@@ -10,6 +10,7 @@ use annulus_frontend::command::rdb::new_key_file;
 use annulus_frontend::command::{Admin, Services, follow_feeds};
 use annulus_frontend::session::{Client, ClientRegistry};
 use annulus_kv::ledger::Cause;
+use annulus_kv::services::{Evictor, FieldExpirer};
 use annulus_model::ring::Candidate;
 use tokio_util::sync::CancellationToken;
 
@@ -39,12 +40,13 @@ pub(super) async fn run(
         move || services.client_pause().is_some()
     };
     let scrub_stats = Arc::clone(&admin.scrub_stats);
-    let scrub = coordinator.scrub(admin.current_settings().duration("scrub-interval"), &scrub_stats, new_key_file);
+    let scrubber = Arc::clone(&services.scrubber);
+    let scrub = scrubber.run(admin.current_settings().duration("scrub-interval"), &scrub_stats, new_key_file);
     tokio::select! {
         biased;
         ending = users::import_file_during(Arc::clone(&services), run_checks(services, Arc::clone(&admin), joiner, stopping)) => ending,
-        () = Box::pin(coordinator.evictor().run(&is_paused)) => None,
-        () = Box::pin(coordinator.expire_fields(&is_paused)) => None,
+        () = Box::pin(Evictor::new(&coordinator).run(&is_paused)) => None,
+        () = Box::pin(FieldExpirer::new(&coordinator).run(&is_paused)) => None,
         () = scrub => None,
         () = Box::pin(coordinator.catch_up_for_syncs()) => None,
         () = feeds => None,
@@ -95,7 +97,7 @@ async fn run_checks(
                 return Some(Ending::Twin);
             }
             services.coordinator.sweep_txn_logs();
-            services.coordinator.backups().expire_snapshots();
+            services.backups.expire_snapshots();
             truncate_spill_file(&admin);
             log_corruption(&admin, &mut logged);
             admin.cluster_settings.refresh(&admin);
@@ -105,7 +107,7 @@ async fn run_checks(
             let elapsed_ms = now.1.saturating_sub(last.1).as_millis().max(1) as u64;
             admin.set_command_rate(now.0.saturating_sub(last.0) * 1000 / elapsed_ms);
             last = now;
-            pacing.update(&admin, &services.stats, services.coordinator.backups());
+            pacing.update(&admin, &services.stats, &services.backups);
             let idle_ms = admin.tunables().idle_timeout_ms.load(Ordering::Relaxed);
             close_idle(&services.registry, clock.wall_ms(), idle_ms);
         }

@@ -110,6 +110,13 @@ impl Node {
         &self.services.coordinator
     }
 
+    /// Lets tests take and read snapshots without a connection.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn backups(&self) -> &Arc<annulus_kv::services::Backups> {
+        &self.services.backups
+    }
+
     /// Waits until the node must stop, and returns the reason.
     pub async fn ending(&mut self) -> Ending {
         let ending = tokio::select! {

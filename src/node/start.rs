@@ -16,9 +16,10 @@ use annulus_frontend::server::{
 };
 use annulus_frontend::session::{ClientRegistry, Monitors, SessionLevels, TrackingTable};
 use annulus_frontend::status::NodeIdentity;
-use annulus_kv::coordinator::{Cluster, Coordinator};
+use annulus_kv::coordinator::{Cluster, ClusterHooks, Coordinator};
 use annulus_kv::ledger::Ledger;
 use annulus_kv::replica::{PurgeFloors, Replica, ReplicaOptions, ReplicaParts, TimeSource};
+use annulus_kv::services::{Backups, Broadcasts, Scrubber, Snapshots, Watches};
 use annulus_kv::topology;
 use annulus_model::ring::{Candidate, Topology};
 use annulus_script::ScriptCache;
@@ -312,16 +313,16 @@ fn services(
         admin.runner.start(Priority::Low, worker);
     }
     let levels = SessionLevels::new(settings.level("read-consistency"), settings.level("write-consistency"));
-    let (replica, pool) = (Arc::clone(&admin.replica), Arc::clone(&admin.env.pool));
-    let coordinator = match cluster {
-        Some(cluster) => Coordinator::clustered(replica, pool, cluster)?,
-        None => Coordinator::new(replica, pool),
-    };
+    let snapshots = Arc::<Snapshots>::default();
+    let coordinator = Arc::new(coordinator(admin, cluster.clone(), Arc::clone(&snapshots))?);
     let scripts = Arc::<ScriptCache>::default();
     let services = Arc::new(Services {
         shared_scripts: SharedScripts::new(&scripts, &coordinator, &admin.env.clock),
         libraries: command::Libraries::follow(&**admin, &admin.env.clock),
-        coordinator: Arc::new(coordinator.with_client_memory(Arc::clone(&admin.buffers.memory))),
+        backups: Arc::new(Backups::new(Arc::clone(&coordinator), snapshots)),
+        watches: Watches::new(Arc::clone(&admin.replica), cluster.clone()),
+        scrubber: Arc::new(Scrubber::new(Arc::clone(&admin.replica), Arc::clone(&admin.env.pool), cluster)),
+        coordinator,
         registry: Arc::clone(&admin.registry),
         stats: command::new_stats(),
         slow_log: SlowLog::default(),
@@ -346,6 +347,23 @@ fn services(
     });
     users::follow_cluster(&services);
     Ok(services)
+}
+
+fn coordinator(
+    admin: &NodeAdmin,
+    cluster: Option<Arc<Cluster>>,
+    snapshots: Arc<Snapshots>,
+) -> Result<Coordinator, Error> {
+    let replica = Arc::clone(&admin.replica);
+    let pool = Arc::clone(&admin.env.pool);
+    let coordinator = match cluster {
+        Some(cluster) => {
+            let broadcaster = Box::new(Broadcasts::new(Arc::clone(&replica), Arc::clone(&cluster)));
+            Coordinator::clustered(replica, pool, cluster, ClusterHooks { broadcaster, views: snapshots })?
+        }
+        None => Coordinator::new(replica, pool),
+    };
+    Ok(coordinator.with_client_memory(Arc::clone(&admin.buffers.memory)))
 }
 
 fn server_options(settings: &Settings, admin: &NodeAdmin) -> ServerOptions {

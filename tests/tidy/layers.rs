@@ -15,6 +15,7 @@ const KV: Layers = &[
     &["repair"],
     &["topology"],
     &["coordinator"],
+    &["services"],
 ];
 const FRONTEND: Layers = &[&["session"], &["status"], &["command"], &["server"]];
 
@@ -58,6 +59,7 @@ fn only_lower_layers_may_be_used() {
     );
     expect("src/kv/replica/mod.rs", "fn f() { crate::hints::open() }", &["may not use `hints`"]);
     expect("src/kv/replica/mod.rs", "const X: &str = \"crate::repair\"; // crate::repair", &[]);
+    expect("src/kv/coordinator/mod.rs", "use crate::services::Backups;", &["`coordinator` may not use `services`"]);
     expect("src/model/quorum/mod.rs", "use crate::{causality, ring};", &[]);
     expect("src/model/ring/mod.rs", "use crate::quorum::Level;", &["may not use `quorum`"]);
     expect("src/frontend/command/mod.rs", "use crate::server::Server;", &["may not use `server`"]);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use annulus_frontend::command::rdb::Piece;
-use annulus_kv::coordinator::BackupSibling;
+use annulus_kv::services::BackupSibling;
 use annulus_storage::ScanRange;
 
 use crate::backup::blocks::{BlockWriter, Destination};

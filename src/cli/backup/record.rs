@@ -6,7 +6,7 @@
 //! chunk    SHA-256 | length | object name, empty if that of the chunk before | offset and size of its block
 //! ```
 //!
-//! A value is a type byte and the value in RDB encoding, or a list of [siblings](annulus_kv::coordinator::BackupSibling).
+//! A value is a type byte and the value in RDB encoding, or a list of [siblings](annulus_kv::services::BackupSibling).
 
 use std::sync::Arc;
 

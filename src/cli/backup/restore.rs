@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_base::types::{DATABASES, plain};
-use annulus_kv::coordinator::BackupSibling;
+use annulus_kv::services::BackupSibling;
 use annulus_model::causality::MAX_SIBLINGS;
 use parking_lot::Mutex;
 use redis_protocol::resp2::types::OwnedFrame;

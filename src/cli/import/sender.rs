@@ -7,7 +7,7 @@ use std::time::Duration;
 use annulus_base::codec::{Reader, crc64};
 use annulus_base::types::{hash_slot, plain};
 use annulus_frontend::command::payload::{TOO_LARGE_AT_ONCE, read_string, verify_footer};
-use annulus_kv::coordinator::BackupSibling;
+use annulus_kv::services::BackupSibling;
 use annulus_resp::TooLarge;
 use redis_protocol::resp2::types::OwnedFrame;
 use tokio::time::{Instant, sleep};

@@ -6,8 +6,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use annulus_base::types::{Args, NodeNumber, SLOTS, Slot};
-use annulus_kv::coordinator::{BackupItem, BackupPage, BackupReadOptions, BackupStart, BackupToken, BackupValue};
+use annulus_kv::coordinator::{BackupStart, BackupToken};
 use annulus_kv::replica::Failure;
+use annulus_kv::services::{BackupItem, BackupPage, BackupReadOptions, BackupValue};
 use annulus_model::causality::ClockSlew;
 use annulus_model::ring::{Member, Topology};
 use annulus_resp::{Protocol, Reply};
@@ -87,14 +88,14 @@ fn finish_prepared(finishing: &mut FinishContext<'_>) -> FinishResult {
 }
 
 fn plan_start(planning: &mut PlanContext<'_>, _: Args<'_>) -> Result<()> {
-    let (coordinator, topology) = (Arc::clone(&planning.services.coordinator), Arc::clone(&planning.services.topology));
+    let (backups, topology) = (Arc::clone(&planning.services.backups), Arc::clone(&planning.services.topology));
     let libraries = Arc::clone(&planning.services.libraries);
     let protocol = if planning.session.protocol == 3 { Protocol::Resp3 } else { Protocol::Resp2 };
     let local = planning.session.client.local_address;
     let endpoint = |member: &Member| (member.number, endpoint_for(planning.services, local, member));
     let endpoints = topology.topology().members().iter().map(endpoint).collect();
     planning.batch.wait_for_bytes(async move {
-        let (start, mut out) = (coordinator.backups().start().await?, Vec::new());
+        let (start, mut out) = (backups.start().await?, Vec::new());
         put_start(&start, &topology.topology(), &endpoints, &libraries, &mut Reply::new(&mut out, protocol));
         Ok(out)
     });
@@ -170,17 +171,17 @@ fn plan_read(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
         }
     }
     let (slots, cursor) = ((Slot(first as u16), Slot(last as u16)), args.get(5).to_vec());
-    let (coordinator, slew) = (Arc::clone(&planning.services.coordinator), planning.batch.now().slew);
+    let (backups, slew) = (Arc::clone(&planning.services.backups), planning.batch.now().slew);
     planning.batch.wait_for_bytes(async move {
         let has_since = options.since.is_some();
-        let page = coordinator.backups().read(&token, slots.0..=slots.1, &cursor, options, encode_piece).await?;
+        let page = backups.read(&token, slots.0..=slots.1, &cursor, options, encode_piece).await?;
         let encode = move || {
             let mut out = Vec::new();
             // A page has only types that are the same in RESP3.
             put_page(&page, has_since, slew, &mut Reply::new(&mut out, Protocol::Resp2))?;
             Ok(out)
         };
-        coordinator.backups().in_background(encode).await
+        backups.in_background(encode).await
     });
     Ok(())
 }
@@ -242,9 +243,9 @@ fn plan_done(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
 }
 
 fn plan_end(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
-    let (token, coordinator) = (parse_token(args.get(2))?, Arc::clone(&planning.services.coordinator));
+    let (token, backups) = (parse_token(args.get(2))?, Arc::clone(&planning.services.backups));
     planning.batch.wait_for(Box::pin(async move {
-        coordinator.backups().end(&token).await;
+        backups.end(&token).await;
         Ok(())
     }));
     Ok(())

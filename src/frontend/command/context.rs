@@ -7,6 +7,7 @@ use annulus_base::codec::{Items, put_item};
 use annulus_base::types::{Args, Database};
 use annulus_kv::coordinator::{BatchPlan, BatchResults, Coordinator};
 use annulus_kv::replica::{Action, Answer, AnswerError, Failure, FeedTopics, Operand, Outcome};
+use annulus_kv::services::{Backups, Scrubber, Watches};
 use annulus_kv::topology::CurrentTopology;
 use annulus_model::membership::ProtocolLevel;
 use annulus_resp::{AuthState, Reply};
@@ -37,6 +38,12 @@ use crate::status::{HotKeys, Stats, StatusReport};
 pub struct Services {
     /// Executes operations.
     pub coordinator: Arc<Coordinator>,
+    /// Takes and reads the snapshots of backups.
+    pub backups: Arc<Backups>,
+    /// Follows watched keys through flushes.
+    pub watches: Watches,
+    /// Looks for damage in the stored data.
+    pub scrubber: Arc<Scrubber>,
     /// All connections.
     pub registry: Arc<ClientRegistry>,
     /// Command statistics.
@@ -104,7 +111,7 @@ impl Services {
             streamed_replies: self.coordinator.replica().large_store().open_snapshots(),
             cached_scripts: self.scripts.size().0,
             functions: self.libraries.info(),
-            backups: self.coordinator.backups().stats(),
+            backups: self.backups.stats(),
             levels: self.levels,
             channels: &self.channels,
             tracking: self.tracking.stats(),

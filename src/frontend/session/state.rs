@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use annulus_base::types::{Database, NodeNumber};
-use annulus_kv::coordinator::{ClientWrites, Receipt, Reservation};
+use annulus_kv::coordinator::{Receipt, Reservation};
+use annulus_kv::services::ClientWrites;
 use annulus_kv::wire::{ErrorClass, ErrorReply};
 use annulus_model::quorum::ConsistencyLevel;
 use annulus_resp::AuthState;

@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use annulus_kv::coordinator::{BackupStats, ClusterStats};
+use annulus_kv::coordinator::ClusterStats;
+use annulus_kv::services::BackupStats;
 use annulus_model::ring::Topology;
 
 use crate::session::{Channels, SessionLevels, TrackingStats};

@@ -393,7 +393,7 @@ impl Cluster {
     }
 
     /// The display name of `node`.
-    pub(super) fn node_name(&self, node: NodeNumber) -> String {
+    pub(crate) fn node_name(&self, node: NodeNumber) -> String {
         self.view().quorum_topology.node(node).into_owned()
     }
 
@@ -401,7 +401,7 @@ impl Cluster {
         self.weak_self.upgrade()
     }
 
-    pub(super) fn background(&self) -> &TaskTracker {
+    pub(crate) fn background(&self) -> &TaskTracker {
         &self.background
     }
 
@@ -580,7 +580,7 @@ pub(super) struct ReachabilityCache<'a> {
 }
 
 /// Members in order of preference.
-pub(super) type NodeOrder = SmallVec<[NodeNumber; 4]>;
+pub(crate) type NodeOrder = SmallVec<[NodeNumber; 4]>;
 
 /// How much a member's slowest responses add to its expected latency. They may have waited for a lock or for another
 /// node, which is no reason to read from a distant replica instead.

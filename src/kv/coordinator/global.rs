@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use annulus_base::types::{DATABASES, Database, NodeNumber, PartitionId};
+use annulus_base::types::{DATABASES, Database, Lsn, NodeNumber, PartitionId, Span};
 use annulus_env::Priority;
 use annulus_model::causality::Time;
 use annulus_model::quorum::{ConsistencyLevel, QuorumOp, QuorumUnavailable};
@@ -14,10 +14,10 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
-use crate::coordinator::{Batch, Cluster, ClusterView, CommitQueue, Coordinator, GlobalRequest};
+use crate::coordinator::{Batch, Cluster, ClusterView, CommitQueue, Coordinator, GlobalRequest, TxnMessages};
 use crate::peer::CallContext;
-use crate::replica::{Failure, Operand, Outcome, PageConsumer, PageQuery, PageRequest};
-use crate::wire::{MessageBuilder as Items, MessageKind, PeerMessage};
+use crate::replica::{Answer, Failure, Operand, Outcome, PageConsumer, PageQuery, PageRequest};
+use crate::wire::{BODY_LIMIT, MessageBuilder as Items, MessageKind, PeerMessage};
 
 /// Pause before asking again whether a member has adopted a topology.
 const ADOPTION_PAUSE: Duration = Duration::from_millis(3);
@@ -65,6 +65,30 @@ impl Coordinator {
                 batch.finish_operation(outcome, position);
             }
             Err(failure) => batch.fail_operation(failure),
+        }
+    }
+
+    /// Sends `read` to all other members. The outcome is a list with one item per answer.
+    async fn scatter_gather(&self, batch: &mut Batch, input: &[u8], read: Operand) {
+        if batch.operand(read, input).len() >= BODY_LIMIT {
+            return batch.fail_operation(Failure::Refused("too much data to send to other nodes at once".into()));
+        }
+        let answers = match &self.roles {
+            Some(roles) => roles.hooks.broadcaster.ask_all(batch.operand(read, input)).await,
+            None => Vec::new(),
+        };
+        let start = batch.arena.len();
+        batch.arena.extend_from_slice(&answers);
+        // The outcome depends on no local data.
+        batch.finish_operation(Outcome::Changed(Answer::List(Span::new(start, answers.len()))), Lsn(0));
+    }
+
+    /// In a cluster, delivers the messages of `transactions` on all members, and waits until the responsive ones have them.
+    pub async fn publish(&self, transactions: Vec<TxnMessages>) {
+        if let Some(roles) = &self.roles
+            && !transactions.is_empty()
+        {
+            roles.hooks.broadcaster.publish(transactions).await;
         }
     }
 

@@ -23,9 +23,9 @@ use smallvec::SmallVec;
 use tokio::time::{Instant, sleep};
 
 use crate::coordinator::large_transfer::WriteBlocking;
-use crate::coordinator::leader::{LeaderRequest, encode};
+use crate::coordinator::leader::LeaderRequest;
 use crate::coordinator::replicated::RelayedWrites;
-use crate::coordinator::{Cluster, CommitQueue, Coordinator, FETCH_KEYS, ReplicaIo, StallTimer};
+use crate::coordinator::{Cluster, CommitQueue, Coordinator, FETCH_KEYS, ReplicaIo, StallTimer, encode};
 use crate::peer::CallContext;
 use crate::planted::Bug;
 use crate::replica::{Blockers, Failure, MergeResult, ReadResult, RecordOrigin, Replica, has_delta, put_limited};

@@ -9,21 +9,18 @@
 //! progress.
 //! Invariant: no lock is held across an await; keys are locked and released between two awaits.
 
-mod acks;
-mod backup;
+mod backup_token;
 mod batch;
-mod broadcast;
 mod catch_up;
 mod client_memory;
 mod cluster;
 mod cold_reads;
 mod commit_queue;
 mod epochs;
-mod eviction;
-mod field_expiry;
 mod flush_cleanup;
 mod forward;
 mod global;
+mod hooks;
 mod large_copy;
 mod large_transfer;
 mod leader;
@@ -39,35 +36,28 @@ mod repropose;
 mod request;
 mod request_class;
 mod scan;
-mod scrub;
 mod snapshot_limit;
 mod stats;
 mod txn_view;
 mod uploads;
-mod wakeups;
-mod watches;
 
-pub use acks::{AckCounter, Acks, ClientWrites};
-pub use backup::{
-    BackupItem, BackupPage, BackupReadOptions, BackupSibling, BackupStart, BackupStats, BackupToken, BackupValue,
-    Backups, EncodePiece, LargeSource, Piece,
-};
+pub use backup_token::{BackupStart, BackupToken};
 pub use batch::{
     Batch, BatchMark, BatchMemory, BatchPlan, BatchResults, ConsistencyLevels, ExternalFuture, LookupCounts, PhaseState,
 };
-pub use broadcast::TxnMessages;
 pub use catch_up::CatchUpStats;
 pub use client_memory::{ClientMemory, ClientMemoryStats, FREE_BYTES, MemoryUse, NoMemory, ReadClass, Reservation};
 pub use cluster::{Cluster, ClusterOptions, ClusterParts, ClusterStats, ClusterView, Members, PendingResponse};
 
 #[cfg(test)]
 pub(crate) use cluster::HintSink;
+pub(crate) use cluster::NodeOrder;
 pub use commit_queue::{CommitQueue, DurabilityError};
-pub use eviction::{EVICTED_EVENT, Evictor};
-pub use field_expiry::{DELETED_EVENT, FIELDS_EXPIRED_EVENT};
 pub use forward::progress::CommandProgress;
 pub use forward::{ForwardReplies, ForwardRetry, ForwardTarget, ForwardedReply, OutboundCommand, TIMEOUT_MARGIN};
+pub use hooks::{Broadcaster, ClusterHooks, SnapshotViews, TxnMessages};
 pub use leader::Leader;
+pub(crate) use leader::health::UnfitNodes;
 pub use local::ScriptView;
 pub use locking::{
     AcceptedAttempt, AttemptId, AttemptOutcome, ForwardedAttempt, LockError, LockingTxn, LogRole, SpreadTxn,
@@ -76,23 +66,22 @@ pub use locking::{
 pub use txn_view::TxnView;
 
 pub use member_service::MemberService;
+pub(crate) use peer_calls::encode;
 pub use peer_calls::{PeerCalls, Rpc};
 pub use quarantine::Quarantine;
 pub use receipt::{KeyReceipt, Receipt, ReplicaReceipt};
 pub use replica_io::ReplicaIo;
 pub use replicated::{ReadSnapshot, ReadSnapshotError};
 pub use request::GlobalRequest;
-pub use scrub::{CollectionWriter, NewCollectionWriter, OutvotedKey, ScrubStats};
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
 
-use annulus_base::types::{DATABASES, Database};
+use annulus_base::types::Database;
 use annulus_env::Pool;
 use parking_lot::Mutex;
 use tokio::sync::RwLock;
 
-use crate::coordinator::backup::Snapshots;
 use crate::coordinator::replica_io::StallTimer;
 use crate::replica::{Damage, Failure, Replica};
 
@@ -134,22 +123,18 @@ pub struct Coordinator {
     roles: Option<ClusterRoles>,
     /// Whether keys are being reproposed in the background.
     is_reproposing: AtomicBool,
-    followed_watches: watches::FollowedWatches,
-    /// The open snapshots of cluster backups.
-    snapshots: Snapshots,
     /// How many scripts of each kind have run for longer than others are willing to wait.
     overdue_scripts: Mutex<[usize; 2]>,
     /// Queues long commands. One holds the write lock while its keys are locked; blocked writers wait for a read lock.
     long_commands: RwLock<()>,
     client_memory: Arc<ClientMemory>,
-    /// Whether the node has started without keys.
-    was_empty: bool,
 }
 
 /// What only a member of a cluster has.
 struct ClusterRoles {
     leader: Arc<Leader>,
     txns: Arc<Transactions>,
+    hooks: ClusterHooks,
 }
 
 impl Coordinator {
@@ -164,7 +149,12 @@ impl Coordinator {
     ///
     /// # Errors
     /// The quarantine cannot be recorded, so the node must not start.
-    pub fn clustered(replica: Arc<Replica>, pool: Arc<dyn Pool>, cluster: Arc<Cluster>) -> Result<Self, Failure> {
+    pub fn clustered(
+        replica: Arc<Replica>,
+        pool: Arc<dyn Pool>,
+        cluster: Arc<Cluster>,
+        hooks: ClusterHooks,
+    ) -> Result<Self, Failure> {
         replica.join_cluster();
         replica.clock().set_max_skew(cluster.options().max_skew);
         replica.check_floor_lsns()?;
@@ -172,27 +162,24 @@ impl Coordinator {
             tracing::error!(%failure, "cannot restore the locks of transactions; this node is quarantined");
             replica.begin_salvage(&Damage::unknown(replica.layout()))?;
         }
-        Ok(Coordinator::from_parts(replica, pool, Some(cluster)))
+        Ok(Coordinator::from_parts(replica, pool, Some((cluster, hooks))))
     }
 
-    fn from_parts(replica: Arc<Replica>, pool: Arc<dyn Pool>, cluster: Option<Arc<Cluster>>) -> Self {
-        let (copying, snapshots, overdue_scripts) = Default::default();
+    fn from_parts(replica: Arc<Replica>, pool: Arc<dyn Pool>, member: Option<(Arc<Cluster>, ClusterHooks)>) -> Self {
         let io = Arc::new(ReplicaIo::new(Arc::clone(&replica), pool));
-        let roles = cluster.as_ref().map(|cluster| {
-            let leader = Arc::new(Leader::new(Arc::clone(&io), Arc::clone(cluster)));
-            ClusterRoles { txns: Transactions::new(Arc::clone(&io), Arc::clone(cluster), Arc::clone(&leader)), leader }
+        let cluster = member.as_ref().map(|(cluster, _)| Arc::clone(cluster));
+        let roles = member.map(|(cluster, hooks)| {
+            let leader = Arc::new(Leader::new(Arc::clone(&io), Arc::clone(&cluster)));
+            ClusterRoles { txns: Transactions::new(Arc::clone(&io), cluster, Arc::clone(&leader)), leader, hooks }
         });
         Coordinator {
-            was_empty: (0..DATABASES).all(|database| replica.count(Database(database)) == 0),
             replica,
             io,
-            snapshot_guard: copying,
+            snapshot_guard: Mutex::default(),
             cluster,
             roles,
             is_reproposing: AtomicBool::new(false),
-            followed_watches: watches::FollowedWatches::default(),
-            snapshots,
-            overdue_scripts,
+            overdue_scripts: Mutex::default(),
             long_commands: RwLock::new(()),
             client_memory: ClientMemory::new(usize::MAX),
         }

@@ -12,7 +12,6 @@ use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout};
 
 use crate::coordinator::Cluster;
-use crate::coordinator::leader::encode;
 use crate::peer::{CallContext, Responsiveness};
 use crate::wire::{BODY_LIMIT, Frame, PeerMessage, PeerResponse};
 
@@ -61,6 +60,10 @@ impl<Request: Serialize, Response: Serialize + DeserializeOwned> Rpc<Request, Re
     pub fn answer(self, response: &Response) -> PeerMessage {
         PeerMessage::cold_answer(self.topic, &encode(response))
     }
+}
+
+pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
+    postcard::to_allocvec(value).expect("encoding into memory cannot fail")
 }
 
 /// Requests that were sent. Dropping this discards their answers.

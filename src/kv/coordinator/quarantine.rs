@@ -157,7 +157,7 @@ impl Cluster {
 
     /// Whether the local replica counts towards the quorums of all `partitions`.
     #[inline]
-    pub(super) fn counts_for(&self, partitions: impl IntoIterator<Item = PartitionId>) -> bool {
+    pub(crate) fn counts_for(&self, partitions: impl IntoIterator<Item = PartitionId>) -> bool {
         if !self.may_be_quarantined() {
             return true;
         }

@@ -63,8 +63,8 @@ impl StallTimer {
 
 /// The replica, with the threads that block on its disk.
 pub struct ReplicaIo {
-    pub(super) replica: Arc<Replica>,
-    pub(super) pool: Arc<dyn Pool>,
+    pub(crate) replica: Arc<Replica>,
+    pub(crate) pool: Arc<dyn Pool>,
     /// Held by the one stalled write that polls the store.
     stall_poller: tokio::sync::Mutex<()>,
     /// The writes that wait for the store.
@@ -98,7 +98,7 @@ impl ReplicaIo {
     }
 
     /// Waits until `position` is durable, in a reactor's `queue` if one is given, otherwise by an fsync on the pool.
-    pub(super) async fn await_durable(&self, position: Lsn, queue: Option<&Arc<CommitQueue>>) -> Result<(), Failure> {
+    pub(crate) async fn await_durable(&self, position: Lsn, queue: Option<&Arc<CommitQueue>>) -> Result<(), Failure> {
         if let Some(queue) = queue {
             return queue.wait(position).await.map_err(|error| Failure::Storage(error.to_string().into()));
         }
@@ -107,6 +107,15 @@ impl ReplicaIo {
         }
         let engine = Arc::clone(self.replica.engine());
         self.on_pool(move || Ok(engine.sync_to(position)?)).await
+    }
+
+    /// Fsyncs everything that this node has stored, whatever the durability mode.
+    ///
+    /// # Errors
+    /// Returns storage errors.
+    pub async fn sync_to_disk(&self) -> Result<(), Failure> {
+        let replica = Arc::clone(&self.replica);
+        self.on_pool(move || replica.sync_to_disk().map(drop)).await
     }
 
     /// Runs `job` on the blocking pool.

@@ -9,7 +9,7 @@ mod rate;
 use std::sync::atomic::Ordering;
 
 use annulus_frontend::status::{CommandFamily, Stats};
-use annulus_kv::coordinator::Backups;
+use annulus_kv::services::Backups;
 use annulus_model::membership::{Key, Liveness};
 
 use crate::admin::NodeAdmin;
@@ -34,7 +34,7 @@ pub(super) struct RebalanceThrottle {
 
 impl RebalanceThrottle {
     /// Measures latency and updates the limit. Must be called once a second.
-    pub(super) fn update(&mut self, admin: &NodeAdmin, stats: &Stats, backups: Backups<'_>) {
+    pub(super) fn update(&mut self, admin: &NodeAdmin, stats: &Stats, backups: &Backups) {
         let Some(anti_entropy) = admin.anti_entropy_stats() else { return };
         let total = anti_entropy.moved_bytes.load(Ordering::Relaxed);
         let moved = total - std::mem::replace(&mut self.moved_bytes, total);

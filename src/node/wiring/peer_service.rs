@@ -24,6 +24,7 @@ use annulus_kv::peer::{
 };
 use annulus_kv::repair::AntiEntropyService;
 use annulus_kv::replica::Replica;
+use annulus_kv::services::{AckCounter, Evictor, Wakeups};
 use annulus_kv::topology::{Agreement, TopologyRequest, TopologyResponse};
 use annulus_kv::wire::topic::{self, Access};
 use annulus_kv::wire::{Frame, MessageKind, PeerMessage, PeerRequest as Asked, Refusal, RefusalReason, RefusedFrame};
@@ -129,19 +130,19 @@ impl NodeService {
             }),
             topic::BROADCAST => self.commands.answer_broadcast(bytes),
             topic::LEADER | topic::TXN => Some(self.serve_records(request).await),
-            topic::WAKEUP => Box::pin(coordinator.serve_wakeup_request(from.node, bytes)).await,
+            topic::WAKEUP => Box::pin(Wakeups::new(coordinator)?.serve(from.node, bytes)).await,
             topic::SCRIPT => self.services.shared_scripts.answer(bytes),
-            topic::BACKUP => Box::pin(coordinator.backups().serve(bytes, encode_piece)).await,
-            topic::EVICTION => Box::pin(coordinator.evictor().serve(bytes)).await,
-            topic::ACKS => Box::pin(coordinator.ack_counter()?.serve(bytes)).await,
+            topic::BACKUP => Box::pin(self.services.backups.serve(bytes, encode_piece)).await,
+            topic::EVICTION => Box::pin(Evictor::new(coordinator).serve(bytes)).await,
+            topic::ACKS => Box::pin(AckCounter::new(coordinator)?.serve(bytes)).await,
             topic::CONTROL if bytes == departure::STOPPING => {
                 Some(Box::pin(departure::answer(&self.peers, coordinator.cluster().map(Arc::as_ref), request)).await)
             }
             topic::CONTROL => Box::pin(ClusterPause::new(&self.services).answer(bytes)).await,
             topic::FEED => answer_feed_request(&self.services, from.node, bytes),
             topic::DIAGNOSTICS => self.services.answer_diagnostics(bytes),
-            topic::WATCH => coordinator.serve_watch_request(bytes),
-            topic::SCRUB => coordinator.serve_scrub_request(from.node, bytes).await,
+            topic::WATCH => self.services.watches.serve(bytes),
+            topic::SCRUB => self.services.scrubber.serve(from.node, bytes).await,
             topic::CHECK if bytes.is_empty() => Some(self.services.answer_check()),
             topic::CHECK => Box::pin(self.services.answer_probe(bytes)).await,
             _ => Some(refused_topic(topic)),

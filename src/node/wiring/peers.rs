@@ -15,6 +15,7 @@ use annulus_kv::ledger::Ledger;
 use annulus_kv::peer::{AcceptorState, LocalIdentity, Options, PeerEvent, PeerParts, Peers};
 use annulus_kv::repair::AntiEntropyService;
 use annulus_kv::replica::{OwnTime, Replica};
+use annulus_kv::services::Wakeups;
 use annulus_kv::topology::{Agreement, AgreementParts};
 use annulus_model::causality::Hlc;
 use annulus_model::membership::Key;
@@ -377,7 +378,7 @@ impl PeerTasks {
                 () = stopping.cancelled() => {}
                 () = discovery.run() => {}
                 () = controller.run() => {}
-                () = coordinator.run_wakeups() => {}
+                Some(()) = OptionFuture::from(Wakeups::new(coordinator).map(Wakeups::run)) => {}
                 Some(()) = OptionFuture::from(coordinator.leader().map(Leader::run_health_checks)) => {}
             }
         };

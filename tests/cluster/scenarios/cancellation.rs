@@ -79,18 +79,16 @@ fn dropped_start_of_a_backup_leaves_no_snapshot_open() {
     let [executor, ..] = preference_list(&mut cluster, KEY_IN_FIRST_SLOT);
     slow_down_links(&mut cluster, executor);
     for delay_ms in (0..).step_by(4) {
-        let started = cluster.world.with_coordinator(node_name(executor), |coordinator| async move {
-            timeout(delay_ms * MS, coordinator.backups().start()).await
-        });
+        let started = cluster
+            .world
+            .with_backups(node_name(executor), |backups| async move { timeout(delay_ms * MS, backups.start()).await });
         if let Ok(start) = started {
             start.unwrap();
             return;
         }
         cluster.world.advance(SECOND);
         for node in 0..3 {
-            let stats = cluster
-                .world
-                .with_coordinator(node_name(node), |coordinator| async move { coordinator.backups().stats() });
+            let stats = cluster.world.with_backups(node_name(node), |backups| async move { backups.stats() });
             assert_eq!(stats.open, 0, "on {} after {delay_ms} ms", node_name(node));
         }
     }

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_base::types::{SLOTS, Slot};
-use annulus_kv::coordinator::{BackupReadOptions, BackupToken, Coordinator, EncodePiece, Piece};
+use annulus_kv::coordinator::BackupToken;
+use annulus_kv::services::{BackupReadOptions, Backups, EncodePiece, Piece};
 use annulus_kv::thresholds::Threshold;
 
 use crate::sim::cluster::{Cluster, Overrides};
@@ -25,14 +26,14 @@ struct Backup {
     read: usize,
 }
 
-async fn read(coordinator: &Coordinator, token: &BackupToken, earlier: &Backup) -> Backup {
+async fn read(backups: &Backups, token: &BackupToken, earlier: &Backup) -> Backup {
     let no_large_values: EncodePiece = |_, _, _| unreachable!("all values are small");
     let mut backup = Backup { token: Some(token.clone()), ..Backup::default() };
     let mut cursor = Some(Vec::new());
     while let Some(position) = cursor {
         let options = BackupReadOptions { since: earlier.token.clone(), ..BackupReadOptions::default() };
         let slots = Slot(0)..=Slot(SLOTS - 1);
-        let page = coordinator.backups().read(token, slots, &position, options, no_large_values).await.unwrap();
+        let page = backups.read(token, slots, &position, options, no_large_values).await.unwrap();
         backup.read += page.items.len();
         let kept = page.unchanged.into_iter().flat_map(|range| earlier.items.range(range.from..range.to));
         let kept = kept.map(|(position, item)| (position.clone(), item.clone()));
@@ -49,11 +50,11 @@ async fn read(coordinator: &Coordinator, token: &BackupToken, earlier: &Backup) 
 #[track_caller]
 fn back_up(cluster: &mut Cluster, earlier: &Backup) -> Backup {
     let earlier = earlier.clone();
-    let (backup, full) = cluster.world.with_coordinator(node_name(0), |coordinator: Arc<Coordinator>| async move {
-        let token = coordinator.backups().start().await.unwrap().token;
-        let backup = read(&coordinator, &token, &earlier).await;
-        let full = read(&coordinator, &token, &Backup::default()).await;
-        coordinator.backups().end(&token).await;
+    let (backup, full) = cluster.world.with_backups(node_name(0), |backups: Arc<Backups>| async move {
+        let token = backups.start().await.unwrap().token;
+        let backup = read(&backups, &token, &earlier).await;
+        let full = read(&backups, &token, &Backup::default()).await;
+        backups.end(&token).await;
         (backup, full)
     });
     assert!(backup.items == full.items, "{} keys instead of {}", backup.items.len(), full.items.len());
@@ -111,15 +112,15 @@ fn record_bytes_per_list(keys: usize) -> usize {
         let pushes = Vec::from_iter((first..first + 50).map(|number| format!("RPUSH {{tag}}{number} {elements}")));
         run(&mut cluster, &pushes.join("\n"));
     }
-    let (items, read) = cluster.world.with_coordinator(node_name(0), move |coordinator: Arc<Coordinator>| async move {
-        let token = coordinator.backups().start().await.unwrap().token;
+    let (items, read) = cluster.world.with_backups(node_name(0), move |backups: Arc<Backups>| async move {
+        let token = backups.start().await.unwrap().token;
         let (mut cursor, mut items) = (Some(Vec::new()), 0);
         while let Some(position) = cursor {
             let (slots, options) = (Slot(0)..=Slot(SLOTS - 1), BackupReadOptions::default());
-            let page = coordinator.backups().read(&token, slots, &position, options, padding).await.unwrap();
+            let page = backups.read(&token, slots, &position, options, padding).await.unwrap();
             (cursor, items) = (page.next, items + page.items.len());
         }
-        (items, coordinator.backups().stats().read_bytes as usize)
+        (items, backups.stats().read_bytes as usize)
     });
     assert_eq!(items, keys);
     read / keys - LIST_BYTES

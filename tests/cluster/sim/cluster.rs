@@ -92,6 +92,7 @@ async fn run(host: Host, config: Config) {
         Ok(mut node) => {
             host.log("serves");
             host.set_coordinator(node.coordinator());
+            host.set_backups(node.backups());
             let ending = node.ending().await;
             if matches!(ending, Ending::Asked) {
                 node.drain().await;

@@ -15,6 +15,7 @@ use annulus_base::codec::crc64;
 use annulus_env::LocalFuture;
 use annulus_env::sim::SimDisk;
 use annulus_kv::coordinator::Coordinator;
+use annulus_kv::services::Backups;
 use tokio::task::JoinHandle;
 
 use crate::sim::faults::Rng;
@@ -71,6 +72,7 @@ pub(crate) struct Host {
     pub(crate) name: String,
     pub(crate) boot: MachineBoot,
     coordinator: Rc<RefCell<Weak<Coordinator>>>,
+    backups: Rc<RefCell<Weak<Backups>>>,
     pub(crate) events: EventLog,
 }
 
@@ -78,6 +80,11 @@ impl Host {
     /// Makes the coordinator of the node on this host available to [`World::with_coordinator`].
     pub(crate) fn set_coordinator(&self, coordinator: &Arc<Coordinator>) {
         self.coordinator.replace(Arc::downgrade(coordinator));
+    }
+
+    /// Makes the backups of the node on this host available to [`World::with_backups`].
+    pub(crate) fn set_backups(&self, backups: &Arc<Backups>) {
+        self.backups.replace(Arc::downgrade(backups));
     }
 
     pub(crate) fn log(&self, what: &str) {
@@ -92,6 +99,7 @@ struct HostState {
     machine: Machine,
     main: Box<dyn Fn(Host) -> LocalFuture>,
     coordinator: Rc<RefCell<Weak<Coordinator>>>,
+    backups: Rc<RefCell<Weak<Backups>>>,
     pause: Option<PauseKind>,
     /// Time that has passed on the machine but that its process has not run yet.
     pending_time: Duration,
@@ -162,6 +170,7 @@ impl World {
             machine,
             main,
             coordinator: Rc::default(),
+            backups: Rc::default(),
             pause: None,
             pending_time: Duration::ZERO,
         };
@@ -321,6 +330,16 @@ impl World {
         output.take().unwrap()
     }
 
+    /// Like [`World::with_coordinator`], for the node's backups.
+    pub(crate) fn with_backups<F: Future + 'static>(
+        &mut self,
+        name: &str,
+        task: impl FnOnce(Arc<Backups>) -> F,
+    ) -> F::Output {
+        let backups = self.host_state(name).backups.borrow().upgrade().unwrap();
+        self.with_coordinator(name, |_| task(backups))
+    }
+
     /// Has the node on a host run `job` at its next step. Does nothing unless it serves.
     pub(crate) fn run_in_node(&mut self, name: &str, job: impl FnOnce(&Coordinator) + 'static) {
         let state = self.host_state(name);
@@ -374,6 +393,8 @@ impl World {
         let boot = state.machine.start();
         state.pending_time = Duration::ZERO;
         let coordinator = Rc::clone(&state.coordinator);
-        state.process = Some(Process::start((state.main)(Host { name: name.to_owned(), boot, coordinator, events })));
+        let backups = Rc::clone(&state.backups);
+        state.process =
+            Some(Process::start((state.main)(Host { name: name.to_owned(), boot, coordinator, backups, events })));
     }
 }

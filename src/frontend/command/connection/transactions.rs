@@ -78,7 +78,7 @@ fn finish_watch(finishing: &mut FinishContext<'_>) -> FinishResult {
             let absent = AbsentWatch::start(finishing.services.coordinator.replica(), (database, &key), seen);
             let watched = Watched { database, key, fingerprint: seen, checked_until: None };
             if finishing.session.watched.count() < MAX_ANNOUNCED_KEYS {
-                finishing.services.coordinator.announce_watch(watched.as_key());
+                finishing.services.watches.announce(watched.as_key());
             }
             if !finishing.session.watched.add(watched, absent) {
                 finishing.session.sync_txn_counts();

@@ -15,8 +15,9 @@ use std::time::Duration;
 
 use annulus_base::types::{Database, NodeNumber, slot_of};
 use annulus_env::Clock;
-use annulus_kv::coordinator::{DELETED_EVENT, EVICTED_EVENT, ExternalFuture, FIELDS_EXPIRED_EVENT};
+use annulus_kv::coordinator::ExternalFuture;
 use annulus_kv::replica::{FeedItem, FeedPage, FeedPoll, FeedTopics, Reported};
+use annulus_kv::services::{DELETED_EVENT, EVICTED_EVENT, FIELDS_EXPIRED_EVENT};
 use annulus_model::causality::Time;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};

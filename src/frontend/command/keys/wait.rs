@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use annulus_base::types::{Args, DATABASES, Database};
-use annulus_kv::coordinator::Acks;
+use annulus_kv::services::{AckCounter, Acks};
 use annulus_model::quorum::ConsistencyLevel;
 use annulus_resp::parse_i64;
 use annulus_storage::Durability;
@@ -85,15 +85,15 @@ impl WaitSpec {
 impl Services {
     /// Returns how many replicas are known to have each write that was acknowledged to `session`.
     pub(crate) fn known_acks(&self, session: &mut Session) -> Acks {
-        let Some(cluster) = self.coordinator.cluster() else {
+        let Some(counter) = AckCounter::new(&self.coordinator) else {
             let is_synced = session.write_levels.is_empty() || self.syncs_every_write();
             return Acks { stored: 1, synced: usize::from(is_synced), is_synced_here: is_synced };
         };
         let stored = acknowledged_replicas(self, session);
         session.writes.seal(stored);
         session.write_levels.clear();
-        let all = Acks::complete(cluster.replica_count());
-        session.writes.acks(all).unwrap_or_else(|| Acks::complete(cluster.live_replica_count()))
+        let all = Acks::complete(counter.replica_count());
+        session.writes.acks(all).unwrap_or_else(|| Acks::complete(counter.live_replica_count()))
     }
 
     fn syncs_every_write(&self) -> bool {

@@ -3,8 +3,8 @@
 use std::io::{self, ErrorKind};
 
 use annulus_env::File;
-use annulus_kv::coordinator::{CollectionWriter, LargeSource, OutvotedKey};
 use annulus_kv::replica::ViewChunks;
+use annulus_kv::services::{CollectionWriter, LargeSource, OutvotedKey};
 
 use crate::command::keys::dump::pieces::encode_piece;
 use crate::command::rdb::field_ttls::FieldTtls;

@@ -17,8 +17,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_base::types::{SLOTS, Slot};
-use annulus_kv::coordinator::{BackupItem, BackupPage, BackupReadOptions, BackupToken, Coordinator};
-use annulus_kv::replica::Failure;
+use annulus_kv::coordinator::BackupToken;
+use annulus_kv::replica::{Failure, Replica};
+use annulus_kv::services::{BackupItem, BackupPage, BackupReadOptions, Backups};
 use annulus_model::causality::ClockSlew;
 use tokio::time::{Instant, sleep};
 
@@ -43,7 +44,8 @@ pub(crate) struct RdbStream {
 }
 
 struct Source {
-    coordinator: Arc<Coordinator>,
+    backups: Arc<Backups>,
+    replica: Arc<Replica>,
     /// `None` if the file has no keys.
     token: Option<BackupToken>,
 }
@@ -51,7 +53,7 @@ struct Source {
 impl Drop for Source {
     fn drop(&mut self) {
         if let Some(token) = &self.token {
-            self.coordinator.backups().end_without_waiting(token);
+            self.backups.end_without_waiting(token);
         }
     }
 }
@@ -59,11 +61,12 @@ impl Drop for Source {
 impl RdbStream {
     /// Takes a snapshot, unless the file is to have no keys.
     pub(crate) async fn start(services: &Services, contents: RdbContents) -> Result<RdbStream, Failure> {
-        let backups = services.coordinator.backups();
+        let backups = &services.backups;
         let snapshot = if contents == RdbContents::All { Some(backups.start().await?) } else { None };
         let now_ms = snapshot.as_ref().map_or(0, |snapshot| snapshot.wall_ms);
         let token = snapshot.map(|snapshot| snapshot.token);
-        let source = Source { coordinator: Arc::clone(&services.coordinator), token };
+        let source =
+            Source { backups: Arc::clone(backups), replica: Arc::clone(services.coordinator.replica()), token };
         let random = || services.coordinator.replica().next_random();
         let mark = format!("{:016x}{:016x}{:08x}", random(), random(), random() as u32);
         let catalog = services.libraries.catalog();
@@ -88,7 +91,7 @@ impl RdbStream {
             return Ok((Vec::new(), Some(self)));
         }
         let RdbStream { source, mut encoder, .. } = self;
-        let backups = source.coordinator.backups();
+        let backups = &source.backups;
         let Some(page) = read? else {
             let keys_with_siblings = encoder.keys_with_siblings;
             let finish = move || encoder.finish().map_err(|error| failure(error.into()));
@@ -96,7 +99,7 @@ impl RdbStream {
             tracing::info!(keys, libraries, highest_database, keys_with_siblings, "finished an RDB file for SYNC");
             return Ok((bytes, None));
         };
-        let slew = source.coordinator.replica().clock().now().slew;
+        let slew = source.replica.clock().now().slew;
         let encode = move || {
             let parts = into_parts(page.items, slew)?;
             let bytes =
@@ -113,7 +116,7 @@ impl RdbStream {
             return Ok(None);
         };
         let options = BackupReadOptions { is_throttled: true, ..BackupReadOptions::default() };
-        Box::pin(self.source.coordinator.backups().read(token, slots, cursor, options, encode_piece)).await.map(Some)
+        Box::pin(self.source.backups.read(token, slots, cursor, options, encode_piece)).await.map(Some)
     }
 }
 

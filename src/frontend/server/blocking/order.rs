@@ -9,6 +9,7 @@
 use annulus_base::types::{Args, ValueKind};
 use annulus_kv::coordinator::ExecMode;
 use annulus_kv::replica::{Action, WaitTicket};
+use annulus_kv::services::are_untouched;
 use annulus_kv::wire::CommandVerdict;
 use annulus_model::causality::Time;
 
@@ -59,7 +60,7 @@ impl Connection {
         others.swap_remove(woken);
         let coordinator = &self.reactor.services.coordinator;
         let database = self.session.database;
-        if Box::pin(coordinator.are_untouched(database, &others, order.since)).await {
+        if Box::pin(are_untouched(coordinator, database, &others, order.since)).await {
             return vec![woken];
         }
         let mut written = Box::pin(self.written_keys(work, order)).await;

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use annulus_base::types::Args;
-use annulus_kv::coordinator::{Acks, ClientWrites};
 use annulus_kv::replica::Failure;
+use annulus_kv::services::{AckCounter, Acks, ClientWrites};
 use tokio::time::sleep;
 
 use crate::command::{CommandError, ResolvedCommand, Services, WaitSpec};
@@ -103,7 +103,9 @@ impl Connection {
 }
 
 async fn reach(services: &Services, writes: &mut ClientWrites, goal: Acks) -> Result<(), Failure> {
-    let Some(acks) = services.coordinator.ack_counter() else { return services.coordinator.sync_to_disk().await };
+    let Some(acks) = AckCounter::new(&services.coordinator) else {
+        return services.coordinator.io().sync_to_disk().await;
+    };
     acks.wait(writes, goal).await;
     Ok(())
 }

@@ -36,7 +36,7 @@ impl Reactor {
         let is_guarded = stage.session.watched.is_complete();
         let mut watched = stage.session.watched.take();
         if !watched.is_empty() && !self.services.coordinator.is_standalone() {
-            Box::pin(watch::skip_harmless_flushes(&self.services.coordinator, &mut watched)).await;
+            Box::pin(watch::skip_harmless_flushes(&self.services.watches, &mut watched)).await;
         }
         stage.session.sync_txn_counts();
         stage.session.levels.begin_exec();

@@ -1,7 +1,8 @@
 //! Checks that the keys of `WATCH` are unchanged.
 
-use annulus_kv::coordinator::{Coordinator, ExecMode, TxnView};
+use annulus_kv::coordinator::{ExecMode, TxnView};
 use annulus_kv::replica::{Action, Outcome, WatchState};
+use annulus_kv::services::Watches;
 
 use crate::command::CommandError;
 use crate::server::pipeline::command::ExecContext;
@@ -52,9 +53,9 @@ pub(super) async fn check(stage: &mut ExecContext<'_>, watched: &[Watched]) -> R
 }
 
 /// In a cluster, moves the watches of absent keys past the flushes that have not affected them.
-pub(super) async fn skip_harmless_flushes(coordinator: &Coordinator, watched: &mut [Watched]) {
+pub(super) async fn skip_harmless_flushes(watches: &Watches, watched: &mut [Watched]) {
     for key in watched {
-        let Some(fingerprint) = coordinator.fingerprint_after_flushes(key.as_key()).await else { return };
+        let Some(fingerprint) = watches.fingerprint_after_flushes(key.as_key()).await else { return };
         key.fingerprint = fingerprint;
     }
 }

@@ -23,9 +23,10 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use crate::coordinator::cluster::{Cluster, NodeOrder};
+use crate::coordinator::encode;
 use crate::coordinator::leader::disk_check::{DiskCheck, DiskState, write_refusal};
 use crate::coordinator::leader::link_check::{LinkCheck, PROBE_INTERVAL};
-use crate::coordinator::leader::{Leader, encode, other_members};
+use crate::coordinator::leader::{Leader, other_members};
 
 /// How often the disk is checked and, in a small cluster, the reports of the others are read.
 const TICK: Duration = Duration::from_millis(100);
@@ -69,7 +70,7 @@ impl NodeHealth {
 
 /// The members that are unfit to lead.
 #[derive(Default, PartialEq, Eq)]
-pub(in crate::coordinator) struct UnfitNodes {
+pub(crate) struct UnfitNodes {
     nodes: BTreeMap<NodeNumber, NodeHealth>,
     /// Those with a slow or failing disk that no majority depends on.
     dispensable: BTreeSet<NodeNumber>,
@@ -131,7 +132,7 @@ fn is_majority(nodes: &[NodeNumber], is_counted: impl Fn(NodeNumber) -> bool) ->
 impl Cluster {
     /// Returns `None` if all members are fit.
     #[inline]
-    pub(in crate::coordinator) fn unfit_nodes(&self) -> Option<Arc<UnfitNodes>> {
+    pub(crate) fn unfit_nodes(&self) -> Option<Arc<UnfitNodes>> {
         let state = &self.health;
         state.has_unfit.load(Ordering::Acquire).then(|| state.unfit.load_full())
     }

@@ -44,6 +44,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::coordinator::ReplicaIo;
 use crate::coordinator::catch_up::CatchUpRequest;
 use crate::coordinator::cluster::{Cluster, ClusterStats, ClusterView};
+use crate::coordinator::encode;
 use crate::coordinator::leader::flow_control::FlowControl;
 use crate::coordinator::leader::health::HealthState;
 use crate::coordinator::leader::step_down::TakeoverDelays;
@@ -325,10 +326,6 @@ impl Leader {
         };
         Ok(rest.into_iter().filter_map(greater).collect())
     }
-}
-
-pub(super) fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_allocvec(value).expect("encoding into memory cannot fail")
 }
 
 pub(super) fn owned_key(cell: &[u8]) -> Option<OwnedKey> {

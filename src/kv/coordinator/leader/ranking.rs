@@ -18,7 +18,7 @@ impl Cluster {
     }
 
     /// The members that may lead a partition, in the order of [`Cluster::rank_leaders`]. Quarantined ones come last.
-    pub(in crate::coordinator) fn leader_candidates(&self, placement: &PartitionPlacement) -> NodeOrder {
+    pub(crate) fn leader_candidates(&self, placement: &PartitionPlacement) -> NodeOrder {
         let nodes = in_order(placement, &self.borrow_view().preferred_leaders);
         let mut order = self.rank_leaders(nodes.into_iter());
         order.retain(|node| *node != self.me() || self.coordinates(placement));

@@ -55,7 +55,7 @@ impl Coordinator {
     }
 
     /// Runs operations in order until `until`, waiting for the disk or for backpressure where needed.
-    pub(super) async fn execute_local(&self, batch: &mut Batch, input: &[u8], until: usize) {
+    pub(crate) async fn execute_local(&self, batch: &mut Batch, input: &[u8], until: usize) {
         let mut backoff = StallTimer::default();
         while batch.done() < until {
             let next = until.min(batch.done() + OPERATIONS_PER_YIELD);

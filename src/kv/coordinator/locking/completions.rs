@@ -11,7 +11,7 @@ use annulus_base::types::NodeNumber;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::coordinator::leader::encode;
+use crate::coordinator::encode;
 use crate::coordinator::locking::log::Section;
 use crate::wire::Blob;
 

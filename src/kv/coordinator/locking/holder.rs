@@ -286,7 +286,7 @@ mod tests {
     use annulus_base::types::ScriptKind;
 
     use super::{HolderReport, blame};
-    use crate::coordinator::leader::encode;
+    use crate::coordinator::encode;
     use crate::replica::{Failure, LockHolder};
 
     #[test]

@@ -13,12 +13,11 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
-use crate::coordinator::Transactions;
 use crate::coordinator::cluster::ClusterStats;
-use crate::coordinator::leader::encode;
 use crate::coordinator::locking::completions::{Acknowledgement, AttemptId, Lookup, Serial};
 use crate::coordinator::locking::message::TxnRequest;
 use crate::coordinator::locking::outcome::extend_for_recovery;
+use crate::coordinator::{Transactions, encode};
 use crate::planted::Bug;
 use crate::replica::Failure;
 

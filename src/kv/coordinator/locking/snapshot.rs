@@ -84,14 +84,14 @@ struct ViewsGuard<'a> {
 impl Drop for ViewsGuard<'_> {
     fn drop(&mut self) {
         if !self.is_kept {
-            self.coordinator.backups().abandon_snapshot(self.cluster, self.id);
+            self.coordinator.roles().hooks.views.abandon(&self.coordinator.io, self.cluster, self.id);
         }
     }
 }
 
 impl Transactions {
     /// Has the leader of the global log take a snapshot.
-    pub(in crate::coordinator) async fn snapshot_under_locks(&self) -> Result<BackupStart, Failure> {
+    pub(crate) async fn snapshot_under_locks(&self) -> Result<BackupStart, Failure> {
         let mut attempts = 0;
         loop {
             // The leader needs up to one timeout each to lock, to commit and to unlock.
@@ -118,7 +118,7 @@ impl Transactions {
     pub(super) async fn take_snapshot(&self) -> Result<BackupStart, SnapshotError> {
         let cluster = &self.cluster;
         let coordinator = self.coordinator()?;
-        coordinator.snapshots.check_room()?;
+        coordinator.roles().hooks.views.check_room()?;
         let (id, batch) = (self.replica.next_random(), Batch::default());
         let mut txn = LockingTxn::new(self, self.global_log(), ConsistencyLevel::Quorum, []);
         txn.label.name = "the start of a backup";
@@ -200,9 +200,10 @@ impl Transactions {
             sleep(POLL_INTERVAL).await;
         }
         let coordinator = self.coordinator()?;
-        let keys = coordinator.backups().open_snapshot(request.id, request.own_ms, Some(topology)).await?;
+        let views = &coordinator.roles().hooks.views;
+        let keys = views.open(&self.io, request.id, request.own_ms, Some(topology)).await?;
         let still_valid = check().and_then(|_| if is_locked() { Ok(keys) } else { Err(later("the lock has ended")) });
-        still_valid.inspect_err(|_| coordinator.backups().close_snapshot(request.id))
+        still_valid.inspect_err(|_| views.close(&self.io, request.id))
     }
 }
 

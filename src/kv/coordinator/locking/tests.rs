@@ -7,7 +7,7 @@ use annulus_model::causality::{Ballot, Time};
 use annulus_model::ring::{Topology, TopologyChange};
 use tokio::time::Instant;
 
-use crate::coordinator::leader::encode;
+use crate::coordinator::encode;
 use crate::coordinator::locking::message::{KeyRecord, KeyRequest, LockRequest, TxnRequest};
 use crate::coordinator::replicated::tests::TestCluster;
 use crate::replica::{GLOBAL_LOG, Replica, Sequence};

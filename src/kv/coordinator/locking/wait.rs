@@ -83,7 +83,7 @@ impl Transactions {
     }
 
     /// Like [`Transactions::await_locked_keys`], for `blockers` only.
-    pub(in crate::coordinator) async fn await_key_locks(&self, blockers: Blockers) -> Result<(), Failure> {
+    pub(crate) async fn await_key_locks(&self, blockers: Blockers) -> Result<(), Failure> {
         let begun = Instant::now();
         for locks in blockers.iter().filter(|locks| !locks.has_databases()) {
             let is_exempt = || locks.has_databases() || *locks.uncommitted_at.lock() > Some(begun);

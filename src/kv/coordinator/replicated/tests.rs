@@ -3,6 +3,7 @@
 
 mod corruption;
 mod flushes;
+mod hooks;
 mod leaders;
 mod pause;
 mod pipelines;
@@ -518,7 +519,8 @@ impl TestMember {
                 keys_among: |_| Vec::new(),
             },
         });
-        let coordinator = Arc::new(Coordinator::clustered(replica, pool, Arc::clone(&cluster)).expect("a sound disk"));
+        let coordinator = Coordinator::clustered(replica, pool, Arc::clone(&cluster), hooks::unused());
+        let coordinator = Arc::new(coordinator.expect("a sound disk"));
         let service = Arc::new(MemberService::new(Arc::clone(&coordinator), cluster, Arc::clone(&queue)));
         TestMember { machine, coordinator, service, queue, hints }
     }

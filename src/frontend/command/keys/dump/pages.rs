@@ -1,7 +1,7 @@
 //! The pages of DUMP. The payload is encoded twice, because the reply starts with its length.
 
 use annulus_base::codec::continue_crc64_redis;
-use annulus_kv::coordinator::{LargeSource, Piece};
+use annulus_kv::services::{LargeSource, Piece};
 use annulus_model::collection::chunks::MissingChunk;
 
 use crate::command::keys::dump::payload::{FOOTER_BYTES, version_of};

@@ -5,8 +5,8 @@
 //! collection changes them only locally, except for XDEL. Incremental backups rely on both.
 
 use annulus_base::types::ValueKind;
-use annulus_kv::coordinator::{LargeSource, Piece};
 use annulus_kv::replica::ViewChunks;
+use annulus_kv::services::{LargeSource, Piece};
 use annulus_model::collection::chunks::MissingChunk;
 use annulus_model::collection::list::large::LargeList;
 use annulus_model::collection::sorted::{LargeSortedSet, SortedSet};

@@ -2,8 +2,8 @@
 
 use std::ops::Range;
 
-use annulus_kv::coordinator::Piece;
 use annulus_kv::replica::ViewChunks;
+use annulus_kv::services::Piece;
 use annulus_model::collection::Unreadable;
 use annulus_model::collection::chunks::MissingChunk;
 use annulus_model::collection::stream::{

@@ -10,7 +10,7 @@ use annulus_base::types::{Epoch, Lsn};
 use annulus_model::causality::Ballot;
 use tokio::sync::MutexGuard;
 
-use crate::coordinator::leader::encode;
+use crate::coordinator::encode;
 use crate::coordinator::locking::store::cells::{Cell, StoredCells};
 use crate::coordinator::locking::store::message::{Entry, PartId, StoreResponse};
 use crate::coordinator::locking::store::{LogAccess, PART_BYTES};

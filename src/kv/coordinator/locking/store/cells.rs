@@ -124,7 +124,7 @@ mod tests {
     use annulus_model::causality::Ballot;
 
     use super::{Cell, StoredCells};
-    use crate::coordinator::leader::encode;
+    use crate::coordinator::encode;
     use crate::coordinator::locking::store::message::{Entry, PartId, PieceInfo};
     use crate::replica::{GLOBAL_LOG, Sequence, voter_logs};
 

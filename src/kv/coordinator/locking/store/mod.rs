@@ -34,12 +34,11 @@ use annulus_model::causality::Ballot;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 
-use crate::coordinator::leader::encode;
 use crate::coordinator::locking::store::acceptor::Acceptor;
 use crate::coordinator::locking::store::message::StoreResponse;
 use crate::coordinator::locking::store::partition::PartCells;
 use crate::coordinator::locking::store::proposer::Proposer;
-use crate::coordinator::{Cluster, CommitQueue, Transactions};
+use crate::coordinator::{Cluster, CommitQueue, Transactions, encode};
 use crate::replica::{Failure, VOTER_LOGS, is_voter_log, voter_log_index};
 use crate::wire::Blob;
 

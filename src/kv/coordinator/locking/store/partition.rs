@@ -18,8 +18,8 @@ use futures_util::future::{BoxFuture, try_join_all};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::coordinator::encode;
 use crate::coordinator::large_copy::yield_after_copy;
-use crate::coordinator::leader::encode;
 use crate::coordinator::locking::TxnLogWriter;
 use crate::coordinator::locking::store::message::StoreResponse;
 use crate::coordinator::locking::store::votes::{NodeList, Quorum};

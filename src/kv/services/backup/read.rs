@@ -19,12 +19,11 @@ use serde::{Deserialize, Serialize};
 use tokio::task::yield_now;
 use tokio::time::Instant;
 
-use crate::coordinator::Coordinator;
-use crate::coordinator::backup::changes::{unchanged_parts, union};
-use crate::coordinator::backup::message::{BACKUP, BackupRequest, BackupResponse, KeyRange};
-use crate::coordinator::backup::{BackupSibling, BackupToken, Backups, EncodePiece};
-use crate::coordinator::leader::encode;
+use crate::coordinator::{BackupToken, Coordinator, encode};
 use crate::replica::{Failure, Moment, combine_encoded, decode_key};
+use crate::services::backup::changes::{unchanged_parts, union};
+use crate::services::backup::message::{BACKUP, BackupRequest, BackupResponse, KeyRange};
+use crate::services::backup::{BackupSibling, Backups, EncodePiece};
 use crate::wire::Blob;
 
 /// A page ends at this size.
@@ -137,6 +136,7 @@ struct Sources {
 }
 
 struct Reader<'a> {
+    backups: &'a Backups,
     coordinator: &'a Coordinator,
     token: &'a BackupToken,
     encode_piece: EncodePiece,
@@ -153,13 +153,13 @@ struct Reader<'a> {
     deadline: Instant,
 }
 
-impl Backups<'_> {
+impl Backups {
     /// Reads the page at `cursor` of a snapshot's keys in `slots`. The first cursor is empty.
     ///
     /// # Errors
     /// [`Failure::Unavailable`] if the request may succeed later, and [`Failure::BackupLost`] if it never will.
     pub async fn read(
-        self,
+        &self,
         token: &BackupToken,
         slots: RangeInclusive<Slot>,
         cursor: &[u8],
@@ -186,7 +186,8 @@ impl Backups<'_> {
         let (me, deadline) = (self.own_number(), Instant::now() + PAGE_TIME);
         let (topology, absent, items, keys_with_siblings, bytes) = Default::default();
         let mut reader = Reader {
-            coordinator: self.coordinator,
+            backups: self,
+            coordinator: &self.coordinator,
             token,
             encode_piece,
             options,
@@ -239,7 +240,7 @@ type Floors = BTreeMap<PartitionId, Vec<(NodeNumber, Time)>>;
 impl Reader<'_> {
     async fn into_page(self, next: Option<Vec<u8>>) -> BackupPage {
         if self.options.is_throttled {
-            self.coordinator.snapshots.throttle.admit(self.bytes).await;
+            self.backups.snapshots.throttle.admit(self.bytes).await;
         }
         BackupPage { items: self.items, next, keys_with_siblings: self.keys_with_siblings, unchanged: self.unchanged }
     }
@@ -250,7 +251,7 @@ impl Reader<'_> {
 
     async fn ask(&self, node: NodeNumber, request: &BackupRequest) -> Result<BackupResponse, Absence> {
         let response = match self.coordinator.cluster() {
-            _ if node == self.me => Some(self.coordinator.backups().answer(request.clone(), self.encode_piece).await),
+            _ if node == self.me => Some(self.backups.answer(request.clone(), self.encode_piece).await),
             Some(cluster) if cluster.view().topology.member(node).is_some() => {
                 BACKUP.ask(cluster, &[node], request).next().await.map(|(_, response)| response)
             }
@@ -286,8 +287,7 @@ impl Reader<'_> {
 
     /// Learns the snapshot's time and topology, from another node if this one has no part in it.
     async fn describe(&mut self) -> Result<(), Failure> {
-        if let Some(own) = self.coordinator.snapshots.get(self.token.id).filter(|_| self.token.nodes.contains(&self.me))
-        {
+        if let Some(own) = self.backups.snapshots.get(self.token.id).filter(|_| self.token.nodes.contains(&self.me)) {
             (self.now, self.topology) = (self.now.at_own(own.own_ms), own.topology.clone());
             return Ok(());
         }
@@ -456,7 +456,7 @@ impl Reader<'_> {
             |copies: &Copies| copies.len() < sources.len() || copies.windows(2).any(|pair| pair[0].1.0 != pair[1].1.0);
         let differing = keys.iter().filter(|(_, copies)| differ(copies));
         let mut floors: Floors =
-            differing.map(|(cell, _)| (self.coordinator.replica.partition_of_cell(&cell.0), Vec::new())).collect();
+            differing.map(|(cell, _)| (self.coordinator.replica().partition_of_cell(&cell.0), Vec::new())).collect();
         let can_ask = self.coordinator.cluster().is_some_and(|it| it.level() >= ProtocolLevel::BACKUP_FLOORS);
         if floors.is_empty() || !can_ask {
             return Some(Floors::new());
@@ -481,7 +481,7 @@ impl Reader<'_> {
     fn add_key(&mut self, cell: &Blob, copies: &Copies, floors: &Floors) -> Result<Option<LargeCursor>, Failure> {
         let record_of =
             |node: NodeNumber| copies.iter().find(|(from, _)| *from == node).map_or(&[][..], |(_, record)| &*record.0);
-        let merged = match floors.get(&self.coordinator.replica.partition_of_cell(&cell.0)) {
+        let merged = match floors.get(&self.coordinator.replica().partition_of_cell(&cell.0)) {
             Some(floors) => combine_encoded(floors.iter().map(|&(node, floor)| (record_of(node), floor)))?,
             None => combine_encoded(copies.iter().map(|(_, record)| (&*record.0, Time::ZERO)))?,
         };

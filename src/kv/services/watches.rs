@@ -4,14 +4,15 @@
 //! Invariant: a request that is lost, forgotten or refused, as by release 0.2.0, can only make a transaction abort.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use annulus_base::types::{Database, NodeNumber};
 use annulus_model::causality::Time;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::coordinator::{Cluster, Coordinator, PeerCalls, Rpc};
-use crate::replica::{AbsentWatch, Fingerprint, WatchedKey};
+use crate::coordinator::{Cluster, PeerCalls, Rpc};
+use crate::replica::{AbsentWatch, Fingerprint, Replica, WatchedKey};
 use crate::wire::{PeerMessage, topic};
 
 const WATCH: Rpc<WatchRequest, bool> = Rpc::new(topic::WATCH);
@@ -53,20 +54,31 @@ impl WatchRequest {
     }
 }
 
-/// The watches that this replica follows for the clients of all nodes, oldest first.
-#[derive(Default)]
-pub(super) struct FollowedWatches(Mutex<VecDeque<(WatchId, AbsentWatch)>>);
+/// Both sides of the protocol on one node.
+pub struct Watches {
+    replica: Arc<Replica>,
+    /// `None` on a standalone node.
+    cluster: Option<Arc<Cluster>>,
+    /// The watches that this replica follows for the clients of all nodes, oldest first.
+    followed: Mutex<VecDeque<(WatchId, AbsentWatch)>>,
+}
 
-impl Coordinator {
+impl Watches {
+    /// Follows no watch yet.
+    #[must_use]
+    pub fn new(replica: Arc<Replica>, cluster: Option<Arc<Cluster>>) -> Self {
+        Watches { replica, cluster, followed: Mutex::default() }
+    }
+
     /// In a cluster, has the replicas of an absent key follow it through flushes. Does not wait for them.
-    pub fn announce_watch(&self, watched: WatchedKey<'_>) {
-        let Some(cluster) = self.cluster() else { return };
+    pub fn announce(&self, watched: WatchedKey<'_>) {
+        let Some(cluster) = self.cluster.as_ref() else { return };
         let Some(id) = WatchId::of(watched) else { return };
         let replicas = self.settled_replicas(cluster, &id);
         let request = WatchRequest { id, flushed: None };
         drop(request.send(cluster, &replicas));
         if replicas.contains(&cluster.me()) {
-            self.answer_watch_request(request);
+            self.answer(request);
         }
     }
 
@@ -77,11 +89,11 @@ impl Coordinator {
         if flushed <= watched.fingerprint.newest {
             return Some(watched.fingerprint);
         }
-        let cluster = self.cluster()?;
+        let cluster = self.cluster.as_ref()?;
         let request = WatchRequest { id: WatchId::of(watched)?, flushed: Some(flushed.0) };
         let replicas = self.settled_replicas(cluster, &request.id);
         let mut calls = request.send(cluster, &replicas);
-        let mut votes = usize::from(replicas.contains(&cluster.me()) && self.answer_watch_request(request));
+        let mut votes = usize::from(replicas.contains(&cluster.me()) && self.answer(request));
         while votes <= replicas.len() / 2 {
             votes += usize::from(calls.next().await?.1);
         }
@@ -90,14 +102,14 @@ impl Coordinator {
 
     /// Answers another member's request. Returns `None` if it is malformed.
     #[must_use]
-    pub fn serve_watch_request(&self, bytes: &[u8]) -> Option<PeerMessage> {
+    pub fn serve(&self, bytes: &[u8]) -> Option<PeerMessage> {
         let request =
             postcard::from_bytes::<WatchRequest>(bytes).ok().filter(|request| request.id.key.len() <= MAX_KEY_BYTES)?;
-        Some(WATCH.answer(&self.answer_watch_request(request)))
+        Some(WATCH.answer(&self.answer(request)))
     }
 
-    fn answer_watch_request(&self, WatchRequest { id, flushed }: WatchRequest) -> bool {
-        let mut followed = self.followed_watches.0.lock();
+    fn answer(&self, WatchRequest { id, flushed }: WatchRequest) -> bool {
+        let mut followed = self.followed.lock();
         if let Some(flushed) = flushed {
             return followed.iter().any(|(other, watch)| *other == id && watch.fingerprint().newest.0 >= flushed);
         }

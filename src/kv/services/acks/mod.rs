@@ -23,10 +23,10 @@ use annulus_model::causality::Time;
 use annulus_model::ring::PartitionPlacement;
 use tokio::time::sleep;
 
-use crate::coordinator::acks::serve::{ACKS, AcksRequest, AcksResponse, MAX_RANGES};
-use crate::coordinator::acks::writes::WriteGroup;
-use crate::coordinator::{Cluster, ClusterView, Coordinator};
-use crate::replica::{ContextKey, Failure, Replica};
+use crate::coordinator::{Cluster, ClusterView, Coordinator, ReplicaIo, Transactions};
+use crate::replica::{ContextKey, Replica};
+use crate::services::acks::serve::{ACKS, AcksRequest, AcksResponse, MAX_RANGES};
+use crate::services::acks::writes::WriteGroup;
 
 /// How much earlier than its command a write's timestamp can be, apart from clock skew.
 const TIME_MARGIN: Duration = Duration::from_secs(10);
@@ -36,61 +36,52 @@ const MAX_PAUSE: Duration = Duration::from_millis(200);
 /// A check starts again after this many rounds. Its reference may have been flushed, or include a write that is lost.
 const MAX_ROUNDS: u32 = 16;
 
-impl Cluster {
+/// Both sides of the protocol on one node.
+#[derive(Clone, Copy)]
+pub struct AckCounter<'a> {
+    io: &'a ReplicaIo,
+    replica: &'a Arc<Replica>,
+    cluster: &'a Cluster,
+    txns: &'a Transactions,
+}
+
+impl<'a> AckCounter<'a> {
+    /// Returns `None` on a standalone node.
+    #[must_use]
+    pub fn new(coordinator: &'a Coordinator) -> Option<Self> {
+        let cluster = coordinator.cluster()?;
+        let txns = coordinator.transactions()?;
+        Some(AckCounter { io: coordinator.io(), replica: coordinator.replica(), cluster, txns })
+    }
+
     /// The least number of replicas that any partition has.
     #[must_use]
-    pub fn replica_count(&self) -> usize {
-        self.view().topology.partitions().iter().map(|placement| placement.replicas.len()).min().unwrap_or(1)
+    pub fn replica_count(self) -> usize {
+        self.cluster.view().topology.partitions().iter().map(|placement| placement.replicas.len()).min().unwrap_or(1)
     }
 
     /// The least number of responsive replicas that any partition has.
     #[must_use]
-    pub fn live_replica_count(&self) -> usize {
-        let (view, peers) = (self.view(), self.responsive_peers());
-        let is_live = |node: &NodeNumber| *node == self.me() || peers.contains(node);
+    pub fn live_replica_count(self) -> usize {
+        let view = self.cluster.view();
+        let peers = self.cluster.responsive_peers();
+        let is_live = |node: &NodeNumber| *node == self.cluster.me() || peers.contains(node);
         let count = |placement| replicas_of(placement).filter(is_live).count();
         view.topology.partitions().iter().map(count).min().unwrap_or(1)
     }
-}
 
-/// Both sides of the protocol on one node.
-#[derive(Clone, Copy)]
-pub struct AckCounter<'a> {
-    coordinator: &'a Coordinator,
-    replica: &'a Arc<Replica>,
-    cluster: &'a Cluster,
-}
-
-impl Coordinator {
-    /// Returns `None` on a standalone node.
-    #[must_use]
-    pub fn ack_counter(&self) -> Option<AckCounter<'_>> {
-        Some(AckCounter { coordinator: self, replica: &self.replica, cluster: self.cluster()? })
-    }
-
-    /// Fsyncs everything that this node has stored, whatever the durability mode.
-    ///
-    /// # Errors
-    /// Returns storage errors.
-    pub async fn sync_to_disk(&self) -> Result<(), Failure> {
-        let replica = Arc::clone(&self.replica);
-        self.io.on_pool(move || replica.sync_to_disk().map(drop)).await
-    }
-}
-
-impl AckCounter<'_> {
     /// Waits until the sealed `writes` are on as many replicas as `goal` says, or on all. What it has learned stays in
     /// `writes` if it is cancelled.
     pub async fn wait(self, writes: &mut ClientWrites, goal: Acks) {
         let (mut check, mut rounds) = (None, 0);
         loop {
-            let all = Acks::complete(self.cluster.replica_count());
+            let all = Acks::complete(self.replica_count());
             let goal = goal.min(all);
             // The weakest group decides the reply at a timeout, so it goes first.
             let short = writes.groups.iter().enumerate().filter(|(_, group)| !group.acks.reach(goal));
             let weakness = |acks: Acks| (acks.min(goal).synced, acks.stored);
             let Some((index, _)) = short.min_by_key(|(_, group)| weakness(group.acks)) else {
-                if writes.acks(all).is_some() || Acks::complete(self.cluster.live_replica_count()).reach(goal) {
+                if writes.acks(all).is_some() || Acks::complete(self.live_replica_count()).reach(goal) {
                     return;
                 }
                 // For a connection that has never written, a replica counts if it is alive.
@@ -101,7 +92,7 @@ impl AckCounter<'_> {
                 writes.groups[index].merge_ranges();
             }
             let group = &writes.groups[index];
-            let running = check.get_or_insert_with(|| Check::new(self.replica, self.cluster, group, goal));
+            let running = check.get_or_insert_with(|| Check::new(self, group, goal));
             let acks = self.ask_replicas(running, group, goal).await.max(group.acks);
             if acks.min(goal) == group.acks.min(goal) {
                 sleep(MAX_PAUSE.min(MIN_PAUSE * (1 << rounds.min(8)))).await;
@@ -191,7 +182,8 @@ impl Round<'_> {
 }
 
 impl Check {
-    fn new(replica: &Replica, cluster: &Cluster, group: &WriteGroup, goal: Acks) -> Check {
+    fn new(counter: AckCounter<'_>, group: &WriteGroup, goal: Acks) -> Check {
+        let AckCounter { replica, cluster, .. } = counter;
         let by_partition = |range: &Range<u64>| {
             let (end, next) = (range.end, |start: &u64| Some(replica.partition_end(*start)));
             let starts = std::iter::successors(Some(range.start), next).take_while(move |start| *start < end);
@@ -200,7 +192,7 @@ impl Check {
         let ranges: Vec<_> = group.ranges.iter().flat_map(by_partition).take(MAX_RANGES).collect();
         let margin_ms = (TIME_MARGIN + cluster.options().max_skew).as_millis() as u64;
         // If all replicas have the writes, only an fsync is left to ask for.
-        let is_stored = group.acks.stored >= cluster.replica_count();
+        let is_stored = group.acks.stored >= counter.replica_count();
         let since = if is_stored { Time::LIMIT } else { Time::from_ms(group.since_ms.saturating_sub(margin_ms)) };
         let end = ranges.last().map_or(u64::MAX, |range| range.end);
         Check { request: AcksRequest { ranges, since: since.0, wants_sync: goal.synced > 0 }, end, reference: None }

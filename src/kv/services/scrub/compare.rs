@@ -15,13 +15,13 @@ use annulus_model::membership::ProtocolLevel;
 use futures_util::future::{BoxFuture, join};
 use serde::{Deserialize, Serialize};
 
-use crate::coordinator::scrub::Scrub;
-use crate::coordinator::scrub::verdict::{Finding, Verdict, judge, judge_alone};
-use crate::coordinator::{Coordinator, Rpc};
+use crate::coordinator::Rpc;
 use crate::replica::{
     AUDIT_STEP_BYTES, AuditGoal, AuditResult, AuditedDot, CollectionAudit, DamagedCopy, Failure, Replica, display_key,
     is_valid_key,
 };
+use crate::services::scrub::verdict::{Finding, Verdict, judge, judge_alone};
+use crate::services::scrub::{Scrub, Scrubber};
 use crate::wire::{PeerMessage, topic};
 
 /// The most collections in one audit. Writers check each open view of their partition.
@@ -82,7 +82,7 @@ impl Scrub<'_> {
     /// Audits the collections at the engine keys `cells` of one partition, and records the damaged ones.
     pub(super) async fn audit(&mut self, partition: PartitionId, mut cells: Vec<Vec<u8>>) -> Result<(), Failure> {
         let Some((replicas, others)) = self.other_replicas(partition) else { return Ok(()) };
-        let damaged = self.coordinator.replica.damaged_collections();
+        let damaged = self.scrubber.replica.damaged_collections();
         let mut is_answered = false;
         for attempt in 0..MAX_ATTEMPTS {
             let asked = &others[..if attempt == 0 { others.len().min(1) } else { others.len() }];
@@ -139,13 +139,13 @@ impl Scrub<'_> {
 
     /// Whether the other members can be asked for their digests.
     fn have_digests(&self) -> bool {
-        self.coordinator.cluster().is_some_and(|cluster| cluster.level() >= ProtocolLevel::ELEMENT_DIGESTS)
+        self.scrubber.cluster().is_some_and(|cluster| cluster.level() >= ProtocolLevel::ELEMENT_DIGESTS)
     }
 
     /// Returns the number of replicas of `partition`, and the others that can be asked, beginning with the one after
     /// this node. Returns `None` if this node is no replica.
     fn other_replicas(&self, partition: PartitionId) -> Option<(usize, Vec<NodeNumber>)> {
-        let Some(cluster) = self.coordinator.cluster() else { return Some((1, Vec::new())) };
+        let Some(cluster) = self.scrubber.cluster() else { return Some((1, Vec::new())) };
         let mut nodes = Vec::from_iter(cluster.view().placement(partition).nodes());
         let replicas = nodes.len();
         let own = nodes.iter().position(|node| *node == cluster.me())?;
@@ -156,11 +156,11 @@ impl Scrub<'_> {
     }
 
     async fn run_audit(&mut self, cells: &[Vec<u8>], asked: &[NodeNumber]) -> Result<Audited, Failure> {
-        let coordinator = self.coordinator;
-        let id = coordinator.replica.next_random();
-        let answers = ask(coordinator, asked, &AuditRequest::Open { id, cells: cells.to_vec() }).await;
+        let scrubber = self.scrubber;
+        let id = scrubber.replica.next_random();
+        let answers = ask(scrubber, asked, &AuditRequest::Open { id, cells: cells.to_vec() }).await;
         let own_cells = cells.to_vec();
-        let mut audit = coordinator.at_low_priority(move |replica| replica.open_audit(&own_cells)).await?;
+        let mut audit = scrubber.at_low_priority(move |replica| replica.open_audit(&own_cells)).await?;
         let chunk_sets = audit.chunk_sets();
         let opened = audit.versions();
         let mut versions = opened.clone();
@@ -176,7 +176,7 @@ impl Scrub<'_> {
             their_sets.insert(node, sets);
             reading.push(node);
         }
-        let clock = coordinator.replica.clock();
+        let clock = scrubber.replica.clock();
         let goal = AuditGoal { versions, expired_until_ms: clock.expiry_time(clock.now()).own_ms() + EXPIRY_MARGIN_MS };
         let request = AuditRequest::Step { id, goal: goal.clone() };
         let mut others = Vec::new();
@@ -185,8 +185,8 @@ impl Scrub<'_> {
                 return Ok(Audited { opened, own: findings(own, &chunk_sets), others });
             }
             let goal = goal.clone();
-            let step = coordinator.at_low_priority(move |replica| (audit.step(replica, &goal), audit));
-            let (step, answers) = join(step, ask(coordinator, &reading, &request)).await;
+            let step = scrubber.at_low_priority(move |replica| (audit.step(replica, &goal), audit));
+            let (step, answers) = join(step, ask(scrubber, &reading, &request)).await;
             let bytes;
             (bytes, audit) = step?;
             reading.clear();
@@ -207,13 +207,9 @@ impl Scrub<'_> {
     }
 }
 
-async fn ask(
-    coordinator: &Coordinator,
-    nodes: &[NodeNumber],
-    request: &AuditRequest,
-) -> BTreeMap<NodeNumber, AuditResponse> {
+async fn ask(scrubber: &Scrubber, nodes: &[NodeNumber], request: &AuditRequest) -> BTreeMap<NodeNumber, AuditResponse> {
     let mut answers = BTreeMap::new();
-    if let Some(cluster) = coordinator.cluster().filter(|_| !nodes.is_empty()) {
+    if let Some(cluster) = scrubber.cluster().filter(|_| !nodes.is_empty()) {
         let mut calls = AUDIT.ask(cluster, nodes, request);
         while let Some((node, response)) = calls.next().await {
             answers.insert(node, response);
@@ -222,9 +218,9 @@ async fn ask(
     answers
 }
 
-impl Coordinator {
+impl Scrubber {
     /// Answers a request of the scrub of the member `from`. Returns `None` if it is malformed.
-    pub fn serve_scrub_request<'a>(&'a self, from: NodeId, bytes: &'a [u8]) -> BoxFuture<'a, Option<PeerMessage>> {
+    pub fn serve<'a>(&'a self, from: NodeId, bytes: &'a [u8]) -> BoxFuture<'a, Option<PeerMessage>> {
         Box::pin(async move {
             let request = postcard::from_bytes(bytes).ok()?;
             if let AuditRequest::Open { cells, .. } = &request

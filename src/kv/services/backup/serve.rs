@@ -12,10 +12,10 @@ use annulus_model::collection::{Unreadable, chunk_set_id};
 use annulus_storage::{ScanLimit, ScanRange};
 use tokio::sync::oneshot;
 
-use crate::coordinator::backup::Backups;
-use crate::coordinator::backup::message::{BACKUP, BackupRequest, BackupResponse, KeyRange};
-use crate::coordinator::backup::snapshots::Snapshot;
 use crate::replica::{Failure, ViewChunks};
+use crate::services::backup::Backups;
+use crate::services::backup::message::{BACKUP, BackupRequest, BackupResponse, KeyRange};
+use crate::services::backup::snapshots::Snapshot;
 use crate::thresholds::Threshold;
 use crate::wire::PeerMessage;
 
@@ -46,9 +46,9 @@ pub struct Piece {
 /// the encoding.
 pub type EncodePiece = fn(LargeSource<'_>, &[u8], &mut ViewChunks<'_>) -> Result<Piece, MissingChunk>;
 
-impl Backups<'_> {
+impl Backups {
     /// Answers a member's request. Returns `None` if it is malformed.
-    pub async fn serve(self, bytes: &[u8], encode_piece: EncodePiece) -> Option<PeerMessage> {
+    pub async fn serve(&self, bytes: &[u8], encode_piece: EncodePiece) -> Option<PeerMessage> {
         Some(BACKUP.answer(&self.answer(postcard::from_bytes(bytes).ok()?, encode_piece).await))
     }
 
@@ -57,17 +57,17 @@ impl Backups<'_> {
     /// # Errors
     /// That of the job, or no thread can be started.
     pub async fn in_background<T: Send + 'static>(
-        self,
+        &self,
         job: impl FnOnce() -> Result<T, Failure> + Send + 'static,
     ) -> Result<T, Failure> {
         let (sender, receiver) = oneshot::channel();
         let job = move || drop(sender.send(job()));
-        let started = self.coordinator.io.pool.run_apart("backup", Priority::Low, Box::new(job));
+        let started = self.coordinator.io().pool.run_apart("backup", Priority::Low, Box::new(job));
         started.map_err(|_| Failure::Unavailable("cannot start a thread".into()))?;
         receiver.await.map_err(|_| Failure::Stopping)?
     }
 
-    pub(super) async fn answer(self, request: BackupRequest, encode_piece: EncodePiece) -> BackupResponse {
+    pub(super) async fn answer(&self, request: BackupRequest, encode_piece: EncodePiece) -> BackupResponse {
         use BackupRequest::*;
         let (Keep(id)
         | Close(id)
@@ -117,13 +117,16 @@ impl Backups<'_> {
         }
     }
 
-    async fn changes(self, snapshot: Arc<Snapshot>, since: u64, range: ScanRange) -> Result<BackupResponse, Failure> {
+    async fn changes(&self, snapshot: Arc<Snapshot>, since: u64, range: ScanRange) -> Result<BackupResponse, Failure> {
         let earlier = self.snapshots.baselines.get(since);
-        let replica = Arc::clone(self.replica);
+        let replica = Arc::clone(&self.replica);
         let limit = Threshold::ChangedRanges.get();
         // Not at low priority, because it takes the locks of the memtable.
-        let changed =
-            self.coordinator.io.on_pool(move || Ok(snapshot.baseline.changes(earlier, &replica, range, limit))).await?;
+        let changed = self
+            .coordinator
+            .io()
+            .on_pool(move || Ok(snapshot.baseline.changes(earlier, &replica, range, limit)))
+            .await?;
         Ok(BackupResponse::Changes(changed.ranges.iter().map(KeyRange::from).collect(), changed.end[..].into()))
     }
 }

@@ -8,13 +8,16 @@ use std::time::Duration;
 use annulus_base::types::{DATABASES, Database, PartitionId};
 use annulus_model::causality::Time;
 use annulus_model::ring::Topology;
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::coordinator::backup::changes::{Baseline, Baselines};
-use crate::coordinator::backup::throttle::Throttle;
-use crate::coordinator::backup::{BackupStats, Backups};
+use crate::coordinator::{Cluster, ReplicaIo, SnapshotViews};
 use crate::replica::{Failure, ReplicaView};
+use crate::services::backup::changes::{Baseline, Baselines};
+use crate::services::backup::message::{BACKUP, BackupRequest};
+use crate::services::backup::throttle::Throttle;
+use crate::services::backup::{BackupStats, Backups};
 
 const MAX_OPEN: usize = 4;
 /// How long a snapshot stays open after the last request for it.
@@ -34,8 +37,9 @@ pub(super) struct Snapshot {
     pub(super) complete_until: Vec<Time>,
 }
 
+/// The snapshots that are open on this node.
 #[derive(Default)]
-pub(in crate::coordinator) struct Snapshots {
+pub struct Snapshots {
     /// By id, each with its expiry.
     open: Mutex<BTreeMap<u64, (Arc<Snapshot>, Instant)>>,
     pub(super) baselines: Baselines,
@@ -50,11 +54,6 @@ impl Snapshots {
         let (snapshot, expiry) = open.get_mut(&id)?;
         *expiry = Instant::now() + IDLE_LIMIT;
         Some(Arc::clone(snapshot))
-    }
-
-    /// Fails if no further snapshot may be opened.
-    pub(in crate::coordinator) fn check_room(&self) -> Result<(), Failure> {
-        Self::check_count(self.open.lock().len())
     }
 
     fn insert(&self, id: u64, snapshot: Arc<Snapshot>) -> Result<(), Failure> {
@@ -74,35 +73,52 @@ impl Snapshots {
     }
 }
 
-impl Backups<'_> {
-    /// Opens a view of this replica as its part of the snapshot `id`. Returns the replica's number of keys.
-    pub(in crate::coordinator) async fn open_snapshot(
-        self,
+impl SnapshotViews for Snapshots {
+    fn check_room(&self) -> Result<(), Failure> {
+        Self::check_count(self.open.lock().len())
+    }
+
+    fn open<'a>(
+        &'a self,
+        io: &'a ReplicaIo,
         id: u64,
         own_ms: u64,
         topology: Option<Arc<Topology>>,
-    ) -> Result<u64, Failure> {
-        self.snapshots.check_room()?;
-        let replica = Arc::clone(self.replica);
-        let partitions = (0..replica.layout().partitions()).map(PartitionId);
-        let complete_until = partitions.map(|partition| replica.complete_until(partition)).collect();
-        let view = self.coordinator.io.on_pool(move || replica.open_view()).await?;
-        let baseline = Baseline::new(id, &view, topology.as_deref(), self.replica.clock().now().slew);
-        self.snapshots.baselines.add(baseline.clone());
-        self.snapshots.insert(id, Arc::new(Snapshot { view, own_ms, topology, baseline, complete_until }))?;
-        Ok((0..DATABASES).map(|database| self.replica.count(Database(database))).sum())
+    ) -> BoxFuture<'a, Result<u64, Failure>> {
+        Box::pin(async move {
+            self.check_room()?;
+            let replica = Arc::clone(&io.replica);
+            let partitions = (0..replica.layout().partitions()).map(PartitionId);
+            let complete_until = partitions.map(|partition| replica.complete_until(partition)).collect();
+            let view = io.on_pool(move || replica.open_view()).await?;
+            let baseline = Baseline::new(id, &view, topology.as_deref(), io.replica.clock().now().slew);
+            self.baselines.add(baseline.clone());
+            self.insert(id, Arc::new(Snapshot { view, own_ms, topology, baseline, complete_until }))?;
+            Ok((0..DATABASES).map(|database| io.replica.count(Database(database))).sum())
+        })
     }
 
-    pub(in crate::coordinator) fn close_snapshot(self, id: u64) {
-        let closed = self.snapshots.open.lock().remove(&id);
+    fn close(&self, io: &ReplicaIo, id: u64) {
+        let closed = self.open.lock().remove(&id);
         if let Some(snapshot) = closed {
             // Freeing its memtables takes too long for a reactor.
-            drop(self.coordinator.io.pool.run(Box::new(move || drop(snapshot))));
+            drop(io.pool.run(Box::new(move || drop(snapshot))));
         }
     }
 
+    fn abandon(&self, io: &ReplicaIo, cluster: &Cluster, id: u64) {
+        self.close(io, id);
+        drop(BACKUP.ask(cluster, &cluster.responsive_peers(), &BackupRequest::Close(id)));
+    }
+}
+
+impl Backups {
+    pub(super) fn close_snapshot(&self, id: u64) {
+        self.snapshots.close(self.coordinator.io(), id);
+    }
+
     /// Closes the snapshots that nobody reads. Call it every few seconds.
-    pub fn expire_snapshots(self) {
+    pub fn expire_snapshots(&self) {
         let now = Instant::now();
         let open = self.snapshots.open.lock();
         let expired: Vec<u64> = open.iter().filter(|(_, (_, expiry))| *expiry <= now).map(|(id, _)| *id).collect();
@@ -115,7 +131,7 @@ impl Backups<'_> {
 
     /// Returns this node's figures about backups.
     #[must_use]
-    pub fn stats(self) -> BackupStats {
+    pub fn stats(&self) -> BackupStats {
         let read_bytes = self.snapshots.read_bytes.load(Ordering::Relaxed);
         BackupStats { open: self.snapshots.open.lock().len(), read_bytes }
     }

@@ -5,30 +5,28 @@ use annulus_model::causality::Time;
 use annulus_model::collection::Unreadable;
 use annulus_model::collection::stream::{StreamId, StreamView, entries};
 
-use crate::coordinator::wakeups::Wakeups;
 use crate::coordinator::{Batch, Coordinator};
 use crate::replica::{Action, Answer, Awaited, Current, Examine, Inputs, Interest, Outcome, Params, Reach, Replica};
+use crate::services::wakeups::Wakeups;
 
-impl Coordinator {
-    /// Whether this node stores all `keys`, and none is locked here or has a value that was written at `since` or later.
-    pub async fn are_untouched(&self, database: Database, keys: &[&[u8]], since: Time) -> bool {
-        let mut batch = Batch::default();
-        batch.clear(self.replica.clock().now());
-        for &key in keys {
-            // The locks come first, because a transaction's records are stored before it is unlocked.
-            let is_locked = self.replica.locks().blockers(&Replica::cell(database, key), true).is_some();
-            if is_locked || !self.coordinates_key((database, key)) {
-                return false;
-            }
-            let key = batch.store(key);
-            batch.push(database, key, Action::Stat);
+/// Whether this node stores all `keys`, and none is locked here or has a value that was written at `since` or later.
+pub async fn are_untouched(coordinator: &Coordinator, database: Database, keys: &[&[u8]], since: Time) -> bool {
+    let mut batch = Batch::default();
+    batch.clear(coordinator.replica().clock().now());
+    for &key in keys {
+        // The locks come first, because a transaction's records are stored before it is unlocked.
+        let is_locked = coordinator.replica().locks().blockers(&Replica::cell(database, key), true).is_some();
+        if is_locked || !coordinator.coordinates_key((database, key)) {
+            return false;
         }
-        self.execute_local(&mut batch, &[], keys.len()).await;
-        (0..keys.len()).all(|index| match batch.outcome(index) {
-            Outcome::Found(found) => found.written < since,
-            outcome => matches!(outcome, Outcome::Absent),
-        })
+        let key = batch.store(key);
+        batch.push(database, key, Action::Stat);
     }
+    coordinator.execute_local(&mut batch, &[], keys.len()).await;
+    (0..keys.len()).all(|index| match batch.outcome(index) {
+        Outcome::Found(found) => found.written < since,
+        outcome => matches!(outcome, Outcome::Absent),
+    })
 }
 
 impl Wakeups<'_> {
@@ -37,7 +35,7 @@ impl Wakeups<'_> {
     /// that this node does not store or cannot read.
     pub(super) async fn are_ready(self, interests: &[(&Interest, StreamId, usize)]) -> Vec<bool> {
         let mut batch = Batch::default();
-        batch.clear(self.coordinator.replica.clock().now());
+        batch.clear(self.coordinator.replica().clock().now());
         for (interest, after, trying) in interests {
             let (database, key) = interest.key();
             let (key, operand) = (batch.store(key), batch.store(interest.awaited.group().unwrap_or_default()));
@@ -58,7 +56,7 @@ impl Wakeups<'_> {
         self.coordinator.execute_local(&mut batch, &[], interests.len()).await;
         let view = self.cluster.view();
         let is_ready = |(index, (interest, ..)): (usize, &(&Interest, StreamId, usize))| {
-            let placement = view.placement(self.coordinator.replica.partition_of_cell(&interest.cell));
+            let placement = view.placement(self.coordinator.replica().partition_of_cell(&interest.cell));
             let has_something = match batch.outcome(index) {
                 // An empty list or sorted set does not exist.
                 Outcome::Found(found) => found.kind == interest.awaited.kind(),

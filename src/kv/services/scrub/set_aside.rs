@@ -9,9 +9,9 @@ use annulus_base::types::{Database, ValueKind};
 use annulus_env::{File, OpenMode};
 use annulus_model::collection::{key_expiry, large_bytes};
 
-use crate::coordinator::LargeSource;
-use crate::coordinator::scrub::Scrub;
 use crate::replica::{AuditedVersion, Replica, ViewChunks, decode_key};
+use crate::services::LargeSource;
+use crate::services::scrub::Scrub;
 
 /// In the data directory.
 const FOLDER: &str = "outvoted";
@@ -110,7 +110,7 @@ impl Scrub<'_> {
             let Some(bytes) = written else { break };
             self.pace(bytes).await;
         }
-        let path = folder(&self.coordinator.replica).join(format!("{chunk_set:016x}.rdb"));
+        let path = folder(&self.scrubber.replica).join(format!("{chunk_set:016x}.rdb"));
         self.run_io(move |replica| {
             drop(file);
             publish(replica, &path).map(|()| path)
@@ -122,6 +122,6 @@ impl Scrub<'_> {
         &self,
         job: impl FnOnce(&Replica) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
-        self.coordinator.at_low_priority(job).await.map_err(|failure| io::Error::other(failure.to_string()))?
+        self.scrubber.at_low_priority(job).await.map_err(|failure| io::Error::other(failure.to_string()))?
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
-use crate::coordinator::backup::Backups;
+use crate::services::backup::Backups;
 
 /// Well below the time for which a reader waits for a reply.
 const MAX_DELAY: Duration = Duration::from_secs(10);
@@ -44,9 +44,9 @@ impl State {
     }
 }
 
-impl Backups<'_> {
+impl Backups {
     /// Limits throttled reads. `choose` gets the bytes since the last call, and returns bytes per second, or 0 for no limit.
-    pub fn set_read_limit(self, choose: impl FnOnce(u64) -> u64) {
+    pub fn set_read_limit(&self, choose: impl FnOnce(u64) -> u64) {
         let mut state = self.snapshots.throttle.0.lock();
         state.limit = choose(std::mem::take(&mut state.bytes));
     }

@@ -17,18 +17,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use annulus_base::types::SLOTS;
-use annulus_env::Priority;
+use annulus_base::types::{DATABASES, Database, SLOTS};
+use annulus_env::{Pool, Priority};
 use annulus_model::membership::ProtocolLevel;
 use annulus_storage::ScanRange;
 use futures_util::future::BoxFuture;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
-use crate::coordinator::Coordinator;
-use crate::coordinator::scrub::compare::MAX_COLLECTIONS;
-use crate::coordinator::scrub::progress::{KeyHead, ScrubPosition, ScrubProgress};
+use crate::coordinator::Cluster;
 use crate::replica::{AUDIT_STEP_BYTES, Failure, Replica};
+use crate::services::scrub::compare::MAX_COLLECTIONS;
+use crate::services::scrub::progress::{KeyHead, ScrubPosition, ScrubProgress};
 
 /// The bytes read per second, unless a pass would then take more than about half of its interval.
 const MIN_BANDWIDTH: f64 = (8 << 20) as f64;
@@ -64,7 +64,7 @@ impl ScrubStats {
 }
 
 struct Scrub<'a> {
-    coordinator: &'a Coordinator,
+    scrubber: &'a Scrubber,
     stats: &'a ScrubStats,
     new_writer: NewCollectionWriter,
     interval: Duration,
@@ -76,9 +76,30 @@ struct Scrub<'a> {
     pruned_at: Instant,
 }
 
-impl Coordinator {
+/// Runs this node's scrub, and answers the audits of other members.
+pub struct Scrubber {
+    replica: Arc<Replica>,
+    pool: Arc<dyn Pool>,
+    /// `None` on a standalone node.
+    cluster: Option<Arc<Cluster>>,
+    /// Whether the node has started without keys.
+    was_empty: bool,
+}
+
+impl Scrubber {
+    /// Call it before the node serves.
+    #[must_use]
+    pub fn new(replica: Arc<Replica>, pool: Arc<dyn Pool>, cluster: Option<Arc<Cluster>>) -> Self {
+        let was_empty = (0..DATABASES).all(|database| replica.count(Database(database)) == 0);
+        Scrubber { replica, pool, cluster, was_empty }
+    }
+
+    fn cluster(&self) -> Option<&Arc<Cluster>> {
+        self.cluster.as_ref()
+    }
+
     /// Begins a pass `interval` after the end of the last one, or none if that is zero. Never returns.
-    pub fn scrub<'a>(
+    pub fn run<'a>(
         &'a self,
         interval: Duration,
         stats: &'a ScrubStats,
@@ -103,7 +124,7 @@ impl Coordinator {
             let now = Instant::now();
             let bandwidth = MIN_BANDWIDTH;
             let scrub = Scrub {
-                coordinator: self,
+                scrubber: self,
                 stats,
                 new_writer,
                 interval,
@@ -124,7 +145,7 @@ impl Coordinator {
     ) -> Result<T, Failure> {
         let (sender, receiver) = oneshot::channel();
         let replica = Arc::clone(&self.replica);
-        let queued = self.io.pool.run_apart("scrub", Priority::Low, Box::new(move || drop(sender.send(job(&replica)))));
+        let queued = self.pool.run_apart("scrub", Priority::Low, Box::new(move || drop(sender.send(job(&replica)))));
         queued.map_err(|_| Failure::Busy { waited_ms: 0 })?;
         receiver.await.map_err(|_| Failure::Stopping)
     }
@@ -138,7 +159,7 @@ impl Scrub<'_> {
             self.do_upkeep().await;
             sleep(POLL_INTERVAL).await;
             if self.progress.position == ScrubPosition::Finished {
-                let now_ms = self.coordinator.replica.clock().system_time_ms();
+                let now_ms = self.scrubber.replica.clock().system_time_ms();
                 // After the clock has gone back, a pass must not wait for it.
                 let age = Duration::from_millis(now_ms.abs_diff(self.progress.finished_ms));
                 if !self.progress.has_compared && age >= retry_delay && self.can_compare() {
@@ -155,14 +176,14 @@ impl Scrub<'_> {
     }
 
     fn can_compare(&self) -> bool {
-        self.coordinator.cluster().is_some_and(|cluster| {
+        self.scrubber.cluster().is_some_and(|cluster| {
             cluster.level() >= ProtocolLevel::ELEMENT_DIGESTS
                 && cluster.responsive_peers().len() + 1 == cluster.view().topology.members().len()
         })
     }
 
     async fn finish_pass(&mut self) -> Result<(), Failure> {
-        let stored = self.coordinator.replica.stored_bytes() as f64;
+        let stored = self.scrubber.replica.stored_bytes() as f64;
         self.bandwidth = MIN_BANDWIDTH.max(READS_PER_INTERVAL * stored / self.interval.as_secs_f64());
         if let ScrubPosition::Collections { from } = self.progress.position {
             self.audit_collections(from).await?;
@@ -172,21 +193,21 @@ impl Scrub<'_> {
             self.verify_tables(from).await?;
         }
         self.progress.position = ScrubPosition::Finished;
-        self.progress.finished_ms = self.coordinator.replica.clock().system_time_ms();
+        self.progress.finished_ms = self.scrubber.replica.clock().system_time_ms();
         self.progress.has_compared |= self.progress.is_comparing;
         self.stats.passes.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
 
     async fn audit_collections(&mut self, from: KeyHead) -> Result<(), Failure> {
-        let coordinator = self.coordinator;
+        let scrubber = self.scrubber;
         let mut next = Some(from.to_vec());
         while let Some(from) = next {
             let mut head = KeyHead::default();
             head.iter_mut().zip(&from).for_each(|(byte, source)| *byte = *source);
             self.progress.position = ScrubPosition::Collections { from: head };
             let range = ScanRange { from, to: SLOTS.to_be_bytes().to_vec() };
-            let Ok(page) = coordinator.at_low_priority(move |replica| replica.collection_page(&range)).await? else {
+            let Ok(page) = scrubber.at_low_priority(move |replica| replica.collection_page(&range)).await? else {
                 // The engine reports the unreadable table.
                 let slot = u16::from_be_bytes([head[0], head[1]]) + 1;
                 next = (slot < SLOTS).then(|| slot.to_be_bytes().to_vec());
@@ -195,7 +216,7 @@ impl Scrub<'_> {
                 continue;
             };
             self.pace(page.bytes).await;
-            let partition_of = |cell: &[u8]| coordinator.replica.partition_of_cell(cell);
+            let partition_of = |cell: &[u8]| scrubber.replica.partition_of_cell(cell);
             for same_partition in page.cells.chunk_by(|one, other| partition_of(one) == partition_of(other)) {
                 for cells in same_partition.chunks(MAX_COLLECTIONS) {
                     self.audit(partition_of(&cells[0]), cells.to_vec()).await?;
@@ -208,16 +229,16 @@ impl Scrub<'_> {
 
     /// Tables that are written meanwhile wait for the next pass.
     async fn verify_tables(&mut self, from: u64) -> Result<(), Failure> {
-        let coordinator = self.coordinator;
-        let numbers = coordinator.at_low_priority(|replica| replica.engine().table_numbers()).await?;
+        let scrubber = self.scrubber;
+        let numbers = scrubber.at_low_priority(|replica| replica.engine().table_numbers()).await?;
         for number in numbers.into_iter().filter(|number| *number >= from) {
             self.progress.position = ScrubPosition::Tables { from: number };
-            let mut next = coordinator.at_low_priority(move |replica| replica.engine().scrub_table(number)).await?;
+            let mut next = scrubber.at_low_priority(move |replica| replica.engine().scrub_table(number)).await?;
             while let Some(mut table) = next.take() {
                 let step = move |replica: &Replica| {
                     table.step(replica.engine(), AUDIT_STEP_BYTES as u64).map(|bytes| (table, bytes))
                 };
-                if let Some((table, bytes)) = coordinator.at_low_priority(step).await? {
+                if let Some((table, bytes)) = scrubber.at_low_priority(step).await? {
                     next = Some(table);
                     self.pace(bytes as usize).await;
                 }
@@ -235,11 +256,11 @@ impl Scrub<'_> {
 
     /// Prunes the list of damaged collections and saves the progress, when that is due.
     async fn do_upkeep(&mut self) {
-        let coordinator = self.coordinator;
-        let damaged = coordinator.replica.damaged_collections();
+        let scrubber = self.scrubber;
+        let damaged = scrubber.replica.damaged_collections();
         if self.pruned_at.elapsed() >= POLL_INTERVAL && damaged.count() > 0 {
             self.pruned_at = Instant::now();
-            drop(coordinator.at_low_priority(Replica::prune_damaged_collections).await);
+            drop(scrubber.at_low_priority(Replica::prune_damaged_collections).await);
         }
         let progress = self.progress;
         let is_due = progress.position == ScrubPosition::Finished || self.saved_at.elapsed() >= SAVE_INTERVAL;
@@ -249,7 +270,7 @@ impl Scrub<'_> {
                 progress.save(&**disk, dir)
             };
             self.saved_at = Instant::now();
-            if let Ok(Ok(())) = coordinator.at_low_priority(save).await {
+            if let Ok(Ok(())) = scrubber.at_low_priority(save).await {
                 self.saved = Some(progress);
             }
         }

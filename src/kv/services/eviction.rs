@@ -108,15 +108,13 @@ pub struct Evictor<'a> {
     replica: &'a Arc<Replica>,
 }
 
-impl Coordinator {
-    /// This node's part in eviction.
+impl<'a> Evictor<'a> {
+    /// Evicts through `coordinator`.
     #[must_use]
-    pub fn evictor(&self) -> Evictor<'_> {
-        Evictor { coordinator: self, replica: &self.replica }
+    pub fn new(coordinator: &'a Coordinator) -> Self {
+        Evictor { coordinator, replica: coordinator.replica() }
     }
-}
 
-impl Evictor<'_> {
     /// Measures and evicts whenever there is a limit, but evicts nothing while clients are paused. Never returns.
     pub async fn run(self, is_paused: &(dyn Fn() -> bool + Sync)) {
         let is_stuck = AtomicBool::new(false);
@@ -154,7 +152,7 @@ impl Evictor<'_> {
             eviction.wait_for_limit().await;
             let (replica, begun) = (Arc::clone(self.replica), Instant::now());
             if eviction.stats().is_measuring
-                && let Err(failure) = self.coordinator.io.on_pool(move || replica.measure_data()).await
+                && let Err(failure) = self.coordinator.io().on_pool(move || replica.measure_data()).await
             {
                 tracing::debug!(%failure, "cannot measure the stored data now");
                 sleep(RETRY_PAUSE).await;
@@ -214,7 +212,7 @@ impl Evictor<'_> {
         let (replica, cursors) = (Arc::clone(self.replica), Arc::clone(&rounds.cursors));
         let sample = self
             .coordinator
-            .io
+            .io()
             .on_pool(move || Ok(replica.sample(&mut cursors.lock(), count, limit.is_volatile)))
             .await?;
         if sample.keys.is_empty() {
@@ -339,7 +337,7 @@ impl Evictor<'_> {
                 batch.push(*database, key, Action::Change(evict_if_unchanged, params));
             }
             self.coordinator.execute(ExecMode::Each, &mut batch, &[], victims.len()).await;
-            if self.coordinator.io.await_durable(batch.position(), None).await.is_err() {
+            if self.coordinator.io().await_durable(batch.position(), None).await.is_err() {
                 break;
             }
             for (index, victim) in victims.iter().enumerate() {
@@ -385,7 +383,7 @@ async fn evict_for_peer(cluster: &Cluster, victims: &[Victim]) -> usize {
     let mut handled = 0;
     for victims in victims.chunks(BATCH_KEYS).map(<[Victim]>::to_vec) {
         let Some(coordinator) = cluster.coordinator() else { break };
-        let task = cluster.background().spawn(async move { coordinator.evictor().evict_here(&victims).await });
+        let task = cluster.background().spawn(async move { Evictor::new(&coordinator).evict_here(&victims).await });
         handled += task.await.unwrap_or(0);
     }
     handled

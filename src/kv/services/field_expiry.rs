@@ -29,9 +29,21 @@ const MAX_PAUSE: Duration = Duration::from_millis(250);
 
 type HashKey = (Database, Vec<u8>);
 
-impl Coordinator {
+/// Removes expired hash fields.
+pub struct FieldExpirer<'a> {
+    coordinator: &'a Coordinator,
+    replica: &'a Arc<Replica>,
+}
+
+impl<'a> FieldExpirer<'a> {
+    /// Removes fields through `coordinator`.
+    #[must_use]
+    pub fn new(coordinator: &'a Coordinator) -> Self {
+        FieldExpirer { coordinator, replica: coordinator.replica() }
+    }
+
     /// Removes expired fields from the hashes that this node leads, except while clients are paused. Never returns.
-    pub async fn expire_fields(&self, is_paused: &(dyn Fn() -> bool + Sync)) {
+    pub async fn run(self, is_paused: &(dyn Fn() -> bool + Sync)) {
         let due = &self.replica.expiry().due_hashes;
         // A round searches one of the remaining parts of each hash, so that a large one does not delay the others.
         let mut remaining: BTreeMap<HashKey, Range<u32>> = BTreeMap::new();
@@ -71,7 +83,7 @@ impl Coordinator {
     /// Searches this node's replica. Even an update that finds nothing reads a majority, and may rewrite a watched key.
     async fn find_expired_fields(&self, mut hashes: Vec<(HashKey, Params)>) -> Vec<(HashKey, Params)> {
         let replica = Arc::clone(&self.replica);
-        let search = self.io.on_pool(move || {
+        let search = self.coordinator.io().on_pool(move || {
             hashes.retain(|(hash, params)| replica.may_have_expired_fields(&Replica::cell(hash.0, &hash.1), *params));
             Ok(hashes)
         });
@@ -79,7 +91,8 @@ impl Coordinator {
     }
 
     fn leads_hash(&self, hash: &HashKey) -> bool {
-        self.cluster().is_none_or(|cluster| self.leader_candidates((hash.0, &hash.1)).first() == Some(&cluster.me()))
+        let candidates = || self.coordinator.leader_candidates((hash.0, &hash.1));
+        self.coordinator.cluster().is_none_or(|cluster| candidates().first() == Some(&cluster.me()))
     }
 
     async fn remove_expired_fields(&self, hashes: &[(HashKey, Params)]) {
@@ -90,8 +103,8 @@ impl Coordinator {
             let key = batch.store(key);
             batch.push(*database, key, Action::Change(remove_expired, *params));
         }
-        self.execute(ExecMode::Each, &mut batch, &[], hashes.len()).await;
-        if self.io.await_durable(batch.position(), None).await.is_err() {
+        self.coordinator.execute(ExecMode::Each, &mut batch, &[], hashes.len()).await;
+        if self.coordinator.io().await_durable(batch.position(), None).await.is_err() {
             return;
         }
         for (index, ((database, key), _)) in hashes.iter().enumerate() {

@@ -8,9 +8,9 @@ use annulus_storage::Durability;
 use serde::{Deserialize, Serialize};
 
 use crate::coordinator::Rpc;
-use crate::coordinator::acks::AckCounter;
-use crate::coordinator::acks::writes::END;
 use crate::replica::{ContextPage, Failure};
+use crate::services::acks::AckCounter;
+use crate::services::acks::writes::END;
 use crate::wire::{PeerMessage, topic};
 
 pub(super) const ACKS: Rpc<AcksRequest, AcksResponse> = Rpc::new(topic::ACKS);
@@ -60,10 +60,9 @@ impl AckCounter<'_> {
         }
         // A transaction is acknowledged before its records reach the replicas that have locked their keys.
         let blockers = partitions.into_iter().flat_map(|partition| self.replica.partition_blockers(partition));
-        self.coordinator.roles().txns.await_key_locks(blockers.collect()).await?;
+        self.txns.await_key_locks(blockers.collect()).await?;
         let replica = Arc::clone(self.replica);
-        self.coordinator
-            .io
+        self.io
             .on_pool(move || {
                 let page = replica.context_page(&request.ranges, Time(request.since))?;
                 let is_synced = request.wants_sync || replica.engine().durability() == Durability::Sync;

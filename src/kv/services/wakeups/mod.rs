@@ -18,6 +18,8 @@
 mod message;
 mod readiness;
 
+pub use readiness::are_untouched;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,11 +28,9 @@ use annulus_base::types::{Epoch, NodeId, NodeNumber, PartitionId};
 use futures_util::future::{join, join_all, join3};
 use tokio::time::{Instant, sleep};
 
-use crate::coordinator::cluster::{ClusterStats, NodeOrder};
-use crate::coordinator::leader::health::UnfitNodes;
-use crate::coordinator::wakeups::message::{Item, Purpose, WakeupRequest};
-use crate::coordinator::{Cluster, Coordinator};
+use crate::coordinator::{Cluster, ClusterStats, Coordinator, NodeOrder, UnfitNodes};
 use crate::replica::{BlockedClients, Candidate, DueReason, Interest, InterestState};
+use crate::services::wakeups::message::{Item, Purpose, WakeupRequest};
 use crate::wire::{PeerMessage, topic};
 
 /// How often a node checks the keys of its blocked clients.
@@ -38,31 +38,31 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a node looks whether leaders may have changed. This sends no message.
 const WATCH_INTERVAL: Duration = Duration::from_millis(100);
 
-impl Coordinator {
-    /// Registers this node's blocked clients, and wakes those that are registered here. Never returns.
-    pub async fn run_wakeups(&self) {
-        let Some(wakeups) = self.wakeups() else { return std::future::pending().await };
-        join3(wakeups.keep_checking(), wakeups.keep_registering(), wakeups.keep_waking()).await;
-    }
-
-    /// Answers a request with [`topic::WAKEUP`]. Returns `None` if it is malformed or not from a member.
-    pub async fn serve_wakeup_request(&self, from: NodeId, bytes: &[u8]) -> Option<PeerMessage> {
-        let wakeups = self.wakeups()?;
-        let answer = wakeups.serve(wakeups.cluster.member(from)?, &WakeupRequest::decode(bytes)?).await;
-        Some(PeerMessage::cold_answer(topic::WAKEUP, &answer))
-    }
-
-    fn wakeups(&self) -> Option<Wakeups<'_>> {
-        Some(Wakeups { coordinator: self, cluster: self.cluster()?, clients: self.replica.waiting() })
-    }
-}
-
 /// Both sides of the protocol on one node.
 #[derive(Clone, Copy)]
-struct Wakeups<'a> {
+pub struct Wakeups<'a> {
     coordinator: &'a Coordinator,
     cluster: &'a Cluster,
     clients: &'a BlockedClients,
+}
+
+impl<'a> Wakeups<'a> {
+    /// Returns `None` on a standalone node.
+    #[must_use]
+    pub fn new(coordinator: &'a Coordinator) -> Option<Self> {
+        Some(Wakeups { coordinator, cluster: coordinator.cluster()?, clients: coordinator.replica().waiting() })
+    }
+
+    /// Registers this node's blocked clients, and wakes those that are registered here. Never returns.
+    pub async fn run(self) {
+        join3(self.keep_checking(), self.keep_registering(), self.keep_waking()).await;
+    }
+
+    /// Answers a request with [`topic::WAKEUP`]. Returns `None` if it is malformed or not from a member.
+    pub async fn serve(self, from: NodeId, bytes: &[u8]) -> Option<PeerMessage> {
+        let answer = self.answer(self.cluster.member(from)?, &WakeupRequest::decode(bytes)?).await;
+        Some(PeerMessage::cold_answer(topic::WAKEUP, &answer))
+    }
 }
 
 /// Everything that decides where interests are registered.
@@ -84,7 +84,7 @@ impl ReplicaFinder<'_> {
     /// A majority of the key's replicas, its leader first, or `None` if too few are reachable.
     fn majority(&mut self, interest: &Interest) -> Option<NodeOrder> {
         let Wakeups { coordinator, cluster, .. } = self.wakeups;
-        let partition = coordinator.replica.partition_of_cell(&interest.cell);
+        let partition = coordinator.replica().partition_of_cell(&interest.cell);
         self.last.take_if(|(last, _)| *last != partition);
         let (_, nodes) = self.last.get_or_insert_with(|| {
             let view = cluster.view();
@@ -173,7 +173,7 @@ impl Wakeups<'_> {
         let mut items = interests.into_iter().filter_map(|interest| Some((interest.clone(), Some(demand(interest)?))));
         while let Some(request) = WakeupRequest::fill(purpose, &mut items) {
             let answer = if node == self.cluster.me() {
-                let answer = self.serve(node, &request).await;
+                let answer = self.answer(node, &request).await;
                 tokio::task::yield_now().await;
                 Some(answer)
             } else {
@@ -226,7 +226,7 @@ impl Wakeups<'_> {
         }
     }
 
-    async fn serve(self, from: NodeNumber, request: &WakeupRequest) -> Vec<u8> {
+    async fn answer(self, from: NodeNumber, request: &WakeupRequest) -> Vec<u8> {
         self.apply(from, request);
         if matches!(request.purpose, Purpose::Register | Purpose::Wake) {
             return Vec::new();

@@ -3,33 +3,21 @@
 //! A member that is unreachable or does not answer within its usual time is skipped.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use annulus_base::codec::put_item;
-use annulus_base::types::{Lsn, NodeNumber, Span};
+use annulus_base::types::NodeNumber;
 use annulus_model::causality::Time;
+use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::task::yield_now;
 use tokio::time::{Instant, timeout_at};
 
-use crate::coordinator::{Batch, Cluster, Coordinator, PendingResponse};
+use crate::coordinator::{Broadcaster, Cluster, PendingResponse, TxnMessages};
 use crate::peer::CallContext;
-use crate::replica::{Answer, Failure, Operand, Outcome, WriteTraces};
+use crate::replica::Replica;
 use crate::thresholds::Threshold;
 use crate::wire::{self, BODY_LIMIT, PeerMessage, topic};
-
-/// What one transaction publishes when it commits.
-pub struct TxnMessages {
-    /// The request to the other members for each message.
-    pub requests: Vec<Vec<u8>>,
-    /// Serves such a request on this node.
-    pub deliver: DeliverFn,
-    /// Encoded keyspace events for this node's change feed.
-    pub events: Vec<u8>,
-    /// Keeps later events waiting for them.
-    pub hold: WriteTraces,
-}
-
-type DeliverFn = Box<dyn Fn(&[u8]) + Send + Sync>;
 
 /// What a request takes of a window beside its bytes, so that a window of short ones fits into a peer's queue too.
 const REQUEST_BYTES: usize = 256;
@@ -72,10 +60,31 @@ impl Window {
     }
 }
 
-impl Coordinator {
-    /// Delivers the messages of `transactions` on all members, in order, and waits until the responsive ones have them.
-    pub async fn publish(&self, transactions: Vec<TxnMessages>) {
-        let Some(cluster) = self.cluster().filter(|_| !transactions.is_empty()) else { return };
+/// Sends this node's broadcasts. The frontend answers those of other members.
+pub struct Broadcasts {
+    replica: Arc<Replica>,
+    cluster: Arc<Cluster>,
+}
+
+impl Broadcaster for Broadcasts {
+    fn publish(&self, transactions: Vec<TxnMessages>) -> BoxFuture<'_, ()> {
+        Box::pin(self.send_messages(transactions))
+    }
+
+    fn ask_all<'a>(&'a self, request: &'a [u8]) -> BoxFuture<'a, Vec<u8>> {
+        Box::pin(self.gather_answers(request))
+    }
+}
+
+impl Broadcasts {
+    /// Broadcasts to the members of `cluster`.
+    #[must_use]
+    pub fn new(replica: Arc<Replica>, cluster: Arc<Cluster>) -> Self {
+        Broadcasts { replica, cluster }
+    }
+
+    async fn send_messages(&self, transactions: Vec<TxnMessages>) {
+        let cluster = &*self.cluster;
         let mut messages = Vec::with_capacity(transactions.len());
         for TxnMessages { requests, deliver, events, hold } in transactions {
             self.replica.changes().append_events(&events);
@@ -98,30 +107,21 @@ impl Coordinator {
         window.await_answers(cluster, &mut slow_nodes).await;
     }
 
-    /// Sends `read` to all other members. The outcome is a list with one item per answer.
-    pub(super) async fn scatter_gather(&self, batch: &mut Batch, input: &[u8], read: Operand) {
+    async fn gather_answers(&self, request: &[u8]) -> Vec<u8> {
+        let cluster = &*self.cluster;
         let mut answers = Vec::new();
-        if batch.operand(read, input).len() >= BODY_LIMIT {
-            return batch.fail_operation(Failure::Refused("too much data to send to other nodes at once".into()));
-        }
-        if let Some(cluster) = self.cluster() {
-            let message = PeerMessage::cold(topic::BROADCAST, batch.operand(read, input));
-            let terms = self.broadcast_terms(cluster);
-            let ask = |node| cluster.members().request(node, &message, &terms).ok();
-            let mut asked: FuturesUnordered<_> = reachable_peers(cluster).filter_map(ask).collect();
-            while let Ok(Some(answer)) = timeout_at(terms.deadline, asked.next()).await {
-                let Ok(frame) = answer else { continue };
-                if let Ok(wire::PeerResponse::Cold { topic: topic::BROADCAST, bytes }) =
-                    wire::PeerResponse::decode(&frame)
-                {
-                    put_item(&mut answers, bytes);
-                }
+        let message = PeerMessage::cold(topic::BROADCAST, request);
+        let terms = self.broadcast_terms(cluster);
+        let ask = |node| cluster.members().request(node, &message, &terms).ok();
+        let mut asked: FuturesUnordered<_> = reachable_peers(cluster).filter_map(ask).collect();
+        while let Ok(Some(answer)) = timeout_at(terms.deadline, asked.next()).await {
+            let Ok(frame) = answer else { continue };
+            if let Ok(wire::PeerResponse::Cold { topic: topic::BROADCAST, bytes }) = wire::PeerResponse::decode(&frame)
+            {
+                put_item(&mut answers, bytes);
             }
         }
-        let start = batch.arena.len();
-        batch.arena.extend_from_slice(&answers);
-        // The outcome depends on no local data.
-        batch.finish_operation(Outcome::Changed(Answer::List(Span::new(start, answers.len()))), Lsn(0));
+        answers
     }
 
     fn broadcast_terms(&self, cluster: &Cluster) -> CallContext {

@@ -1,0 +1,106 @@
+//! Cluster backups: one consistent snapshot across all nodes, which is then read in pages.
+//! `docs/architecture/backups.md` has the rules and why each is needed.
+//!
+//! ```text
+//! start   under a lock on all databases, each node opens a view of its store      coordinator/locking/snapshot.rs
+//! read    any node merges pages from a majority of each partition's views         read.rs, serve.rs
+//!         it skips what has not changed since an earlier snapshot                 changes.rs
+//! end     the views are closed, or expire when nobody reads them                  snapshots.rs
+//! ```
+
+mod changes;
+mod message;
+mod read;
+mod serve;
+mod siblings;
+mod snapshots;
+mod throttle;
+
+pub use read::{BackupItem, BackupPage, BackupReadOptions, BackupValue};
+pub use serve::{EncodePiece, LargeSource, Piece};
+pub use siblings::BackupSibling;
+pub use snapshots::Snapshots;
+
+use std::sync::Arc;
+
+use annulus_base::types::NodeNumber;
+
+use crate::coordinator::{BackupStart, BackupToken, Cluster, Coordinator, SnapshotViews as _};
+use crate::replica::{Failure, Replica};
+use crate::services::backup::message::{BACKUP, BackupRequest};
+
+/// This node's part in backups, for metrics.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct BackupStats {
+    /// The snapshots that are open.
+    pub open: usize,
+    /// The bytes read from snapshots so far.
+    pub read_bytes: u64,
+}
+
+/// Takes, reads and serves the snapshots of backups.
+pub struct Backups {
+    coordinator: Arc<Coordinator>,
+    replica: Arc<Replica>,
+    snapshots: Arc<Snapshots>,
+}
+
+impl Backups {
+    /// In a cluster, `snapshots` must be the [views](crate::coordinator::ClusterHooks::views) that `coordinator` was given.
+    #[must_use]
+    pub fn new(coordinator: Arc<Coordinator>, snapshots: Arc<Snapshots>) -> Self {
+        Backups { replica: Arc::clone(coordinator.replica()), coordinator, snapshots }
+    }
+
+    /// Takes a snapshot of all databases. It has every write that a majority has acknowledged, and each transaction whole
+    /// or not at all.
+    ///
+    /// # Errors
+    /// Too few nodes are available, or too many snapshots are open.
+    pub async fn start(&self) -> Result<BackupStart, Failure> {
+        let start = match self.coordinator.transactions() {
+            Some(txns) => Box::pin(txns.snapshot_under_locks()).await?,
+            None => {
+                let (id, now) = (self.replica.next_random(), self.replica.clock().now());
+                let keys = self.snapshots.open(self.coordinator.io(), id, now.own_ms(), None).await?;
+                BackupStart { token: BackupToken { id, nodes: vec![self.own_number()] }, wall_ms: now.wall_ms, keys }
+            }
+        };
+        self.keep_snapshot(&start.token);
+        tracing::info!(token = %start.token, keys = start.keys, "backup started");
+        Ok(start)
+    }
+
+    /// Closes the views of a snapshot. Those on unreachable nodes expire.
+    pub async fn end(&self, token: &BackupToken) {
+        self.close_snapshot(token.id);
+        if let Some(cluster) = self.coordinator.cluster() {
+            let mut calls = BACKUP.ask(cluster, &peers(cluster, token), &BackupRequest::Close(token.id));
+            while calls.next().await.is_some() {}
+        }
+    }
+
+    /// Like [`Backups::end`], but does not wait for the other nodes.
+    pub fn end_without_waiting(&self, token: &BackupToken) {
+        self.close_snapshot(token.id);
+        if let Some(cluster) = self.coordinator.cluster() {
+            drop(BACKUP.ask(cluster, &peers(cluster, token), &BackupRequest::Close(token.id)));
+        }
+    }
+
+    /// Postpones the expiry of a snapshot on all its nodes, including those that are not being read.
+    fn keep_snapshot(&self, token: &BackupToken) {
+        self.snapshots.get(token.id);
+        if let Some(cluster) = self.coordinator.cluster() {
+            drop(BACKUP.ask(cluster, &peers(cluster, token), &BackupRequest::Keep(token.id)));
+        }
+    }
+
+    fn own_number(&self) -> NodeNumber {
+        self.coordinator.cluster().map_or_else(|| self.replica.ledger().facts().node_number, |cluster| cluster.me())
+    }
+}
+
+fn peers(cluster: &Arc<Cluster>, token: &BackupToken) -> Vec<NodeNumber> {
+    token.nodes.iter().copied().filter(|node| *node != cluster.me()).collect()
+}
