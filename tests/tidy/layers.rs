@@ -1,5 +1,7 @@
 //! The layers of modules inside a crate. Cargo enforces those between crates.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use crate::rules::expect;
 use crate::source::Source;
 
@@ -18,6 +20,32 @@ const KV: Layers = &[
     &["services"],
 ];
 const FRONTEND: Layers = &[&["session"], &["status"], &["command"], &["server"]];
+
+/// The parts of `kv/coordinator`. All may use what its `mod.rs` defines, so calls of `Coordinator`'s methods are not checked.
+const COORDINATOR: Layers = &[
+    &["backup_token", "cold_reads", "in_flight_work", "large_copy", "receipt", "refusals", "request"],
+    &["cluster", "commit_queue", "txn_view"],
+    &["peer_calls", "progress", "quarantine", "replica_io"],
+    &["cell_loader", "client_memory", "hooks", "leader"],
+    &["batch"],
+    &["flush_cleanup", "forward", "global", "large_transfer", "snapshot_limit", "uploads"],
+    &["catch_up", "local", "repropose"],
+    &["replicated", "stats"],
+    &["locking", "member_service"],
+    &["epochs", "request_class", "scan"],
+];
+
+/// The parts that still use later ones. Remove entries; add none.
+const BACKWARD_IMPORTS: &[(&str, &[&str])] = &[
+    // These two hold the state of later parts.
+    ("cluster", &["catch_up", "epochs", "large_transfer", "leader", "quarantine", "scan", "stats"]),
+    ("commit_queue", &["replicated"]),
+    ("txn_view", &["batch"]),
+    ("leader", &["catch_up", "replicated"]),
+    ("forward", &["replicated"]),
+    ("large_transfer", &["catch_up"]),
+    ("replicated", &["locking"]),
+];
 
 /// Returns the layers of the crate that `path` is in, and the file's top-level module.
 fn locate(path: &str) -> Option<(Layers, &str)> {
@@ -47,6 +75,75 @@ pub(crate) fn check(source: &Source) -> Vec<String> {
     }
     found.dedup();
     found
+}
+
+/// Returns the part of the coordinator that `path` is in.
+fn coordinator_part(path: &str) -> Option<&str> {
+    path.strip_prefix("src/kv/coordinator/")?.trim_end_matches(".rs").split('/').next()
+}
+
+/// Maps each name that the coordinator's `mod.rs` imports to the part that it comes from.
+fn reexports(sources: &[Source]) -> BTreeMap<&str, &str> {
+    let roots = sources.iter().filter(|source| coordinator_part(&source.path) == Some("mod"));
+    let mut parts = BTreeMap::new();
+    for mention in roots.flat_map(|root| &root.mentions).filter(|mention| mention.imported) {
+        let names: Vec<&str> = mention.segments.iter().map(String::as_str).collect();
+        if let [part, .., name] = names.strip_prefix(&["crate", "coordinator"]).unwrap_or(&names) {
+            parts.insert(*name, *part);
+        }
+    }
+    parts
+}
+
+/// Checks the order among the parts of the coordinator, outside tests.
+pub(crate) fn check_coordinator(sources: &[Source]) -> Vec<String> {
+    check_parts(sources, BACKWARD_IMPORTS)
+}
+
+fn check_parts(sources: &[Source], exceptions: &[(&str, &[&str])]) -> Vec<String> {
+    let layer_of = |name: &str| COORDINATOR.iter().position(|layer| layer.contains(&name));
+    let reexports = reexports(sources);
+    let allowed: BTreeSet<(&str, &str)> =
+        exceptions.iter().flat_map(|(part, used)| used.iter().map(|used| (*part, *used))).collect();
+    let mut unused = allowed.clone();
+    let mut found = Vec::new();
+    for source in sources.iter().filter(|source| !source.is_test(1)) {
+        let Some(part) = coordinator_part(&source.path).filter(|part| *part != "mod") else { continue };
+        let Some(own_layer) = layer_of(part) else {
+            found.push(source.at(1, &format!("part `{part}` is not in the coordinator's layer table")));
+            continue;
+        };
+        for mention in source.mentions.iter().filter(|mention| !source.is_test(mention.line)) {
+            let names: Vec<&str> = mention.segments.iter().map(String::as_str).collect();
+            let ["crate", "coordinator", name, ..] = names[..] else { continue };
+            let used = reexports.get(name).copied().unwrap_or(name);
+            if used == part || layer_of(used).is_none_or(|layer| layer < own_layer) {
+                continue;
+            }
+            unused.remove(&(part, used));
+            if !allowed.contains(&(part, used)) {
+                found.push(source.at(mention.line, &format!("`{part}` may not use `{used}`")));
+            }
+        }
+    }
+    found.dedup();
+    found.extend(unused.iter().map(|(part, used)| format!("`{part}` no longer uses `{used}`; remove the exception")));
+    found
+}
+
+#[test]
+fn parts_of_the_coordinator_use_only_earlier_ones() {
+    let violations = |text: &str, exceptions: &[(&str, &[&str])]| {
+        let root =
+            Source::parse("src/kv/coordinator/mod.rs", "pub use locking::{LockingTxn}; pub use cluster::Cluster;");
+        check_parts(&[root, Source::parse("src/kv/coordinator/batch/plan.rs", text)], exceptions)
+    };
+    assert!(violations("use crate::coordinator::{Cluster, Coordinator, batch::Batch};", &[]).is_empty());
+    for text in ["use crate::coordinator::LockingTxn;", "use crate::coordinator::locking::log::Log;"] {
+        assert_eq!(violations(text, &[]), ["src/kv/coordinator/batch/plan.rs:1: `batch` may not use `locking`"]);
+        assert!(violations(text, &[("batch", &["locking"])]).is_empty());
+    }
+    assert_eq!(violations("", &[("batch", &["locking"])]), ["`batch` no longer uses `locking`; remove the exception"]);
 }
 
 #[test]

@@ -61,7 +61,8 @@ fn mark_test_files(sources: &mut [Source]) {
 #[test]
 fn the_source_is_tidy() {
     let sources = tree();
-    let violations: Vec<String> = sources.iter().flat_map(rules::check).collect();
+    let mut violations: Vec<String> = sources.iter().flat_map(rules::check).collect();
+    violations.extend(layers::check_coordinator(&sources));
     let mut advice = String::new();
     for source in &sources {
         let own = (1..=source.lines.len()).filter(|line| !source.is_test(*line)).count();

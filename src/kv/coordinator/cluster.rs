@@ -22,7 +22,6 @@ use tokio_util::task::TaskTracker;
 use crate::coordinator::Coordinator;
 use crate::coordinator::catch_up::CatchUps;
 use crate::coordinator::epochs::EpochHistory;
-use crate::coordinator::forward::coordinates;
 use crate::coordinator::large_transfer::Transfers;
 use crate::coordinator::leader::handover::{LeaderHandover, OrderAge};
 use crate::coordinator::leader::health::ClusterHealth;
@@ -571,6 +570,11 @@ impl Cluster {
             }
         })
     }
+}
+
+/// Whether `node` may coordinate for the partition: it is a replica and not a pending one.
+pub(super) fn coordinates(placement: &PartitionPlacement, node: NodeNumber) -> bool {
+    placement.includes(node) && !placement.is_pending(node)
 }
 
 /// Caches the reachability and latency of each member for the duration of one segment.

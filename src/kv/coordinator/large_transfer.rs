@@ -34,9 +34,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
+use crate::coordinator::batch::OnTransfer;
 use crate::coordinator::catch_up::Goal;
+use crate::coordinator::cell_loader::{CellLoader, POLLS_PER_KEY};
 use crate::coordinator::leader::{LeaderRequest, OwnedKey, owned_key};
-use crate::coordinator::member_service::{CellLoader, POLLS_PER_KEY};
 use crate::coordinator::{Cluster, Coordinator};
 use crate::replica::{Failure, MergeResult, RecordOrigin, Replica, Repropose, has_delta, missing_versions, put_record};
 
@@ -79,21 +80,6 @@ impl<const COUNT: usize> Permits<COUNT> {
 
 /// Shared by all collections that one batch fetches, so that it never waits for a second one.
 pub(super) type TransferPermit = Arc<OwnedSemaphorePermit>;
-
-/// What a batch does with an update of a collection that has to be transferred first.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum OnTransfer {
-    /// It waits for the repair, for as long as that makes progress.
-    #[default]
-    Wait,
-    /// It fails with [`Failure::NotFirst`], so that its sender retries it unbatched: other clients' commands share the
-    /// batch.
-    Reroute,
-    /// It fails with [`crate::replica::Retry::Transfer`], as does every update of a large collection. The caller has those repaired.
-    Skip,
-    /// It fetches the elements itself: the batch is the repair.
-    Fetch,
-}
 
 /// How long writes of a key wait for its repair.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::coordinator::leader::InFlightWork;
+use crate::coordinator::in_flight_work::InFlightWork;
 use crate::coordinator::{CommitQueue, cold_reads};
 use crate::replica::{Failure, Replica, SparedSet};
 use crate::wire::Blob;

@@ -7,7 +7,8 @@ use std::sync::atomic::Ordering;
 use annulus_model::quorum::ConsistencyLevel;
 use tokio::time::Instant;
 
-use crate::coordinator::large_transfer::{OnTransfer, WriteBlocking};
+use crate::coordinator::batch::OnTransfer;
+use crate::coordinator::large_transfer::WriteBlocking;
 use crate::coordinator::leader::{FlagGuard, LeaderRequest, NOOP_UPDATE, OwnedKey, owned_key};
 use crate::coordinator::{Batch, Cluster, ClusterStats, CommandProgress, ConsistencyLevels, Coordinator};
 use crate::replica::{Action, Failure, Params, Repropose};

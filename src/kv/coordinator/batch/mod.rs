@@ -21,11 +21,11 @@ pub use results::{BatchResults, LookupCounts};
 use std::ops::{Deref, DerefMut, Range};
 use std::sync::Arc;
 
-use annulus_base::types::Database;
+use annulus_base::types::{Database, NodeNumber};
+use annulus_model::causality::Ballot;
+use annulus_model::quorum::CellDigest;
 use annulus_storage::{Access, Fetched};
 
-use crate::coordinator::forward::piggyback::PiggybackedRead;
-use crate::coordinator::large_transfer::OnTransfer;
 use crate::coordinator::receipt::Receipt;
 use crate::coordinator::request::{BatchRequest, cell_operations};
 use crate::coordinator::{CommandProgress, CommitQueue, TxnView};
@@ -33,6 +33,31 @@ use crate::planted::Bug;
 use crate::replica::{
     Action, CollectionSnapshot, ExclusiveTxn, KeySet, Moment, Replica, Repropose, Scratch, Workspace, WriteTraces,
 };
+
+/// What a batch does with an update of a collection that has to be transferred first.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum OnTransfer {
+    /// It waits for the repair, for as long as that makes progress.
+    #[default]
+    Wait,
+    /// It fails with [`NotFirst`](crate::replica::Failure::NotFirst), so that its sender retries it unbatched: other clients'
+    /// commands share the batch.
+    Reroute,
+    /// It fails with [`crate::replica::Retry::Transfer`], as does every update of a large collection. The caller has those repaired.
+    Skip,
+    /// It fetches the elements itself: the batch is the repair.
+    Fetch,
+}
+
+/// A read answer that arrived with a forwarded command.
+#[derive(Clone, Debug)]
+pub(crate) struct PiggybackedRead {
+    /// The member that answered.
+    pub(crate) node: NodeNumber,
+    /// The ballot that it had promised.
+    pub(crate) ballot: Ballot,
+    pub(crate) digest: CellDigest,
+}
 
 /// Maximum memory for keys that a batch retains between commands.
 const KEYS_KEPT_BYTES: usize = 64 << 10;

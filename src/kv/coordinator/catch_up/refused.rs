@@ -20,9 +20,9 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::coordinator::catch_up::message::{put_whole, read_whole};
 use crate::coordinator::catch_up::{COPY_PERMITS, Goal};
+use crate::coordinator::cell_loader::{CellLoader, HOT_KEY_MS};
 use crate::coordinator::cluster::ClusterStats;
 use crate::coordinator::leader::{LeaderRequest, OwnedKey};
-use crate::coordinator::member_service::{CellLoader, HOT_KEY_MS};
 use crate::coordinator::{Cluster, Coordinator};
 use crate::replica::{Failure, Replica, has_delta, is_small, lacks_elements, missing_versions};
 use crate::thresholds::Threshold;

@@ -11,10 +11,10 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use crate::coordinator::catch_up::message::{CatchUpRequest, SenderState, read_chunks, read_edits};
 use crate::coordinator::catch_up::{CatchUp, POLL_PAUSE};
+use crate::coordinator::cell_loader::CellLoader;
 use crate::coordinator::cluster::ClusterStats;
 use crate::coordinator::large_transfer::{PAGE_TIMEOUT, RETRY_PAUSE};
 use crate::coordinator::leader::{LeaderRequest, OwnedKey};
-use crate::coordinator::member_service::CellLoader;
 use crate::coordinator::replica_io::MAX_PACE_PAUSE;
 use crate::coordinator::{Cluster, Coordinator, StallTimer};
 use crate::replica::{EditStep, Failure, Preparation, SyncCatchUp};

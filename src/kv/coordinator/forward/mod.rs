@@ -7,8 +7,7 @@
 //! write is retried elsewhere only if none of its bytes were sent, because a member that hangs may execute it when it
 //! wakes up, after later writes. A read is retried as soon as the member hangs.
 
-pub(crate) mod piggyback;
-pub(super) mod progress;
+mod piggyback;
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -23,6 +22,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::coordinator::cluster::{Cluster, ClusterStats};
+use crate::coordinator::progress::TIMEOUT_MARGIN;
 use crate::coordinator::request::cell_operations;
 use crate::coordinator::{Batch, ConsistencyLevels, Coordinator, PendingResponse, Receipt};
 use crate::peer::{CallContext, CallError};
@@ -32,9 +32,6 @@ use crate::wire::{
     CommandVerdict, ErrorClass, Frame, FrameHeader, ITEMS_LIMIT, MessageBuilder as Items, MessageKind, OutgoingCommand,
     PeerMessage, PeerResponse, Piggyback, RefusalReason, Reply, RespVersion, WatchedFingerprint,
 };
-
-/// Extra time that the forwarding node waits, so that the coordinator's own timeout error can arrive.
-pub const TIMEOUT_MARGIN: Duration = Duration::from_millis(250);
 
 /// The longest that the reply of a member with signs of life is awaited.
 pub(super) const LONGEST_WAIT: Duration = Duration::from_secs(24 * 3600);
@@ -639,11 +636,6 @@ async fn await_while_alive(
 
 fn no_member_error() -> Failure {
     Failure::Unavailable("no replica of the key is reachable to run the command".into())
-}
-
-/// Whether `node` may coordinate for the partition: it is a replica and not a pending one.
-pub(super) fn coordinates(placement: &PartitionPlacement, node: NodeNumber) -> bool {
-    placement.includes(node) && !placement.is_pending(node)
 }
 
 #[cfg(test)]

@@ -15,22 +15,12 @@
 
 use annulus_base::types::{Database, NodeNumber};
 use annulus_model::causality::{Ballot, Time};
-use annulus_model::quorum::CellDigest;
 
+use crate::coordinator::batch::PiggybackedRead;
 use crate::coordinator::replicated::decode_digest;
 use crate::coordinator::{Batch, CommitQueue, Coordinator};
 use crate::replica::{ReadResult, Replica};
 use crate::wire::{self, DigestEncoder, EncodeItem as _, ReadExtent};
-
-/// A read answer that arrived with a forwarded command.
-#[derive(Clone, Debug)]
-pub(crate) struct PiggybackedRead {
-    /// The member that answered.
-    pub(crate) node: NodeNumber,
-    /// The ballot that it had promised.
-    pub(crate) ballot: Ballot,
-    pub(crate) digest: CellDigest,
-}
 
 impl Coordinator {
     /// Whether this node may piggyback reads.

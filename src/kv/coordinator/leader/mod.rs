@@ -21,12 +21,9 @@ mod disk_check;
 mod flow_control;
 pub(crate) mod handover;
 pub(super) mod health;
-mod in_flight;
 mod link_check;
 mod ranking;
 pub(super) mod step_down;
-
-pub(super) use in_flight::InFlightWork;
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -45,6 +42,7 @@ use crate::coordinator::ReplicaIo;
 use crate::coordinator::catch_up::CatchUpRequest;
 use crate::coordinator::cluster::{Cluster, ClusterStats, ClusterView};
 use crate::coordinator::encode;
+use crate::coordinator::in_flight_work::{InFlightWork, POLL_PAUSE};
 use crate::coordinator::leader::flow_control::FlowControl;
 use crate::coordinator::leader::health::HealthState;
 use crate::coordinator::leader::step_down::TakeoverDelays;
@@ -58,7 +56,6 @@ const TAKEOVER_TIMEOUT: Duration = Duration::from_millis(50);
 /// Minimum time between two takeovers by one node, so that two competing leaders each make progress. A deposed leader
 /// leaves its successor at least this long.
 pub(super) const MIN_TERM: Duration = Duration::from_millis(20);
-const POLL_PAUSE: Duration = Duration::from_millis(1);
 /// How often a member whose answer is awaited is checked for signs of life.
 const LIVENESS_POLL: Duration = Duration::from_millis(20);
 

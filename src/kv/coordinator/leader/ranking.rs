@@ -7,8 +7,7 @@ use annulus_base::types::NodeNumber;
 use annulus_model::ring::PartitionPlacement;
 use smallvec::SmallVec;
 
-use crate::coordinator::cluster::{Cluster, NodeOrder};
-use crate::coordinator::forward::coordinates;
+use crate::coordinator::cluster::{Cluster, NodeOrder, coordinates};
 use crate::peer::Responsiveness;
 
 impl Cluster {

@@ -7,9 +7,9 @@ use annulus_base::types::PartitionId;
 use annulus_model::causality::RecordView;
 use tokio::time::{Instant, timeout_at};
 
+use crate::coordinator::cell_loader::CellLoader;
 use crate::coordinator::large_copy::CopyPacer;
 use crate::coordinator::locking::message::{Grant, KeyRequest, KeyResponse, LockRequest, ReadLimits};
-use crate::coordinator::member_service::CellLoader;
 use crate::coordinator::{FETCH_KEYS, Transactions};
 use crate::replica::{Failure, LOOK_AHEAD, MAX_TXN_BYTES, ReadResult, Unmerged, put_omitting};
 use crate::thresholds::Threshold;

@@ -74,6 +74,7 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use annulus_base::types::PartitionId;
 
+use crate::coordinator::cell_loader::CellLoader;
 use crate::coordinator::locking::choice::LogChoice;
 use crate::coordinator::locking::completions::Acknowledgement;
 use crate::coordinator::locking::executor::Executor;
@@ -82,7 +83,6 @@ use crate::coordinator::locking::origin::OwnAttempts;
 use crate::coordinator::locking::spread::Spreading;
 use crate::coordinator::locking::store::LogStores;
 use crate::coordinator::locking::unreadable::UnreadableCollections;
-use crate::coordinator::member_service::CellLoader;
 use crate::coordinator::{Cluster, Coordinator, Leader, ReplicaIo};
 use crate::replica::{Failure, Replica, VOTER_LOGS, log_index};
 

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::coordinator::large_copy::{CopyPacer, pause_after_keys, yield_after_copy};
 use crate::coordinator::locking::message::{Exceptions, KeyRecord, KeyRequest, LockRequest, TxnRequest};
-use crate::coordinator::member_service::{refusal_for, refusal_message};
+use crate::coordinator::refusals::{refusal_for, refusal_message};
 use crate::coordinator::{CommitQueue, FETCH_KEYS, StallTimer, Transactions, encode};
 use crate::replica::{
     Acquired, Committed, Failure, LOOK_AHEAD, MergeResult, OmittedString, RecordOrigin, Sequence, Unmerged,

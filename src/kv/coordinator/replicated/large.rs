@@ -22,8 +22,9 @@ use annulus_model::quorum::LiveDot;
 use annulus_storage::Fetched;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+use crate::coordinator::batch::OnTransfer;
 use crate::coordinator::catch_up::catch_up_as_leader;
-use crate::coordinator::large_transfer::{OnTransfer, WriteBlocking};
+use crate::coordinator::large_transfer::WriteBlocking;
 use crate::coordinator::leader::OwnedKey;
 use crate::coordinator::replicated::quorum_read::CellRead;
 use crate::coordinator::replicated::segment::{BatchSegment, LocalOp, OpPlan};

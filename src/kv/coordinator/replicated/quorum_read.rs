@@ -6,7 +6,7 @@ use annulus_model::quorum::{
     CellDigest, NodeNames, QueryQuorum, QueryResult, QuorumAction, ReadQuorum, RecordResponse,
 };
 
-use crate::coordinator::forward::piggyback::PiggybackedRead;
+use crate::coordinator::batch::PiggybackedRead;
 use crate::replica::{Failure, LeaderContext, MajorityRead, Operand, Operation, Repropose, Retry, has_delta};
 
 /// The state of a quorum read of one cell.

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use crate::coordinator::large_transfer::OnTransfer;
+use crate::coordinator::batch::OnTransfer;
 use crate::coordinator::locking::HolderQuery;
 use crate::coordinator::replicated::write_round::{DeposedWrite, UnfinishedWrites};
 use crate::coordinator::replicated::{SegmentRun, is_at_most_a_majority};

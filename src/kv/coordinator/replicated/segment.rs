@@ -9,8 +9,8 @@ use annulus_model::causality::Ballot;
 use annulus_model::quorum::{ConsistencyLevel, QueryQuorum, QuorumOp, QuorumRequirement, ReadQuorum};
 use foldhash::fast::FixedState;
 
+use crate::coordinator::batch::OnTransfer;
 use crate::coordinator::cluster::{Cluster, ClusterStats, ClusterView, NodeOrder, ReachabilityCache};
-use crate::coordinator::large_transfer::OnTransfer;
 use crate::coordinator::leader::step_down::CONNECT_BACK_WAIT;
 use crate::coordinator::locking::is_lock_log;
 use crate::coordinator::replicated::quorum_read::{CellRead, ReadProtocol};

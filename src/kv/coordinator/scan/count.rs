@@ -9,7 +9,7 @@ use annulus_base::types::{Database, NodeNumber, SLOTS, Slot};
 use annulus_model::quorum::{ConsistencyLevel, MemberSet, QuorumOp, QuorumUnavailable};
 use annulus_model::ring::PartitionPlacement;
 
-use crate::coordinator::forward::coordinates;
+use crate::coordinator::cluster::coordinates;
 use crate::coordinator::scan::round::ScanRound;
 use crate::coordinator::{Batch, Cluster, ClusterView, Coordinator};
 use crate::replica::{Failure, Outcome};

@@ -1,6 +1,7 @@
 //! The replica side of cluster-wide scans and counts. An answer is sent once the data that it shows is durable.
 
-use crate::coordinator::member_service::{MemberService, refusal_for, refusal_message};
+use crate::coordinator::member_service::MemberService;
+use crate::coordinator::refusals::{refusal_for, refusal_message};
 use crate::coordinator::scan::peer_page_order;
 use crate::replica::Failure;
 use crate::wire::{

@@ -17,8 +17,8 @@ use annulus_storage::PrefetchHandle;
 use smallvec::{SmallVec, smallvec};
 use tokio::time::Instant;
 
+use crate::coordinator::cell_loader::{CellLoader, POLLS_PER_KEY};
 use crate::coordinator::cluster::{Cluster, ClusterStats, ClusterView};
-use crate::coordinator::member_service::{CellLoader, POLLS_PER_KEY};
 use crate::coordinator::receipt::{ReadRepairStatus, ReplicaAnswer};
 use crate::coordinator::replicated::in_flight::{
     CompletedMessage, InFlight, ReplicaOp, ReplicaRequest, ReplicaRequests, ReplicaResponse,

@@ -22,9 +22,9 @@ use foldhash::fast::FixedState;
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use crate::coordinator::cell_loader::CellLoader;
 use crate::coordinator::cluster::{Cluster, ClusterStats, ClusterView};
 use crate::coordinator::locking::HolderQuery;
-use crate::coordinator::member_service::CellLoader;
 use crate::coordinator::replicated::SegmentRun;
 use crate::coordinator::replicated::quorum_read::QuorumResult;
 use crate::coordinator::replicated::segment::{LocalOp, OpPlan};

@@ -10,8 +10,10 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
 use crate::coordinator::cluster::{Cluster, MAX_REQUEST_TIMEOUT};
-use crate::coordinator::forward::TIMEOUT_MARGIN;
 use crate::wire::FrameHeader;
+
+/// Extra time that the forwarding node waits, so that the coordinator's own timeout error can arrive.
+pub const TIMEOUT_MARGIN: Duration = Duration::from_millis(250);
 
 /// When the commands of one message, or the work that they wait for, last made progress.
 #[derive(Clone, Debug)]

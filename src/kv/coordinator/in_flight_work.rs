@@ -6,10 +6,10 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use crate::coordinator::leader::POLL_PAUSE;
+pub(super) const POLL_PAUSE: Duration = Duration::from_millis(1);
 
 #[derive(Default)]
-pub(in crate::coordinator) struct InFlightWork(Mutex<Generations>);
+pub(super) struct InFlightWork(Mutex<Generations>);
 
 #[derive(Default)]
 struct Generations {
@@ -20,12 +20,12 @@ struct Generations {
 
 impl InFlightWork {
     /// The work runs until the guard is dropped.
-    pub(in crate::coordinator) fn begin(&self) -> Arc<()> {
+    pub(super) fn begin(&self) -> Arc<()> {
         Arc::clone(&self.0.lock().current)
     }
 
     /// Waits for the work that is running now, for at most `limit`.
-    pub(in crate::coordinator) async fn drain(&self, limit: Duration) {
+    pub(super) async fn drain(&self, limit: Duration) {
         let running = self.end_generation();
         let until = Instant::now() + limit;
         while running.iter().any(|work| work.strong_count() > 0) && Instant::now() < until {
