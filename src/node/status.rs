@@ -97,7 +97,7 @@ pub(super) fn gather(admin: &NodeAdmin, settings: &Settings) -> NodeStatus {
 
 fn store(admin: &NodeAdmin, settings: &Settings, stats: annulus_storage::Stats) -> StoreStatus {
     let engine = admin.replica.engine();
-    let damaged = admin.replica.damaged_collections();
+    let damaged = admin.replica.large_store().damaged_collections();
     let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
     let scrub = ScrubStatus {
         read_bytes: load(&admin.scrub_stats.read_bytes),

@@ -142,7 +142,7 @@ impl<'a> CellLoader<'a> {
     ) -> Result<(Vec<u8>, Lsn), Failure> {
         let mut record = Vec::new();
         loop {
-            match self.io.replica.read_full_record(cell, &self.fetched, &mut record)? {
+            match self.io.replica.large().read_full_record(cell, &self.fetched, &mut record)? {
                 ReadResult::Done(position) => return Ok((record, position)),
                 ReadResult::Cold => self.fetch(cell, upcoming).await?,
             }
@@ -164,10 +164,10 @@ impl<'a> CellLoader<'a> {
         let (mut stall_timer, mut polls, mut prepared) = (StallTimer::default(), 0, None);
         let mut fetches = 0;
         loop {
-            if prepared.is_none() && self.io.replica.is_long_merge(cell, record, &self.fetched, fetches) {
+            if prepared.is_none() && self.io.replica.large().is_long_merge(cell, record, &self.fetched, fetches) {
                 let (replica, cell) = (Arc::clone(&self.io.replica), cell.to_vec());
                 let record = RecordDraft::from_record(record).to_record();
-                let prepare = move || replica.prepare_merge(&cell, &record.view());
+                let prepare = move || replica.large().prepare_merge(&cell, &record.view());
                 prepared = Some(Box::pin(self.io.run_on_own_thread("long-merge", prepare)).await.unwrap_or_default());
             }
             match self.io.replica.merge_record(cell, (record, origin), &self.fetched)? {

@@ -215,7 +215,8 @@ impl ReplicaIo {
         loop {
             let (replica, cell, copy, page) =
                 (Arc::clone(&self.replica), cell.to_vec(), Arc::clone(copy), Arc::clone(&chunks));
-            let write = move || replica.write_new_chunks((&cell, &copy), page.iter().map(|(at, it)| (*at, &*it.0)));
+            let write =
+                move || replica.large().write_new_chunks((&cell, &copy), page.iter().map(|(at, it)| (*at, &*it.0)));
             if let Some(position) = self.on_pool(write).await? {
                 // Keeps the fsyncs that clients wait for short.
                 self.await_durable(position, None).await?;

@@ -157,7 +157,7 @@ impl Coordinator {
     /// A key that fails is detected again later.
     pub fn repropose_refused(self: &Arc<Self>) {
         let Some(cluster) = self.cluster().cloned() else { return };
-        self.replica.expire_copies();
+        self.replica.large().expire_copies();
         if !self.replica.leadership().has_pending_reproposals() || self.is_reproposing.swap(true, Ordering::AcqRel) {
             return;
         }

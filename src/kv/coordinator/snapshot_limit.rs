@@ -23,7 +23,7 @@ async fn enforce_limit(coordinator: Weak<Coordinator>) {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let Some(coordinator) = coordinator.upgrade() else { return };
         let replica = Arc::clone(&coordinator.replica);
-        let any_open = coordinator.io.on_pool(move || Ok(replica.limit_snapshots())).await;
+        let any_open = coordinator.io.on_pool(move || Ok(replica.large().limit_snapshots())).await;
         if matches!(any_open, Ok(false) | Err(Failure::Stopping)) {
             return;
         }

@@ -14,7 +14,7 @@ impl Coordinator {
     /// Begins an upload of `bytes` for a key. Returns it with its handle, which may be used once all pages are written.
     #[must_use]
     pub fn begin_upload(&self, key: (Database, &[u8]), bytes: usize) -> (Arc<Upload>, Vec<u8>) {
-        self.replica.begin_upload(self.replica.ledger().facts().node_number, key, bytes)
+        self.replica.large().begin_upload(self.replica.ledger().facts().node_number, key, bytes)
     }
 
     /// Writes the page of `upload` that starts at `offset`.

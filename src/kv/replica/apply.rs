@@ -204,7 +204,7 @@ impl Replica {
             }
         }
         let work = Workspace { input, arena, scratch: &mut *scratch, fetched, now, replication, leader };
-        let applied = self.apply_large(&key, operation, work);
+        let applied = self.large().apply_large(&key, operation, work);
         scratch.key = key;
         applied
     }
@@ -225,7 +225,7 @@ impl Replica {
         }
         let key = std::mem::take(&mut scratch.key);
         let work = Workspace { input, arena, scratch: &mut *scratch, fetched, now, replication: None, leader: None };
-        let applied = self.apply_large_locked((access, &key), operation, work);
+        let applied = self.large().apply_large_locked((access, &key), operation, work);
         scratch.key = key;
         applied
     }

@@ -66,7 +66,8 @@ impl Replica {
             collections.extend(refers_to_chunks(key, value).then(|| key.to_vec()));
         })?;
         self.quarantine.lock().corrupt_tables = tables.clone();
-        let mut lost = Vec::from_iter(self.damaged_collections().repairable().iter().map(|cell| range_of_cell(cell)));
+        let mut lost =
+            Vec::from_iter(self.large_store.damaged_collections().repairable().iter().map(|cell| range_of_cell(cell)));
         let mut has_collections = !lost.is_empty();
         lost.extend(tables.iter().flat_map(|table| table.lost.iter().cloned()));
         let ranges: Vec<ScanRange> = lost.iter().flat_map(records_affected_by).collect();

@@ -131,7 +131,7 @@ impl Replica {
         }
         let cells = &mut LongCells { replica: self, cells, txn };
         match operation.action {
-            Action::Build(recipe, params) => self.apply_build(cells, (operation, recipe, params), work),
+            Action::Build(recipe, params) => self.large().apply_build(cells, (operation, recipe, params), work),
             _ => self.apply_with_chunks(cells, operation, work),
         }
     }

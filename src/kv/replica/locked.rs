@@ -255,7 +255,7 @@ impl Replica {
         let mut key = Vec::new();
         encode_key(operation.database, operand_bytes(operation.key, input, arena), &mut key);
         let work = Workspace { input, arena, scratch: &mut *scratch, fetched, now, replication: None, leader };
-        let applied = self.apply_large_locked((transaction, &key), operation, work);
+        let applied = self.large().apply_large_locked((transaction, &key), operation, work);
         if matches!(applied, Applied::Cold) {
             let mut missing = scratch.take_missing();
             // Storing a large value reaches this point even if its key is not locked, and a fetch would not lock it.
@@ -279,7 +279,8 @@ impl Replica {
     ) -> Result<Lsn, Failure> {
         let (mut missing, before) = (Vec::new(), key_state(&mut locked.transaction, cell));
         let now = self.clock.now();
-        let joined = self.merge_quorum_large((&mut locked.transaction, cell), (leader, None), (&[], &mut missing), now);
+        let joined =
+            self.large().merge_quorum_large((&mut locked.transaction, cell), (leader, None), (&[], &mut missing), now);
         let after = key_state(&mut locked.transaction, cell);
         if after != before {
             locked.delta_chains.entry(cell.to_vec()).or_default().extend(&before, &after, ElementChange::Nothing);

@@ -6,8 +6,8 @@
 //! `Engine::update`.
 //!
 //! [`Replica`] owns the engine and runs everything that locks keys. Its parts own the state of one job each:
-//! [`NodeClock`], [`Leadership`], [`TxnLog`], [`KeyLocks`], [`ExpiryTracker`], [`Gc`] and [`LargeStore`]. For background work, see
-//! [`Replica::workers`].
+//! [`NodeClock`], [`Leadership`], [`TxnLog`], [`KeyLocks`], [`ExpiryTracker`], [`Gc`] and [`LargeStore`]. [`LargeOps`] has the
+//! operations on large values. For background work, see [`Replica::workers`].
 //!
 //! Expiry uses a time that advances evenly when wall clocks are stepped (see `clock`). In a cluster, a replica uses the
 //! later of that time and the hybrid clock, so that it never falls behind a time that another replica has seen.
@@ -82,7 +82,6 @@ pub(crate) use gc::purger::Purger;
 pub(crate) use gc::rounds::{Gc, PurgeStep};
 pub use key::{CellKey, decode_key};
 pub(crate) use key::{cursor_for_key, is_valid_key};
-pub(crate) use large::LargeStore;
 pub use large::MAX_FULL_SCAN;
 pub(crate) use large::audit::{AUDIT_STEP_BYTES, AuditGoal, AuditResult, AuditedDot, AuditedVersion, CollectionAudit};
 pub use large::build::Recipe;
@@ -106,6 +105,7 @@ pub(crate) use large::staged::{StagedEnd, StagedId};
 pub use large::strings::StringReader;
 pub(crate) use large::uploads::upload_lost;
 pub use large::uploads::{UPLOAD_PAGE_BYTES, Upload};
+pub(crate) use large::{LargeOps, LargeStore};
 pub(crate) use leader::{BaseRule, LeaderContext, Leadership, MajorityRead, Repropose, has_unconfirmed_expiry};
 pub(crate) use locked::LockResult;
 pub use locked::{KeySet, LockedKeys, MAX_TXN_BYTES, WatchState, WatchedKey};
@@ -373,6 +373,12 @@ impl Replica {
         &self.large_store
     }
 
+    /// The operations on large values.
+    #[inline]
+    pub(crate) fn large(&self) -> LargeOps<'_> {
+        LargeOps::new(self)
+    }
+
     /// Returns the registry of clients blocked on a key.
     #[inline]
     #[must_use]
@@ -486,7 +492,7 @@ impl Replica {
     /// # Errors
     /// Returns the storage error of any key.
     pub(crate) fn fetch_batch(&self, keys: &[Vec<u8>]) -> Result<Vec<Fetched>, Failure> {
-        self.run_list_scans(keys);
+        self.large().run_list_scans(keys);
         // An operation needs all of its chunks at once, and has its own size limit.
         let are_elements = keys.iter().any(|key| key::is_chunk_key(key));
         let max_bytes = if are_elements { 2 * (MAX_TXN_BYTES + self.options.max_pair_bytes) } else { FETCH_BYTES };

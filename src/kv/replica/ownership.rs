@@ -113,7 +113,7 @@ impl Replica {
         let mut renewed = Ok(());
         self.engine.drop_ranges(&mut || {
             renewed = self.renew_actor();
-            let ranges = self.abandon_except_uploads(stale);
+            let ranges = self.large().abandon_except_uploads(stale);
             if renewed.is_ok() {
                 self.expiry.schedule.forget(|partition, _| stale.contains(&partition));
                 ranges
@@ -143,7 +143,7 @@ impl Replica {
         self.engine.drop_ranges(&mut || {
             let lost = Vec::from_iter(partitions.iter().filter(is_lost).copied());
             self.expiry.schedule.forget(|partition, _| lost.contains(&partition));
-            self.abandon_except_uploads(&lost)
+            self.large().abandon_except_uploads(&lost)
         })?;
         Ok(())
     }

@@ -257,7 +257,7 @@ impl Replica {
         if !theirs.versions().any(|version| is_delta(&version)) {
             return self.merge_into(&mut SingleKeyCells { engine: &self.engine, fetched }, cell, (theirs, origin));
         }
-        let result = self.merge_large(cell, (theirs, origin.commit), fetched, |cells, theirs| {
+        let result = self.large().merge_large(cell, (theirs, origin.commit), fetched, |cells, theirs| {
             self.merge_into(cells, cell, (theirs, origin))
         })?;
         if matches!(result, MergeResult::MissingBase) && origin.commit.is_none() {
@@ -378,7 +378,7 @@ impl Replica {
         if !theirs.versions().any(|version| is_delta(&version)) {
             return self.defer_in(&mut SingleKeyCells { engine: &self.engine, fetched }, cell, (node, theirs, fence));
         }
-        self.merge_large(cell, (theirs, None), fetched, |cells, theirs| {
+        self.large().merge_large(cell, (theirs, None), fetched, |cells, theirs| {
             self.defer_in(cells, cell, (node, theirs, fence))
         })
     }
@@ -525,7 +525,7 @@ fn is_late(mine: &RecordView<'_>, theirs: &RecordView<'_>, (closed, floor): (Tim
 }
 
 /// Appends a record to `out` in its replication encoding, without flushed versions. A large collection is represented
-/// only by its version; see [`Replica::put_for_repair`].
+/// only by its version; see `LargeOps::put_for_repair`.
 #[inline]
 pub(crate) fn put_record(record: &RecordView<'_>, out: &mut Vec<u8>) {
     put_replicated(record, None, out);

@@ -67,7 +67,7 @@ impl Replica {
     pub fn salvage(&self, assessed: &Damage) -> Result<bool, Failure> {
         let quarantined = &assessed.partitions;
         let mut repair = self.engine.begin_repair()?;
-        let damaged = self.damaged_collections().repairable();
+        let damaged = self.large_store.damaged_collections().repairable();
         for cell in &damaged {
             repair.add_lost(range_of_cell(cell));
         }
@@ -92,7 +92,7 @@ impl Replica {
         affected.into_iter().try_for_each(|range| forget_collections(&mut repair, range))?;
         let _indexer_waits = self.reindex_after(&mut repair);
         repair.commit()?;
-        self.damaged_collections().remove(&damaged);
+        self.large_store.damaged_collections().remove(&damaged);
         tracing::warn!(is_lost, "removed damaged data; anti-entropy will restore it");
         Ok(true)
     }

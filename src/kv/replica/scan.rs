@@ -207,7 +207,7 @@ impl Replica {
         let others: u64 = others.map(|other| self.count(other)).sum();
         // Tombstones are not counted, so a page with them would have to seek in every slot.
         let seeks = if consumer == PageConsumer::Txn { u64::from(SLOTS) } else { 0 };
-        if others + self.chunk_count() <= self.count(database) / 4 + seeks { SLOTS } else { 1 }
+        if others + self.large().chunk_count() <= self.count(database) / 4 + seeks { SLOTS } else { 1 }
     }
 }
 

@@ -130,7 +130,7 @@ impl WriteContext<'_> {
             let _ = self.replica.gc.admit_new_versions(self.partition, self.raw, plan);
         }
         if self.replica.is_clustered() && !self.is_overlay {
-            self.replica.keep_replaced(draft.key(), &self.raw.after_flush(self.flushed), plan);
+            self.replica.large().keep_replaced(draft.key(), &self.raw.after_flush(self.flushed), plan);
         }
         if plan.versions().len() > 1 || self.raw.may_have_siblings() {
             self.count_siblings(plan.value_count() > 1);

@@ -361,14 +361,14 @@ impl Batch {
         }
     }
 
-    /// Executes those of the next operations before `until` that can be coalesced ([`Replica::apply_coalesced`]).
+    /// Executes those of the next operations before `until` that can be coalesced (`LargeOps::apply_coalesced`).
     /// Standalone nodes only.
     pub fn run_coalesced(&mut self, replica: &Replica, input: &[u8], until: usize) {
         let BatchResults { plan, outcomes, .. } = &mut self.results;
         let (arena, scratch, fetched) = (&mut plan.arena, &mut self.scratch, &*self.fetched);
         let work = Workspace { input, arena, scratch, fetched, now: plan.now, replication: None, leader: None };
         let operations = plan.requests[outcomes.len()..until].iter().map_while(BatchRequest::cell);
-        let position = replica.apply_coalesced(operations, work, outcomes);
+        let position = replica.large().apply_coalesced(operations, work, outcomes);
         self.raise_position(position);
     }
 

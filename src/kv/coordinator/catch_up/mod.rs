@@ -258,7 +258,7 @@ impl CatchUpRequest {
             CatchUpRequest::Edits(known) => {
                 let (known, fence) = (known.into_iter().map(dot_of), replica.advertised_fence(partition));
                 let read = move || {
-                    let (page, position) = replica.edit_page(&cell, &known.collect::<Vec<_>>())?;
+                    let (page, position) = replica.large().edit_page(&cell, &known.collect::<Vec<_>>())?;
                     let mut answer = state.encode();
                     put_edits(&mut answer, fence, &page);
                     Ok((answer, position))
@@ -272,7 +272,8 @@ impl CatchUpRequest {
                 // The copy may keep the link so busy that its receiver cannot be asked in time.
                 cluster.catch_ups().record_progress(&cell, Instant::now());
                 let read = move || {
-                    let (page, mut answer) = (replica.chunk_page((&cell, chunk_set), (id, page))?, state.encode());
+                    let (page, mut answer) =
+                        (replica.large().chunk_page((&cell, chunk_set), (id, page))?, state.encode());
                     answer.reserve(Threshold::CatchUpPageBytes.get());
                     put_chunks(&mut answer, &page);
                     Ok(answer)

@@ -182,7 +182,7 @@ impl Coordinator {
         }
         let replica = Arc::clone(&self.replica);
         let keys: Vec<OwnedKey> = outdated.iter().map(|wanted| wanted.key.clone()).collect();
-        let prepared = self.io.on_pool(move || replica.prepare_whole(&records)).await;
+        let prepared = self.io.on_pool(move || replica.large().prepare_whole(&records)).await;
         if prepared.is_err() || self.repropose_fetched(cluster, &keys).await.is_err() {
             left.extend(outdated);
         }
@@ -200,7 +200,7 @@ impl Coordinator {
             for (database, key) in keys {
                 let fence = replica.advertised_fence(replica.partition_of(database, &key));
                 record.clear();
-                position = position.max(replica.read_for_repair(&Replica::cell(database, &key), &mut record)?);
+                position = position.max(replica.large().read_for_repair(&Replica::cell(database, &key), &mut record)?);
                 put_whole(&mut answer, fence, &record);
                 if answer.len() >= Threshold::CatchUpPageBytes.get() {
                     break;

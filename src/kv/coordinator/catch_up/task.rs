@@ -155,7 +155,8 @@ impl CatchUpTask {
             };
             let (replica, cell, theirs) =
                 (Arc::clone(&self.coordinator.replica), self.cell.clone(), Arc::clone(&record));
-            let prepared = self.coordinator.io.on_pool(move || replica.prepare_versions(&cell, &theirs.view(), &steps));
+            let prepared =
+                self.coordinator.io.on_pool(move || replica.large().prepare_versions(&cell, &theirs.view(), &steps));
             let (dot, is_final) = match prepared.await? {
                 Preparation::Done(versions) => {
                     self.store(node, Arc::unwrap_or_clone(record), fence).await?;
@@ -224,7 +225,8 @@ impl CatchUpTask {
     async fn copy(&self, node: NodeNumber, chunk_set: u64) -> Result<(), Failure> {
         let (replica, catch_ups) = (&self.coordinator.replica, self.cluster.catch_ups());
         let _permit = catch_ups.copy_permits.acquire().await;
-        let (copy, id, begun) = (Arc::new(replica.begin_copy(&self.cell)), replica.next_random(), Instant::now());
+        let (copy, id, begun) =
+            (Arc::new(replica.large().begin_copy(&self.cell)), replica.next_random(), Instant::now());
         for number in 0.. {
             let retry_time = begun.elapsed().clamp(MIN_RETRY_TIME, MAX_RETRY_TIME);
             let (state, answer) =
@@ -234,7 +236,7 @@ impl CatchUpTask {
             let mut stall_timer = StallTimer::default();
             let position = loop {
                 let (replica, copy, page) = (Arc::clone(replica), Arc::clone(&copy), Arc::clone(&page));
-                match self.coordinator.io.on_pool(move || replica.write_chunk_page(&copy, &page)).await? {
+                match self.coordinator.io.on_pool(move || replica.large().write_chunk_page(&copy, &page)).await? {
                     Some(position) => break position,
                     None => self.coordinator.io.await_store(&mut stall_timer).await?,
                 }

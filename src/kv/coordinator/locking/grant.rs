@@ -131,7 +131,7 @@ impl Transactions {
                     let is_leader =
                         is_readable && promised.is_some_and(|ballot| self.leader.leads_under(partition, ballot));
                     let may_lead = is_leader || is_readable && self.leader.may_lead(partition);
-                    let (is_copy_outpaced, record) = (replica.is_copy_outpaced(cell), &record[..]);
+                    let (is_copy_outpaced, record) = (replica.large().is_copy_outpaced(cell), &record[..]);
                     let grant = Grant { promised, is_leader, may_lead, is_copy_outpaced, floor, record };
                     out.reserve(record.len() + GRANT_OVERHEAD);
                     append(out, &KeyResponse::Granted(if counts { grant } else { Grant::uncounted(record) }));

@@ -90,7 +90,7 @@ impl Transactions {
             let Some((node, mut request)) = open.overlay.lock().await.source_request(source.clone(), uploader) else {
                 return Ok(false);
             };
-            let copy = Arc::new(self.replica.new_chunk_set(&request.cell, Time::ZERO));
+            let copy = Arc::new(self.replica.large().new_chunk_set(&request.cell, Time::ZERO));
             loop {
                 let page = TxnRequest::SourcePage(request.clone());
                 let Some(Some((chunks, next))) = self.ask_until_away::<SourceResponse>(node, &page).await else {
@@ -232,7 +232,7 @@ impl Transactions {
             StagePart::Page { number, chunks } => {
                 let (replica, chunks) = (Arc::clone(&self.replica), Arc::new(chunks));
                 let page = Arc::clone(&chunks);
-                let write = move || replica.stage_page(&id, number, page.iter().map(|(at, it)| (*at, &*it.0)));
+                let write = move || replica.large().stage_page(&id, number, page.iter().map(|(at, it)| (*at, &*it.0)));
                 let Some(position) = self.io.on_pool(write).await? else { return Ok(StageResponse::Stalled) };
                 drop(applied);
                 self.io.await_durable(position, None).await?;
@@ -240,7 +240,11 @@ impl Transactions {
             }
             StagePart::End { kind, header, chunks } => {
                 let kind = ValueKind::of_record(kind).ok_or(Failure::Changed)?;
-                self.replica.complete_staged(&id, (kind, StagedEnd { header: header.0.to_vec(), chunks }), own)?;
+                self.replica.large().complete_staged(
+                    &id,
+                    (kind, StagedEnd { header: header.0.to_vec(), chunks }),
+                    own,
+                )?;
                 self.store_locks(id.log, message).await?;
                 drop(applied);
                 self.io.await_durable(self.replica.engine().appended(), None).await?;

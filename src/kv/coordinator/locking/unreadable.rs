@@ -35,8 +35,9 @@ impl Transactions {
     /// The engine keys of these collections.
     pub(super) fn unreadable_collections(&self) -> BTreeSet<Vec<u8>> {
         let cells = self.unreadable.0.lock().clone();
-        let is_repaired =
-            || self.replica.engine().damage().is_empty() && self.replica.damaged_collections().count() == 0;
+        let is_repaired = || {
+            self.replica.engine().damage().is_empty() && self.replica.large_store().damaged_collections().count() == 0
+        };
         if !cells.is_empty() && is_repaired() {
             self.unreadable.0.lock().clear();
             return BTreeSet::new();

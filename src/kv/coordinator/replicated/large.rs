@@ -133,7 +133,7 @@ impl<'a> SegmentRun<'a> {
             return;
         }
         let cell = Replica::cell(key.0, &key.1);
-        while Instant::now() < until && replica.is_copy_outpaced(&cell) {
+        while Instant::now() < until && replica.large().is_copy_outpaced(&cell) {
             sleep(THROTTLE_PAUSE).await;
         }
     }
@@ -276,7 +276,8 @@ impl<'a> SegmentRun<'a> {
             }
             let limit = READ_LIMIT_FACTOR * reserved_bytes.max(Threshold::FreeReadBytes.get());
             self.batch.begin_limited_read(limit);
-            let applied = replica.apply_at_version(&turn.operation, (&cell, dot), self.batch.workspace(self.input));
+            let applied =
+                replica.large().apply_at_version(&turn.operation, (&cell, dot), self.batch.workspace(self.input));
             let is_long = matches!(&applied, Some(Applied::Failed { failure, .. }) if failure.is_long());
             if self.batch.end_limited_read(is_long) {
                 least_bytes = limit;

@@ -217,7 +217,7 @@ fn diff_response(
                 first_left_out.get_or_insert_with(|| cell_key.to_vec());
             } else if let Some(cell) = decode_key(cell_key).filter(|_| !matcher.matches(hash)) {
                 bytes.clear();
-                replica.put_for_repair(cell_key, record, &mut bytes);
+                replica.large().put_for_repair(cell_key, record, &mut bytes);
                 reply.reserve(response_bytes + SPARE_BYTES);
                 reply.push(DiffRecord { database: cell.database, key: cell.key, record: &bytes });
             }

@@ -574,7 +574,7 @@ impl SyncJob {
             }
             MergeResult::Fenced(_) => self.on_fenced(),
             MergeResult::MissingBase => {
-                let wanted = context.replica.version_to_fetch(cell, record, context.node)?;
+                let wanted = context.replica.large().version_to_fetch(cell, record, context.node)?;
                 let record = RecordDraft::from_record(record).to_record();
                 let collection = MissingCollection { cell: cell.to_vec(), record, fence, attempts };
                 if wanted.is_some_and(|wanted| self.missing.add(collection, wanted)) {

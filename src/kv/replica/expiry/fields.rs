@@ -137,7 +137,7 @@ impl Replica {
                 replication: None,
                 leader: None,
             };
-            match self.apply_large(key, &operation, work) {
+            match self.large().apply_large(key, &operation, work) {
                 Applied::Done { outcome, .. } => return Ok(outcome),
                 Applied::Failed { failure, .. } => return Err(failure),
                 Applied::Busy => return Err(Failure::Busy { waited_ms: 0 }),

@@ -22,7 +22,7 @@ use crate::replica::large::blocking::BlockingCells;
 use crate::replica::large::chunk_store::ChunkStore;
 use crate::replica::large::delta::is_large;
 use crate::replica::large::merge::finish_edits;
-use crate::replica::large::{ChunkReads, LargeError};
+use crate::replica::large::{ChunkReads, LargeError, LargeOps};
 use crate::replica::salvage::refers_to_chunks;
 use crate::replica::{Failure, Replica, ViewChunks};
 
@@ -230,7 +230,7 @@ pub(crate) struct CollectionPage {
     pub(crate) next: Option<Vec<u8>>,
 }
 
-impl Replica {
+impl LargeOps<'_> {
     /// Returns the engine keys of the first large collections in `range`.
     ///
     /// # Errors
@@ -239,7 +239,7 @@ impl Replica {
         let limit = ScanLimit { entries: AUDIT_STEP_BYTES / LOOKUP_BYTES, bytes: AUDIT_STEP_BYTES };
         let mut cells = Vec::new();
         let mut bytes = 0;
-        let next = self.engine.scan(range, limit, &mut |cell, value| {
+        let next = self.replica.engine.scan(range, limit, &mut |cell, value| {
             bytes += cell.len() + value.len();
             cells.extend(refers_to_chunks(cell, value).then(|| cell.to_vec()));
         })?;
@@ -254,7 +254,7 @@ impl Replica {
 
     /// Opens a view of the collection at the engine key `cell`, if there is one.
     pub(crate) fn open_audited(&self, cell: &[u8]) -> Option<AuditedVersion> {
-        let mut locked = BlockingCells(&self.engine).lock(cell, Access::Look).ok()??;
+        let mut locked = BlockingCells(&self.replica.engine).lock(cell, Access::Look).ok()??;
         let mut stored = None;
         locked.read(cell, &mut |bytes| stored = bytes.map(<[u8]>::to_vec));
         let record = self.visible_record(cell, stored.as_deref()).ok()?;

@@ -22,7 +22,7 @@ use crate::replica::key::encode_key;
 use crate::replica::large::chunk_store::{ChunkStore, ChunkWrites};
 use crate::replica::large::delta::ElementChange;
 use crate::replica::large::value::{EMPTY_VALUE, ElementQuery, LargeValue, with_inputs};
-use crate::replica::large::{InitialState, UpdateResult, current_value};
+use crate::replica::large::{InitialState, LargeOps, UpdateResult, current_value};
 use crate::replica::operation::{Action, Answer, Current, Draft, Effect, Existed, Inputs, Operation, Outcome, Reach};
 use crate::replica::read::OwnedValue;
 use crate::replica::{Moment, Replica, Wakes};
@@ -63,7 +63,7 @@ impl Action {
     }
 }
 
-impl Replica {
+impl LargeOps<'_> {
     /// Applies the longest coalescible prefix of `operations`, which may be empty, and appends its outcomes. Returns
     /// the LSN that must be durable before the replies.
     pub(crate) fn apply_coalesced<'o>(
@@ -79,7 +79,10 @@ impl Replica {
         let mut matching =
             operations.take_while(|next| next.action.can_coalesce() && signature(next) == signature(first)).peekable();
         // Keyspace events need a trace of each operation.
-        if matching.peek().is_none() || self.is_clustered() || self.changes.active().has(FeedTopics::EVENTS) {
+        if matching.peek().is_none()
+            || self.replica.is_clustered()
+            || self.replica.changes.active().has(FeedTopics::EVENTS)
+        {
             return Lsn(0);
         }
         let operations: SmallVec<[&Operation; 16]> = std::iter::once(first).chain(matching).collect();
@@ -97,11 +100,12 @@ impl Replica {
         work: &mut Workspace<'_>,
         outcomes: &mut Vec<Outcome>,
     ) -> Option<Lsn> {
-        let (first, now, expiry_time) = (operations.first()?, work.now, self.clock.expiry_time(work.now));
+        let (first, now, expiry_time) = (operations.first()?, work.now, self.replica.clock.expiry_time(work.now));
         let (mut key, mut missing) = (Vec::new(), Vec::new());
         encode_key(first.database, operand_bytes(first.key, work.input, work.arena), &mut key);
         let access = if first.action.is_write() { Access::Change } else { Access::Look };
-        let Ok(Begin::Ready(mut transaction)) = self.engine.begin(&[&key], work.fetched, (access, READ_BYTES)) else {
+        let Ok(Begin::Ready(mut transaction)) = self.replica.engine.begin(&[&key], work.fetched, (access, READ_BYTES))
+        else {
             return None;
         };
         let InitialState { current, large, chunk_set, position, .. } =
@@ -109,14 +113,14 @@ impl Replica {
         let (before, own_ms) = (large.as_ref().map_or(0, LargeValue::len), expiry_time.own_ms());
         let store = ChunkStore::new((&mut transaction, work.fetched, &mut missing), (&key, chunk_set), READ_BYTES);
         let (effect, wakes) = (Effect::Keep, Wakes::Nobody);
-        let mut coalesced = CoalescedOps { replica: self, current, large, store, now, own_ms, effect, wakes };
+        let mut coalesced = CoalescedOps { replica: self.replica, current, large, store, now, own_ms, effect, wakes };
         coalesced.run(operations, work, outcomes)?;
         if coalesced.effect == Effect::Keep {
             return Some(position);
         }
         let UpdateResult { effect, kind, value, expiry, answer, has_shrunk, wakes, chunks, .. } =
             coalesced.finish(before)?;
-        let op = CellOp::new(self, &mut transaction, &key, now).with_traces(&mut work.scratch.traces);
+        let op = CellOp::new(self.replica, &mut transaction, &key, now).with_traces(&mut work.scratch.traces);
         let conclude = |op: &mut CellOp<'_, _>| {
             op.write_large((effect, has_shrunk), (kind, &value, expiry), (answer, false, wakes))
         };

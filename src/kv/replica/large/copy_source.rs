@@ -27,11 +27,11 @@ use parking_lot::Mutex;
 
 use crate::replica::cell_op::view;
 use crate::replica::key::{chunk_key, chunk_number, key_head};
-use crate::replica::large::CHUNK_TOMBSTONE;
 use crate::replica::large::blocking::BlockingCells;
 use crate::replica::large::delta::is_large;
 use crate::replica::large::edit_log::EditStep;
 use crate::replica::large::write::ChunkCell;
+use crate::replica::large::{CHUNK_TOMBSTONE, LargeOps};
 use crate::replica::{Failure, Replica, put_record};
 use crate::thresholds::Threshold;
 
@@ -178,14 +178,14 @@ impl CopySources {
     }
 }
 
-impl Replica {
+impl LargeOps<'_> {
     /// Whether writers of the engine key `cell` have to wait for a copy to make progress. Does not block.
     pub(crate) fn is_copy_outpaced(&self, cell: &[u8]) -> bool {
         let sources = &self.large_store.sources;
         if !sources.has_any() {
             return false;
         }
-        let now = self.clock.monotonic();
+        let now = self.replica.clock.monotonic();
         let is_running = |copy: &CopySource| !copy.is_finished && now < copy.used + STALLED_AFTER;
         let is_outpaced = |copy: &CopySource| is_running(copy) && copy.marks > FREE_MARKS + copy.sent / 2;
         sources.all.lock().values().any(|copy| copy.cell == cell && is_outpaced(copy))
@@ -197,7 +197,7 @@ impl Replica {
     /// # Errors
     /// Fails if the record cannot be read.
     pub(crate) fn edit_page(&self, cell: &[u8], known: &[Dot]) -> Result<(EditPage, Lsn), Failure> {
-        let (bytes, position) = BlockingCells(&self.engine).get(cell)?;
+        let (bytes, position) = BlockingCells(&self.replica.engine).get(cell)?;
         let (record, mut page, mut size) = (self.visible_record(cell, bytes.as_deref())?, EditPage::default(), 0);
         put_record(&record, &mut page.record);
         for version in record.versions().filter(is_large) {
@@ -224,7 +224,7 @@ impl Replica {
         (cell, chunk_set): (&[u8], u64),
         (id, number): (u64, u64),
     ) -> Result<Arc<ChunkPage>, Failure> {
-        let (sources, now) = (&self.large_store.sources, self.clock.monotonic());
+        let (sources, now) = (&self.large_store.sources, self.replica.clock.monotonic());
         self.large_store.damaged.check(cell, chunk_set)?;
         if number == 0 {
             sources.begin(id, (cell, chunk_set), now)?;
@@ -233,7 +233,7 @@ impl Replica {
         let mut cursor = sources.with(id, |copy| copy.cursor.take_if(is_expected))?.ok_or(Failure::Changed)?;
         let mut sent = 0;
         if cursor.next_page == number {
-            let page = PageReader { replica: self, cell, chunk_set, id, page: ChunkPage::default(), bytes: 0 };
+            let page = PageReader { replica: self.replica, cell, chunk_set, id, page: ChunkPage::default(), bytes: 0 };
             let page = page.read(&mut cursor.unscanned).inspect_err(|_| sources.retain(|other, _| other != id))?;
             sent = page.chunks.len();
             (cursor.previous, cursor.next_page) = (Arc::new(page), number + 1);
@@ -252,7 +252,7 @@ impl Replica {
         cell: &[u8],
         bytes: Option<&'a [u8]>,
     ) -> Result<RecordView<'a>, Failure> {
-        view(bytes, self.flush_time(key_head(cell).unwrap_or_default().1))
+        view(bytes, self.replica.flush_time(key_head(cell).unwrap_or_default().1))
     }
 }
 
@@ -329,7 +329,7 @@ impl PageReader<'_> {
 
     /// The version of a stored record that refers to the chunk set.
     fn version_in<'b>(&self, bytes: Option<&'b [u8]>) -> Result<Version<'b>, Failure> {
-        let mut large = self.replica.visible_record(self.cell, bytes)?.versions().filter(is_large);
+        let mut large = self.replica.large().visible_record(self.cell, bytes)?.versions().filter(is_large);
         large.find(|version| chunk_set_id(version.kind, version.payload) == Ok(self.chunk_set)).ok_or(Failure::Changed)
     }
 

@@ -27,8 +27,8 @@ use crate::replica::large::delta::{Delta, DeltaBase, is_large};
 use crate::replica::large::edit_log::EditStep;
 use crate::replica::large::merge::{finish_edits, missing_versions};
 use crate::replica::large::write::ChunkCell;
-use crate::replica::large::{CHUNK_TOMBSTONE, LargeError};
-use crate::replica::{Failure, LargeStore, Replica};
+use crate::replica::large::{CHUNK_TOMBSTONE, LargeError, LargeOps};
+use crate::replica::{Failure, LargeStore};
 
 /// How long copies and prepared versions are kept without being used.
 const TTL: Duration = Duration::from_secs(60);
@@ -129,7 +129,7 @@ impl CopyTargets {
     }
 }
 
-/// The result of [`Replica::prepare_versions`].
+/// The result of [`LargeOps::prepare_versions`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Preparation {
     /// The record can be merged. This many of its versions were missing.
@@ -172,7 +172,7 @@ impl LargeStore {
     }
 }
 
-impl Replica {
+impl LargeOps<'_> {
     /// Returns a version of `theirs`, the record that `node` has sent in a sync, whose elements have to be fetched for
     /// `cell`. Returns `None` if its ballot would be refused anyway. Blocks on disk.
     ///
@@ -184,12 +184,16 @@ impl Replica {
         theirs: &RecordView<'_>,
         node: NodeNumber,
     ) -> Result<Option<Dot>, Failure> {
-        let (bytes, _) = BlockingCells(&self.engine).get(cell)?;
+        let (bytes, _) = BlockingCells(&self.replica.engine).get(cell)?;
         let mine = self.visible_record(cell, bytes.as_deref())?;
-        let theirs = theirs.after_flush(self.flush_time(key_head(cell).unwrap_or_default().1));
+        let theirs = theirs.after_flush(self.replica.flush_time(key_head(cell).unwrap_or_default().1));
         let missing: Vec<Version<'_>> = missing_versions(&mine, &theirs).collect();
-        let is_refused =
-            self.has_stale_ballot(self.partition_of_cell(cell), &mine, missing.iter().copied(), Some(node));
+        let is_refused = self.replica.has_stale_ballot(
+            self.replica.partition_of_cell(cell),
+            &mine,
+            missing.iter().copied(),
+            Some(node),
+        );
         let is_unprepared = |dot: &Dot| !self.large_store.is_prepared(cell, *dot, &mine);
         Ok(missing.iter().map(|version| version.dot).find(is_unprepared).filter(|_| !is_refused))
     }
@@ -201,12 +205,14 @@ impl Replica {
     pub(crate) fn prepare_whole(&self, records: &[(Vec<u8>, Record)]) -> Result<(), Failure> {
         let store = &self.large_store;
         for (cell, theirs) in records {
-            let (bytes, _) = BlockingCells(&self.engine).get(cell)?;
+            let (bytes, _) = BlockingCells(&self.replica.engine).get(cell)?;
             let (mine, theirs) = (self.visible_record(cell, bytes.as_deref())?, theirs.view());
             let unknown = theirs.versions().filter(|version| !mine.covers(version.dot));
             let prepared =
                 unknown.filter_map(|version| self.split_whole(cell, &version, &mine)).map(Arc::new).collect();
-            store.targets.update(cell, self.clock.monotonic(), |target| target.add_prepared(prepared, &mine, &theirs));
+            store
+                .targets
+                .update(cell, self.replica.clock.monotonic(), |target| target.add_prepared(prepared, &mine, &theirs));
         }
         store.targets.trim(MAX_CATCH_UPS * store.edit_log.catch_up_limit());
         Ok(())
@@ -216,13 +222,13 @@ impl Replica {
     fn split_whole(&self, cell: &[u8], version: &Version<'_>, mine: &RecordView<'_>) -> Option<PreparedVersion> {
         let delta = Delta::parse(version.kind, version.payload)?.ok()?;
         let DeltaBase::Full(value) = delta.base else { return None };
-        let (access, missing) = (&mut BlockingCells(&self.engine), &mut Vec::new());
+        let (access, missing) = (&mut BlockingCells(&self.replica.engine), &mut Vec::new());
         let mut store = ChunkStore::new((access, &[], missing), (cell, 0), usize::MAX);
-        let times = (self.clock.now(), mine.newest_time().max(version.dot.time));
+        let times = (self.replica.clock.now(), mine.newest_time().max(version.dot.time));
         let split = self.large_store.start_large(&mut store, (version.kind, value), times).ok()?;
         let (header, cells) = finish_edits(split, (version, delta.edits), store).ok()?;
         let chunk_set = chunk_set_id(version.kind, &header).ok().filter(|_| has_chunks(version.kind, &header))?;
-        let set = self.gc.floors.chunk_gc.spare(self.partition_of_cell(cell), chunk_set);
+        let set = self.replica.gc.floors.chunk_gc.spare(self.replica.partition_of_cell(cell), chunk_set);
         let base = Base { dot: version.dot, header: header.clone(), copy: Some(Arc::new(set)) };
         Some(PreparedVersion { dot: version.dot, base, header, bytes: cell_bytes(&cells), cells })
     }
@@ -237,7 +243,7 @@ impl Replica {
         theirs: &RecordView<'_>,
         steps: &BTreeMap<Dot, EditStep>,
     ) -> Result<Preparation, Failure> {
-        let (store, (bytes, _)) = (&self.large_store, BlockingCells(&self.engine).get(cell)?);
+        let (store, (bytes, _)) = (&self.large_store, BlockingCells(&self.replica.engine).get(cell)?);
         let mine = self.visible_record(cell, bytes.as_deref())?;
         let (mut bases, mut prepared) = (store.targets.bases(cell, &mine), Vec::new());
         for version in missing_versions(&mine, theirs) {
@@ -261,7 +267,9 @@ impl Replica {
         // Another replica may be a few steps behind the sender, and ask here next.
         steps.values().for_each(|step| store.edit_log.record(cell, step.clone()));
         let count = prepared.len();
-        store.targets.update(cell, self.clock.monotonic(), |target| target.add_prepared(prepared, &mine, theirs));
+        store
+            .targets
+            .update(cell, self.replica.clock.monotonic(), |target| target.add_prepared(prepared, &mine, theirs));
         store.targets.trim(MAX_CATCH_UPS * store.edit_log.catch_up_limit());
         Ok(Preparation::Done(count))
     }
@@ -277,7 +285,7 @@ impl Replica {
         if let Some(copy) = &base.copy {
             set_chunk_set_id(version.kind, &mut base.header, copy.id()).ok()?;
         }
-        let (limit, access) = (store.edit_log.catch_up_limit(), &mut BlockingCells(&self.engine));
+        let (limit, access) = (store.edit_log.catch_up_limit(), &mut BlockingCells(&self.replica.engine));
         let room = limit + store.max_pair_bytes;
         let edited: Result<_, LargeError> =
             store.edit_chunks((access, cell), version, (&base.header, edits), ((&[], &mut missing), room));
@@ -298,8 +306,8 @@ impl Replica {
     /// Fails if the disk is full, if the partition's data was dropped meanwhile, and on storage errors.
     pub(crate) fn write_chunk_page(&self, copy: &IncomingCopy, page: &ChunkPage) -> Result<Option<Lsn>, Failure> {
         // The engine admits chunks on a full disk, because they normally accompany their key's record.
-        self.engine.writable()?;
-        let (cells, mut changes) = (BlockingCells(&self.engine), Vec::with_capacity(page.chunks.len()));
+        self.replica.engine.writable()?;
+        let (cells, mut changes) = (BlockingCells(&self.replica.engine), Vec::with_capacity(page.chunks.len()));
         for (number, chunk) in &page.chunks {
             let cell = chunk_key(&copy.cell, copy.set.id(), *number);
             let (existed, exists) =
@@ -316,7 +324,7 @@ impl Replica {
             locked.put_companion(cell, chunk, keys);
         }
         let position = locked.commit()?;
-        self.large_store.targets.update(&copy.cell, self.clock.monotonic(), |target| {
+        self.large_store.targets.update(&copy.cell, self.replica.clock.monotonic(), |target| {
             if let Some((dot, header)) = page.end.clone() {
                 target.copies.insert(0, Base { dot, header, copy: Some(Arc::clone(&copy.set)) });
                 target.copies.truncate(MAX_COPIES);
@@ -327,7 +335,7 @@ impl Replica {
 
     /// Drops the copies, sent or received, the prepared versions, the replaced values and the audits that are no longer used.
     pub(crate) fn expire_copies(&self) {
-        let now = self.clock.monotonic();
+        let now = self.replica.clock.monotonic();
         self.large_store.sources.expire(now);
         self.large_store.audits.expire(now);
         self.expire_replaced();

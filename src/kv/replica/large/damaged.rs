@@ -8,11 +8,12 @@ use parking_lot::Mutex;
 
 use crate::replica::large::blocking::BlockingCells;
 use crate::replica::large::delta::is_large;
-use crate::replica::{Failure, Replica, decode_key};
+use crate::replica::large::{LargeOps, LargeStore};
+use crate::replica::{Failure, decode_key};
 
 /// Further collections are found again by a later scrub.
 const MAX_COLLECTIONS: usize = 1 << 16;
-/// The entries that one call of [`Replica::prune_damaged_collections`] examines.
+/// The entries that one call of [`LargeOps::prune_damaged_collections`] examines.
 const PRUNED_AT_ONCE: usize = 256;
 
 /// The damaged copy of a collection.
@@ -99,19 +100,21 @@ impl DamagedCollections {
     }
 }
 
-impl Replica {
+impl LargeStore {
     /// The collections that the scrub has found to be damaged.
     #[must_use]
     pub fn damaged_collections(&self) -> &DamagedCollections {
-        &self.large_store.damaged
+        &self.damaged
     }
+}
 
+impl LargeOps<'_> {
     /// Stops reporting damaged collections that have been deleted or replaced. Blocks on disk.
     pub(crate) fn prune_damaged_collections(&self) {
-        let damaged = self.damaged_collections();
+        let damaged = self.large_store.damaged_collections();
         let some = Vec::from_iter(damaged.all.lock().iter().take(PRUNED_AT_ONCE).map(|(cell, it)| (cell.clone(), *it)));
         let is_gone = |cell: &[u8], chunk_set: u64| -> Result<bool, Failure> {
-            let (stored, _) = BlockingCells(&self.engine).get(cell)?;
+            let (stored, _) = BlockingCells(&self.replica.engine).get(cell)?;
             let mut large = self.visible_record(cell, stored.as_deref())?.versions().filter(is_large);
             Ok(large.all(|version| chunk_set_id(version.kind, version.payload) != Ok(chunk_set)))
         };

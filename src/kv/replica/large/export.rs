@@ -16,10 +16,10 @@ use crate::replica::large::chunk_store::ChunkStore;
 use crate::replica::large::delta::{is_large, put_full, put_replicated};
 use crate::replica::large::replicate::ChunkSupply;
 use crate::replica::large::value::{ElementQuery, LargeValue};
-use crate::replica::large::{CellAccess, LargeError};
+use crate::replica::large::{CellAccess, LargeError, LargeOps};
 use crate::replica::operation::{Inputs, Reach};
 use crate::replica::replication::ReadResult;
-use crate::replica::{Failure, LargeStore, MAX_TXN_BYTES, Replica};
+use crate::replica::{Failure, LargeStore, MAX_TXN_BYTES};
 use crate::thresholds::Threshold;
 
 /// How much may be read of a collection whose header says that it is small. The size of a list is only an estimate.
@@ -56,7 +56,7 @@ fn is_complete(version: &Version<'_>, value: &[u8]) -> bool {
     count.ok() == large_count(version.kind, version.payload)
 }
 
-impl Replica {
+impl LargeOps<'_> {
     /// Appends `record`, which was read at `cell`, in its replication encoding. Small collections have their elements,
     /// unless they have changed meanwhile or cannot be read. Takes no lock, and blocks on disk.
     pub(crate) fn put_for_repair(&self, cell: &[u8], record: &RecordView<'_>, out: &mut Vec<u8>) {
@@ -66,12 +66,12 @@ impl Replica {
         }
     }
 
-    /// Like [`Replica::put_for_repair`] for the record at `cell`. It must not be revealed before the LSN is durable.
+    /// Like [`LargeOps::put_for_repair`] for the record at `cell`. It must not be revealed before the LSN is durable.
     ///
     /// # Errors
     /// Fails if the record cannot be read.
     pub(crate) fn read_for_repair(&self, cell: &[u8], out: &mut Vec<u8>) -> Result<Lsn, Failure> {
-        let (bytes, position) = BlockingCells(&self.engine).get(cell)?;
+        let (bytes, position) = BlockingCells(&self.replica.engine).get(cell)?;
         self.put_for_repair(cell, &self.visible_record(cell, bytes.as_deref())?, out);
         Ok(position)
     }
@@ -82,7 +82,7 @@ impl Replica {
         if bytes > Threshold::WholeCollectionBytes.get() {
             return None;
         }
-        let (cells, mut all) = (&mut BlockingCells(&self.engine), Vec::new());
+        let (cells, mut all) = (&mut BlockingCells(&self.replica.engine), Vec::new());
         for version in large() {
             self.large_store.damaged.check(cell, chunk_set_id(version.kind, version.payload).ok()?).ok()?;
             let supply = (&[][..], &mut Vec::new());
@@ -98,7 +98,7 @@ impl Replica {
         large().all(is_unchanged).then_some(all)
     }
 
-    /// Like [`Replica::read_record`], but appends the record to `out` with all elements of its large collections.
+    /// Like `Replica::read_record`, but appends the record to `out` with all elements of its large collections.
     /// If they are too many for one record, it has only the headers.
     ///
     /// # Errors
@@ -110,7 +110,7 @@ impl Replica {
         out: &mut Vec<u8>,
     ) -> Result<ReadResult, Failure> {
         let (start, mut has_elements) = (out.len(), false);
-        let result = self.read_record(cell, fetched, &mut |record| {
+        let result = self.replica.read_record(cell, fetched, &mut |record| {
             let large = || record.versions().filter(is_large);
             let fits = |Version { kind, payload, .. }: Version<'_>| match kind {
                 // Its gaps would be sent too.
@@ -127,7 +127,7 @@ impl Replica {
         }
         out.truncate(start);
         let (keys, mut missing) = ([cell], Vec::new());
-        let mut transaction = match self.engine.begin(&keys, fetched, (Access::Look, MAX_TXN_BYTES))? {
+        let mut transaction = match self.replica.engine.begin(&keys, fetched, (Access::Look, MAX_TXN_BYTES))? {
             Begin::Ready(transaction) => transaction,
             Begin::Cold => return Ok(ReadResult::Cold),
             Begin::Stalled | Begin::Large => return Err(Failure::Busy { waited_ms: 0 }),
@@ -137,7 +137,7 @@ impl Replica {
             // The size of a list is only an estimate.
             Err(LargeError::Failed(Failure::ReadTooLarge)) => {
                 drop(transaction);
-                self.read_record(cell, fetched, &mut |record| put_replicated(record, None, out))
+                self.replica.read_record(cell, fetched, &mut |record| put_replicated(record, None, out))
             }
             Err(LargeError::Failed(failure)) => Err(failure),
             Err(LargeError::Cold) => {
@@ -164,7 +164,7 @@ impl Replica {
             return Err(LargeError::Cold);
         };
         let (_, database) = key_head(key).unwrap_or_default();
-        let record = view(Some(&bytes[..]).filter(|bytes| !bytes.is_empty()), self.flush_time(database))?;
+        let record = view(Some(&bytes[..]).filter(|bytes| !bytes.is_empty()), self.replica.flush_time(database))?;
         let mut all: Vec<(Dot, Vec<u8>)> = Vec::new();
         let room = MAX_TXN_BYTES + self.large_store.max_pair_bytes;
         for version in record.versions().filter(is_large) {

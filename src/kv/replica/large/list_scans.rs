@@ -17,10 +17,11 @@ use annulus_model::collection::list::ListEnd;
 use annulus_model::collection::list::large::count_in_chunk;
 use parking_lot::Mutex;
 
+use crate::replica::LargeStore;
 use crate::replica::key::{chunk_number, parse_chunk_key, renumber};
+use crate::replica::large::LargeOps;
 use crate::replica::large::blocking::BlockingCells;
 use crate::replica::large::write::ChunkCell;
-use crate::replica::{LargeStore, Replica};
 use crate::thresholds::Threshold;
 
 /// The most scans at a time, and the most bytes in their elements.
@@ -202,7 +203,7 @@ impl LargeStore {
         self.list_scans.examined_chunks.load(Ordering::Relaxed)
     }
 
-    /// Whether a scan begins with one of the chunks `cells`. Only [`Replica::fetch_batch`] runs it, and its search repeats
+    /// Whether a scan begins with one of the chunks `cells`. Only `Replica::fetch_batch` runs it, and its search repeats
     /// until then.
     pub(crate) fn has_list_scan_for(&self, cells: &[Vec<u8>]) -> bool {
         let scans = &self.list_scans;
@@ -211,7 +212,7 @@ impl LargeStore {
     }
 }
 
-impl Replica {
+impl LargeOps<'_> {
     /// Runs the scans that begin with one of the chunks `cells`. Blocks on disk.
     pub(in crate::replica) fn run_list_scans(&self, cells: &[Vec<u8>]) {
         let scans = &self.large_store.list_scans;
@@ -228,8 +229,11 @@ impl Replica {
             while let Some(number) = if from == ListEnd::Left { numbers.next() } else { numbers.next_back() } {
                 renumber(&mut cell, number);
                 // If the chunk is gone or unreadable, the search has to find that out itself.
-                let chunk =
-                    BlockingCells(&self.engine).get(&cell).ok().and_then(|(chunk, _)| chunk).unwrap_or_default();
+                let chunk = BlockingCells(&self.replica.engine)
+                    .get(&cell)
+                    .ok()
+                    .and_then(|(chunk, _)| chunk)
+                    .unwrap_or_default();
                 let counts = count_in_chunk(&chunk, &scan.element).ok();
                 self.large_store.list_scans.examined_chunks.fetch_add(1, Ordering::Relaxed);
                 let mut state = scan.state.lock();
@@ -238,7 +242,7 @@ impl Replica {
                     state.findings.required.insert(number, chunk.len());
                     match_bytes += cell.len() + chunk.len();
                 }
-                state.used_ms = self.large_store.scan_time_ms(self.clock.now().own_ms());
+                state.used_ms = self.large_store.scan_time_ms(self.replica.clock.now().own_ms());
                 let (found, count) = counts.unwrap_or_default();
                 (matches, elements) = (matches.saturating_sub(found), elements.saturating_sub(count));
                 bytes += cell.len() + chunk.len();

@@ -14,10 +14,10 @@ use crate::replica::apply::{Applied, Workspace, detached_operand};
 use crate::replica::key::chunk_set_prefix;
 use crate::replica::large::chunk_store::ChunkStore;
 use crate::replica::large::snapshot::CollectionSnapshot;
-use crate::replica::large::{CellAccess, InitialState, LargeError, UpdateResult};
+use crate::replica::large::{CellAccess, InitialState, LargeError, LargeOps, UpdateResult};
 use crate::replica::operation::{Action, Inputs, Operation, Params, Reach};
 use crate::replica::read::OwnedValue;
-use crate::replica::{Failure, LargeStore, Replica, Retry};
+use crate::replica::{Failure, LargeStore, Retry};
 use crate::thresholds::Threshold;
 
 /// The bytes of a collection that an operation may always read. They take a few milliseconds if the elements are small.
@@ -221,7 +221,7 @@ impl Action {
     }
 }
 
-impl Replica {
+impl LargeOps<'_> {
     /// Returns the result of a long operation on the locked `key`.
     #[cold]
     pub(super) fn refuse_long<S: CellAccess>(
@@ -230,7 +230,7 @@ impl Replica {
         operation: &Operation,
         Workspace { input, arena, scratch, now, .. }: Workspace<'_>,
     ) -> Applied {
-        let (limit, now, mut position) = (&mut scratch.work_limit, self.clock.expiry_time(now), Lsn(0));
+        let (limit, now, mut position) = (&mut scratch.work_limit, self.replica.clock.expiry_time(now), Lsn(0));
         (limit.is_exceeded, limit.snapshot) = (true, None);
         if !operation.action.is_write()
             && let Ok(InitialState { current: Some(current), chunk_set, position: read, .. }) =

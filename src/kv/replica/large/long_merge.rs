@@ -12,9 +12,9 @@ use annulus_model::collection::{chunk_set_id, has_chunks, large_count};
 use annulus_storage::Fetched;
 use parking_lot::Mutex;
 
+use crate::replica::LargeStore;
 use crate::replica::gc::chunks::SparedSet;
 use crate::replica::key::chunk_number;
-use crate::replica::large::CellAccess;
 use crate::replica::large::blocking::BlockingCells;
 use crate::replica::large::chunk_store::ChunkStore;
 use crate::replica::large::delta::{Delta, DeltaBase, is_delta, is_large};
@@ -22,7 +22,7 @@ use crate::replica::large::edit_log::EditStep;
 use crate::replica::large::merge::{decode_edits, finish_edits};
 use crate::replica::large::rewrite::Rewrite;
 use crate::replica::large::write::ChunkCell;
-use crate::replica::{LargeStore, Replica};
+use crate::replica::large::{CellAccess, LargeOps};
 use crate::thresholds::Threshold;
 
 /// What storing one version takes. It is used if that version is merged while this value is alive.
@@ -103,7 +103,7 @@ impl LargeStore {
     }
 }
 
-impl Replica {
+impl LargeOps<'_> {
     /// Whether `theirs` should be prepared before it is merged at `cell`, after this many `fetches` for it. Never waits for the disk.
     #[inline]
     pub(crate) fn is_long_merge(
@@ -120,14 +120,14 @@ impl Replica {
                 is_long = deltas.any(|delta| fetches > Threshold::MergeFetches.get() || is_long_delta(&delta, mine));
             };
             // The merge reports an unreadable record.
-            drop(self.read_record(cell, fetched, visit));
+            drop(self.replica.read_record(cell, fetched, visit));
         }
         is_long
     }
 
     /// Prepares the deltas of `theirs`. Errors are ignored, since they recur in the merge. Blocks on disk.
     pub(crate) fn prepare_merge(&self, cell: &[u8], theirs: &RecordView<'_>) -> Vec<Arc<PreparedMerge>> {
-        let Ok((bytes, _)) = BlockingCells(&self.engine).get(cell) else { return Vec::new() };
+        let Ok((bytes, _)) = BlockingCells(&self.replica.engine).get(cell) else { return Vec::new() };
         let Ok(mine) = self.visible_record(cell, bytes.as_deref()) else { return Vec::new() };
         let prepared = theirs.versions().filter_map(|version| self.prepare_delta(cell, &version, &mine));
         prepared.map(Arc::new).inspect(|merge| drop(self.large_store.merges.update(Some(merge)))).collect()
@@ -135,18 +135,18 @@ impl Replica {
 
     fn prepare_delta(&self, key: &[u8], version: &Version<'_>, mine: &RecordView<'_>) -> Option<PreparedMerge> {
         let (delta, kind, large) = (new_delta(version, mine)?, version.kind, &self.large_store);
-        let (access, missing) = (&mut BlockingCells(&self.engine), &mut Vec::new());
+        let (access, missing) = (&mut BlockingCells(&self.replica.engine), &mut Vec::new());
         let (base, mut set, (mut header, mut cells)) = match delta.base {
             // A short value needs no stored chunks, and may stay inline.
             DeltaBase::Full(_) if !is_long_delta(&delta, mine) => return None,
             DeltaBase::Full(value) => {
                 let mut store = ChunkStore::new((access, &[], missing), (key, 0), usize::MAX);
-                let times = (self.clock.now(), mine.newest_time().max(version.dot.time));
+                let times = (self.replica.clock.now(), mine.newest_time().max(version.dot.time));
                 // Each edit of the inline value would copy all of it.
                 let split = large.start_large(&mut store, (kind, value), times).ok()?;
                 let (header, cells) = finish_edits(split, (version, delta.edits), store).ok()?;
                 let chunk_set = chunk_set_id(kind, &header).ok().filter(|_| has_chunks(kind, &header))?;
-                let set = self.gc.floors.chunk_gc.spare(self.partition_of_cell(key), chunk_set);
+                let set = self.replica.gc.floors.chunk_gc.spare(self.replica.partition_of_cell(key), chunk_set);
                 (None, Some(set), (header, cells))
             }
             DeltaBase::Version(dot) => {

@@ -22,10 +22,10 @@ use crate::replica::large::replaced::ReplacedValue;
 use crate::replica::large::replicate::ChunkSupply;
 use crate::replica::large::value::{EMPTY_VALUE, ElementQuery, LargeValue};
 use crate::replica::large::write::{ChunkCell, chunk_cells};
-use crate::replica::large::{CellAccess, LargeError, strings};
+use crate::replica::large::{CellAccess, LargeError, LargeOps, strings};
 use crate::replica::operation::{Inputs, Reach};
 use crate::replica::replication::MergeResult;
-use crate::replica::{Committed, Failure, LargeStore, MAX_TXN_BYTES, Moment, Replica};
+use crate::replica::{Committed, Failure, LargeStore, MAX_TXN_BYTES, Moment};
 
 /// The result of converting a received record to its local form.
 pub(in crate::replica) enum Localized {
@@ -54,7 +54,7 @@ struct IncomingVersion<'a, 'b> {
     mine: &'b RecordView<'b>,
 }
 
-impl Replica {
+impl LargeOps<'_> {
     /// Converts `theirs` to a record that can be stored here, by applying its deltas to the local chunks.
     ///
     /// # Errors
@@ -75,7 +75,7 @@ impl Replica {
         if access.read(key, &mut |record| bytes.extend_from_slice(record.unwrap_or_default()))? == Read::Cold {
             return Err(LargeError::Cold);
         }
-        let flushed = self.flush_time(database);
+        let flushed = self.replica.flush_time(database);
         let mine = view(Some(&bytes[..]).filter(|bytes| !bytes.is_empty()), flushed)?;
         let mut made: Vec<(Dot, Vec<u8>)> = Vec::new();
         let mut strings: Vec<(Dot, Arc<ReplacedValue>)> = Vec::new();
@@ -121,7 +121,7 @@ impl Replica {
     /// Applies the deltas of `theirs` to the chunks at `cell`, and calls `merge` with the localized record.
     ///
     /// # Errors
-    /// See [`Replica::merge_record`].
+    /// See `Replica::merge_record`.
     pub(in crate::replica) fn merge_large(
         &self,
         cell: &[u8],
@@ -133,7 +133,7 @@ impl Replica {
         // A lock holder that refused a committed record could never unlock. The executor has bounded its size.
         let must_accept = commit.is_some_and(|commit| commit.is_locked);
         let room = if must_accept { usize::MAX } else { MAX_TXN_BYTES };
-        let mut transaction = match self.engine.begin(&keys, fetched, (Access::Change, room))? {
+        let mut transaction = match self.replica.engine.begin(&keys, fetched, (Access::Change, room))? {
             Begin::Ready(transaction) => transaction,
             Begin::Cold => return Ok(MergeResult::Cold),
             Begin::Stalled => return Ok(MergeResult::Busy),
@@ -144,8 +144,13 @@ impl Replica {
         }
         let on_missing = if must_accept { OnMissingBase::DiscardIfHidden } else { OnMissingBase::Refuse };
         let supply = (fetched, &mut missing);
-        let record = match self.localize_record((&mut transaction, cell), theirs, supply, self.clock.now(), on_missing)
-        {
+        let record = match self.localize_record(
+            (&mut transaction, cell),
+            theirs,
+            supply,
+            self.replica.clock.now(),
+            on_missing,
+        ) {
             Ok(Localized::Record(record)) => record,
             Ok(Localized::Unchanged) => RecordDraft::from_record(theirs).to_record(),
             Ok(Localized::MissingBase) => return Ok(MergeResult::MissingBase),

@@ -177,6 +177,21 @@ pub struct LargeStore {
     pub(crate) requests: CatchUpRequests,
 }
 
+/// The operations on large values that need the rest of the replica: its engine, locks, clock and flush times. [`Replica::large`]
+/// returns it.
+#[derive(Clone, Copy)]
+pub(crate) struct LargeOps<'a> {
+    replica: &'a Replica,
+    large_store: &'a LargeStore,
+}
+
+impl<'a> LargeOps<'a> {
+    #[inline]
+    pub(super) fn new(replica: &'a Replica) -> Self {
+        LargeOps { replica, large_store: &replica.large_store }
+    }
+}
+
 impl LargeStore {
     pub(super) fn new(hlc: Arc<Hlc>, max_pair_bytes: usize, secret: &Secret) -> LargeStore {
         LargeStore {
@@ -394,7 +409,7 @@ impl LargeStore {
     }
 }
 
-impl Replica {
+impl LargeOps<'_> {
     /// Applies an operation that needs more than the key's cell.
     #[cold]
     pub(super) fn apply_large(&self, key: &[u8], operation: &Operation, work: Workspace<'_>) -> Applied {
@@ -402,7 +417,7 @@ impl Replica {
         let access = if is_write { Access::Change } else { Access::Look };
         let failed = |failure| Applied::Failed { failure, position: Lsn(0) };
         let keys = [key];
-        let mut transaction = match self.engine.begin(&keys, work.fetched, (access, MAX_TXN_BYTES)) {
+        let mut transaction = match self.replica.engine.begin(&keys, work.fetched, (access, MAX_TXN_BYTES)) {
             Ok(Begin::Ready(transaction)) => transaction,
             Ok(Begin::Cold) => return Applied::Cold,
             Ok(Begin::Stalled) => return Applied::Busy,
@@ -427,7 +442,7 @@ impl Replica {
         }
     }
 
-    /// Like `Replica::apply_large`, for cells that are already locked.
+    /// Like `LargeOps::apply_large`, for cells that are already locked.
     pub(super) fn apply_large_locked<S: CellAccess>(
         &self,
         (access, key): (&mut S, &[u8]),
@@ -460,12 +475,12 @@ impl Replica {
         (work, missing): (Workspace<'_>, &mut Vec<Vec<u8>>),
     ) -> Result<Applied, LargeError> {
         let Workspace { input, arena, scratch, fetched, now, replication, leader } = work;
-        let expiry_time = self.clock.expiry_time(now);
+        let expiry_time = self.replica.clock.expiry_time(now);
         let state = self.load_initial_state((&mut *access, key), operation, expiry_time)?;
         let InitialState { chunk_set, newest, greatest, position, .. } = state;
         scratch.base_dot = greatest;
         scratch.set_large_key(if state.large.is_some() { key } else { &[] });
-        let (params, own_ms, pair) = (operation.action.params(), expiry_time.own_ms(), self.options.max_pair_bytes);
+        let (params, own_ms, pair) = (operation.action.params(), expiry_time.own_ms(), self.replica.max_pair_bytes());
         let room = scratch.work_limit.read_budget(&operation.action, state.current.as_ref(), MAX_TXN_BYTES + pair)?;
         let operand = &*detached_operand(params.operand, input, arena);
         let request = ElementQuery { reach: params.reach, inputs: Inputs::at(now, params.numbers, operand), own_ms };
@@ -500,7 +515,7 @@ impl Replica {
                 };
                 access.write_ahead(key, &mut value, &mut chunks);
                 let step = |op: &mut CellOp<'_, S>| op.store_kind(kind, &value, expiry);
-                let op = CellOp::new(self, access, key, now).with_replication(replication).with_leader(leader);
+                let op = CellOp::new(self.replica, access, key, now).with_replication(replication).with_leader(leader);
                 return self.large_store.write_large(op.with_traces(&mut scratch.traces), chunks, step);
             }
             Action::Change(change, _) => {
@@ -515,8 +530,8 @@ impl Replica {
                 let mut new = scratch.work_limit.check_changes(&operation.action, result?)?;
                 access.write_ahead(key, &mut new.value, &mut new.chunks);
                 scratch.delta =
-                    if self.is_clustered() { std::mem::take(&mut new.delta) } else { ElementChange::Nothing };
-                let op = CellOp::new(self, access, key, now).with_replication(replication).with_leader(leader);
+                    if self.replica.is_clustered() { std::mem::take(&mut new.delta) } else { ElementChange::Nothing };
+                let op = CellOp::new(self.replica, access, key, now).with_replication(replication).with_leader(leader);
                 return self.store_update(op.with_traces(&mut scratch.traces), params.reach, new);
             }
             _ => return Err(Failure::Retry(Retry::Large).into()),
@@ -531,7 +546,7 @@ impl Replica {
         new: UpdateResult,
     ) -> Result<Applied, LargeError> {
         let UpdateResult { effect, kind, value, expiry, answer, has_shrunk, has_side_effect, wakes, chunks, .. } = new;
-        let step = |op: &mut CellOp<'_, S>| match reach == Reach::SweepExpired && self.is_clustered() {
+        let step = |op: &mut CellOp<'_, S>| match reach == Reach::SweepExpired && self.replica.is_clustered() {
             true => op.sweep((effect, &value), answer),
             false => op.write_large((effect, has_shrunk), (kind, &value, expiry), (answer, has_side_effect, wakes)),
         };
@@ -545,7 +560,7 @@ impl Replica {
         operation: &Operation,
         expiry_time: Moment,
     ) -> Result<InitialState, LargeError> {
-        let flushed = self.flush_time(operation.database);
+        let flushed = self.replica.flush_time(operation.database);
         let (mut found, mut newest, mut greatest) = (Ok(None), Time::ZERO, None);
         let read = access.read(key, &mut |bytes| {
             found = view(bytes, flushed).and_then(|record| {
@@ -571,7 +586,7 @@ impl Replica {
     /// Number of chunk cells, including garbage that compaction has not dropped yet.
     #[must_use]
     pub(crate) fn chunk_count(&self) -> u64 {
-        (CHUNK_DATABASE_OFFSET..=u8::MAX).map(|database| self.engine.database_count(Database(database))).sum()
+        (CHUNK_DATABASE_OFFSET..=u8::MAX).map(|database| self.replica.engine.database_count(Database(database))).sum()
     }
 }
 

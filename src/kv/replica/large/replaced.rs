@@ -15,8 +15,8 @@ use annulus_model::causality::{Dot, RecordDraft, RecordView, Version};
 use annulus_model::collection::chunk_set_id;
 use parking_lot::Mutex;
 
-use crate::replica::Replica;
 use crate::replica::gc::chunks::SparedSet;
+use crate::replica::large::LargeOps;
 use crate::replica::large::delta::is_large;
 use crate::thresholds::Threshold;
 
@@ -116,7 +116,7 @@ impl ReplacedValues {
     }
 }
 
-impl Replica {
+impl LargeOps<'_> {
     /// Keeps the possible bases of deltas that storing `new` in place of `old` removes. Call it under the lock of the engine key `cell`.
     #[inline]
     pub(in crate::replica) fn keep_replaced(&self, cell: &[u8], old: &RecordView<'_>, new: &RecordDraft<'_>) {
@@ -134,7 +134,7 @@ impl Replica {
                 version.kind.is_collection() || version.payload.len() > Threshold::GrantedStringBytes.get();
             if may_be_referred_to
                 && new.versions().iter().all(|kept| kept.dot != version.dot)
-                && (is_large(&version) || self.locks.blockers(cell, true).is_some())
+                && (is_large(&version) || self.replica.locks.blockers(cell, true).is_some())
             {
                 self.keep_version(cell, &version);
             }
@@ -144,18 +144,20 @@ impl Replica {
     #[cold]
     fn keep_version(&self, cell: &[u8], version: &Version<'_>) {
         let replaced = &self.large_store.replaced;
-        if version.is_expired(self.clock.now().own_ms()) || !replaced.has_room_for(memory_for(cell, version.payload)) {
+        if version.is_expired(self.replica.clock.now().own_ms())
+            || !replaced.has_room_for(memory_for(cell, version.payload))
+        {
             return;
         }
         // Dropping a second handle of a set would end the sparing for both.
         let spared = replaced.of_cell(cell).iter().find_map(|value| value.set_of(version).cloned());
-        let spare = |id| Arc::new(self.gc.floors.chunk_gc.spare(self.partition_of_cell(cell), id));
+        let spare = |id| Arc::new(self.replica.gc.floors.chunk_gc.spare(self.replica.partition_of_cell(cell), id));
         let value = ReplacedValue {
             dot: version.dot,
             kind: version.kind,
             payload: version.payload.to_vec(),
             set: spared.or_else(|| chunk_set_of(version).map(spare)),
-            replaced_at: self.clock.monotonic(),
+            replaced_at: self.replica.clock.monotonic(),
             is_reused: AtomicBool::new(false),
         };
         replaced.add(cell, value);
@@ -164,13 +166,13 @@ impl Replica {
     /// Drops the replaced values that no delta is expected to need any more.
     pub(super) fn expire_replaced(&self) {
         let replaced = &self.large_store.replaced;
-        let now = self.clock.monotonic();
+        let now = self.replica.clock.monotonic();
         let is_old = |value: &ReplacedValue| now >= value.replaced_at + KEEP_TIME;
         let all = replaced.all.lock();
         let due = all.values.iter().filter(|(_, values)| values.iter().any(|value| is_old(value)));
         let cells = Vec::from_iter(due.map(|(cell, _)| cell.clone()));
         drop(all);
-        for cell in cells.iter().filter(|cell| self.locks.blockers(cell, true).is_none()) {
+        for cell in cells.iter().filter(|cell| self.replica.locks.blockers(cell, true).is_none()) {
             drop(replaced.take(cell, is_old));
         }
     }

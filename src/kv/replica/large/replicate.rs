@@ -22,11 +22,11 @@ use crate::replica::key::key_head;
 use crate::replica::large::delta::{DeltaChain, ElementChange, KeyState, has_delta, is_large, put_replicated};
 use crate::replica::large::merge::{Localized, OnMissingBase, missing_versions};
 use crate::replica::large::value::{EMPTY_VALUE, ElementQuery};
-use crate::replica::large::{CellAccess, LargeError};
+use crate::replica::large::{CellAccess, LargeError, LargeOps};
 use crate::replica::leader::{LeaderContext, MajorityRead, Repropose};
 use crate::replica::operation::{Answer, Operation, Outcome, Reach};
 use crate::replica::replication::Replication;
-use crate::replica::{Failure, LargeStore, Moment, Replica, Retry};
+use crate::replica::{Failure, LargeStore, Moment, Retry};
 
 /// The records that were fetched, and the keys that are still missing.
 pub(super) type ChunkSupply<'a> = (&'a [Fetched], &'a mut Vec<Vec<u8>>);
@@ -83,8 +83,8 @@ impl LargeStore {
     }
 }
 
-impl Replica {
-    /// Like [`Replica::apply`] for a read-only operation, but returns `None` unless `version` is the greatest version
+impl LargeOps<'_> {
+    /// Like `Replica::apply` for a read-only operation, but returns `None` unless `version` is the greatest version
     /// at `cell`.
     pub(crate) fn apply_at_version(
         &self,
@@ -94,7 +94,7 @@ impl Replica {
     ) -> Option<Applied> {
         let fetched = work.fetched;
         let is_greatest = || {
-            let (mut cells, mut is_match) = (SingleKeyCells { engine: &self.engine, fetched }, false);
+            let (mut cells, mut is_match) = (SingleKeyCells { engine: &self.replica.engine, fetched }, false);
             let visit = &mut |bytes: Option<&[u8]>| {
                 let greatest = raw_view(bytes).ok().and_then(|record| record.greatest());
                 is_match = greatest.map(|greatest| greatest.dot) == version;
@@ -107,13 +107,13 @@ impl Replica {
         }
         let scratch = work.scratch;
         scratch.base_dot = None;
-        let applied = self.apply(operation, Workspace { scratch: &mut *scratch, ..work });
+        let applied = self.replica.apply(operation, Workspace { scratch: &mut *scratch, ..work });
         // A superseded version never returns. A long read may have delayed a write that has completed by now.
         let still_matches = || scratch.base_dot.is_some_and(|dot| Some(dot) == version) || is_greatest() == Some(true);
         (matches!(applied, Applied::Cold | Applied::Busy) || still_matches()).then_some(applied)
     }
 
-    /// Like [`Replica::apply_large_locked`], for a write that is replicated.
+    /// Like [`LargeOps::apply_large_locked`], for a write that is replicated.
     pub(super) fn apply_large_replicated(
         &self,
         (transaction, key): (&mut Transaction<'_>, &[u8]),
@@ -177,7 +177,7 @@ impl Replica {
         let Workspace { input, arena, scratch, fetched, now, .. } = work;
         let replication = Some(others.reborrow());
         let first = Workspace { input, arena: &mut *arena, scratch: &mut *scratch, fetched, now, replication, leader };
-        let applied = self.apply_at_key((&mut *transaction, key), operation, first);
+        let applied = self.replica.apply_at_key((&mut *transaction, key), operation, first);
         if !needs_chunks(&applied) {
             return applied;
         }
@@ -198,7 +198,7 @@ impl Replica {
         };
         if others.is_none() && has_delta(&record.view()) {
             // The caller derives its delta from the headers before and after, which a catch-up may leave equal.
-            let (mut is_behind, flushed) = (false, self.flush_time(key_head(key).unwrap_or_default().1));
+            let (mut is_behind, flushed) = (false, self.replica.flush_time(key_head(key).unwrap_or_default().1));
             let mut check = |mine: RecordView<'_>| {
                 is_behind = missing_versions(&mine, &record.view().after_flush(flushed)).next().is_some()
             };
@@ -215,7 +215,10 @@ impl Replica {
             };
         let found = MajorityRead { record: local.as_ref().unwrap_or(record), fence, is_in_sync: is_equal };
         let leader = LeaderContext { quorum: Some(found), ..leader };
-        Ok(CellOp::new(self, access, key, now).with_replication(others).with_leader(Some(leader)).merge_quorum()?)
+        Ok(CellOp::new(self.replica, access, key, now)
+            .with_replication(others)
+            .with_leader(Some(leader))
+            .merge_quorum()?)
     }
 }
 

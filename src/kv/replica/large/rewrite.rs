@@ -6,8 +6,8 @@ use annulus_base::types::ValueKind;
 use annulus_model::collection::{chunk_set_id, has_chunks, large_bytes, set_chunk_set_id};
 use annulus_storage::ExclusiveLock;
 
-use crate::replica::Replica;
 use crate::replica::gc::chunks::SparedSet;
+use crate::replica::large::LargeOps;
 use crate::replica::large::build::{CHUNK_COST, ChunkSource, OnBacklog, SetWriter, chunk_range};
 use crate::thresholds::Threshold;
 
@@ -30,7 +30,7 @@ pub(super) enum Rewrite {
     Done(SparedSet),
 }
 
-impl Replica {
+impl LargeOps<'_> {
     /// Copies the chunks that `header` refers to, with `changes` in ascending order, to a new chunk set if that is
     /// worth it. `staged` has earlier changes that are not committed yet.
     pub(super) fn rewrite(
@@ -49,7 +49,7 @@ impl Replica {
             return Rewrite::Unneeded;
         };
         // The write in place decides whether such a chunk is allowed.
-        let is_oversized = sizes().any(|bytes| key.len() + bytes > self.max_pair_bytes());
+        let is_oversized = sizes().any(|bytes| key.len() + bytes > self.replica.max_pair_bytes());
         let copy_factor = if cost < BRIEF_COST_FACTOR * min_cost { 2 } else { MAX_COPY_FACTOR };
         if is_oversized || cost < large_bytes(kind, header) / copy_factor {
             return Rewrite::InPlace;
@@ -60,11 +60,11 @@ impl Replica {
                 source.replace(cell, chunk)
             });
         }
-        let mut writer = SetWriter::new(self, key, staged, OnBacklog::Fail);
+        let mut writer = SetWriter::new(self.replica, key, staged, OnBacklog::Fail);
         let is_changed = |number| changes.binary_search_by_key(&number, |(number, _)| *number).is_ok();
         let mut copy = || {
             let keep = &mut |number, chunk| if is_changed(number) { Ok(()) } else { writer.add(number, chunk) };
-            source.for_each(&self.engine, i64::MIN..=i64::MAX, keep)?;
+            source.for_each(&self.replica.engine, i64::MIN..=i64::MAX, keep)?;
             let mut written = changes.iter().filter_map(|(number, chunk)| Some((*number, (*chunk)?)));
             written.try_for_each(|(number, chunk)| writer.add(number, chunk.to_vec()))
         };

@@ -13,6 +13,7 @@ use annulus_storage::RangeView;
 use parking_lot::Mutex;
 
 use crate::replica::key::chunk_key;
+use crate::replica::large::LargeOps;
 use crate::replica::read::OwnedValue;
 use crate::replica::{Failure, LargeStore, Moment, Replica, ViewChunks};
 
@@ -84,7 +85,7 @@ impl CollectionSnapshot {
 
 impl LargeStore {
     /// Counts `snapshot` against the node's limit until it is dropped. Returns whether the caller has to start the task
-    /// that calls [`Replica::limit_snapshots`].
+    /// that calls [`LargeOps::limit_snapshots`].
     pub(crate) fn register_snapshot(&self, snapshot: &CollectionSnapshot) -> bool {
         let mut views = self.snapshots.views.lock();
         views.push(Arc::downgrade(&snapshot.view));
@@ -98,7 +99,7 @@ impl LargeStore {
     }
 }
 
-impl Replica {
+impl LargeOps<'_> {
     /// Cancels the oldest snapshots while all together retain too much memory. Returns `false` if none is open, which
     /// ends the task. Can be slow, so call it on the pool.
     pub(crate) fn limit_snapshots(&self) -> bool {
@@ -110,7 +111,7 @@ impl Replica {
         let (mut counted, mut total) = (BTreeSet::new(), 0);
         for shared in open.iter().rev().filter_map(Weak::upgrade) {
             let Some(view) = shared.lock().clone() else { continue };
-            let (bytes, addresses) = view.retained_bytes(&self.engine, &counted);
+            let (bytes, addresses) = view.retained_bytes(&self.replica.engine, &counted);
             if total > 0 && bytes > 0 && total + bytes > MAX_RETAINED_BYTES {
                 *shared.lock() = None;
             } else {

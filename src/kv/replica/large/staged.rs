@@ -15,9 +15,10 @@ use annulus_model::collection::set_chunk_set_id;
 use parking_lot::Mutex;
 
 use crate::replica::gc::chunks::SparedSet;
+use crate::replica::large::LargeOps;
 use crate::replica::large::blocking::BlockingCells;
 use crate::replica::large::build::ChunkSource;
-use crate::replica::{Failure, Replica, Sequence};
+use crate::replica::{Failure, Sequence};
 
 /// Names a staged version.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -135,7 +136,7 @@ impl StagedVersions {
     }
 }
 
-impl Replica {
+impl LargeOps<'_> {
     /// Writes the page with this `number`, unless it is there already. Returns `None` during a write stall. Blocks on disk.
     ///
     /// # Errors
@@ -149,7 +150,11 @@ impl Replica {
         let version = self.large_store.staged.get_or_add(id, || Arc::new(self.new_chunk_set(&id.cell, id.dot.time)));
         let (mut received, count) = (version.received.lock(), chunks.len() as u64);
         if number != received.pages {
-            return if number < received.pages { Ok(Some(self.engine.appended())) } else { Err(Failure::Changed) };
+            return if number < received.pages {
+                Ok(Some(self.replica.engine.appended()))
+            } else {
+                Err(Failure::Changed)
+            };
         }
         let position = self.write_new_chunks((&id.cell, &version.set), chunks)?;
         if position.is_some() {
@@ -182,7 +187,8 @@ impl Replica {
     /// Spares the chunks of a version that was staged when the node stopped.
     pub(in crate::replica) fn restore_staged(&self, log: PartitionId, batch: Sequence, stored: StoredVersion) {
         let StoredVersion { cell, dot, chunk_set, end } = stored;
-        let spare = || Arc::new(self.gc.floors.chunk_gc.spare(self.partition_of_cell(&cell), chunk_set));
+        let spare =
+            || Arc::new(self.replica.gc.floors.chunk_gc.spare(self.replica.partition_of_cell(&cell), chunk_set));
         let id = StagedId { log, batch, cell: cell.clone(), dot };
         self.large_store.staged.get_or_add(&id, spare).end.get_or_init(|| end);
     }
@@ -203,12 +209,12 @@ impl Replica {
     }
 
     fn check_chunks(&self, StagedVersion { id, set, end, .. }: &StagedVersion) -> Result<(), Failure> {
-        let ((record, _), mut chunks) = (BlockingCells(&self.engine).get(&id.cell)?, 0);
+        let ((record, _), mut chunks) = (BlockingCells(&self.replica.engine).get(&id.cell)?, 0);
         // Once it is merged, later versions may change its chunks.
         if self.visible_record(&id.cell, record.as_deref())?.covers(id.dot) {
             return Ok(());
         }
-        ChunkSource::new(&id.cell, set.id()).for_each(&self.engine, i64::MIN..=i64::MAX, &mut |_, _| {
+        ChunkSource::new(&id.cell, set.id()).for_each(&self.replica.engine, i64::MIN..=i64::MAX, &mut |_, _| {
             chunks += 1;
             Ok(())
         })?;

@@ -24,6 +24,7 @@ use sha2::Sha256;
 use crate::ledger::Secret;
 use crate::replica::gc::chunks::SparedSet;
 use crate::replica::key::{CHUNK_DATABASE_OFFSET, range_end, slot_at};
+use crate::replica::large::LargeOps;
 use crate::replica::{Failure, LargeStore, Replica};
 
 /// An upload is written in parts of this size, except for its last.
@@ -108,7 +109,7 @@ impl LargeStore {
     }
 }
 
-impl Replica {
+impl LargeOps<'_> {
     /// Begins an upload of `bytes` for `key` on this node, which is `node`. Returns it with its handle, which may be used once all
     /// pages are written.
     pub(crate) fn begin_upload(
@@ -117,8 +118,9 @@ impl Replica {
         (database, key): (Database, &[u8]),
         bytes: usize,
     ) -> (Arc<Upload>, Vec<u8>) {
-        let (mut cell, number, uploads) = (Replica::cell(database, key), self.next_random(), &self.large_store.uploads);
-        if self.is_clustered() {
+        let (mut cell, number, uploads) =
+            (Replica::cell(database, key), self.replica.next_random(), &self.large_store.uploads);
+        if self.replica.is_clustered() {
             cell[2] = UPLOAD_DATABASE.0;
         }
         // Locked first, so that a drop finds every upload whose chunk set it could abandon.
@@ -140,12 +142,16 @@ impl Replica {
         let is_apart = |upload: &Arc<Upload>| upload.cell[2] == UPLOAD_DATABASE.0;
         let uploads = Vec::from_iter(by_number.values().filter_map(Weak::upgrade).filter(is_apart));
         let kept = BTreeSet::from_iter(uploads.iter().map(|upload| upload.set.id()));
-        self.gc.floors.chunk_gc.abandon(|partition, set| partitions.contains(&partition) && !kept.contains(&set));
+        self.replica
+            .gc
+            .floors
+            .chunk_gc
+            .abandon(|partition, set| partitions.contains(&partition) && !kept.contains(&set));
         let slots = BTreeSet::from_iter(uploads.iter().map(|upload| slot_at(&upload.cell).0));
         let chunks = Database(UPLOAD_DATABASE.0 + CHUNK_DATABASE_OFFSET);
         let mut ranges = Vec::new();
         for partition in partitions {
-            let ScanRange { mut from, to } = self.partition_range(*partition);
+            let ScanRange { mut from, to } = self.replica.partition_range(*partition);
             for slot in slots.range(slot_at(&from).0..slot_at(&to).0) {
                 let start = [&slot.to_be_bytes()[..], &[chunks.0]].concat();
                 ranges.push(ScanRange { from: std::mem::replace(&mut from, range_end(*slot, chunks)), to: start });

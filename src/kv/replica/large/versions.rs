@@ -7,18 +7,18 @@ use annulus_model::collection::chunks::MissingChunk;
 use annulus_model::collection::string::MAX_SPLIT_BYTES;
 use annulus_storage::Read;
 
+use crate::replica::MAX_TXN_BYTES;
 use crate::replica::apply::{Applied, Workspace};
 use crate::replica::cell_op::view;
 use crate::replica::key::key_head;
 use crate::replica::large::chunk_store::ChunkStore;
 use crate::replica::large::contents::Contents;
 use crate::replica::large::value::{ElementQuery, LargeValue};
-use crate::replica::large::{CellAccess, LargeError};
+use crate::replica::large::{CellAccess, LargeError, LargeOps};
 use crate::replica::operation::{Inputs, Outcome, Reach};
 use crate::replica::read::live_versions;
-use crate::replica::{MAX_TXN_BYTES, Replica};
 
-impl Replica {
+impl LargeOps<'_> {
     /// Copies the record at the locked `key` to the arena, with inline values in place of the chunked ones.
     pub(super) fn read_whole_versions<S: CellAccess>(
         &self,
@@ -28,7 +28,7 @@ impl Replica {
         missing: &mut Vec<Vec<u8>>,
     ) -> Result<Applied, LargeError> {
         let Workspace { arena, scratch, fetched, now, .. } = work;
-        let flushed = key_head(key).map_or(Time::ZERO, |(_, database)| self.flush_time(database));
+        let flushed = key_head(key).map_or(Time::ZERO, |(_, database)| self.replica.flush_time(database));
         let mut bytes = None;
         let Read::Done(position) = access.read(key, &mut |record| bytes = record.map(<[u8]>::to_vec))? else {
             return Err(LargeError::Cold);
@@ -36,7 +36,7 @@ impl Replica {
         let record = view(bytes.as_deref(), flushed)?;
         scratch.base_dot = record.greatest().map(|version| version.dot);
         let mut values: Vec<(_, ValueKind, Vec<u8>)> = Vec::new();
-        let mut plan = match live_versions(&record, self.clock.expiry_time(now).own_ms()) {
+        let mut plan = match live_versions(&record, self.replica.clock.expiry_time(now).own_ms()) {
             Ok(plan) => plan,
             Err(failure) => return Ok(Applied::Failed { failure, position }),
         };

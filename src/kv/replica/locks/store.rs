@@ -99,14 +99,14 @@ impl Replica {
     pub(crate) fn load_locks(&self, timeout: Duration) -> Result<(), Failure> {
         self.locks.old_answers_until_ms.store((self.clock.monotonic() + timeout).as_millis() as u64, Ordering::Relaxed);
         self.for_each_stored(|log, locks| self.restore_locks(log, locks))?;
-        self.check_restored_versions()
+        self.large().check_restored_versions()
     }
 
     /// Keeps the chunks of the versions that were staged when the node stopped. Blocks on disk.
     pub(in crate::replica) fn restore_staged_versions(&self) -> Result<(), Failure> {
         self.for_each_stored(|log, StoredLocks { message, batch, staged, .. }| {
             let batch = Sequence { number: batch, ..message };
-            staged.into_iter().for_each(|version| self.restore_staged(log, batch, version));
+            staged.into_iter().for_each(|version| self.large().restore_staged(log, batch, version));
             Some(())
         })
     }

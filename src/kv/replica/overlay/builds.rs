@@ -184,7 +184,7 @@ impl Replica {
     /// Whether the record of `cell` has this [`large_versions_hash`]. Blocks on disk.
     fn has_header(&self, cell: &[u8], header: u64) -> Result<bool, Failure> {
         let (record, _) = BlockingCells(&self.engine).get(cell)?;
-        Ok(large_versions_hash(&self.visible_record(cell, record.as_deref())?) == Some(header))
+        Ok(large_versions_hash(&self.large().visible_record(cell, record.as_deref())?) == Some(header))
     }
 
     /// Reads a page of a source, or returns `None` if the collection has changed. Blocks on disk.
@@ -200,7 +200,7 @@ impl Replica {
             let Some(upload) = self.large_store.uploads.get(*chunk_set) else { return Ok(None) };
             return Ok(Some(read(&upload.cell, upload.set.id())?).filter(|_| upload.set.is_intact()));
         };
-        self.damaged_collections().check(cell, *chunk_set)?;
+        self.large_store.damaged_collections().check(cell, *chunk_set)?;
         let page = read(cell, *chunk_set)?;
         // Every change to the chunks changes the header, so it suffices to check it afterwards.
         Ok(self.has_header(cell, *header)?.then_some(page))

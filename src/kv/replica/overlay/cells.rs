@@ -253,7 +253,7 @@ impl Replica {
     /// # Errors
     /// Returns storage errors.
     pub(crate) fn read_chunks(&self, request: &ChunkRequest) -> Result<Option<Vec<Vec<u8>>>, Failure> {
-        self.run_list_scans(&request.chunks);
+        self.large().run_list_scans(&request.chunks);
         let (mut chunks, mut bytes, mut fetched) = (Vec::new(), 0, Vec::new());
         while let Some(cell) = request.chunks.get(chunks.len()).filter(|_| bytes < FETCH_BYTES) {
             match self.read_cell(cell, &fetched)? {

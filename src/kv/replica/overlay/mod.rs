@@ -382,7 +382,11 @@ impl Replica {
             overlay.attempt.entry(&mut overlay.keys, &cell).unit.get_or_insert(u32::MAX);
             overlay.attempt.is_speculative |= overlay.key(&cell).is_none();
             let work = Workspace { input, arena, scratch, fetched: &[], now, replication: None, leader: None };
-            return self.apply_build(&mut OverlayCells { overlay, replica: self }, (operation, recipe, params), work);
+            return self.large().apply_build(
+                &mut OverlayCells { overlay, replica: self },
+                (operation, recipe, params),
+                work,
+            );
         }
         let (leader, last_user) = self.use_key(overlay, &cell);
         if operation.action.needs_string() || overlay.would_keep_omitted_sibling(&cell, &operation.action) {
@@ -401,7 +405,7 @@ impl Replica {
         if needs_chunks(&applied) {
             self.supply_value(cells.overlay, &cell);
             let work = Workspace { input, arena, scratch: &mut *scratch, fetched, now, replication: None, leader };
-            applied = self.apply_large_locked((&mut *cells, &cell), operation, work);
+            applied = self.large().apply_large_locked((&mut *cells, &cell), operation, work);
         }
         if let Some(base) = former_base
             && matches!(applied, Applied::Done { outcome: Outcome::Deleted(Existed::Yes), .. })
@@ -518,7 +522,7 @@ impl Replica {
         }
         record.clear();
         let cells = &mut OverlayCells { overlay, replica: self };
-        match self.put_full_record((cells, cell), (&[], &mut missing), &mut record) {
+        match self.large().put_full_record((cells, cell), (&[], &mut missing), &mut record) {
             Ok(_) => Ok(Some(record)),
             Err(LargeError::Failed(failure)) => Err(failure),
             Err(LargeError::Cold) => {

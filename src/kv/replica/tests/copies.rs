@@ -30,9 +30,9 @@ fn source_and_empty_target() -> (TestReplica, TestReplica) {
 
 /// Copies the page `number` and returns whether it was the last.
 fn copy_page(source: &TestReplica, (target, copy): (&TestReplica, &IncomingCopy), number: u64) -> bool {
-    let (offer, _) = source.replica.edit_page(&cell(), &[]).expect("readable");
-    let page = source.replica.chunk_page((&cell(), offer.chunk_sets[0].1), (1, number)).expect("the next page");
-    while target.replica.write_chunk_page(copy, &page).expect("room").is_none() {
+    let (offer, _) = source.replica.large().edit_page(&cell(), &[]).expect("readable");
+    let page = source.replica.large().chunk_page((&cell(), offer.chunk_sets[0].1), (1, number)).expect("the next page");
+    while target.replica.large().write_chunk_page(copy, &page).expect("room").is_none() {
         target.compact();
     }
     page.end.is_some()
@@ -50,16 +50,16 @@ fn prepare(source: &TestReplica, target: &TestReplica) -> (Preparation, Record) 
     replica
         .read_record(&cell, &fetched, &mut |mine| known = replica.large_store().base_versions(&cell, mine))
         .expect("readable");
-    let (page, _) = source.replica.edit_page(&cell, &known).expect("readable");
+    let (page, _) = source.replica.large().edit_page(&cell, &known).expect("readable");
     let steps: BTreeMap<_, _> = page.steps.into_iter().map(|step| (step.dot, step)).collect();
     let record = Record::decode(page.record).expect("a record");
-    (replica.prepare_versions(&cell, &record.view(), &steps).expect("readable"), record)
+    (replica.large().prepare_versions(&cell, &record.view(), &steps).expect("readable"), record)
 }
 
 #[test]
 fn copy_includes_the_changes_made_between_its_pages() {
     let (source, target) = source_and_empty_target();
-    let copy = target.replica.begin_copy(&cell());
+    let copy = target.replica.large().begin_copy(&cell());
     assert!(!copy_page(&source, (&target, &copy), 0));
     drop(pop(&source, 30));
     for number in 0..40 {
@@ -77,14 +77,14 @@ fn copy_includes_the_changes_made_between_its_pages() {
     assert_eq!((prepared, list(&target).len()), (Preparation::Done(1), 0), "nothing shows before the merge");
     assert_stored(&target, &record);
     assert!(list(&target) == list(&source));
-    assert_eq!(target.replica.chunk_count(), source.replica.chunk_count());
+    assert_eq!(target.replica.large().chunk_count(), source.replica.large().chunk_count());
 }
 
 #[test]
 fn last_page_can_be_requested_again() {
     let (source, _) = source_and_empty_target();
-    let chunk_set = source.replica.edit_page(&cell(), &[]).expect("readable").0.chunk_sets[0].1;
-    let page = |id, number| source.replica.chunk_page((&cell(), chunk_set), (id, number)).expect("a page");
+    let chunk_set = source.replica.large().edit_page(&cell(), &[]).expect("readable").0.chunk_sets[0].1;
+    let page = |id, number| source.replica.large().chunk_page((&cell(), chunk_set), (id, number)).expect("a page");
     // More copies than a node sends at a time.
     for id in 0..70 {
         let (number, last) = (0..10).map(|it| (it, page(id, it))).find(|(_, it)| it.end.is_some()).expect("an end");
@@ -98,7 +98,7 @@ fn last_page_can_be_requested_again() {
 fn compaction_spares_a_copy_until_it_is_stored_or_abandoned() {
     for is_stored in [true, false] {
         let (source, target) = source_and_empty_target();
-        let copy = target.replica.begin_copy(&cell());
+        let copy = target.replica.large().begin_copy(&cell());
         copy_from_page(&source, (&target, &copy), 0);
         target.compact_all();
         if is_stored {
@@ -116,7 +116,7 @@ fn compaction_spares_a_copy_until_it_is_stored_or_abandoned() {
 #[test]
 fn copy_is_not_used_after_data_was_lost() {
     let (source, target) = source_and_empty_target();
-    let copy = target.replica.begin_copy(&cell());
+    let copy = target.replica.large().begin_copy(&cell());
     copy_from_page(&source, (&target, &copy), 0);
     let (_, record) = prepare(&source, &target);
     assert!(target.replica.salvage(&crate::replica::Damage::unknown(target.replica.layout())).expect("a sound disk"));

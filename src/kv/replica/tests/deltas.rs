@@ -46,7 +46,7 @@ pub(super) fn list(node: &TestReplica) -> Vec<Vec<u8>> {
 fn full_record(node: &TestReplica) -> Record {
     let (cell, mut record) = (Replica::cell(Database(0), b"list"), Vec::new());
     let mut fetched = Vec::new();
-    while matches!(node.replica.read_full_record(&cell, &fetched, &mut record), Ok(ReadResult::Cold)) {
+    while matches!(node.replica.large().read_full_record(&cell, &fetched, &mut record), Ok(ReadResult::Cold)) {
         fetched = node.replica.fetch_batch(&node.replica.cold_cells(&cell, std::iter::empty())).expect("a sound disk");
     }
     Record::decode(record).expect("a record")
@@ -82,7 +82,7 @@ fn only_deltas_are_replicated() {
         assert_stored(&other, &record);
     }
     assert_stored(&other, &pop(&one, 37));
-    assert!(one.replica.chunk_count() > 0 && other.replica.chunk_count() > 0);
+    assert!(one.replica.large().chunk_count() > 0 && other.replica.large().chunk_count() > 0);
     assert_eq!((list(&one), list(&other)), ((37..400).map(element).collect(), (37..400).map(element).collect()));
 }
 
@@ -102,7 +102,7 @@ fn missed_delta_requires_the_base_or_all_elements() {
     (402..410).for_each(|number| drop(push(&one, number)));
     one.compact();
     assert_stored(&other, &full_record(&one));
-    assert_eq!((list(&other), other.replica.chunk_count() > 0), (list(&one), true));
+    assert_eq!((list(&other), other.replica.large().chunk_count() > 0), (list(&one), true));
     assert_stored(&other, &push(&one, 410));
     assert_eq!(list(&other), list(&one));
 }
@@ -165,7 +165,7 @@ fn late_edit_of_a_reaped_external_value_has_no_base() {
         };
         let records = Vec::from_iter((0..=count).map(add));
         records[..count].iter().for_each(|record| assert_stored(&other, record));
-        assert_eq!(other.replica.chunk_count() > 0, is_large);
+        assert_eq!(other.replica.large().chunk_count() > 0, is_large);
         let [base, dot] = [count - 1, count].map(|index| records[index].view().greatest().expect("a version").dot);
         let edit_adding = |added: &[u8]| {
             let mut edits = Vec::new();
@@ -198,7 +198,7 @@ fn full_replica_accepts_deltas_that_shrink_a_collection() {
         Record::decode(one.replicate("list", (action, &element(number)), &Context::new())).expect("a record")
     };
     (0..600).for_each(|number| assert_stored(&other, &change(ADD, number)));
-    assert!(other.replica.chunk_count() > 0);
+    assert!(other.replica.large().chunk_count() > 0);
     other.machine.disk.set_capacity(Some(other.machine.disk.used_bytes() + (90 << 10)));
     let fill = |number: usize| {
         let _ = other.replica.engine().freeze();

@@ -121,7 +121,7 @@ fn chunks_are_dropped_with_their_hash() {
     let node = TestReplica::fresh(6);
     set(&node, 0..300, b"value", 0);
     node.compact_all();
-    assert!(node.chunks().len() > 5 && node.replica.chunk_count() > 5);
+    assert!(node.chunks().len() > 5 && node.replica.large().chunk_count() > 5);
     node.delete(0, "hash");
     set(&node, 100..300, b"other", 0);
     node.compact_all();

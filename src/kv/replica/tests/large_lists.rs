@@ -120,7 +120,7 @@ fn chunks_are_dropped_with_their_list() {
     let node = TestReplica::fresh(6);
     (0..500).for_each(|number| assert!(add(&node, 1, &element(number)) > 0));
     node.compact_all();
-    assert!(node.chunks().len() > 5 && node.replica.chunk_count() > 5);
+    assert!(node.chunks().len() > 5 && node.replica.large().chunk_count() > 5);
     // A new list with the same key keeps its own chunks.
     node.delete(0, "list");
     (0..300).for_each(|number| assert!(add(&node, 0, &element(number)) > 0));

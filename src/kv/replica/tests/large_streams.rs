@@ -104,7 +104,7 @@ fn destroying_a_group_keeps_all_entry_chunks() {
             let params =
                 Params { kind: Some(ValueKind::Stream), numbers, reach: Reach::StreamSeek, ..Params::default() };
             node.apply(0, "stream", Action::Change(REGROUP, params), b"");
-            node.replica.chunk_count()
+            node.replica.large().chunk_count()
         };
         regroup([0, 0, 4]);
         // The last group fills two branches. The middle group goes into the first of them, which ends up as the root.

@@ -57,7 +57,7 @@ pub(super) fn lose_power(
         let mut states = PossibleStates { node: &node, possible: vec![Range::default()] };
         write(&node, &mut states);
         let (possible, is_over) = (states.possible, !node.machine.disk.is_dead());
-        assert!(!is_over || node.replica.chunk_count() > 0, "it has never left its one cell");
+        assert!(!is_over || node.replica.large().chunk_count() > 0, "it has never left its one cell");
         let next = node.machine.crash();
         drop(node);
         let found = read(&TestReplica::start(next).expect("a sound machine"));

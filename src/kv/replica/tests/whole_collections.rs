@@ -17,7 +17,7 @@ fn cell(key: &str) -> Vec<u8> {
 
 fn for_repair(node: &TestReplica, key: &str) -> Record {
     let mut bytes = Vec::new();
-    node.replica.read_for_repair(&cell(key), &mut bytes).expect("readable");
+    node.replica.large().read_for_repair(&cell(key), &mut bytes).expect("readable");
     Record::decode(bytes).expect("a record")
 }
 
@@ -44,7 +44,7 @@ fn collection_is_sent_whole_only_if_it_is_small_unchanged_and_complete() {
     _ = source.replica.engine().read(&cell("list"), fetched.first(), copy).expect("readable");
     drop(push(&source, 400));
     let mut sent = Vec::new();
-    source.replica.put_for_repair(&cell("list"), &Record::decode(stored).expect("a record").view(), &mut sent);
+    source.replica.large().put_for_repair(&cell("list"), &Record::decode(stored).expect("a record").view(), &mut sent);
     assert!(lacks_elements(&Record::decode(sent).expect("a record").view()));
 
     let (source, _) = pair();
@@ -76,7 +76,7 @@ fn prepared_whole_version_shows_only_once_its_header_is_merged() {
         drop(pop(&source, 10));
         let header = read_record(&source, "list");
         assert_eq!(merge_record(&target, "list", &header.view(), REPAIR), MergeResult::MissingBase);
-        target.replica.prepare_whole(&[(cell("list"), for_repair(&source, "list"))]).expect("readable");
+        target.replica.large().prepare_whole(&[(cell("list"), for_repair(&source, "list"))]).expect("readable");
         assert_eq!(list(&target).len(), 400);
         if is_salvaged {
             assert!(

@@ -55,6 +55,7 @@ impl Replica {
         let (_, database) = key_head(cell).unwrap_or_default();
         let theirs = theirs.after_flush(self.flush_time(database));
         let local = self
+            .large()
             .localize_record((transaction, cell), &theirs, (fetched, missing), now, OnMissingBase::Refuse)
             .map_err(to_failure)?;
         // The list also contains chunks that were available.

@@ -82,7 +82,7 @@ impl Scrub<'_> {
     /// Audits the collections at the engine keys `cells` of one partition, and records the damaged ones.
     pub(super) async fn audit(&mut self, partition: PartitionId, mut cells: Vec<Vec<u8>>) -> Result<(), Failure> {
         let Some((replicas, others)) = self.other_replicas(partition) else { return Ok(()) };
-        let damaged = self.scrubber.replica.damaged_collections();
+        let damaged = self.scrubber.replica.large_store().damaged_collections();
         let mut is_answered = false;
         for attempt in 0..MAX_ATTEMPTS {
             let asked = &others[..if attempt == 0 { others.len().min(1) } else { others.len() }];
@@ -160,7 +160,7 @@ impl Scrub<'_> {
         let id = scrubber.replica.next_random();
         let answers = ask(scrubber, asked, &AuditRequest::Open { id, cells: cells.to_vec() }).await;
         let own_cells = cells.to_vec();
-        let mut audit = scrubber.at_low_priority(move |replica| replica.open_audit(&own_cells)).await?;
+        let mut audit = scrubber.at_low_priority(move |replica| replica.large().open_audit(&own_cells)).await?;
         let chunk_sets = audit.chunk_sets();
         let opened = audit.versions();
         let mut versions = opened.clone();
@@ -240,7 +240,7 @@ fn answer(replica: &Replica, from: NodeId, request: AuditRequest, level: Protoco
     let keep = |id: u64, audit: CollectionAudit| sessions.put(from, id, audit, replica.clock().monotonic());
     match request {
         AuditRequest::Open { id, cells } => {
-            let audit = replica.open_audit(&cells);
+            let audit = replica.large().open_audit(&cells);
             let response = if level >= ProtocolLevel::AUDITED_CHUNK_SETS {
                 AuditResponse::OpenedChunkSets(audit.versions(), audit.chunk_sets())
             } else {

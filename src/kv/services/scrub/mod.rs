@@ -207,7 +207,8 @@ impl Scrub<'_> {
             head.iter_mut().zip(&from).for_each(|(byte, source)| *byte = *source);
             self.progress.position = ScrubPosition::Collections { from: head };
             let range = ScanRange { from, to: SLOTS.to_be_bytes().to_vec() };
-            let Ok(page) = scrubber.at_low_priority(move |replica| replica.collection_page(&range)).await? else {
+            let Ok(page) = scrubber.at_low_priority(move |replica| replica.large().collection_page(&range)).await?
+            else {
                 // The engine reports the unreadable table.
                 let slot = u16::from_be_bytes([head[0], head[1]]) + 1;
                 next = (slot < SLOTS).then(|| slot.to_be_bytes().to_vec());
@@ -257,10 +258,10 @@ impl Scrub<'_> {
     /// Prunes the list of damaged collections and saves the progress, when that is due.
     async fn do_upkeep(&mut self) {
         let scrubber = self.scrubber;
-        let damaged = scrubber.replica.damaged_collections();
+        let damaged = scrubber.replica.large_store().damaged_collections();
         if self.pruned_at.elapsed() >= POLL_INTERVAL && damaged.count() > 0 {
             self.pruned_at = Instant::now();
-            drop(scrubber.at_low_priority(Replica::prune_damaged_collections).await);
+            drop(scrubber.at_low_priority(|replica| replica.large().prune_damaged_collections()).await);
         }
         let progress = self.progress;
         let is_due = progress.position == ScrubPosition::Finished || self.saved_at.elapsed() >= SAVE_INTERVAL;

@@ -48,7 +48,7 @@ struct UnfinishedFile {
 
 impl UnfinishedFile {
     fn create(replica: &Replica, cell: &[u8], chunk_set: u64, new_writer: NewCollectionWriter) -> io::Result<Self> {
-        let version = replica.open_audited(cell).filter(|version| version.chunk_set == chunk_set);
+        let version = replica.large().open_audited(cell).filter(|version| version.chunk_set == chunk_set);
         let (version, name) = version.zip(decode_key(cell)).ok_or_else(|| io::Error::other("it has changed"))?;
         let (disk, dir) = replica.ledger().place();
         remove_unfinished(replica)?;

@@ -37,7 +37,9 @@ impl QuarantineMonitor {
     /// Returns `false` if it has failed. Anti-entropy may find another corrupt table afterwards.
     pub(super) async fn salvage(&self, topology: &Topology, state: &mut MonitorState) -> bool {
         let tables = self.replica.engine().damage().len();
-        if tables == 0 && !self.replica.damaged_collections().has_repairable() || self.replica.failure().is_some() {
+        if tables == 0 && !self.replica.large_store().damaged_collections().has_repairable()
+            || self.replica.failure().is_some()
+        {
             state.assessment = None;
             self.replica.forget_damage();
             return true;

@@ -69,7 +69,8 @@ impl ReadSnapshot<'_> {
             return None;
         }
         let dot = record.greatest().map(|version| version.dot);
-        let applied = replica.apply_at_version(operation, (key.cell.of(&self.cells), dot), batch.workspace(input));
+        let applied =
+            replica.large().apply_at_version(operation, (key.cell.of(&self.cells), dot), batch.workspace(input));
         // A flush hides the local version without replacing it.
         applied.filter(|_| record.after_flush(replica.flush_time(key.database)).greatest().is_some())
     }

@@ -40,7 +40,7 @@ use crate::replica::large::replicate::ChunkSupply;
 use crate::replica::large::sorted::selected_ranks;
 use crate::replica::large::uploads::UploadId;
 use crate::replica::large::value::{EMPTY_VALUE, ElementQuery};
-use crate::replica::large::{CellAccess, InitialState, LargeError, UpdateResult};
+use crate::replica::large::{CellAccess, InitialState, LargeError, LargeOps, UpdateResult};
 use crate::replica::read::{OwnedValue, owned_value};
 use crate::replica::{Change, Failure, Found, Inputs, Moment, Operation, Outcome, Params, Reach, Replica, Upload};
 use crate::thresholds::Threshold;
@@ -169,7 +169,7 @@ fn concat_slices(
     Ok(value)
 }
 
-impl Replica {
+impl LargeOps<'_> {
     /// Runs `update` if it has to build its result, or is better off with that. Otherwise returns `None`.
     pub(super) fn build_update<S: CellAccess>(
         &self,
@@ -194,12 +194,13 @@ impl Replica {
         let key = Replica::cell(operation.database, operand_bytes(operation.key, input, arena));
         let (operand, mut position) = (detached_operand(params.operand, input, arena), Lsn(0));
         let (mut items, database) = (Items::new(&operand), Database(params.numbers[0] as u8));
-        let (argument, time) = (items.next_bytes(), self.clock.expiry_time(now));
+        let (argument, time) = (items.next_bytes(), self.replica.clock.expiry_time(now));
         let read = |name: &[u8]| {
             let cell = Replica::cell(database, name);
             let (record, lsn) = scope.source_record(&cell)?;
             position = position.max(lsn);
-            let record = view(Some(&record[..]).filter(|record| !record.is_empty()), self.flush_time(database))?;
+            let record =
+                view(Some(&record[..]).filter(|record| !record.is_empty()), self.replica.flush_time(database))?;
             Ok(Input::new(cell, owned_value(&record, time)?))
         };
         let inputs = items.flatten().map(read).collect::<Result<Vec<_>, LargeError>>();
@@ -243,7 +244,7 @@ impl Replica {
                 }
                 kind = ValueKind::ChunkedString;
                 self.build(scope, key, &mut inputs, |inputs, writer| {
-                    combine_bits(&self.engine, operator, inputs, writer).map(Some)
+                    combine_bits(&self.replica.engine, operator, inputs, writer).map(Some)
                 })?
             }
             Recipe::Combine { kind: wanted, combination, aggregate } => {
@@ -260,16 +261,16 @@ impl Replica {
                 let selection = Selection::Combined { combination, aggregate, weights };
                 kind = wanted;
                 self.build(scope, key, &mut inputs, |inputs, writer| {
-                    Members { engine: &self.engine, inputs, selection }.write(kind, writer).map(Some)
+                    Members { engine: &self.replica.engine, inputs, selection }.write(kind, writer).map(Some)
                 })?
             }
         };
-        Ok(value.map(|value| OwnedValue { kind, value, expiry, written: self.clock.hlc().last() }))
+        Ok(value.map(|value| OwnedValue { kind, value, expiry, written: self.replica.clock.hlc().last() }))
     }
 
     fn copy(&self, input: &Input, writer: &mut SetWriter<'_>) -> Result<Option<Vec<u8>>, LargeError> {
         let (chunks, mut header) = (input.chunks.as_ref().ok_or(Unreadable)?, input.value.clone());
-        chunks.for_each(&self.engine, i64::MIN..=i64::MAX, &mut |number, chunk| writer.add(number, chunk))?;
+        chunks.for_each(&self.replica.engine, i64::MIN..=i64::MAX, &mut |number, chunk| writer.add(number, chunk))?;
         set_chunk_set_id(input.kind, &mut header, writer.layout(input.kind).0)?;
         Ok(Some(header))
     }
@@ -285,7 +286,7 @@ impl Replica {
         self.build(scope, key, inputs, |inputs, writer| {
             let (input, missing) = (&inputs[0], &mut Vec::new());
             let set = LargeSortedSet::read(&input.value, self.large_store.inline_limit(input.kind))?;
-            let reads = &mut SourceReads(&self.engine, input.chunks.as_ref().ok_or(Unreadable)?);
+            let reads = &mut SourceReads(&self.replica.engine, input.chunks.as_ref().ok_or(Unreadable)?);
             let store = &mut ChunkStore::new((reads, &[], missing), (&input.cell, 0), usize::MAX);
             let ranks = selected_ranks(&set, query, store).map_err(|miss| store.error_for(miss))?;
             let is_large =
@@ -293,7 +294,7 @@ impl Replica {
             let Some(ranks) = ranks.filter(is_large) else { return Ok(None) };
             let ends = ends_of(&set, &ranks, store).map_err(|miss| store.error_for(miss))?;
             let selection = Selection::Between { ends, is_inside: true };
-            Members { engine: &self.engine, inputs, selection }.write(input.kind, writer).map(Some)
+            Members { engine: &self.replica.engine, inputs, selection }.write(input.kind, writer).map(Some)
         })
     }
 
@@ -316,7 +317,7 @@ impl Replica {
         if is_missing {
             return Err(LargeError::Cold);
         }
-        let mut writer = SetWriter::new(self, key, scope.exclusive_lock(), OnBacklog::Wait);
+        let mut writer = SetWriter::new(self.replica, key, scope.exclusive_lock(), OnBacklog::Wait);
         let result = write(inputs, &mut writer).and_then(|result| Ok((result, writer.finish()?)));
         // Also after an error, which a changed source would explain.
         for (cell, chunk_set) in inputs.iter().filter_map(|input| Some((&input.cell, input.chunk_set()?))) {

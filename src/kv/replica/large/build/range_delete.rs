@@ -16,8 +16,8 @@ use crate::replica::large::delta::ElementChange;
 use crate::replica::large::replicate::ChunkSupply;
 use crate::replica::large::sorted::selected_ranks;
 use crate::replica::large::value::{EMPTY_VALUE, LargeValue, with_inputs};
-use crate::replica::large::{CellAccess, LargeError, UpdateResult, current_value, open_window};
-use crate::replica::{Answer, Draft, Effect, Inputs, MAX_TXN_BYTES, Reach, Replica, Wakes};
+use crate::replica::large::{CellAccess, LargeError, LargeOps, UpdateResult, current_value, open_window};
+use crate::replica::{Answer, Draft, Effect, Inputs, MAX_TXN_BYTES, Reach, Wakes};
 use crate::thresholds::Threshold;
 
 /// The least size of a chunk of a list or stream, unless it has a single element.
@@ -33,7 +33,7 @@ enum Plan {
     Copy,
 }
 
-impl Replica {
+impl LargeOps<'_> {
     /// Runs the update if it removes so much that a build is better. Otherwise returns `None`.
     pub(super) fn delete_range<S: CellAccess>(
         &self,
@@ -54,7 +54,7 @@ impl Replica {
         if !can_build || inputs[0].size().1 <= Threshold::ShortValueBytes.get() {
             return Ok(None);
         }
-        let room = MAX_TXN_BYTES + self.options.max_pair_bytes;
+        let room = MAX_TXN_BYTES + self.replica.options.max_pair_bytes;
         let mut store = ChunkStore::new((&mut *access, fetched, missing), (key, state.chunk_set), room);
         let plan = self.plan_delete(delete, &inputs[0], &mut store)?;
         let Some((plan, scope)) = plan.zip(access.build_scope()) else { return Ok(None) };
@@ -62,7 +62,7 @@ impl Replica {
             Plan::Done(result) => *result,
             Plan::Filter(ends, removed) => self.build(scope, key, &mut inputs, |inputs, writer| {
                 let selection = Selection::Between { ends, is_inside: false };
-                let value = Members { engine: &self.engine, inputs, selection }.write(kind, writer)?;
+                let value = Members { engine: &self.replica.engine, inputs, selection }.write(kind, writer)?;
                 Ok(sorted_result(value, expiry, removed))
             })?,
             Plan::Copy => self.build(scope, key, &mut inputs, |inputs, writer| {
@@ -138,7 +138,7 @@ impl Replica {
         arena: &mut Vec<u8>,
     ) -> Result<UpdateResult, LargeError> {
         let (source, missing) = (input.chunks.as_ref().ok_or(Unreadable)?, &mut Vec::new());
-        let reads = &mut SourceReads(&self.engine, source);
+        let reads = &mut SourceReads(&self.replica.engine, source);
         let mut store = ChunkStore::new((reads, &[], missing), (key, state.chunk_set), usize::MAX);
         store.removed = Some(Box::default());
         let start = (state.current.as_ref(), Some(self.large_store.open_large(input.kind, &input.value)?));

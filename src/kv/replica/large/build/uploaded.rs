@@ -18,12 +18,12 @@ use crate::replica::large::delta::ElementChange;
 use crate::replica::large::replicate::ChunkSupply;
 use crate::replica::large::uploads::{UploadId, upload_lost};
 use crate::replica::large::value::{EMPTY_VALUE, with_inputs};
-use crate::replica::large::{CellAccess, LargeError, UpdateResult, current_value, open_window};
-use crate::replica::{Draft, Effect, Failure, Inputs, MAX_TXN_BYTES, Replica, Upload};
+use crate::replica::large::{CellAccess, LargeError, LargeOps, UpdateResult, current_value, open_window};
+use crate::replica::{Draft, Effect, Failure, Inputs, MAX_TXN_BYTES, Upload};
 
 const _: () = assert!(EXTERNAL_CHUNK_BYTES.is_multiple_of(CHUNK_BYTES));
 
-impl Replica {
+impl LargeOps<'_> {
     /// Returns `None` if the update stores none of its uploads.
     pub(super) fn store_uploads<S: CellAccess>(
         &self,
@@ -33,7 +33,7 @@ impl Replica {
         arena: &mut Vec<u8>,
     ) -> Result<Option<UpdateResult>, LargeError> {
         let (LargeUpdate { key, state, .. }, arena_len) = (update, arena.len());
-        let room = MAX_TXN_BYTES + self.options.max_pair_bytes;
+        let room = MAX_TXN_BYTES + self.replica.options.max_pair_bytes;
         let mut store = ChunkStore::new((&mut *access, fetched, missing), (key, state.chunk_set), room);
         let (before, result) = self.run_with_handles(update, &mut store, arena)?;
         let values = match (result.effect, result.kind) {
@@ -132,7 +132,7 @@ impl Replica {
         let layout = writer.layout(input.kind);
         let no_chunks = ChunkSource::new(&input.cell, layout.0);
         let (source, missing) = (input.chunks.as_ref().unwrap_or(&no_chunks), &mut Vec::new());
-        let reads = &mut SourceReads(&self.engine, source);
+        let reads = &mut SourceReads(&self.replica.engine, source);
         let store = &mut ChunkStore::new((reads, &[], missing), (&input.cell, 0), usize::MAX);
         store.removed = Some(Box::default());
         let mut hash = match input.chunks {
@@ -175,7 +175,7 @@ impl Replica {
     ) -> Result<(), Failure> {
         let mut found = 0;
         ChunkSource::new(&upload.cell, upload.set.id()).for_each(
-            &self.engine,
+            &self.replica.engine,
             0..=i64::MAX,
             &mut |number, chunk| {
                 found += chunk.len() - 1;

@@ -19,7 +19,7 @@ use crate::replica::large::build::ChunkSource;
 use crate::replica::large::chunk_store::{ChunkStore, ChunkWrites};
 use crate::replica::large::number_ranges::NumberRanges;
 use crate::replica::large::write::{ChunkCell, chunk_cells};
-use crate::replica::large::{CHUNK_TOMBSTONE, LargeError};
+use crate::replica::large::{CHUNK_TOMBSTONE, LargeError, LargeOps};
 use crate::replica::{Failure, Replica};
 
 /// What writing a chunk costs besides its contents, in bytes that take as long.
@@ -55,12 +55,12 @@ pub(in crate::replica::large) struct SetWriter<'a> {
     count: usize,
 }
 
-impl Replica {
+impl LargeOps<'_> {
     /// Begins a chunk set for the engine key `key`, whose record has no time after `newest`.
     pub(crate) fn new_chunk_set(&self, key: &[u8], newest: Time) -> SparedSet {
         let hlc = &self.large_store.hlc;
-        let id = hlc.next(self.clock.now().own_ms(), hlc.last().max(newest)).0;
-        self.gc.floors.chunk_gc.spare(self.partition_of_cell(key), id)
+        let id = hlc.next(self.replica.clock.now().own_ms(), hlc.last().max(newest)).0;
+        self.replica.gc.floors.chunk_gc.spare(self.replica.partition_of_cell(key), id)
     }
 
     /// Adds `chunks` to a new chunk set of `key`, in one WAL frame. Returns `None` during a write stall.
@@ -83,8 +83,8 @@ impl Replica {
         cells: impl Iterator<Item = (Vec<u8>, i8, &'c [u8])>,
     ) -> Result<Option<Lsn>, Failure> {
         // The engine admits chunks on a full disk, because they normally accompany their key's record.
-        self.engine.check_space()?;
-        let Some(mut locked) = self.engine.begin_companions(key, lock)? else { return Ok(None) };
+        self.replica.engine.check_space()?;
+        let Some(mut locked) = self.replica.engine.begin_companions(key, lock)? else { return Ok(None) };
         if !set.is_intact() {
             return Err(Failure::Moved);
         }
@@ -100,7 +100,7 @@ impl<'a> SetWriter<'a> {
         lock: Option<&'a ExclusiveLock>,
         on_backlog: OnBacklog,
     ) -> SetWriter<'a> {
-        let set = replica.new_chunk_set(key, Time::ZERO);
+        let set = replica.large().new_chunk_set(key, Time::ZERO);
         SetWriter { replica, key, lock, on_backlog, set, page: Vec::new(), cost: 0, count: 0 }
     }
 
@@ -170,7 +170,7 @@ impl<'a> SetWriter<'a> {
         let is_written = self.wait_until(&mut || {
             let cells =
                 page.iter().map(|(cell, keys, it)| (cell.clone(), *keys, it.as_deref().unwrap_or(CHUNK_TOMBSTONE)));
-            written = self.replica.write_spared((self.key, &self.set), self.lock, cells)?;
+            written = self.replica.large().write_spared((self.key, &self.set), self.lock, cells)?;
             // Otherwise a reactor would write all pages, as part of its next commit.
             engine.write_out()?;
             Ok(written.is_some())
