@@ -25,7 +25,7 @@
 //! | `resp` | | request scanner and reply writer |
 //! | `script` | | the Lua sandbox |
 //! | `commit` | | a macro that finds the commit for `annulus --version` |
-//! | `kv` | `wire`, `ledger`, `clock` | messages between nodes, node metadata, time |
+//! | `kv` | `wire`, `ledger`, `clock`, `grace` | messages between nodes, node metadata, time, how long late writes are expected |
 //! | | `replica`, `hints`, `peer` | local records and key locks, hinted handoff storage, connections between nodes |
 //! | | `gossip`, `repair`, `topology` | failure detection; anti-entropy, rebalancing, tombstone GC; ring agreement |
 //! | | `coordinator` | runs a batch locally or by quorum; leaders, transactions, catch-ups of large collections |

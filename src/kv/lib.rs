@@ -3,6 +3,7 @@
 pub mod clock;
 pub mod coordinator;
 pub mod gossip;
+mod grace;
 pub mod hints;
 pub mod ledger;
 pub mod peer;

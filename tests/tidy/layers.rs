@@ -10,7 +10,7 @@ type Layers = &'static [&'static [&'static str]];
 
 const MODEL: Layers = &[&["causality", "collection", "ring", "paxos", "membership"], &["quorum"]];
 const KV: Layers = &[
-    &["planted", "thresholds"],
+    &["grace", "planted", "thresholds"],
     &["wire", "ledger", "clock"],
     &["replica", "hints", "peer"],
     &["gossip"],

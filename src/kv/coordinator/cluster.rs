@@ -27,6 +27,7 @@ use crate::coordinator::leader::handover::{LeaderHandover, OrderAge};
 use crate::coordinator::leader::health::ClusterHealth;
 use crate::coordinator::quarantine::{Quarantine, SharedQuarantine};
 use crate::coordinator::scan::ScanPermits;
+use crate::grace::MAX_REQUEST_TIMEOUT;
 use crate::hints::HintStore;
 use crate::peer::{CallContext, CallError, Responsiveness};
 use crate::repair::RepairTransport;
@@ -175,10 +176,6 @@ pub struct ClusterView {
     pub(super) history: EpochHistory,
     pub(super) quarantine: Arc<SharedQuarantine>,
 }
-
-/// The upper bound on the request timeout. A write that arrives later cannot be distinguished from one that has since
-/// been deleted and whose tombstone was garbage-collected.
-pub(super) const MAX_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a flushing transaction waits for writes that it could not read, and the age from which a flushed write is not
 /// acknowledged. Different nodes apply the two rules, so this must not depend on a setting.

@@ -87,6 +87,7 @@ use parking_lot::Mutex;
 use tokio::sync::RwLock;
 
 use crate::coordinator::replica_io::StallTimer;
+use crate::grace::MAX_REQUEST_TIMEOUT;
 use crate::replica::{Damage, Failure, Replica};
 
 /// How far a batch got.
@@ -162,7 +163,7 @@ impl Coordinator {
         replica.join_cluster();
         replica.clock().set_max_skew(cluster.options().max_skew);
         replica.check_floor_lsns()?;
-        if let Err(failure) = replica.load_locks(cluster::MAX_REQUEST_TIMEOUT) {
+        if let Err(failure) = replica.load_locks(MAX_REQUEST_TIMEOUT) {
             tracing::error!(%failure, "cannot restore the locks of transactions; this node is quarantined");
             replica.begin_salvage(&Damage::unknown(replica.layout()))?;
         }

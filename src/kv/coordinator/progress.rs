@@ -9,7 +9,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
-use crate::coordinator::cluster::{Cluster, MAX_REQUEST_TIMEOUT};
+use crate::coordinator::cluster::Cluster;
+use crate::grace::MAX_REQUEST_TIMEOUT;
 use crate::wire::FrameHeader;
 
 /// Extra time that the forwarding node waits, so that the coordinator's own timeout error can arrive.

@@ -32,6 +32,7 @@ use annulus_model::ring::{PartitionPlacement, Topology};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::grace::GRACE_MS;
 use crate::hints::HintStore;
 use crate::peer::CallContext;
 use crate::repair::anti_entropy::message::{PurgeRequest, RepairRequest};
@@ -42,8 +43,6 @@ use crate::repair::{AntiEntropyStats, RepairTransport};
 use crate::replica::{Failure, PurgeStep, Replica};
 use crate::wire::{PeerMessage, PeerResponse, topic};
 
-/// How far a round's time lags the clock. Any older write has already timed out for its client.
-const GRACE: Duration = Duration::from_secs(10);
 /// Maximum number of partitions in a round.
 const PARTITIONS_PER_ROUND: usize = 64;
 /// How often a round restarts after a failed vote before it gives up on those partitions.
@@ -192,8 +191,7 @@ impl TombstoneGc {
         if partitions.is_empty() {
             return None;
         }
-        let time =
-            Time::from_ms(self.parts.replica.clock().hlc_now().wall_ms().saturating_sub(GRACE.as_millis() as u64));
+        let time = Time::from_ms(self.parts.replica.clock().hlc_now().wall_ms().saturating_sub(GRACE_MS));
         self.last_attempt.extend(partitions.iter().map(|partition| (*partition, now)));
         let others = members.into_iter().filter(|node| *node != self.parts.me).collect();
         let stage = GcStage::Sync { left: VecDeque::new(), job: None };

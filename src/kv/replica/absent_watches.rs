@@ -18,10 +18,11 @@ use annulus_model::causality::Time;
 use annulus_storage::Read;
 use parking_lot::Mutex;
 
+use crate::grace::GRACE_MS;
 use crate::replica::cell_op::raw_view;
 use crate::replica::cells::{Cells, ExclusiveCells, SingleKeyCells};
 use crate::replica::key::key_head;
-use crate::replica::{ExclusiveTxn, Fingerprint, GRACE_MS, Replica};
+use crate::replica::{ExclusiveTxn, Fingerprint, Replica};
 
 /// The absent keys that this node's clients watch, by the address of their state. Each client's list has a limit.
 #[derive(Default)]

@@ -166,15 +166,6 @@ pub struct ReplicaOptions {
     pub max_pair_bytes: usize,
 }
 
-/// How far in the past an expiry or write time must be before data is removed because of it. Far greater than the
-/// allowed clock skew.
-pub(crate) const GRACE_MS: u64 = 10_000;
-
-/// Maximum age of the late writes accepted for a partition that this node is about to receive. The other replicas never
-/// fence off the last [`GRACE_MS`], so everything they have fenced is older than this, and every current write is
-/// newer.
-const HANDOVER_MARGIN_MS: u64 = 8_000;
-
 /// The records that one node stores, and the operations on them.
 pub struct Replica {
     engine: Arc<Engine>,

@@ -22,8 +22,9 @@ use annulus_model::causality::{Actor, Time};
 use annulus_model::ring::{PartitionPlacement, Topology};
 use annulus_storage::{ScanLimit, ScanRange};
 
+use crate::grace::HANDOVER_MARGIN_MS;
 use crate::ledger;
-use crate::replica::{Failure, HANDOVER_MARGIN_MS, Replica};
+use crate::replica::{Failure, Replica};
 
 /// This node's state for one partition.
 #[derive(Default)]

@@ -28,6 +28,7 @@ use annulus_model::quorum::CellDigest;
 use annulus_storage::{Fetched, Read, Verdict, prefetch_all};
 use smallvec::SmallVec;
 
+use crate::grace::GRACE_MS;
 use crate::planted::Bug;
 use crate::replica::cell_op::{CellOp, raw_view};
 use crate::replica::cells::{Cells, SingleKeyCells};
@@ -36,7 +37,7 @@ use crate::replica::large::delta::{is_delta, is_large, put_replicated};
 use crate::replica::newest::NewestDots;
 use crate::replica::operation::{Fingerprint, Operation, Outcome};
 use crate::replica::read::read_outcome;
-use crate::replica::{Applied, Failure, GRACE_MS, KeySet, LOOK_AHEAD, Replica, Workspace, has_unconfirmed_expiry};
+use crate::replica::{Applied, Failure, KeySet, LOOK_AHEAD, Replica, Workspace, has_unconfirmed_expiry};
 use crate::wire;
 
 /// The inputs and output of a write that is replicated.

@@ -36,10 +36,10 @@ use tokio_util::sync::CancellationToken;
 
 use crate::coordinator::catch_up::message::{SenderState, dot_of, put_chunks, put_edits};
 use crate::coordinator::catch_up::task::CatchUpTask;
-use crate::coordinator::cluster::MAX_REQUEST_TIMEOUT;
 use crate::coordinator::large_transfer::{Permits, QUEUED_FETCHES, too_many_transfers};
 use crate::coordinator::leader::OwnedKey;
 use crate::coordinator::{Cluster, Coordinator};
+use crate::grace::MAX_REQUEST_TIMEOUT;
 use crate::replica::{Failure, Replica, SyncCatchUp};
 use crate::thresholds::Threshold;
 

@@ -19,7 +19,8 @@ use crate::coordinator::replicated::quorum_read::{CellRead, QuorumResult};
 use crate::coordinator::replicated::segment::BatchSegment;
 use crate::coordinator::replicated::{RETRY_PAUSE, SegmentRun};
 use crate::coordinator::{Batch, ConsistencyLevels, Coordinator};
-use crate::replica::{Action, Failure, GRACE_MS, Params, Reach, has_unconfirmed_expiry};
+use crate::grace::GRACE_MS;
+use crate::replica::{Action, Failure, Params, Reach, has_unconfirmed_expiry};
 
 impl SegmentRun<'_> {
     /// Returns the keys that the reads may not report as expired yet.

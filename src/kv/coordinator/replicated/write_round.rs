@@ -20,9 +20,7 @@ use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
-use crate::coordinator::cluster::{
-    Cluster, ClusterStats, ClusterView, MAX_REQUEST_TIMEOUT, NodeOrder, UNSEEN_WRITE_WAIT,
-};
+use crate::coordinator::cluster::{Cluster, ClusterStats, ClusterView, NodeOrder, UNSEEN_WRITE_WAIT};
 use crate::coordinator::receipt::{Receipt, ReplicaAnswer};
 use crate::coordinator::replicated::in_flight::{
     CompletedMessage, InFlight, ReplicaOp, ReplicaRequest, ReplicaRequests, ReplicaResponse, SentMessage,
@@ -33,6 +31,7 @@ use crate::coordinator::replicated::receipt_recorder::ReceiptRecorder;
 use crate::coordinator::replicated::relay::{Relays, keep_one_per_data_centre};
 use crate::coordinator::replicated::shared::LockedWrites;
 use crate::coordinator::replicated::{EPOCH_PAUSE, RETRY_PAUSE};
+use crate::grace::MAX_REQUEST_TIMEOUT;
 use crate::peer::CallContext;
 use crate::planted::Bug;
 use crate::replica::{Coalesced, Failure, coalesce, without_elements};

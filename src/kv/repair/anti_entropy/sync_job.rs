@@ -36,6 +36,7 @@ use annulus_base::types::{Epoch, Lsn, NodeNumber, PartitionId};
 use annulus_model::causality::{HashBounds, RecordDraft, RecordView, Time};
 use annulus_storage::{Fetched, ScanLimit, ScanRange};
 
+use crate::grace::GRACE_MS;
 use crate::peer::CallContext;
 use crate::repair::anti_entropy::coverage::PeerCopy;
 use crate::repair::anti_entropy::message::{self, DiffRecord, RepairRequest};
@@ -62,8 +63,6 @@ pub(crate) use crate::repair::anti_entropy::sync_job::ingest::IngestShare;
 const STEP_LIMIT: ScanLimit = ScanLimit { entries: 4096, bytes: 256 << 10 };
 /// Number of cells fetched from disk together.
 const FETCH_AHEAD: usize = 64;
-/// Versions that expired longer ago than this count as reaped; the reaper waits equally long.
-const REAP_DELAY: Duration = Duration::from_secs(10);
 /// Delay before retrying a member that is busy or briefly on another topology.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
@@ -198,7 +197,8 @@ enum PeerRecord {
 
 impl SyncJob {
     pub(crate) fn new(replica: &Replica, (partition, changed): (PartitionId, Epoch), push_only: bool) -> Self {
-        let until_ms = replica.clock().hlc_now().wall_ms().saturating_sub(REAP_DELAY.as_millis() as u64);
+        // Versions that expired earlier count as reaped.
+        let until_ms = replica.clock().hlc_now().wall_ms().saturating_sub(GRACE_MS);
         let common = HashBounds { floor: replica.gc().floor(partition), reaped_until_ms: until_ms };
         let diff = RangeDiff::new(partition, replica.partition_range(partition), common);
         let (step, requests) = (SyncStep::Scan, PendingRequests::default());

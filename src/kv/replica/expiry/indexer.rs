@@ -13,10 +13,11 @@ use annulus_base::types::{DATABASES, Database, PartitionId};
 use annulus_model::causality::RecordView;
 use annulus_storage::{DueTime, ScanLimit, ScanRange};
 
+use crate::grace::GRACE_MS;
 use crate::replica::expiry::deadlines::Deadlines;
 use crate::replica::expiry::index::{AFTER_REPAIR, IndexCursor, NEAR_MS, growth};
 use crate::replica::key::{is_chunk_key, key_head, skip_chunks};
-use crate::replica::{Failure, GRACE_MS, Replica};
+use crate::replica::{Failure, Replica};
 
 const SCAN_PAGE: ScanLimit = ScanLimit { entries: 2048, bytes: 512 << 10 };
 /// The pause before a partition that could not be indexed completely is scanned again. Its expired keys are gone by then.

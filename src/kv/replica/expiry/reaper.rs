@@ -21,12 +21,13 @@ use annulus_env::worker::{WorkState, Worker, WorkerField};
 use annulus_model::causality::RecordView;
 use annulus_storage::{DueTime, Read, ScanRange};
 
+use crate::grace::GRACE_MS;
 use crate::replica::expiry::deadlines::next_visit;
 use crate::replica::expiry::index::{AFTER_REPAIR, IndexCursor, IndexReader, PAGE};
 use crate::replica::expiry::scans::ScanProgress;
 use crate::replica::flush_db::UnfinishedFlush;
 use crate::replica::key::slot_at;
-use crate::replica::{Failure, GRACE_MS, Replica};
+use crate::replica::{Failure, Replica};
 
 /// How long the reaper sleeps when nothing is due.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);

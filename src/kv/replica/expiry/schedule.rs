@@ -1,6 +1,6 @@
 //! The expiry schedule: the keys whose expiry has been reported, and which wait to be reaped or checked again.
 //!
-//! The reaper leaves an expired value in place for [`GRACE_MS`](crate::replica::GRACE_MS), because a wrong clock must not
+//! The reaper leaves an expired value in place for [`GRACE_MS`](crate::grace::GRACE_MS), because a wrong clock must not
 //! destroy data. The schedule lets the replica report the expiry, and leave the key out of its counts, without waiting for
 //! that. It is kept only in memory and changes no record. A key that does not fit is reported when its value is removed.
 //!

@@ -18,8 +18,9 @@ use annulus_base::types::PartitionId;
 use annulus_env::worker::{WorkState, Worker, WorkerField};
 use annulus_model::causality::Time;
 
+use crate::grace::GRACE_MS;
 use crate::replica::newest::NewestDots;
-use crate::replica::{Failure, GRACE_MS, Replica};
+use crate::replica::{Failure, Replica};
 
 /// Maximum delay before a failed round is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(5);

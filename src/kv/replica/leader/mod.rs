@@ -37,6 +37,7 @@ use annulus_storage as storage;
 use annulus_storage::{Verdict, prefetch_all};
 use parking_lot::Mutex;
 
+use crate::grace::GRACE_MS;
 use crate::ledger::Ledger;
 use crate::planted::Bug;
 use crate::replica::large::delta::is_delta;
@@ -44,7 +45,7 @@ use crate::replica::leader::lineage::Lineage;
 use crate::replica::operation::Outcome;
 use crate::replica::ownership::PartitionState;
 use crate::replica::write::WriteContext;
-use crate::replica::{Failure, GRACE_MS, Replica, Retry};
+use crate::replica::{Failure, Replica, Retry};
 
 /// Marks a partition whose bootstrap is over, so that the ballots of all incoming versions are checked.
 const BOOTSTRAP_DONE: u64 = u64::MAX;

@@ -41,6 +41,7 @@ use annulus_model::causality::{Ballot, RecordView, Time, has_kinds};
 use smallvec::SmallVec;
 use tokio_util::sync::CancellationToken;
 
+use crate::grace::GRACE_MS;
 use crate::planted::Bug;
 use crate::replica::apply::{Applied, Workspace, needs_chunks, operand_bytes};
 use crate::replica::cell_op::{CellOp, raw_view};
@@ -57,8 +58,7 @@ use crate::replica::overlay::unit::{ExecutionUnit, base_of};
 use crate::replica::txn_log::{delta_bases, push_record};
 use crate::replica::{Action, Retry, SparedSet};
 use crate::replica::{
-    BaseRule, DatabaseSet, Existed, Failure, GRACE_MS, LeaderContext, Moment, Operation, Outcome, Replica, Repropose,
-    WatchedKey,
+    BaseRule, DatabaseSet, Existed, Failure, LeaderContext, Moment, Operation, Outcome, Replica, Repropose, WatchedKey,
 };
 use crate::thresholds::Threshold;
 

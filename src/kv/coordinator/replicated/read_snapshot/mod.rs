@@ -29,7 +29,8 @@ use crate::coordinator::replicated::SegmentRun;
 use crate::coordinator::replicated::quorum_read::QuorumResult;
 use crate::coordinator::replicated::segment::{LocalOp, OpPlan};
 use crate::coordinator::{Batch, ConsistencyLevels, Coordinator, NoMemory};
-use crate::replica::{Action, Failure, GRACE_MS, MAX_TXN_BYTES, Moment, Replica, has_unconfirmed_expiry};
+use crate::grace::GRACE_MS;
+use crate::replica::{Action, Failure, MAX_TXN_BYTES, Moment, Replica, has_unconfirmed_expiry};
 use crate::thresholds::Threshold;
 
 /// Maximum memory for the keys of a snapshot.
