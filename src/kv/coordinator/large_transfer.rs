@@ -272,7 +272,7 @@ impl Coordinator {
         let nodes = view.placement(self.replica.partition_of(*database, key)).nodes();
         let mut nodes: Vec<_> = nodes.filter(|node| *node != cluster.me() && cluster.is_reachable(*node)).collect();
         let connected = nodes.len();
-        nodes.retain(|node| !cluster.members().pace(*node).is_unresponsive());
+        nodes.retain(|node| cluster.is_responsive(*node));
         (nodes, connected)
     }
 

@@ -84,10 +84,10 @@ impl Cluster {
         nodes.filter(|node| *node != self.me() && self.is_responsive(*node)).collect()
     }
 
-    /// Whether `node` can be reached and shows signs of life.
+    /// Whether `node` can be expected to answer: it is this node, or it can be reached and shows signs of life.
     #[must_use]
     pub fn is_responsive(&self, node: NodeNumber) -> bool {
-        self.members().pace_if_reachable(node).is_some_and(|pace| !pace.is_unresponsive())
+        node == self.me() || self.members().pace_if_reachable(node).is_some_and(|pace| !pace.is_unresponsive())
     }
 
     /// Pings a member whose connection is idle, so that this node soon notices if it hangs.

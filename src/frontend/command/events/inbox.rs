@@ -350,9 +350,7 @@ impl Services {
         if !self.tracking.observe(key, stored) {
             return None;
         }
-        let is_live = |node: &NodeNumber| {
-            coordinator.cluster().is_none_or(|cluster| *node == cluster.me() || cluster.is_responsive(*node))
-        };
+        let is_live = |node: &NodeNumber| coordinator.cluster().is_none_or(|cluster| cluster.is_responsive(*node));
         Some(KeyChange {
             key,
             dot: stored,

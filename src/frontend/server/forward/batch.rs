@@ -89,7 +89,7 @@ impl Reactor {
         let mut members = SmallVec::from_slice(members);
         members.get_mut(1..)?.sort_unstable();
         let cluster = self.services.coordinator.cluster()?;
-        let answers = |node: &NodeNumber| *node == cluster.me() || cluster.is_responsive(*node);
+        let answers = |node: &NodeNumber| cluster.is_responsive(*node);
         if levels.write == ConsistencyLevel::Quorum && members.len() >= 3 && members[1..].iter().all(answers) {
             members.truncate(1);
         }

@@ -165,7 +165,7 @@ impl Cluster {
 
     /// Whether `node` has finished the work begun before `epoch`, or is unreachable.
     async fn is_peer_drained(&self, node: NodeNumber, epoch: Epoch) -> bool {
-        if !self.is_reachable(node) || self.members().pace(node).is_unresponsive() {
+        if !self.is_responsive(node) {
             return true;
         }
         let now = Instant::now();

@@ -22,7 +22,7 @@ use crate::coordinator::TxnMessages;
 use crate::coordinator::cluster::ClusterStats;
 use crate::coordinator::large_copy::pause_after_keys;
 use crate::coordinator::locking::completions::{AttemptId, Completion};
-use crate::coordinator::locking::executor::{BatchStage, Executor, ExecutorTask, RESEND_PAUSE, is_away};
+use crate::coordinator::locking::executor::{BatchStage, Executor, ExecutorTask, RESEND_PAUSE};
 use crate::coordinator::locking::lagging::LaggingKey;
 use crate::coordinator::locking::locker::{BatchKeys, StringNeed};
 use crate::coordinator::locking::log::{LoggedRecord, Section};
@@ -462,7 +462,7 @@ impl ExecutorTask {
         let deadline = Instant::now() + self.cluster.options().timeout * timeouts;
         let mut silent = self.state.dirty.clone();
         let (first, mut next_send) = (self.state.counter + 1, Instant::now());
-        while silent.iter().any(|node| !is_away(&self.cluster, *node)) && Instant::now() < deadline && failures > 0 {
+        while silent.iter().any(|node| self.cluster.is_responsive(*node)) && Instant::now() < deadline && failures > 0 {
             if Instant::now() >= next_send {
                 let due = self.state.dirty.clone();
                 let sent = self.release();

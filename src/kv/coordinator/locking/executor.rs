@@ -411,7 +411,7 @@ impl ExecutorTask {
         LockRound { mut nodes, keys, databases }: LockRound,
     ) -> (u64, BTreeSet<NodeNumber>) {
         let cluster = Arc::clone(&self.cluster);
-        self.give_up(|node| is_away(&cluster, node) || node != cluster.me() && cluster.has_slow_disk(node));
+        self.give_up(|node| !cluster.is_responsive(node) || node != cluster.me() && cluster.has_slow_disk(node));
         self.state.counter += 1;
         let message = self.state.counter;
         let Some(term) = self.state.term.as_mut().filter(|term| term.log.flushes.is_empty()) else {
@@ -425,7 +425,7 @@ impl ExecutorTask {
         }
         nodes.append(&mut self.state.dirty);
         let is_too_costly = |node| {
-            term.log.deliveries.held_bytes(node) > Threshold::RepeatedReleaseBytes.get() && is_away(&cluster, node)
+            term.log.deliveries.held_bytes(node) > Threshold::RepeatedReleaseBytes.get() && !cluster.is_responsive(node)
         };
         nodes.retain(|node| cluster.is_reachable(*node) && !is_too_costly(*node));
         let (log, sequence) = (self.executor.log, Sequence { ballot: term.ballot, number: message });
@@ -447,7 +447,7 @@ impl ExecutorTask {
         };
         (term.deferred.contains_key(&node) || is_transferring())
             && !term.log.deliveries.has_failed(node)
-            && !is_away(&self.cluster, node)
+            && self.cluster.is_responsive(node)
     }
 
     /// Keeps transactions from timing out while a round of locking waits only for nodes that are catching up.
@@ -547,11 +547,6 @@ impl ExecutorTask {
             );
         });
     }
-}
-
-/// Whether `node` cannot be expected to answer.
-pub(super) fn is_away(cluster: &Cluster, node: NodeNumber) -> bool {
-    node != cluster.me() && cluster.members().pace_if_reachable(node).is_none_or(|pace| pace.is_unresponsive())
 }
 
 /// A request that only delivers `records`. It is older than any other, so a replica of any release leaves its locks as they are.

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout_at};
 
 use crate::coordinator::cluster::ClusterStats;
-use crate::coordinator::locking::executor::{BatchStage, Executor, is_away};
+use crate::coordinator::locking::executor::{BatchStage, Executor};
 use crate::coordinator::locking::message::{TxnRequest, default_if_absent};
 use crate::coordinator::{Batch, Cluster, Transactions};
 use crate::replica::{BatchLocks, Blockers, Failure, LockHolder, Replica, Sequence, Timeout, split_cause};
@@ -194,7 +194,7 @@ impl Transactions {
             return local;
         }
         let mut nodes = self.replicas_for(&query);
-        nodes.retain(|node| *node != cluster.me() && !is_away(cluster, *node));
+        nodes.retain(|node| *node != cluster.me() && cluster.is_responsive(*node));
         let (request, deadline) = (TxnRequest::Holder(query), Instant::now() + QUERY_TIMEOUT);
         let mut calls = FuturesUnordered::new();
         for node in nodes {

@@ -20,7 +20,7 @@ use crate::coordinator::large_copy::pause_after_keys;
 use crate::coordinator::leader::owned_key;
 use crate::coordinator::locking::batch::{Refusal, TurnRequest};
 use crate::coordinator::locking::delivery::Nodes;
-use crate::coordinator::locking::executor::{Answer, AskedKey, ExecutorTask, LockRound, is_away};
+use crate::coordinator::locking::executor::{Answer, AskedKey, ExecutorTask, LockRound};
 use crate::coordinator::locking::lagging::LaggingKey;
 use crate::coordinator::locking::message::{Grants, KeyResponse, LockResponse, ReadLimits};
 use crate::coordinator::locking::own_copy::count_without_stale_copy;
@@ -203,7 +203,7 @@ impl BatchKeys {
         let is_needed = node == cluster.me() || self.has_quarantined_replica || self.required.nodes.contains(&node);
         // A large answer delays pings, and asking again would only queue another behind it.
         let is_sending = || cluster.members().pace_if_reachable(node).is_some_and(|pace| pace.is_transferring());
-        (!is_away(cluster, node) || is_sending()) && (is_needed || !cluster.has_slow_disk(node))
+        (cluster.is_responsive(node) || is_sending()) && (is_needed || !cluster.has_slow_disk(node))
     }
 
     /// Fails what too few replicas are reachable for.
@@ -420,7 +420,7 @@ impl ExecutorTask {
             keys.required = RequiredNodes::default();
             if keys.coverage == ReadCoverage::All && delayed_rounds < PAUSES_MS.len() && Instant::now() < required_until
             {
-                keys.required.nodes.extend(requests.nodes.iter().filter(|node| !is_away(&self.cluster, **node)));
+                keys.required.nodes.extend(requests.nodes.iter().filter(|node| self.cluster.is_responsive(**node)));
             }
             let round_end = if keys.required.nodes.is_empty() { deadline } else { required_until };
             let sent = self.send(&view, Some(batch.number), requests);

@@ -10,7 +10,6 @@ use tokio::time::{Instant, sleep, timeout_at};
 use crate::coordinator::cluster::ClusterStats;
 use crate::coordinator::leader::owned_key;
 use crate::coordinator::locking::batch::{OpenBatch, TxnOutcome};
-use crate::coordinator::locking::executor::is_away;
 use crate::coordinator::locking::message::TxnRequest;
 use crate::coordinator::{Batch, Cluster, CommandProgress, ConsistencyLevels, Transactions};
 use crate::replica::{Action, Failure, Sequence, TxnHistory, is_voter_log};
@@ -31,10 +30,10 @@ pub(super) fn extend_for_recovery(cluster: &Cluster, log: PartitionId, deadline:
     let view = cluster.view();
     let voters = view.topology.voters();
     let has_majority = match is_voter_log(log) {
-        true => 2 * voters.iter().filter(|node| !is_away(cluster, **node)).count() > voters.len(),
+        true => 2 * voters.iter().filter(|node| cluster.is_responsive(**node)).count() > voters.len(),
         false => {
             let nodes = || view.placement(log).nodes();
-            2 * nodes().filter(|node| !is_away(cluster, *node)).count() > nodes().count()
+            2 * nodes().filter(|node| cluster.is_responsive(*node)).count() > nodes().count()
         }
     };
     let progress = cluster.last_progress().filter(|_| has_majority && !cluster.is_stopping());

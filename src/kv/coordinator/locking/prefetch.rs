@@ -11,7 +11,6 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::coordinator::cluster::ClusterStats;
 use crate::coordinator::large_copy::CopyPacer;
-use crate::coordinator::locking::executor::is_away;
 use crate::coordinator::locking::message::{NoAnswer, TxnRequest};
 use crate::coordinator::{FETCH_KEYS, Transactions};
 use crate::replica::Failure;
@@ -32,7 +31,7 @@ impl Transactions {
             nodes.for_each(|node| by_node.entry(node).or_default().push(cell.clone()));
         }
         drop(view);
-        by_node.retain(|node, _| !is_away(cluster, *node) && !cluster.has_slow_disk(*node));
+        by_node.retain(|node, _| cluster.is_responsive(*node) && !cluster.has_slow_disk(*node));
         let begun = Instant::now();
         let mut deadline = begun + cluster.options().timeout;
         let mut calls = FuturesUnordered::new();

@@ -12,7 +12,6 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::coordinator::global::shortfall;
-use crate::coordinator::locking::executor::is_away;
 use crate::coordinator::locking::flush::flushed_databases;
 use crate::coordinator::locking::message::{NoAnswer, TxnRequest};
 use crate::coordinator::locking::{LockError, LockingTxn, TurnResult};
@@ -158,7 +157,7 @@ impl Transactions {
         let mut silent: Vec<_> = view.topology.members().iter().map(|member| member.number).collect();
         let mut calls: FuturesUnordered<_> = silent.iter().copied().map(open).collect();
         let (mut nodes, mut keys, mut error) = (Vec::new(), 0, None);
-        while silent.iter().any(|node| !is_away(cluster, *node)) && Instant::now() < deadline {
+        while silent.iter().any(|node| cluster.is_responsive(*node)) && Instant::now() < deadline {
             let Ok(Some((node, opened))) = timeout_at(Instant::now() + POLL_INTERVAL, calls.next()).await else {
                 continue;
             };

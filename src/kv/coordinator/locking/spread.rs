@@ -11,7 +11,6 @@ use annulus_model::ring::Topology;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::coordinator::locking::executor::is_away;
 use crate::coordinator::locking::store::{rotated_logs, voter_log_candidates};
 use crate::coordinator::{Cluster, Transactions};
 use crate::planted::is_spreading_forced;
@@ -113,7 +112,7 @@ fn choose_logs(topology: &Topology, me: NodeNumber) -> Option<Vec<(PartitionId, 
 }
 
 fn is_healthy(cluster: &Cluster, node: NodeNumber) -> bool {
-    !is_away(cluster, node) && !cluster.has_bad_disk(node) && !cluster.quarantine().suspects.contains_key(&node)
+    cluster.is_responsive(node) && !cluster.has_bad_disk(node) && !cluster.quarantine().suspects.contains_key(&node)
 }
 
 /// An open transaction of this node's clients that may run on any log.

@@ -18,7 +18,6 @@ use crate::coordinator::Transactions;
 use crate::coordinator::large_transfer::{PAGE_TIMEOUT, RETRY_PAUSE};
 use crate::coordinator::locking::batch::OpenBatch;
 use crate::coordinator::locking::delivery::Nodes;
-use crate::coordinator::locking::executor::is_away;
 use crate::coordinator::locking::message::TxnRequest;
 use crate::planted::Bug;
 use crate::replica::{
@@ -131,7 +130,7 @@ impl Transactions {
             if let Ok(answer) = timeout(RETRY_PAUSE, &mut asking).await {
                 return Some(answer);
             }
-            if is_away(cluster, node) && !is_sending() || Instant::now() >= deadline || cluster.is_stopping() {
+            if !cluster.is_responsive(node) && !is_sending() || Instant::now() >= deadline || cluster.is_stopping() {
                 return None;
             }
         }
@@ -150,7 +149,7 @@ impl Transactions {
             StageRequest { log, batch, cell, actor: dot.actor.bits(), time: dot.time.0, part }
         };
         let mut nodes: Nodes = cluster.view().placement(self.replica.partition_of_cell(cell)).nodes().collect();
-        nodes.retain(|node| !holders.contains(node) && !is_away(cluster, *node));
+        nodes.retain(|node| !holders.contains(node) && cluster.is_responsive(*node));
         nodes.extend(holders.iter().copied());
         if Bug::OnlyExecutorStages.is_planted() {
             nodes.retain(|node| *node == cluster.me());

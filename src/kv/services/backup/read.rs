@@ -318,15 +318,12 @@ impl Reader<'_> {
         if chosen.len() < needed {
             return Err(self.shortfall(&holders, needed));
         }
-        let distance = |node| (node != self.me, self.is_away(node), !topology.in_same_dc(self.me, node), node);
+        let is_away = |node| self.coordinator.cluster().is_some_and(|cluster| !cluster.is_responsive(node));
+        let distance = |node| (node != self.me, is_away(node), !topology.in_same_dc(self.me, node), node);
         chosen.sort_by_key(|&node| (self.cursor.failed.iter().rposition(|failed| *failed == node), distance(node)));
         chosen.truncate(needed);
         let reporters = self.reporters(replicas.iter().map(|replica| replica.node), needed);
         Ok(Sources { majority: chosen, reporters })
-    }
-
-    fn is_away(&self, node: NodeNumber) -> bool {
-        self.coordinator.cluster().is_some_and(|cluster| !cluster.is_responsive(node))
     }
 
     /// Returns all `replicas` from which the earlier snapshot may have been read, or none unless all can be asked.
@@ -343,7 +340,7 @@ impl Reader<'_> {
         let can_report = |node: &NodeNumber| {
             self.token.nodes.contains(node)
                 && !self.absent.contains_key(node)
-                && (*node == self.me || !self.is_away(*node))
+                && self.coordinator.cluster().is_none_or(|cluster| cluster.is_responsive(*node))
         };
         if nodes.len() >= majority && nodes.iter().all(can_report) { nodes } else { Vec::new() }
     }

@@ -200,7 +200,7 @@ impl Wakeups<'_> {
             let are_ready = self.are_ready(&interests).await;
             let (mut by_node, now) = (BTreeMap::<NodeNumber, Vec<Item>>::new(), Instant::now());
             for (Candidate { node, interest, .. }, _) in candidates.into_iter().zip(are_ready).filter(|pair| pair.1) {
-                if node == self.cluster.me() || self.cluster.is_responsive(node) {
+                if self.cluster.is_responsive(node) {
                     self.clients.with_registrations(|registrations| registrations.mark_woken(node, &interest, now));
                     ClusterStats::add(&self.cluster.stats().wakeups, 1);
                     by_node.entry(node).or_default().push((interest, None));

@@ -79,8 +79,9 @@ pub(in crate::coordinator::locking) fn rotated_logs(candidates: &[NodeNumber]) -
 /// An executor needs its own replica's locks, so a quarantined node is the last resort.
 fn may_lead_voter_logs(cluster: &Cluster) -> bool {
     let candidates = voter_log_candidates(&cluster.view().topology);
-    let is_intact =
-        |node: &NodeNumber| cluster.is_responsive(*node) && !cluster.quarantine().suspects.contains_key(node);
+    let is_intact = |node: &NodeNumber| {
+        *node != cluster.me() && cluster.is_responsive(*node) && !cluster.quarantine().suspects.contains_key(node)
+    };
     cluster.is_ready()
         && !cluster.avoids_own_disk_among(&candidates)
         && candidates.contains(&cluster.me())

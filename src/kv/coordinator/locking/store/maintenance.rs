@@ -69,7 +69,7 @@ impl LogAccess<'_> {
     async fn request_rewrite(self, promised: Option<Ballot>) -> Option<Epoch> {
         let call = Call::new(self.log, StoreRequest::Rewrite(self.cluster.me(), promised));
         for node in self.txns.log_leaders(self.log) {
-            if self.is_responsive(node)
+            if self.cluster.is_responsive(node)
                 && let Some(StoreResponse::WrittenIn(epoch)) = self.ask(node, &call).await
             {
                 return Some(epoch);
@@ -103,7 +103,7 @@ impl LogAccess<'_> {
         let Some(last) = self.write_to_resend() else { return };
         let call = Call::new(self.log, StoreRequest::Accept(last.entry.clone(), Vec::new()));
         for &node in &last.behind {
-            if self.is_responsive(node)
+            if self.cluster.is_responsive(node)
                 && matches!(self.deliver(node, &call, &last.pieces).await, Some(StoreResponse::Done))
                 && let Some(term) = &mut self.voter_log().proposer.lock().term
                 && term.entry.sequence == last.entry.sequence
@@ -118,6 +118,6 @@ impl LogAccess<'_> {
         let term = proposer.term.as_mut()?;
         let last = std::mem::replace(&mut term.is_idle, true).then(|| term.clone());
         drop(proposer);
-        last.filter(|last| last.behind.iter().any(|node| self.is_responsive(*node)))
+        last.filter(|last| last.behind.iter().any(|node| self.cluster.is_responsive(*node)))
     }
 }

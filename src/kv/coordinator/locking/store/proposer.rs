@@ -159,7 +159,7 @@ impl LogAccess<'_> {
     async fn fetch_part(self, id: PartId, sources: &[NodeNumber]) -> Result<Blob, Failure> {
         let call = Call::new(self.log, StoreRequest::GetPart(id));
         for &node in sources {
-            if self.is_responsive(node)
+            if self.cluster.is_responsive(node)
                 && let Some(StoreResponse::Part(bytes)) = self.ask(node, &call).await
             {
                 return Ok(bytes);

@@ -102,12 +102,12 @@ impl<'a> LogAccess<'a> {
 
     fn awaits_remote_copy(self, quorum: &Quorum, votes: &Votes) -> bool {
         !quorum.remote.iter().any(|node| votes.granted.contains(node))
-            && quorum.remote.iter().any(|node| votes.pending.contains(node) && self.is_responsive(*node))
+            && quorum.remote.iter().any(|node| votes.pending.contains(node) && self.cluster.is_responsive(*node))
     }
 
     /// A deposed executor does not wait for nodes that hang, because its successor knows the outcome.
     fn may_be_met(self, quorum: &Quorum, votes: &Votes) -> bool {
-        let is_awaited = |node| votes.pending.contains(&node) && (!votes.is_outbid || self.is_responsive(node));
+        let is_awaited = |node| votes.pending.contains(&node) && (!votes.is_outbid || self.cluster.is_responsive(node));
         quorum.is_met(|node| votes.granted.contains(&node) || is_awaited(node), &votes.suspects)
     }
 
@@ -131,10 +131,6 @@ impl<'a> LogAccess<'a> {
 
     fn names(self, nodes: &[NodeNumber]) -> String {
         nodes.iter().map(|node| self.cluster.node_name(*node)).collect::<Vec<_>>().join(", ")
-    }
-
-    pub(super) fn is_responsive(self, node: NodeNumber) -> bool {
-        node == self.cluster.me() || self.cluster.is_responsive(node)
     }
 
     /// Like [`LogAccess::ask`], but first supplies the parts that an acceptor misses.
