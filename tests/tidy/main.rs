@@ -1,8 +1,9 @@
-//! Checks the source tree for what rustfmt, clippy and rustdoc do not: module layers, vocabulary, size limits, links and
+//! Checks the source tree for what rustfmt, clippy and rustdoc do not: module layers, vocabulary, size limits, growth, links and
 //! the length of the manual.
 //!
 //! The source is read as tokens, so comments and strings never trigger a rule.
 
+mod growth;
 mod layers;
 mod links;
 mod manual;
@@ -63,6 +64,7 @@ fn the_source_is_tidy() {
     let sources = tree();
     let mut violations: Vec<String> = sources.iter().flat_map(rules::check).collect();
     violations.extend(layers::check_coordinator(&sources));
+    violations.extend(growth::check(&sources));
     let mut advice = String::new();
     for source in &sources {
         let own = (1..=source.lines.len()).filter(|line| !source.is_test(*line)).count();

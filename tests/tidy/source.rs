@@ -195,7 +195,7 @@ fn use_tree(tokens: &[Token], mut at: usize, prefix: &[String], found: &mut Vec<
 }
 
 /// The index of the token that closes the item which begins at `at`: its `;`, or the end of its body.
-fn item_end(tokens: &[Token], at: usize) -> usize {
+pub(crate) fn item_end(tokens: &[Token], at: usize) -> usize {
     let (mut braces, mut inner) = (0, 0);
     for (index, token) in tokens.iter().enumerate().skip(at) {
         match token.text.as_str() {
