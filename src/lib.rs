@@ -38,7 +38,8 @@
 //!
 //! This crate has the binary. Programs use [`node`], [`config`], [`cli`], [`storage`], [`mod@env`] and [`types`]. Their released
 //! names keep working, through hidden aliases where an item was renamed. `tests/tidy/layers.rs` enforces the order of modules within
-//! a crate, and among the parts of `kv/coordinator`. Lower layers call upward only through traits and hooks that they declare.
+//! a crate, and among the parts of `kv/coordinator`.
+//! Lower layers call upward only through traits and hooks that they declare.
 //!
 //! # The path of a command
 //!

@@ -7,7 +7,7 @@
 //! Tombstone collection likewise counts as a write if it has passed the start of the watch, unless the key was looked up first.
 //!
 //! A watch that cannot be checked, because this node is not a replica of its key or has missed a flush, stays where it
-//! is. One replica may lack a write at a flush, so in a cluster a majority has to agree (`coordinator/watches.rs`).
+//! is. One replica may lack a write at a flush, so in a cluster a majority has to agree (`services/watches.rs`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

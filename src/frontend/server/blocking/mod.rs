@@ -12,7 +12,7 @@
 //! On a standalone node, a writer does not continue until the clients it woke have retried, so a client that pushes and
 //! then reads sees only the remaining elements.
 //!
-//! In a cluster, the key's leader sends a wake-up (`coordinator/wakeups`). It reads the key when a client is registered,
+//! In a cluster, the key's leader sends a wake-up (`services/wakeups`). It reads the key when a client is registered,
 //! which replaces the second try. `order.rs` chooses among several keys.
 
 mod level_2;

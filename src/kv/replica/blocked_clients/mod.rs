@@ -17,7 +17,7 @@
 //! attempt, which then sees the element, or after it, in which case the write signals the client.
 //!
 //! In a cluster, signals come from the key's leader instead of local writes, and the
-//! leader passes on unused ones (see `coordinator/wakeups`). `interests.rs` has what this node registers there, and
+//! leader passes on unused ones (see `services/wakeups`). `interests.rs` has what this node registers there, and
 //! `registrations.rs` what is registered here.
 //!
 //! The server handles retries, timeouts and connections. Writes of strings never signal, because no command blocks on

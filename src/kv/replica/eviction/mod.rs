@@ -1,7 +1,7 @@
 //! The replica's part of cache mode: its limit and state, the size of its data, and the recent accesses to keys.
 //!
 //! The limit is compared with *live* data: the engine counts [`entry_size`] of each key's current record, so a delete
-//! frees its bytes at once, long before compaction frees the disk space. The deletes are in `coordinator/eviction.rs`.
+//! frees its bytes at once, long before compaction frees the disk space. The deletes are in `services/eviction.rs`.
 
 mod access;
 mod sample;

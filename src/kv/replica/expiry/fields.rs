@@ -1,5 +1,5 @@
 //! Hash field TTL. Reads hide expired fields. The timer finds the hashes that have some, and their leaders remove them
-//! (`coordinator/field_expiry.rs`). The reaper removes those that are left.
+//! (`services/field_expiry.rs`). The reaper removes those that are left.
 //!
 //! Each replica's reaper rewrites the remaining fields under the version's existing dot. Every replica exposes
 //! only those fields from then on anyway, so replicas agree whether or not they have reaped.
