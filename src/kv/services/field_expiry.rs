@@ -82,7 +82,7 @@ impl<'a> FieldExpirer<'a> {
 
     /// Searches this node's replica. Even an update that finds nothing reads a majority, and may rewrite a watched key.
     async fn find_expired_fields(&self, mut hashes: Vec<(HashKey, Params)>) -> Vec<(HashKey, Params)> {
-        let replica = Arc::clone(&self.replica);
+        let replica = Arc::clone(self.replica);
         let search = self.coordinator.io().on_pool(move || {
             hashes.retain(|(hash, params)| replica.may_have_expired_fields(&Replica::cell(hash.0, &hash.1), *params));
             Ok(hashes)
