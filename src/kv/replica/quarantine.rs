@@ -194,6 +194,7 @@ impl Replica {
         let facts = self.ledger.facts();
         if facts.suspect_data == Some(loss) && facts.level() >= ProtocolLevel::INTACT_PARTITIONS {
             (progress.intact, progress.loss_id) = (facts.intact.clone(), loss.wall_ms);
+            progress.compared.clear();
         }
         progress
     }
@@ -233,17 +234,12 @@ impl Replica {
         Ok(self.ledger.make_up_for(loss)?)
     }
 
-    /// Whether a quarantine ends for one partition after another.
-    pub(crate) fn has_intact_partitions(&self) -> bool {
-        self.ledger.facts().level() >= ProtocolLevel::INTACT_PARTITIONS
-    }
-
     /// Like [`Replica::mark_repaired`], for some partitions. Does nothing below [`ProtocolLevel::INTACT_PARTITIONS`].
     ///
     /// # Errors
     /// Fails if the ledger cannot be written.
     pub(crate) fn mark_intact(&self, loss: SuspectData, partitions: &BTreeSet<PartitionId>) -> Result<(), Failure> {
-        if self.has_intact_partitions() {
+        if self.ledger.facts().level() >= ProtocolLevel::INTACT_PARTITIONS {
             self.fence_lost_promises(|partition| partitions.contains(&partition))?;
             self.ledger.mark_intact(loss, partitions)?;
         }

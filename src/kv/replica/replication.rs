@@ -298,17 +298,16 @@ impl Replica {
         let mut op = CellOp::new(self, cells, cell, self.clock.now());
         let (mut fenced, mut is_deposed, partition) = (0, false, self.options.layout.partition_of(slot));
         let applied = op.update(|op, mine, draft| {
-            is_deposed = theirs.may_be_computed()
+            let is_stale = theirs.may_be_computed()
                 && origin.commit.is_none()
                 && self.has_stale_ballot(partition, mine, theirs.versions(), origin.bootstrap_source);
-            if is_deposed && origin.counts_for_quorum {
+            is_deposed = is_stale && origin.counts_for_quorum;
+            if is_deposed {
                 return Ok((Outcome::Absent, Verdict::Keep));
             }
             let theirs = theirs.after_flush(self.flush_time(database));
             if origin.may_be_late && is_late(mine, &theirs, (self.gc.closed_until(partition), op.purge_floor())) {
                 fenced = 1;
-                // No reproposal would make it acceptable, and its sender would retry for ever.
-                is_deposed = false;
                 return Ok((Outcome::Absent, Verdict::Keep));
             }
             // The context would be stored without its version. It would delete that version everywhere, or the one that
@@ -325,13 +324,8 @@ impl Replica {
                 merged = merge(mine, &theirs, op.bounds(origin.fence))?;
             }
             // The stale version may already be superseded here, or be dropped in favour of a later one.
-            is_deposed = is_deposed
-                && self.has_stale_ballot(
-                    partition,
-                    mine,
-                    merged.plan.versions().iter().copied(),
-                    origin.bootstrap_source,
-                );
+            let kept = merged.plan.versions().iter().copied();
+            is_deposed = is_stale && self.has_stale_ballot(partition, mine, kept, origin.bootstrap_source);
             if is_deposed {
                 return Ok((Outcome::Absent, Verdict::Keep));
             }
