@@ -433,12 +433,12 @@ fn quarantine_waits_for_a_replica_that_a_move_has_added() {
     fixture.cut_only(&[(0, 2)]);
     fixture.cluster.inject(Fault::Start(0));
     fixture.cluster.world.advance(40 * SECOND);
-    fixture.cluster.inject(Fault::Delay(0, 3, 10));
+    fixture.cluster.inject(Fault::Delay(0, 3, 30));
     fixture.cluster.leave(1, &[2]);
-    fixture.wait_until(&[0], |cluster, node| {
-        let status = cluster.ask(node, "RING");
-        assert!(!status.contains("it counts towards quorums"), "{status}");
-        !status.contains("it is quarantined")
-    });
+    // It has yet to copy these from node 2.
+    fixture.wait_for_notice(0, "no quorum of 256 partitions");
+    let status = fixture.cluster.ask(0, "RING");
+    assert!(!status.contains("anti-entropy pending"), "{status}");
+    fixture.cut_only(&[]);
     fixture.check(&[0, 1, 3], "ONE");
 }

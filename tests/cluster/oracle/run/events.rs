@@ -213,7 +213,7 @@ impl Run {
     }
 
     /// What `annulus status --check` lists, except that a cache has too many keys without a TTL.
-    fn reported_problems(&mut self) -> Vec<String> {
+    pub(super) fn reported_problems(&mut self) -> Vec<String> {
         let reply = self.cluster.try_ask(self.first_bystander(), "RING CHECK").unwrap_or_default();
         if let Some((RespValue::Array(fields), _)) = RespValue::parse(reply.as_bytes())
             && let Some(RespValue::Array(problems)) = fields.get(5)

@@ -9,7 +9,7 @@ mod schedules;
 mod storage;
 mod upgrade;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -57,6 +57,8 @@ pub(crate) struct Run {
     host: Rc<Host>,
     rounds: Vec<Rc<Round>>,
     clients: Vec<JoinHandle<()>>,
+    /// How many of the running clients only fill memtables.
+    fillers: Rc<Cell<usize>>,
     /// Whether there has been no fault or overload, so that no request may fail.
     is_healthy: bool,
     impairments: Impairments,
@@ -89,6 +91,7 @@ impl Run {
             host: slot.take().unwrap(),
             rounds: Vec::new(),
             clients: Vec::new(),
+            fillers: Rc::default(),
             is_healthy: true,
             impairments: Impairments::default(),
             victims: Vec::new(),
@@ -286,7 +289,13 @@ impl Run {
         let (node, keys) = (self.random_node(), count * FILLER_BYTES / value_bytes);
         for first in (0..keys).step_by(FILLER_KEYS) {
             let names = (first..keys.min(first + FILLER_KEYS)).map(|number| format!("{{filler}}{number}"));
-            self.spawn(Rc::clone(round).fill(node, names.collect(), value_bytes));
+            let filler = Rc::clone(round).fill(node, names.collect(), value_bytes);
+            let running = Rc::clone(&self.fillers);
+            running.update(|count| count + 1);
+            self.spawn(async move {
+                filler.await;
+                running.update(|count| count - 1);
+            });
         }
     }
 
@@ -308,14 +317,21 @@ impl Run {
         }
     }
 
-    fn await_clients(&mut self, round: &Round, deadline: Duration) {
+    /// Returns how long only fillers have run. With the smallest frames they take thousands of round trips, one after another.
+    fn await_clients(&mut self, round: &Round, deadline: Duration) -> Duration {
+        let mut filling = Duration::ZERO;
         while !self.clients.iter().all(JoinHandle::is_finished) {
-            if self.now() > deadline {
-                self.fail(&format!("commands still fail or hang after {RECOVERY_LIMIT:?}:\n{}", last_failures(round)));
+            if self.clients.iter().filter(|client| !client.is_finished()).count() == self.fillers.get() {
+                filling += Duration::from_millis(1);
+            }
+            if self.now() > deadline + filling.min(BACKGROUND_LIMIT) {
+                let details = [last_failures(round), self.reported_problems().join("\n")].join("\n");
+                self.fail(&format!("commands still fail or hang after {RECOVERY_LIMIT:?}:\n{details}"));
             }
             self.advance(1);
         }
         self.clients.clear();
+        filling
     }
 
     /// Runs a client whose requests are in no history, and returns its result.
@@ -329,8 +345,8 @@ impl Run {
 
     /// Waits for the clients, requires that reads succeed and that writes succeed through `nodes`, and checks the history.
     fn end_round(&mut self, round: &Rc<Round>, nodes: &[usize]) {
-        let deadline = self.now() + RECOVERY_LIMIT;
-        self.await_clients(round, deadline);
+        let mut deadline = self.now() + RECOVERY_LIMIT;
+        deadline += self.await_clients(round, deadline);
         let workload = round.workload.borrow();
         let reads = (node_name(self.bystander()), workload.reads());
         let probes = nodes.iter().map(|node| (node_name(*node), [workload.probes(), workload.reads()].concat()));
