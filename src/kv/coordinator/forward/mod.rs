@@ -427,16 +427,19 @@ impl Coordinator {
         let (mut reported, mut epoch_mismatch) = (ForwardAttempt::Unreachable, false);
         for (index, node) in members.iter().enumerate() {
             let terms = call.terms_to_send(cluster);
-            let answering = match call.send(cluster, *node, terms) {
-                Ok(answering) => answering,
-                Err(CallError::Overloaded) => {
-                    reported = ForwardAttempt::RetryLater;
-                    continue;
-                }
-                Err(_) => continue,
-            };
-            asked.push(async move { (*node, terms.epoch, answering.await) });
             let is_last = index + 1 == members.len();
+            match call.send(cluster, *node, terms) {
+                Ok(answering) => asked.push(async move { (*node, terms.epoch, answering.await) }),
+                Err(error) => {
+                    if matches!(error, CallError::Overloaded) {
+                        reported = ForwardAttempt::RetryLater;
+                    }
+                    // The earlier members may only be slow.
+                    if !is_last {
+                        continue;
+                    }
+                }
+            }
             loop {
                 let pace = cluster.members().pace(*node);
                 // A member that is briefly on another topology can be retried soon.
@@ -703,17 +706,30 @@ mod tests {
         assert!(matches!(replies.as_deref(), Some([Err(Failure::NotFirst)])), "{replies:?}");
     }
 
-    #[test]
-    fn read_goes_to_the_next_member_if_a_disk_fails() {
-        let trio = TestCluster::with_size(3, 3);
-        trio.fail_forwarded(3, 1);
+    /// Forwards a read from member 3 to members 1 and 2, and returns the one that has answered it.
+    fn forward_read(trio: &TestCluster) -> Result<NodeNumber, Failure> {
         let spans = [Span { start: 0, len: 3 }, Span { start: 3, len: 1 }];
         let arguments = Args::new(b"GETk", &spans);
         let get = [OutboundCommand::new(arguments, Database(0), ConsistencyLevels::default(), RespVersion::Resp2)];
         let members = &[NodeNumber(1), NodeNumber(2)];
         let target = ForwardTarget { members, retry: ForwardRetry::IfSlow, receipt: None, as_of: None };
-        let replies = trio.run(trio.members[2].coordinator.forward(target, &get));
-        assert!(matches!(replies.as_deref(), Some([Ok(reply)]) if reply.node == NodeNumber(2)), "{replies:?}");
+        let mut replies = trio.run(trio.members[2].coordinator.forward(target, &get)).expect("it is forwarded");
+        replies.remove(0).map(|reply| reply.node)
+    }
+
+    #[test]
+    fn read_goes_to_the_next_member_if_a_disk_fails() {
+        let trio = TestCluster::new();
+        trio.fail_forwarded(3, 1);
+        assert_eq!(forward_read(&trio).expect("the second answers"), NodeNumber(2));
+    }
+
+    #[test]
+    fn read_waits_for_a_slow_member_if_the_last_is_unreachable() {
+        let trio = TestCluster::new();
+        trio.isolate(2);
+        trio.stall_answers(3, Duration::from_millis(100));
+        assert_eq!(forward_read(&trio).expect("the first answers"), NodeNumber(1));
     }
 
     #[test]

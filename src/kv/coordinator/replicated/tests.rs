@@ -98,6 +98,8 @@ struct TestLinks {
     lossy: Arc<Mutex<BTreeSet<(u16, u16)>>>,
     /// How long answers to this member take.
     delay: Mutex<Duration>,
+    /// How long they are reported as overdue.
+    overdue: Mutex<Duration>,
     /// Whether members answer a page request with one empty slot, as after many deletes.
     returns_empty_pages: AtomicBool,
 }
@@ -171,7 +173,11 @@ impl Members for TestLinks {
     }
 
     fn pace(&self, _: NodeNumber) -> Responsiveness {
-        Responsiveness { p99: Some(Duration::from_millis(20)), ..Responsiveness::default() }
+        Responsiveness {
+            p99: Some(Duration::from_millis(20)),
+            overdue: *self.overdue.lock(),
+            ..Responsiveness::default()
+        }
     }
 
     fn flush(
@@ -270,6 +276,7 @@ impl TestCluster {
                     forwarded,
                     replies,
                     failing: Mutex::default(),
+                    overdue: Mutex::default(),
                     accepted: taken,
                     returns_empty_pages: finds_little,
                 })
@@ -300,6 +307,13 @@ impl TestCluster {
     /// Makes `member` report a failure for the command that `node` forwards to it.
     pub(in crate::coordinator) fn fail_forwarded(&self, node: u16, member: u16) {
         *self.links[usize::from(node) - 1].failing.lock() = Some(NodeNumber(member));
+    }
+
+    /// Makes the other members answer `node` only after `delay`, and count as stalled.
+    pub(in crate::coordinator) fn stall_answers(&self, node: u16, delay: Duration) {
+        let links = &self.links[usize::from(node) - 1];
+        *links.delay.lock() = delay;
+        *links.overdue.lock() = delay;
     }
 
     pub(in crate::coordinator) fn heal(&self) {
