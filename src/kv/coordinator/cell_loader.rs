@@ -110,7 +110,8 @@ impl<'a> CellLoader<'a> {
         batch: &mut MessageBuilder,
     ) -> Result<Lsn, Failure> {
         let replica = &self.io.replica;
-        let (floor, mut record) = (replica.gc().floor(partition), Vec::new());
+        let floor = replica.gc().floor(partition);
+        let mut record = Vec::new();
         let mut value_bytes = 0;
         let position;
         match extent {
@@ -161,11 +162,14 @@ impl<'a> CellLoader<'a> {
         upcoming: UpcomingCells<'_>,
         (record, origin): (&RecordView<'_>, RecordOrigin),
     ) -> Result<MergeResult, Failure> {
-        let (mut stall_timer, mut polls, mut prepared) = (StallTimer::default(), 0, None);
+        let mut stall_timer = StallTimer::default();
+        let mut polls = 0;
+        let mut prepared = None;
         let mut fetches = 0;
         loop {
             if prepared.is_none() && self.io.replica.large().is_long_merge(cell, record, &self.fetched, fetches) {
-                let (replica, cell) = (Arc::clone(&self.io.replica), cell.to_vec());
+                let replica = Arc::clone(&self.io.replica);
+                let cell = cell.to_vec();
                 let record = RecordDraft::from_record(record).to_record();
                 let prepare = move || replica.large().prepare_merge(&cell, &record.view());
                 prepared = Some(Box::pin(self.io.run_on_own_thread("long-merge", prepare)).await.unwrap_or_default());
@@ -227,7 +231,8 @@ impl<'a> CellLoader<'a> {
 
     /// Whether `cell` was written very recently, so that more writes are probably in flight.
     fn is_hot(&self, cell: &[u8]) -> bool {
-        let (replica, mut newest) = (&self.io.replica, Time::ZERO);
+        let replica = &self.io.replica;
+        let mut newest = Time::ZERO;
         let shown = replica.read_record(cell, &self.fetched, &mut |record| newest = record.newest_time());
         shown.is_ok() && replica.clock().now().own_ms() < newest.wall_ms() + HOT_KEY_MS
     }

@@ -433,8 +433,8 @@ mod tests {
     async fn long_reads_wait_in_order_and_short_ones_do_not_wait_for_them() {
         let memory = ClientMemory::new(4 * MB);
         let mut holder = reserve(&memory, MemoryUse::Read(Long), 3 * MB).unwrap();
-        let (mut first, mut second) =
-            (pin!(memory.await_read(Long, 3 * MB, PATIENT)), pin!(memory.await_read(Long, MB, PATIENT)));
+        let mut first = pin!(memory.await_read(Long, 3 * MB, PATIENT));
+        let mut second = pin!(memory.await_read(Long, MB, PATIENT));
         assert!(first.as_mut().now_or_never().is_none() && second.as_mut().now_or_never().is_none());
         assert!(reserve(&memory, MemoryUse::Read(Short), FREE_BYTES).is_ok() && holder.try_grow(5 * MB).is_ok());
         drop(holder);
@@ -511,7 +511,8 @@ mod tests {
         let mut second = pin!(memory.await_txn(12 * MB));
         assert!(second.as_mut().now_or_never().is_none());
         drop(first);
-        let (_second, begun) = (second.await.unwrap(), Instant::now());
+        let _second = second.await.unwrap();
+        let begun = Instant::now();
         assert!(memory.await_txn(MB).await.is_err() && begun.elapsed() == MAX_STALL);
     }
 }

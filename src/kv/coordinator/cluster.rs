@@ -286,7 +286,8 @@ impl Cluster {
         }
         self.handover.prepare(self.me, &view, &topology);
         let quorum_topology = QuorumTopology::new(topology.members(), &self.dc);
-        let (age, update) = (OrderAge::after(&view, &topology), EpochHistory::new(&topology, Some(&*view)));
+        let age = OrderAge::after(&view, &topology);
+        let update = EpochHistory::new(&topology, Some(&*view));
         self.view.store(Arc::new(ClusterView {
             order_age: age,
             history: update,

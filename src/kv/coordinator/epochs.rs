@@ -35,7 +35,8 @@ pub(super) struct EpochHistory {
 impl EpochHistory {
     /// Derives the history of `topology` from the previous view, if there is one.
     pub(super) fn new(topology: &Topology, before: Option<&ClusterView>) -> EpochHistory {
-        let (begun, epoch) = (Instant::now(), topology.epoch());
+        let begun = Instant::now();
+        let epoch = topology.epoch();
         let Some(ClusterView { topology: last, history, .. }) = before else {
             return EpochHistory { adopted_at: begun, last_flush: epoch, last_reorder: epoch, oldest: epoch };
         };

@@ -100,13 +100,15 @@ impl Coordinator {
         request: PageRequest,
     ) -> Result<Outcome, Failure> {
         let order = page_order(batch, input, (database, request));
-        let (replica, held) = (Arc::clone(&self.replica), batch.exclusive.clone());
+        let replica = Arc::clone(&self.replica);
+        let held = batch.exclusive.clone();
         let page = self.io.on_pool(move || replica.page_in(&order, held.as_deref())).await?;
         Ok(batch.store_page(&page))
     }
 
     async fn random_key(&self, batch: &mut Batch, database: Database) -> Result<Outcome, Failure> {
-        let (replica, held) = (Arc::clone(&self.replica), batch.exclusive.clone());
+        let replica = Arc::clone(&self.replica);
+        let held = batch.exclusive.clone();
         let now = batch.now();
         let page = self.io.on_pool(move || replica.random_key(database, now, held.as_deref())).await?;
         Ok(batch.store_page(&page))
@@ -121,7 +123,8 @@ impl Coordinator {
         };
         let path = PathBuf::from(String::from_utf8_lossy(path).into_owned());
         let (sender, receiver) = oneshot::channel();
-        let (guard, replica) = (self.begin_snapshot()?, Arc::clone(&self.replica));
+        let guard = self.begin_snapshot()?;
+        let replica = Arc::clone(&self.replica);
         let copy = move || {
             let copied = replica.snapshot(&path);
             drop(guard);
@@ -249,7 +252,8 @@ impl Coordinator {
         node: NodeNumber,
         at: (&ClusterView, Instant),
     ) -> Option<NodeNumber> {
-        let (epoch, deadline) = (at.0.topology.epoch(), at.1);
+        let epoch = at.0.topology.epoch();
+        let deadline = at.1;
         loop {
             let now = Instant::now();
             let terms = CallContext { epoch, time: self.replica.clock().hlc_now(), now, deadline };

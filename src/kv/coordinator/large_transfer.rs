@@ -223,7 +223,8 @@ impl Cluster {
         repairs.insert(key.clone(), repair.clone());
         transfers.running.fetch_add(1, Ordering::Relaxed);
         drop(repairs);
-        let (running, stages) = (RepairGuard(cluster, key), repair.clone());
+        let running = RepairGuard(cluster, key);
+        let stages = repair.clone();
         self.background().spawn(async move { coordinator.run_repair(&running, &stages).await });
         repair
     }
@@ -292,7 +293,8 @@ impl Coordinator {
 
     /// Sends the header of `key` to the other replicas, and returns whether one that a majority needs is still fetching.
     async fn ask_followers(&self, cluster: &Cluster, key: &OwnedKey, majority: Option<&CancellationToken>) -> bool {
-        let (cell, mut header) = (Replica::cell(key.0, &key.1), Vec::new());
+        let cell = Replica::cell(key.0, &key.1);
+        let mut header = Vec::new();
         let mut loader = CellLoader::new(&self.io, cluster);
         let shown = loader.read(&cell, &Vec::new, &mut |record| put_record(record, &mut header)).await;
         drop(loader);
@@ -305,7 +307,9 @@ impl Coordinator {
         let mut answers: FuturesUnordered<_> = asked.map(ask).collect();
         // While the partition moves, this is a majority of both preference lists.
         let quorum = cluster.view().requirement(ConsistencyLevel::Quorum, self.replica.partition_of_cell(&cell));
-        let (mut caught_up, mut has_quorum, mut is_fetching) = (vec![cluster.me()], false, false);
+        let mut caught_up = vec![cluster.me()];
+        let mut has_quorum = false;
+        let mut is_fetching = false;
         while let Some((node, answer)) = answers.next().await {
             is_fetching |= answer.as_deref() == Some(STILL_FETCHING);
             caught_up.extend(answer.filter(|answer| answer != STILL_FETCHING).map(|_| node));
@@ -342,7 +346,8 @@ impl Coordinator {
         (key, leader): (&OwnedKey, NodeNumber),
         header: &[u8],
     ) -> Result<Vec<u8>, Failure> {
-        let (cell, header) = (Replica::cell(key.0, &key.1), RecordView::decode(header).unwrap_or_default());
+        let cell = Replica::cell(key.0, &key.1);
+        let header = RecordView::decode(header).unwrap_or_default();
         let mut polls = 0;
         // The delta that produces this version may still be in flight.
         let wanted = loop {
@@ -379,7 +384,9 @@ impl Coordinator {
         fetched: (Record, Time),
         is_for_sync: bool,
     ) -> Result<(), Failure> {
-        let (mut records, mut loader, mut merged) = (vec![fetched], CellLoader::new(&self.io, cluster), 0_usize);
+        let mut records = vec![fetched];
+        let mut loader = CellLoader::new(&self.io, cluster);
+        let mut merged = 0_usize;
         while !records.is_empty() {
             for (record, fence) in records {
                 if !cluster.view().placement(self.replica.partition_of_cell(cell)).includes(cluster.me()) {

@@ -139,7 +139,8 @@ impl MemberService {
 
     /// Answers a message of [`topic::LEADER`] from a member.
     async fn serve_leader_request(&self, bytes: &[u8]) -> PeerMessage {
-        let (coordinator, cluster) = (&*self.coordinator, &*self.cluster);
+        let coordinator = &*self.coordinator;
+        let cluster = &*self.cluster;
         let leader = &coordinator.roles().leader;
         let answer = match postcard::from_bytes(bytes) {
             Ok(LeaderRequest::Promise(asked)) => leader.promise(asked).await.map(|greater| encode(&greater)),
@@ -267,11 +268,14 @@ impl MemberService {
     }
 
     async fn read(&self, items: MessageItems<'_, ReadItem<'_>>, frame: &Frame) -> PeerMessage {
-        let (replica, txns) = (self.coordinator.replica(), &self.coordinator.roles().txns);
+        let replica = self.coordinator.replica();
+        let txns = &self.coordinator.roles().txns;
         let mut loader = CellLoader::new(&self.coordinator.io, &self.cluster);
         let mut batch = MessageBuilder::new(MessageKind::ReadAnswer);
-        let (mut shown, mut has_promised) = (Lsn(0), false);
-        let (mut cell, mut items) = (Vec::with_capacity(CELL_BYTES), items);
+        let mut shown = Lsn(0);
+        let mut has_promised = false;
+        let mut cell = Vec::with_capacity(CELL_BYTES);
+        let mut items = items;
         loop {
             let rest = items.clone();
             let Some(item) = items.next() else { break };
@@ -354,9 +358,13 @@ impl MemberService {
         let latest = self.coordinator.replica().clock().max_accepted_time(self.cluster.options().max_skew);
         let mut loader = CellLoader::new(&self.coordinator.io, &self.cluster);
         let mut batch = MessageBuilder::new(MessageKind::WriteAnswer);
-        let (mut written, mut resolves, mut relayed) = (Lsn(0), ResolveBudget::default(), RelayedWrites::default());
-        let (mut cell, mut items) = (Vec::with_capacity(CELL_BYTES), items);
-        let (mut blockers, mut stalled_message) = (Blockers::new(), None);
+        let mut written = Lsn(0);
+        let mut resolves = ResolveBudget::default();
+        let mut relayed = RelayedWrites::default();
+        let mut cell = Vec::with_capacity(CELL_BYTES);
+        let mut items = items;
+        let mut blockers = Blockers::new();
+        let mut stalled_message = None;
         let refused = |reason| WriteAnswer::Refused(Refusal::bare(reason));
         while let Some(item) = items.next() {
             self.coordinator.io.track_if_stalled(&mut stalled_message);
@@ -419,7 +427,8 @@ impl MemberService {
     }
 
     fn relay_context(&self) -> CallContext {
-        let (time, now) = (self.coordinator.replica().clock().hlc_now(), Instant::now());
+        let time = self.coordinator.replica().clock().hlc_now();
+        let now = Instant::now();
         CallContext { epoch: self.epoch(), time, now, deadline: now + self.cluster.options().timeout }
     }
 

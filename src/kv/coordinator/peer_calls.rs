@@ -93,7 +93,8 @@ impl Cluster {
     /// Pings a member whose connection is idle, so that this node soon notices if it hangs.
     pub(super) fn ping_if_idle(&self, node: NodeNumber, pace: &Responsiveness) {
         if pace.silence > IDLE_SILENCE && pace.ping_overdue.is_zero() {
-            let (epoch, now) = (self.view().topology.epoch(), Instant::now());
+            let epoch = self.view().topology.epoch();
+            let now = Instant::now();
             let terms = CallContext { epoch, time: Time::ZERO, now, deadline: now + self.options().timeout };
             drop(self.members().request(node, &PeerMessage::ping(), &terms));
         }
@@ -109,7 +110,8 @@ impl Cluster {
         let message = PeerMessage::cold(topic, payload);
         let now = Instant::now();
         let terms = CallContext { epoch: self.view().topology.epoch(), time: Time::ZERO, now, deadline: now + limit };
-        let (mut unanswered, calls) = (Vec::new(), FuturesUnordered::<Call>::new());
+        let mut unanswered = Vec::new();
+        let calls = FuturesUnordered::<Call>::new();
         for node in nodes.iter().copied().filter(|_| payload.len() < BODY_LIMIT) {
             if let Ok(response) = self.members().request(node, &message, &terms) {
                 unanswered.push(node);

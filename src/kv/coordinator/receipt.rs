@@ -156,7 +156,8 @@ impl Receipt {
     /// Starts a receipt on node `me` for the command `name`.
     #[must_use]
     pub fn new(name: &[u8], me: NodeNumber) -> Arc<Receipt> {
-        let (command, begun) = (command_name(name), Instant::now());
+        let command = command_name(name);
+        let begun = Instant::now();
         Arc::new(Receipt(Mutex::new(ReceiptState { command, begun, me, keys: Vec::new() })))
     }
 
@@ -223,7 +224,8 @@ impl Receipt {
     pub(super) fn begin_key(&self, (database, key): (Database, &[u8]), level: ConsistencyLevel) -> Option<usize> {
         let mut state = self.0.lock();
         let index = state.entry(database, key)?;
-        let (command, coordinator) = (state.command.clone(), state.me);
+        let command = state.command.clone();
+        let coordinator = state.me;
         let entry = &mut state.keys[index];
         (entry.begun, entry.is_open) = (Instant::now(), true);
         let key = std::mem::take(&mut entry.report.key);
@@ -356,8 +358,10 @@ impl KeyEntry {
 
 impl KeyReceipt {
     fn new(database: Database, key: Vec<u8>) -> KeyReceipt {
-        let (command, level) = (String::new(), String::new());
-        let (coordinator, replicas) = (NodeNumber::default(), Vec::new());
+        let command = String::new();
+        let level = String::new();
+        let coordinator = NodeNumber::default();
+        let replicas = Vec::new();
         KeyReceipt { command, database, key, level, coordinator, waited_us: 0, version: None, replicas }
     }
 }
@@ -405,7 +409,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn receipt_is_bounded_and_round_trips() {
-        let (receipt, other) = (Receipt::new(b"mget", NodeNumber(1)), Receipt::new(b"MGET", NodeNumber(2)));
+        let receipt = Receipt::new(b"mget", NodeNumber(1));
+        let other = Receipt::new(b"MGET", NodeNumber(2));
         for index in 0..=u8::try_from(MAX_KEYS).expect("few") {
             let place = receipt.begin_key((Database(0), &[index; 2 * MAX_KEY_BYTES]), ConsistencyLevel::One);
             assert_eq!(place, Some(usize::from(index)).filter(|place| *place < MAX_KEYS));

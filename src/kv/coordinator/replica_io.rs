@@ -213,8 +213,10 @@ impl ReplicaIo {
     ) -> Result<(), Failure> {
         let mut stall_timer = StallTimer::default();
         loop {
-            let (replica, cell, copy, page) =
-                (Arc::clone(&self.replica), cell.to_vec(), Arc::clone(copy), Arc::clone(&chunks));
+            let replica = Arc::clone(&self.replica);
+            let cell = cell.to_vec();
+            let copy = Arc::clone(copy);
+            let page = Arc::clone(&chunks);
             let write =
                 move || replica.large().write_new_chunks((&cell, &copy), page.iter().map(|(at, it)| (*at, &*it.0)));
             if let Some(position) = self.on_pool(write).await? {

@@ -35,7 +35,8 @@ impl TestNode {
     fn new(seed: u64, durability: Durability) -> TestNode {
         let machine = SimMachine::new(seed);
         let Env { clock, random, disk, pool, .. } = machine.env();
-        let (dir, layout) = (Path::new("data"), PartitionLayout::default());
+        let dir = Path::new("data");
+        let layout = PartitionLayout::default();
         let ledger = Ledger::found(disk, &*random, dir, layout).expect("an empty disk");
         let actor = ledger.raise(clock.wall_ms()).expect("a sound disk");
         let floors = PurgeFloors::new(&ledger.facts());
@@ -317,12 +318,15 @@ fn run_commit_waiters(seed: u64, durability: Durability) -> (usize, usize) {
     let hook = Arc::clone(&signal);
     node.engine().on_durable(Arc::new(move |_| hook.notify_one()));
     let queue = CommitQueue::new(Arc::clone(node.engine()), durability, signal);
-    let (woken, refused) = (Rc::new(Cell::new(0)), Rc::new(Cell::new(0)));
+    let woken = Rc::new(Cell::new(0));
+    let refused = Rc::new(Cell::new(0));
     let local = LocalSet::new();
     local.spawn_local(Arc::clone(&queue).serve());
     for writer in 0..12_u64 {
-        let (node, queue) = (Rc::clone(&node), Arc::clone(&queue));
-        let (woken, refused) = (Rc::clone(&woken), Rc::clone(&refused));
+        let node = Rc::clone(&node);
+        let queue = Arc::clone(&queue);
+        let woken = Rc::clone(&woken);
+        let refused = Rc::clone(&refused);
         local.spawn_local(async move {
             for turn in 0..20 {
                 for _ in 0..(seed + writer * 7 + turn * 3) % 5 {
@@ -346,7 +350,8 @@ fn run_commit_waiters(seed: u64, durability: Durability) -> (usize, usize) {
             }
         });
     }
-    let (running, woken_so_far) = (Rc::clone(&node), Rc::clone(&woken));
+    let running = Rc::clone(&node);
+    let woken_so_far = Rc::clone(&woken);
     node.run(local.run_until(async move {
         // The disk is full for a while, partway through the run.
         while woken_so_far.get() < 80 {
@@ -388,10 +393,13 @@ fn every_commit_waiter_is_woken() {
 fn arrivals_when_answered(waves: &[usize]) -> Vec<usize> {
     let node = Rc::new(TestNode::new(1, Durability::EverySec));
     let queue = CommitQueue::new(Arc::clone(node.engine()), Durability::EverySec, Arc::default());
-    let (local, arrived) = (LocalSet::new(), Rc::new(Cell::new(0)));
+    let local = LocalSet::new();
+    let arrived = Rc::new(Cell::new(0));
     local.spawn_local(Arc::clone(&queue).serve());
     let write = |yields: usize| {
-        let (node, queue, arrived) = (Rc::clone(&node), Arc::clone(&queue), Rc::clone(&arrived));
+        let node = Rc::clone(&node);
+        let queue = Arc::clone(&queue);
+        let arrived = Rc::clone(&arrived);
         local.spawn_local(async move {
             for _ in 0..yields {
                 yield_now().await;

@@ -67,7 +67,8 @@ impl FloorLsns {
             None => self.begin_pass(replica)?,
         };
         let Some(mut scan) = scans.pop() else { return self.store(replica).map(|()| None) };
-        let (bounds, mut bytes) = (HashBounds { floor: scan.sample.newest, reaped_until_ms: 0 }, 0);
+        let bounds = HashBounds { floor: scan.sample.newest, reaped_until_ms: 0 };
+        let mut bytes = 0;
         let page = replica.scan_hashed(&scan.range, (STEP_LIMIT, bounds), true, &mut |key, record, _| {
             scan.sample.newest = scan.sample.newest.max(record.newest_time());
             bytes += key.len() + record.versions().map(|version| version.payload.len()).sum::<usize>();
@@ -88,7 +89,8 @@ impl FloorLsns {
     /// Returns the scans for the partitions that have no sample. Those without new entries get one at once.
     fn begin_pass(&mut self, replica: &Replica) -> Result<Vec<Scan>, Failure> {
         self.store(replica)?;
-        let (facts, end) = (replica.ledger().facts(), replica.engine().mark_lsn());
+        let facts = replica.ledger().facts();
+        let end = replica.engine().mark_lsn();
         let is_due = |partition: &PartitionId| {
             facts.partition(*partition).floor > Time::ZERO
                 && facts.floor_lsn(*partition) < end

@@ -69,7 +69,8 @@ impl<T> PendingRequests<T> {
     pub(super) fn collect(&mut self, waker_source: &Arc<ResponseWaker>) -> Vec<CompletedRequest<T>> {
         let waker = Waker::from(Arc::clone(waker_source));
         let mut context = Context::from_waker(&waker);
-        let (mut completed, mut waiting) = (Vec::new(), Vec::new());
+        let mut completed = Vec::new();
+        let mut waiting = Vec::new();
         for (node, tag, mut response) in self.sent.drain(..) {
             match Pin::new(&mut response).poll(&mut context) {
                 Poll::Pending => waiting.push((node, tag, response)),

@@ -37,7 +37,8 @@ mod tests {
 
     #[test]
     fn delay_follows_the_current_limit() {
-        let (mut limiter, second) = (BandwidthLimiter::default(), Duration::from_secs);
+        let mut limiter = BandwidthLimiter::default();
+        let second = Duration::from_secs;
         assert_eq!(limiter.delay(10, second(5)), second(0));
         limiter.consume(1000);
         assert_eq!(limiter.delay(10, second(5)), second(100));

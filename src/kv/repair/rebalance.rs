@@ -196,7 +196,8 @@ impl Rebalancer {
 
     /// Checks whether a moving partition is now fully copied, and updates what is due.
     fn update_filled(&mut self, partition: PartitionId, topology: &Topology) {
-        let (placement, nobody) = (topology.partition(partition), BTreeSet::new());
+        let placement = topology.partition(partition);
+        let nobody = BTreeSet::new();
         let with = self.synced_with(partition, placement).unwrap_or(&nobody);
         let quarantined = self.synced_quarantined.get(&(partition, placement.changed)).unwrap_or(&nobody);
         if self.incoming.contains(&partition)
@@ -364,7 +365,8 @@ impl Rebalancer {
         for (partition, changed) in self.unstored_floors.keys() {
             filled.remove(&(*changed, *partition));
         }
-        let (unfilled, to_hand_over) = (self.incoming.len() - filled.len(), self.outgoing.len());
+        let unfilled = self.incoming.len() - filled.len();
+        let to_hand_over = self.outgoing.len();
         RebalanceProgress {
             filled,
             unfilled,
@@ -459,7 +461,8 @@ mod tests {
                 .map(|(partition, _)| partition)
                 .collect()
         };
-        let (to_come, all) = (moving(&topology), [1, 2, 3].map(NodeNumber));
+        let to_come = moving(&topology);
+        let all = [1, 2, 3].map(NodeNumber);
         let mut new = Rebalancer::new(NodeNumber(4));
         new.apply_topology(&topology, |_| false);
         for node in all {

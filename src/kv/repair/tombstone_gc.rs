@@ -135,8 +135,12 @@ impl TombstoneGc {
     /// Creates an idle worker.
     #[must_use]
     pub fn new(parts: TombstoneGcParts) -> Self {
-        let (waker, sync_stats, last_attempt) = (Arc::default(), AntiEntropyStats::default(), BTreeMap::new());
-        let (rounds, purged, failures) = (0, 0, 0);
+        let waker = Arc::default();
+        let sync_stats = AntiEntropyStats::default();
+        let last_attempt = BTreeMap::new();
+        let rounds = 0;
+        let purged = 0;
+        let failures = 0;
         TombstoneGc {
             parts,
             waker,
@@ -171,7 +175,8 @@ impl TombstoneGc {
         }
         let replica = &self.parts.replica;
         let is_cheap = replica.has_incremental_syncs() || replica.stored_bytes() < self.small_store_bytes;
-        let (mut partitions, mut members): (Vec<PartitionId>, BTreeSet<NodeNumber>) = (Vec::new(), BTreeSet::new());
+        let mut partitions: Vec<PartitionId> = Vec::new();
+        let mut members: BTreeSet<NodeNumber> = BTreeSet::new();
         while self.next < topology.layout().partitions() && partitions.len() < PARTITIONS_PER_ROUND {
             let partition = PartitionId(self.next);
             let placement = topology.partition(partition);
@@ -209,7 +214,8 @@ impl TombstoneGc {
     /// Whether this node is the first live replica of a partition that is not moving and whose other replicas are all
     /// available.
     fn is_runner(&self, placement: &PartitionPlacement) -> bool {
-        let (me, transport) = (self.parts.me, &self.parts.transport);
+        let me = self.parts.me;
+        let transport = &self.parts.transport;
         let is_available =
             |node: NodeNumber| node == me || (transport.is_reachable(node) && transport.has_gossip_from(node));
         !placement.is_moving()
@@ -229,7 +235,8 @@ impl TombstoneGc {
 
     /// Requests `step` from the other replicas, and executes it locally.
     fn request_step(&self, round: &mut GcRound, step: PurgeStep) -> Result<(), Failure> {
-        let (mut requests, terms) = (PendingRequests::default(), self.terms(round.epoch));
+        let mut requests = PendingRequests::default();
+        let terms = self.terms(round.epoch);
         let request = PurgeRequest { step, time: round.time, partitions: round.partitions.clone() };
         let message = PeerMessage::cold(topic::ANTI_ENTROPY, &RepairRequest::Purge(request).encode());
         let mut missing = 0;

@@ -52,7 +52,8 @@ impl AbsentWatch {
         if seen.hash != 0 {
             return None;
         }
-        let (cell, seen) = (Replica::cell(database, key), seen.newest);
+        let cell = Replica::cell(database, key);
+        let seen = seen.newest;
         // The margin covers clock skew, and writes that were under way during the client's read.
         let begun = Time::from_ms(replica.clock.hlc_now().wall_ms().saturating_sub(GRACE_MS / 2));
         let checked_until = begun.max(replica.purge_bound(database, key)).0.into();
@@ -161,7 +162,8 @@ impl Replica {
 
     /// Returns `None` if the record cannot be read.
     fn is_unwritten(&self, watched: &WatchedCell, txn: Option<&ExclusiveTxn>) -> Option<bool> {
-        let (mut fetched, mut is_written) = (Vec::new(), true);
+        let mut fetched = Vec::new();
+        let mut is_written = true;
         loop {
             let visit = &mut |record: Option<&[u8]>| is_written = watched.is_written(record.unwrap_or_default());
             let read = match txn {

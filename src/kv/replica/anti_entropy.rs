@@ -109,7 +109,9 @@ impl Replica {
         visit: &mut dyn FnMut(&[u8], &RecordView<'_>, u64),
         scan: impl FnOnce(VisitEntry<'_>) -> Result<Option<Vec<u8>>, storage::Error>,
     ) -> Result<HashedPage, Failure> {
-        let (mut bytes, mut failure, mut skipped_bytes) = (Vec::new(), None, 0);
+        let mut bytes = Vec::new();
+        let mut failure = None;
+        let mut skipped_bytes = 0;
         let next = scan(&mut |key, value| {
             // Chunk layout is local to each replica.
             if is_chunk_key(key) {

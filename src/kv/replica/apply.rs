@@ -195,7 +195,8 @@ impl Replica {
             && operation.action.accesses_elements();
         if !is_reproposal && !is_known_large {
             let replication = replication.as_mut().map(Replication::reborrow);
-            let (arena, buffers) = (&mut *arena, &mut *scratch);
+            let arena = &mut *arena;
+            let buffers = &mut *scratch;
             let work = Workspace { input, arena, scratch: buffers, fetched, now, replication, leader };
             let applied = self.apply_at_key((&mut cells, &key), operation, work);
             if !needs_chunks(&applied) {

@@ -55,7 +55,9 @@ impl<'a, C: Cells> CellOp<'a, C> {
     pub(super) fn new(replica: &'a Replica, cells: &'a mut C, key: &'a [u8], now: Moment) -> Self {
         let (slot, database) = key_head(key).unwrap_or_default();
         let partition = replica.options.layout.partition_of(slot);
-        let (replication, leader, traces) = (None, None, None);
+        let replication = None;
+        let leader = None;
+        let traces = None;
         CellOp {
             replica,
             cells,
@@ -195,7 +197,8 @@ impl<'a, C: Cells> CellOp<'a, C> {
     /// A plain SET.
     #[inline]
     pub(super) fn write(&mut self, kind: ValueKind, value: &[u8], expiry: Option<u64>) -> OpResult {
-        let (at_ms, expiry) = (self.at_ms(), self.to_own_time(expiry));
+        let at_ms = self.at_ms();
+        let expiry = self.to_own_time(expiry);
         let step = self.update(|ctx, old, draft| {
             let verdict = ctx.store_version((kind, value, expiry), at_ms, old, draft)?;
             Ok((Outcome::Written, verdict))
@@ -274,11 +277,15 @@ impl<'a, C: Cells> CellOp<'a, C> {
         mut detached: Option<&mut DetachedString<'_>>,
     ) -> OpResult {
         let now = self.expiry_time();
-        let (at_ms, slew) = (now.own_ms(), now.slew);
+        let at_ms = now.own_ms();
+        let slew = now.slew;
         let UpdateCall { change, params, operand, .. } = *call;
-        let (value, arena) = (&mut *call.value, &mut *call.arena);
+        let value = &mut *call.value;
+        let arena = &mut *call.arena;
         let mut copied_bytes = 0;
-        let (mut written, mut has_side_effect, mut wakes) = (ValueKind::String, false, Wakes::All);
+        let mut written = ValueKind::String;
+        let mut has_side_effect = false;
+        let mut wakes = Wakes::All;
         let step = self.update(|ctx, old, draft| {
             let ctx = &ctx.for_update();
             let start = base_value(old, now, params.kind, params.reach, params.numbers)?;
@@ -296,7 +303,9 @@ impl<'a, C: Cells> CellOp<'a, C> {
             let effect = change(current, &inputs, &mut next);
             (has_side_effect, wakes) = (next.has_side_effect, next.wakes);
             let has_gap = next.has_gap;
-            let (kind, answer, expiry) = (next.kind, next.answer, next.expiry.map(|expiry| slew.to_node_ms(expiry)));
+            let kind = next.kind;
+            let answer = next.answer;
+            let expiry = next.expiry.map(|expiry| slew.to_node_ms(expiry));
             let is_rebuilt = start.as_ref().is_some_and(BaseValue::is_rebuilt);
             let is_trimmed = is_rebuilt && params.reach == Reach::ExpiredFields;
             let effect = if is_trimmed && effect == Effect::Keep { Effect::Touch } else { effect };
@@ -341,7 +350,9 @@ impl<'a, C: Cells> CellOp<'a, C> {
         (kind, value, expiry): (ValueKind, &[u8], Option<u64>),
         (answer, has_side_effect, wakes): (Answer, bool, Wakes),
     ) -> OpResult {
-        let (at_ms, mut value, expiry) = (self.at_ms(), value.to_vec(), self.to_own_time(expiry));
+        let at_ms = self.at_ms();
+        let mut value = value.to_vec();
+        let expiry = self.to_own_time(expiry);
         let (effect, kind, expiry) = seal_field_ttl((effect, kind, expiry), (None, false), &mut value);
         if matches!(effect, Effect::Write | Effect::Replace) && !has_shrunk {
             let beside = if has_chunks(kind, &value) { CELL_OVERHEAD_BYTES } else { 0 };
@@ -428,7 +439,8 @@ impl<'a, C: Cells> CellOp<'a, C> {
         let CellOp { replica, partition, now, database, .. } = *self;
         let at_ms = if REPLICATED { self.at_ms() } else { 0 };
         let before = self.replication.as_ref().filter(|_| REPLICATED).map_or(0, |replication| replication.record.len());
-        let (args, nothing) = (&UpdateArgs { replica, partition, now, database, at_ms, before }, &Context::new());
+        let args = &UpdateArgs { replica, partition, now, database, at_ms, before };
+        let nothing = &Context::new();
         let mut decided = Ok(Outcome::Pending);
         let updated = self.cells.update(self.key, &mut |bytes, draft| {
             let UpdateArgs { replica, partition, database, at_ms, before, .. } = *args;
@@ -529,7 +541,8 @@ impl<'a> UpdateArgs<'a> {
         leader: Option<LeaderContext<'a>>,
     ) -> WriteContext<'a> {
         let UpdateArgs { replica, partition, now, database, .. } = *self;
-        let (has_read, is_overlay) = (leader.is_some(), C::IS_OVERLAY);
+        let has_read = leader.is_some();
+        let is_overlay = C::IS_OVERLAY;
         WriteContext { replica, partition, database, now, raw, context, digest, flushed, has_read, is_overlay, leader }
     }
 }
@@ -631,7 +644,8 @@ fn frees_space(database: Database, old: &RecordView<'_>, new: &[u8]) -> bool {
         let mut same_kind = old.values().filter(|other| other.kind == version.kind);
         version.kind.is_collection() && same_kind.any(|other| is_smaller(version.kind, version.payload, other.payload))
     };
-    let (left, before) = (new.values().count(), old.values().count());
+    let left = new.values().count();
+    let before = old.values().count();
     left == 0
         || left < before && new.values().all(is_old)
         || left <= before

@@ -79,7 +79,8 @@ impl Replica {
     /// # Errors
     /// Fails on a storage error or an undecodable record.
     pub(crate) fn context_page(&self, ranges: &[Range<u64>], since: Time) -> Result<ContextPage, Failure> {
-        let (mut page, mut bytes) = (ContextPage { end: u64::MAX, ..ContextPage::default() }, 0);
+        let mut page = ContextPage { end: u64::MAX, ..ContextPage::default() };
+        let mut bytes = 0;
         for range in ranges {
             let partition = self.partition_at(range.start);
             if !self.is_complete(partition) {

@@ -84,8 +84,10 @@ pub(super) fn edit_string<C>(
     drop(plan);
     let mut string = DetachedString { bytes: version.payload, patches: Vec::new(), effect: Effect::Keep };
     update(&mut cell, &mut string);
-    let (delta, due_ms) = (cell.delta?, cell.due_ms);
-    let (old_len, patched_len) = (string.bytes.len(), string.patched_len());
+    let delta = cell.delta?;
+    let due_ms = cell.due_ms;
+    let old_len = string.bytes.len();
+    let patched_len = string.patched_len();
     let DetachedString { patches, effect, .. } = string;
     let copied_bytes = match patched_len {
         Some(new_len) => patch_record(buffer, start, cell.record, new_len, &patches),
@@ -119,7 +121,8 @@ fn patch_record(buffer: &mut Vec<u8>, start: usize, mut header: Vec<u8>, new_len
         header.pop();
         put_varint(&mut header, new_len as u64);
     }
-    let (old_start, new_start) = (buffer.len() - old_len, start + header.len());
+    let old_start = buffer.len() - old_len;
+    let new_start = start + header.len();
     let end = new_start + new_len;
     if end > buffer.capacity() {
         buffer.reserve_exact(end - buffer.len() + new_len / SPARE_FRACTION);

@@ -183,7 +183,8 @@ impl Replica {
         work: Workspace<'_>,
     ) -> Applied {
         let flushed = self.flush_time(operation.database);
-        let (fetched, now) = (work.fetched, self.clock.expiry_time(work.now));
+        let fetched = work.fetched;
+        let now = self.clock.expiry_time(work.now);
         let mut work = Some(Workspace { now, ..work });
         let mut outcome = Ok(None);
         let read = multi_get.read(index, fetched, &mut |bytes| {
@@ -277,7 +278,8 @@ impl Replica {
         cell: &[u8],
         leader: LeaderContext<'_>,
     ) -> Result<Lsn, Failure> {
-        let (mut missing, before) = (Vec::new(), key_state(&mut locked.transaction, cell));
+        let mut missing = Vec::new();
+        let before = key_state(&mut locked.transaction, cell);
         let now = self.clock.now();
         let joined =
             self.large().merge_quorum_large((&mut locked.transaction, cell), (leader, None), (&[], &mut missing), now);

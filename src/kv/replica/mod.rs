@@ -495,7 +495,8 @@ impl Replica {
     /// # Errors
     /// Returns the storage error of any key.
     pub(crate) fn fetch_within(&self, keys: &[Vec<u8>], max_bytes: usize) -> Result<Vec<Fetched>, Failure> {
-        let (mut fetched, mut bytes) = (Vec::new(), 0);
+        let mut fetched = Vec::new();
+        let mut bytes = 0;
         for chunk in keys.chunks(FETCH_BATCH_KEYS) {
             let some = self.engine.fetch_prefix(chunk, max_bytes - bytes)?;
             bytes += some.iter().map(Fetched::value_bytes).sum::<usize>();

@@ -44,7 +44,8 @@ pub(super) struct PartitionState {
 impl PartitionState {
     /// Applies `placement` and returns whether the replica lists changed.
     fn adopt(&self, placement: &PartitionPlacement, me: NodeNumber) -> bool {
-        let (is_held, is_pending) = (placement.includes(me), placement.is_pending(me));
+        let is_held = placement.includes(me);
+        let is_pending = placement.is_pending(me);
         self.is_owned.store(is_held, Ordering::Release);
         self.is_pending.store(is_pending, Ordering::Release);
         let is_new = self.lists_epoch.swap(placement.changed.0, Ordering::AcqRel) != placement.changed.0;
@@ -64,8 +65,8 @@ impl Replica {
     pub fn adopt_replica_lists(&self, topology: &Topology) -> Result<(), Failure> {
         let facts = self.ledger.facts();
         let partitions = || (0..topology.layout().partitions()).map(PartitionId).zip(topology.partitions());
-        let (cutoff, mut incoming) =
-            (Time::from_ms(self.clock.time_source().own_ms().saturating_sub(HANDOVER_MARGIN_MS)), Vec::new());
+        let cutoff = Time::from_ms(self.clock.time_source().own_ms().saturating_sub(HANDOVER_MARGIN_MS));
+        let mut incoming = Vec::new();
         for ((partition, placement), state) in partitions().zip(&self.ownership) {
             self.leadership.reject_before(partition, placement.changed);
             if state.adopt(placement, facts.node_number) {
@@ -154,7 +155,8 @@ impl Replica {
     /// # Errors
     /// Fails if the store cannot be read.
     pub(crate) fn has_data(&self, partition: PartitionId) -> Result<bool, Failure> {
-        let (mut range, mut has_any) = (self.partition_range(partition), false);
+        let mut range = self.partition_range(partition);
+        let mut has_any = false;
         while !has_any {
             let limit = ScanLimit { entries: 1, bytes: 1 };
             match self.engine.scan(&range, limit, &mut |_, _| has_any = true)? {

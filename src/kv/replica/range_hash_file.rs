@@ -76,10 +76,11 @@ fn decode(bytes: &[u8], layout: PartitionLayout) -> Option<SavedHashes> {
     let mut reader = Reader::new(body.strip_prefix(&[VERSION])?);
     let mut saved = SavedHashes { lsn: Lsn(reader.u64().ok()?), ..SavedHashes::default() };
     while !reader.is_empty() {
-        let (partition, mut databases) = (PartitionId(reader.u16().ok()?), LeafHashes::new());
+        let partition = PartitionId(reader.u16().ok()?);
+        let mut databases = LeafHashes::new();
         for _ in 0..reader.u8().ok()? {
-            let (database, mut leaves) =
-                (reader.u8().ok()?, vec![0; LEAVES * usize::from(layout.slots_per_partition())]);
+            let database = reader.u8().ok()?;
+            let mut leaves = vec![0; LEAVES * usize::from(layout.slots_per_partition())];
             for _ in 0..reader.varint().ok()? {
                 let index = usize::try_from(reader.varint().ok()?).ok()?;
                 *leaves.get_mut(index)? = reader.u64().ok()?;
@@ -100,7 +101,8 @@ mod tests {
 
     #[test]
     fn hashes_are_read_only_from_an_intact_file() {
-        let (layout, mut leaves) = (PartitionLayout::default(), vec![0; 256]);
+        let layout = PartitionLayout::default();
+        let mut leaves = vec![0; 256];
         leaves[200] = 0x0102;
         let partitions =
             [(PartitionId(3), LeafHashes::from([(7, leaves.into())])), (PartitionId(4), LeafHashes::new())];

@@ -58,7 +58,8 @@ pub(super) fn found_string(record: &RecordView<'_>, now: Moment, arena: &mut Vec
         Some(version) if version.kind == ValueKind::ChunkedString => Err(Failure::Retry(Retry::Large)),
         Some(version) if version.kind != ValueKind::String => Err(Failure::WrongKind),
         Some(version) => {
-            let (kind, value) = (ValueKind::String, copy_value(version.payload, arena));
+            let kind = ValueKind::String;
+            let value = copy_value(version.payload, arena);
             Ok(Outcome::Found(Found { kind, value, expiry: wall_expiry(&version, now), written: version.dot.time }))
         }
     }
@@ -84,7 +85,9 @@ pub(super) fn base_value<'a>(
     if kind.is_some_and(|kind| kind != version.kind.visible()) {
         return Err(Failure::WrongKind);
     }
-    let (kind, expiry, written) = (version.kind.visible(), wall_expiry(&version, now), version.dot.time);
+    let kind = version.kind.visible();
+    let expiry = wall_expiry(&version, now);
+    let written = version.dot.time;
     let (EdgeWindow { value, before, after }, edge) = match Contents::of(&version) {
         Contents::Inline(value) => {
             let value = without_expired_fields(kind, value, now);

@@ -296,7 +296,9 @@ impl Replica {
     ) -> Result<MergeResult, Failure> {
         let (slot, database) = key_head(cell).unwrap_or_default();
         let mut op = CellOp::new(self, cells, cell, self.clock.now());
-        let (mut fenced, mut is_deposed, partition) = (0, false, self.options.layout.partition_of(slot));
+        let mut fenced = 0;
+        let mut is_deposed = false;
+        let partition = self.options.layout.partition_of(slot);
         let applied = op.update(|op, mine, draft| {
             let is_stale = theirs.may_be_computed()
                 && origin.commit.is_none()
@@ -407,7 +409,8 @@ impl Replica {
         (node, theirs, fence): (NodeNumber, &RecordView<'_>, Time),
     ) -> Result<MergeResult, Failure> {
         let (slot, database) = key_head(cell).unwrap_or_default();
-        let (mut is_deposed, partition) = (false, self.options.layout.partition_of(slot));
+        let mut is_deposed = false;
+        let partition = self.options.layout.partition_of(slot);
         let mut op = CellOp::new(self, cells, cell, self.clock.now());
         let applied = op.update(|op, mine, draft| {
             is_deposed =

@@ -44,7 +44,8 @@ pub(super) fn affected_partitions(layout: PartitionLayout, lost: &[ScanRange]) -
             partitions.insert(PartitionId(layout.partitions() - 1));
             continue;
         }
-        let (first, last) = (layout.partition_of(slot_at(&range.from)), layout.partition_of(slot_at(&range.to)));
+        let first = layout.partition_of(slot_at(&range.from));
+        let last = layout.partition_of(slot_at(&range.to));
         if last.0 >= layout.partitions() {
             return (0..layout.partitions()).map(PartitionId).collect();
         }

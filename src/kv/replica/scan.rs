@@ -138,8 +138,11 @@ impl Replica {
     pub(crate) fn page_in(&self, query: &PageQuery, txn: Option<&ExclusiveTxn>) -> Result<Page, Failure> {
         let at_ms = self.clock.expiry_time(query.now).own_ms();
         let page = Page::default();
-        let (skipped, skipped_bytes) = (0, 0);
-        let (last, beyond, failure) = (None, None, None);
+        let skipped = 0;
+        let skipped_bytes = 0;
+        let last = None;
+        let beyond = None;
+        let failure = None;
         let mut builder = PageBuilder {
             replica: self,
             txn,
@@ -177,13 +180,15 @@ impl Replica {
         txn: Option<&ExclusiveTxn>,
     ) -> Result<Page, Failure> {
         let random = self.random.next_u64();
-        let (start, hash) = ((random >> 32) as u16 % SLOTS, random as u32);
+        let start = (random >> 32) as u16 % SLOTS;
+        let hash = random as u32;
         for slot in (start..SLOTS).chain(0..start).map(Slot) {
             if self.slot_key_count(txn, slot, database) == 0 {
                 continue;
             }
             for hash in [hash, 0] {
-                let (cursor, end_slot) = (encode_cursor(slot, hash), slot.0 + 1);
+                let cursor = encode_cursor(slot, hash);
+                let end_slot = slot.0 + 1;
                 let request = PageRequest { cursor, end_slot, limit: PageLimit::First(1), pattern: None };
                 let visibility = PageConsumer::Client;
                 let page =
@@ -232,7 +237,8 @@ impl PageBuilder<'_> {
     /// Reads from `place` up to the slot `end` as one range. Returns the position to resume from if the page fills up
     /// first.
     fn read(&mut self, position: ScanPosition, end: u16) -> Result<Option<ScanPosition>, Failure> {
-        let (replica, database) = (self.replica, self.query.database);
+        let replica = self.replica;
+        let database = self.query.database;
         let (slot, hash) = position;
         let may_skip = end == slot.0 + 1 && self.query.consumer != PageConsumer::Txn;
         if may_skip && replica.slot_key_count(self.txn, slot, database) == 0 {
@@ -240,8 +246,9 @@ impl PageBuilder<'_> {
         }
         let mut range = ScanRange { from: range_start(slot.0, database, hash), to: range_end(end - 1, database) };
         loop {
-            let (txn, limit, visit) =
-                (self.txn, self.next_limit(), &mut |key: &[u8], value: &[u8]| self.visit(key, value));
+            let txn = self.txn;
+            let limit = self.next_limit();
+            let visit = &mut |key: &[u8], value: &[u8]| self.visit(key, value);
             let next = match txn {
                 None => replica.engine.scan(&range, limit, visit)?,
                 Some(txn) => txn.lock.scan(&range, limit, visit)?,
@@ -415,7 +422,8 @@ mod tests {
     impl Node {
         fn new() -> Node {
             let machine = SimMachine::new(1);
-            let (env, dir) = (machine.env(), PathBuf::from("data"));
+            let env = machine.env();
+            let dir = PathBuf::from("data");
             let ledger = Ledger::found(env.disk.clone(), &*env.random, &dir, PartitionLayout::default());
             let options = Options::new(dir, Durability::None);
             let ledger = ledger.expect("an empty disk");
@@ -437,7 +445,8 @@ mod tests {
         fn apply(&self, database: u8, key: &str, action: Action) {
             let key_span = Span { start: 0, len: key.len() as u32 };
             let operation = Operation { database: Database(database), key: Operand::Input(key_span), action };
-            let (mut arena, mut scratch) = (Vec::new(), Scratch::default());
+            let mut arena = Vec::new();
+            let mut scratch = Scratch::default();
             let work = Workspace {
                 input: key.as_bytes(),
                 arena: &mut arena,

@@ -34,9 +34,11 @@ impl<C: Cells> CellOp<'_, C> {
         (payload, expiry): (&[u8], Option<u64>),
         arena: &mut Vec<u8>,
     ) -> Result<Applied, Failure> {
-        let (at_ms, expiry) = (self.at_ms(), self.to_own_time(expiry));
+        let at_ms = self.at_ms();
+        let expiry = self.to_own_time(expiry);
         self.update(|write, old, draft| {
-            let (dot, floor) = (dot_after(write, old, token), write.purge_floor());
+            let dot = dot_after(write, old, token);
+            let floor = write.purge_floor();
             let plan = if expiry.is_some_and(|expiry| expiry <= at_ms) {
                 let end = if write.replica.is_clustered() { delete_covered } else { remove_covered };
                 end(old, token, floor, dot)?
@@ -65,7 +67,8 @@ impl<C: Cells> CellOp<'_, C> {
             if !removes && token.iter().all(|entry| old.covers(entry)) {
                 return Ok((outcome, Verdict::Keep));
             }
-            let (floor, dot) = (write.purge_floor(), dot_after(write, old, token));
+            let floor = write.purge_floor();
+            let dot = dot_after(write, old, token);
             write.store_written(remove_covered(old, token, floor, dot)?, draft);
             Ok((outcome, Verdict::Put))
         })

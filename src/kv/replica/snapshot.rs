@@ -88,7 +88,8 @@ fn write(
     snapshot.copy_to(&store)?;
     let found = inspect(disk, &store)?;
     if let Some(damage) = found.damages().next() {
-        let (to, path) = (to.display(), damage.path.display());
+        let to = to.display();
+        let path = damage.path.display();
         let what = format!("{to}: the snapshot is damaged: {path} at {}: {}", damage.offset, damage.what);
         return Err(Failure::Storage(what.into()));
     }
@@ -147,7 +148,8 @@ mod tests {
 
     /// Returns a stopped node and a snapshot of its store.
     fn stopped() -> (SimMachine, Ledger, Snapshot) {
-        let (machine, data) = (SimMachine::new(1), Path::new("/data"));
+        let machine = SimMachine::new(1);
+        let data = Path::new("/data");
         let env = machine.env();
         let ledger =
             Ledger::found(Arc::clone(&env.disk), &*env.random, data, PartitionLayout::default()).expect("a new node");
@@ -168,7 +170,8 @@ mod tests {
                 if is_there {
                     machine.disk.make_dir(to).expect("a sound disk");
                 }
-                let (before, first) = (machine.disk.files(), machine.disk.operations());
+                let before = machine.disk.files();
+                let first = machine.disk.operations();
                 machine.disk.fail_at(first + at, Fault::Full);
                 let copied = write_snapshot(&snapshot, (&ledger.facts(), 1), to);
                 machine.disk.heal();

@@ -30,7 +30,8 @@ impl Replica {
     pub(crate) fn open_view(&self) -> Result<ReplicaView, Failure> {
         let flush_times = || Vec::from_iter((0..DATABASES).map(|database| self.flush_time(Database(database))));
         loop {
-            let (before, store) = (flush_times(), self.engine.read_view()?);
+            let before = flush_times();
+            let store = self.engine.read_view()?;
             // A flush in between might be in only one of the two.
             if flush_times() == before {
                 return Ok(ReplicaView { store, flush_times: before });
@@ -64,7 +65,8 @@ impl ReplicaView {
     /// Encodes a stored record without its flushed versions. Also returns the approximate size of the key's chunks.
     fn visible(&self, database: Database, stored: &[u8]) -> Result<(Vec<u8>, usize), Failure> {
         let flushed = self.flush_times.get(usize::from(database.0)).copied().unwrap_or_default();
-        let (record, mut bytes) = (view(Some(stored), flushed)?, Vec::with_capacity(stored.len()));
+        let record = view(Some(stored), flushed)?;
+        let mut bytes = Vec::with_capacity(stored.len());
         if record.entries().len() > 0 {
             RecordDraft::from_record(&record).encode(&mut bytes);
         }
@@ -88,7 +90,8 @@ impl ReplicaView {
         limit: ScanLimit,
         mut visit: impl FnMut(&[u8], &[u8]),
     ) -> Result<Vec<u8>, Failure> {
-        let (mut entries, mut bytes) = (0, 0_usize);
+        let mut entries = 0;
+        let mut bytes = 0_usize;
         let is_full = |entries, bytes| entries >= limit.entries || bytes >= limit.bytes;
         let mut reached = Vec::new();
         for _ in 0..MAX_SEEKS {

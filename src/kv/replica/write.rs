@@ -179,7 +179,8 @@ impl WriteContext<'_> {
         if actors as u64 > self.replica.actors.load(Ordering::Relaxed) {
             self.replica.actors.fetch_max(actors as u64, Ordering::Relaxed);
         }
-        let (expiry_out, expiry_in) = (bucket_of(change.before.expiry), bucket_of(change.after.expiry));
+        let expiry_out = bucket_of(change.before.expiry);
+        let expiry_in = bucket_of(change.after.expiry);
         CountDelta { keys: change.key_delta(), expiry_out, expiry_in, ..CountDelta::default() }
     }
 
@@ -239,7 +240,8 @@ impl WriteContext<'_> {
 
     /// Deletes all versions.
     fn store_delete(&self, old: &RecordView<'_>, draft: &mut storage::Draft<'_>) -> Result<Verdict, Failure> {
-        let (dot, floor) = (self.next_dot(old), self.purge_floor());
+        let dot = self.next_dot(old);
+        let floor = self.purge_floor();
         let plan = if self.replica.is_clustered() && !Bug::DeleteLeavesNoMarker.is_planted() {
             overwrite(
                 old,

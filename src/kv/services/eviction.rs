@@ -125,7 +125,8 @@ impl<'a> Evictor<'a> {
     /// must not grow.
     async fn watch_size(self, is_stuck: &AtomicBool) {
         let eviction = self.replica.eviction();
-        let (mut ceiling, mut last_limit) = (u64::MAX, None);
+        let mut ceiling = u64::MAX;
+        let mut last_limit = None;
         loop {
             let Some(limit) = eviction.limit() else {
                 eviction.set_ceiling(None);
@@ -150,7 +151,8 @@ impl<'a> Evictor<'a> {
         let eviction = self.replica.eviction();
         loop {
             eviction.wait_for_limit().await;
-            let (replica, begun) = (Arc::clone(self.replica), Instant::now());
+            let replica = Arc::clone(self.replica);
+            let begun = Instant::now();
             if eviction.stats().is_measuring
                 && let Err(failure) = self.coordinator.io().on_pool(move || replica.measure_data()).await
             {
@@ -209,7 +211,8 @@ impl<'a> Evictor<'a> {
         }
         let count = (share / rounds.key_bytes).min(MAX_SAMPLE_KEYS as u64) as usize * per_victim;
         let count = count.clamp(MIN_SAMPLE_KEYS, MAX_SAMPLE_KEYS);
-        let (replica, cursors) = (Arc::clone(self.replica), Arc::clone(&rounds.cursors));
+        let replica = Arc::clone(self.replica);
+        let cursors = Arc::clone(&rounds.cursors);
         let sample = self
             .coordinator
             .io()
@@ -243,7 +246,8 @@ impl<'a> Evictor<'a> {
     /// missed deletes.
     async fn unconfirmed_bytes(self) -> u64 {
         let Some(cluster) = self.coordinator.cluster() else { return 0 };
-        let (view, sizes) = (cluster.view(), self.replica.partition_bytes());
+        let view = cluster.view();
+        let sizes = self.replica.partition_bytes();
         let replicas: BTreeSet<_> =
             sizes.iter().flat_map(|(partition, _)| view.placement(*partition).nodes()).collect();
         let peers: Vec<_> = cluster.responsive_peers().into_iter().filter(|peer| replicas.contains(peer)).collect();
@@ -366,7 +370,8 @@ impl<'a> Evictor<'a> {
         Some(match postcard::from_bytes(bytes).ok()? {
             Request::Accesses { hashes, at_ms } => ACCESSES.answer(&self.local_accesses(&hashes, at_ms)),
             Request::Sizes => {
-                let (view, mut sizes) = (cluster.view(), self.replica.partition_bytes());
+                let view = cluster.view();
+                let mut sizes = self.replica.partition_bytes();
                 // A pending replica may have copied the stale keys of the node that asks.
                 sizes.retain(|(partition, _)| !view.placement(*partition).is_pending(cluster.me()));
                 SIZES.answer(&sizes)
@@ -441,7 +446,8 @@ mod tests {
         let effect = |written: Option<u64>, numbers| {
             let kind = ValueKind::String;
             let version = |time| Current { kind, value: b"v", expiry: None, written: Time(time), before: 0, after: 0 };
-            let (value, arena) = (&mut Vec::new(), &mut Vec::new());
+            let value = &mut Vec::new();
+            let arena = &mut Vec::new();
             let mut draft = Draft::new((kind, None), value, arena);
             evict_if_unchanged(written.map(version), &Inputs { numbers, ..Inputs::default() }, &mut draft)
         };

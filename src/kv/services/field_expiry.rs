@@ -59,7 +59,8 @@ impl<'a> FieldExpirer<'a> {
             let mut round = Vec::new();
             remaining.retain(|hash, parts| {
                 let Some(part) = parts.next().filter(|_| self.leads_hash(hash)) else { return false };
-                let (kind, numbers) = (Some(ValueKind::Hash), [i64::from(part), i64::from(parts.end), 0]);
+                let kind = Some(ValueKind::Hash);
+                let numbers = [i64::from(part), i64::from(parts.end), 0];
                 round.push((hash.clone(), Params { kind, numbers, reach: Reach::ExpiredFields, ..Params::default() }));
                 parts.start < parts.end
             });

@@ -187,11 +187,13 @@ impl Batch {
     /// Other transactions keep theirs.
     pub async fn await_txn_memory(&mut self, memory: &Arc<ClientMemory>) -> Result<(), NoMemory> {
         self.shrink();
-        let (missing, script) = (self.memory.missing_for_txn, take(&mut self.memory.script_bytes));
+        let missing = self.memory.missing_for_txn;
+        let script = take(&mut self.memory.script_bytes);
         let replies = self.memory.txn.take().map_or(0, |txn| txn.bytes() - script);
         // Doubling bounds how often a transaction that keeps growing starts again.
         let wanted = |held: usize, missing: usize| if missing > 0 { missing.max(2 * held) } else { held };
-        let (replies, script) = (wanted(replies, missing.replies), wanted(script, missing.script));
+        let replies = wanted(replies, missing.replies);
+        let script = wanted(script, missing.script);
         self.memory.txn = Some(memory.await_txn(replies + script).await?);
         self.memory.script_bytes = script;
         Ok(())

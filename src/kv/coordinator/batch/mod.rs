@@ -339,7 +339,9 @@ impl Batch {
     pub(super) fn next_request<'a>(&'a mut self, input: &'a [u8]) -> NextRequest<'a> {
         let BatchResults { plan, outcomes, exclusive: held, .. } = &mut self.results;
         self.scratch.traces.current = outcomes.len();
-        let (arena, scratch, fetched) = (&mut plan.arena, &mut self.scratch, &*self.fetched);
+        let arena = &mut plan.arena;
+        let scratch = &mut self.scratch;
+        let fetched = &*self.fetched;
         let work = Workspace { input, arena, scratch, fetched, now: plan.now, replication: None, leader: None };
         NextRequest { request: &plan.requests[outcomes.len()], exclusive: held.as_deref(), work }
     }
@@ -348,7 +350,9 @@ impl Batch {
     #[inline]
     pub(super) fn workspace<'a>(&'a mut self, input: &'a [u8]) -> Workspace<'a> {
         let plan = &mut self.results.plan;
-        let (arena, scratch, fetched) = (&mut plan.arena, &mut self.scratch, &*self.fetched);
+        let arena = &mut plan.arena;
+        let scratch = &mut self.scratch;
+        let fetched = &*self.fetched;
         Workspace { input, arena, scratch, fetched, now: plan.now, replication: None, leader: None }
     }
 
@@ -365,7 +369,9 @@ impl Batch {
     /// Standalone nodes only.
     pub fn run_coalesced(&mut self, replica: &Replica, input: &[u8], until: usize) {
         let BatchResults { plan, outcomes, .. } = &mut self.results;
-        let (arena, scratch, fetched) = (&mut plan.arena, &mut self.scratch, &*self.fetched);
+        let arena = &mut plan.arena;
+        let scratch = &mut self.scratch;
+        let fetched = &*self.fetched;
         let work = Workspace { input, arena, scratch, fetched, now: plan.now, replication: None, leader: None };
         let operations = plan.requests[outcomes.len()..until].iter().map_while(BatchRequest::cell);
         let position = replica.large().apply_coalesced(operations, work, outcomes);
@@ -404,7 +410,8 @@ impl Batch {
     /// The keys of the next operations before `until`.
     pub(super) fn take_keys(&mut self, access: Access, input: &[u8], until: usize) -> KeySet {
         let mut keys = std::mem::take(&mut self.keys);
-        let (done, plan) = (self.done(), &self.results.plan);
+        let done = self.done();
+        let plan = &self.results.plan;
         keys.refill(access, cell_operations(&plan.requests[done..until]), (input, &plan.arena), &mut self.scratch);
         keys
     }

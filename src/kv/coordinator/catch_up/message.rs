@@ -86,7 +86,9 @@ pub(super) fn put_edits(out: &mut Vec<u8>, fence: Time, page: &EditPage) {
 
 pub(super) fn read_edits(bytes: &[u8]) -> Result<(Time, EditPage), DecodeError> {
     let reader = &mut Reader::new(bytes);
-    let (fence, record, has_more) = (Time(reader.u64()?), reader.prefixed()?.to_vec(), reader.u8()? != 0);
+    let fence = Time(reader.u64()?);
+    let record = reader.prefixed()?.to_vec();
+    let has_more = reader.u8()? != 0;
     let mut page = EditPage { record, has_more, ..EditPage::default() };
     for _ in 0..reader.varint()? {
         page.chunk_sets.push((read_dot(reader)?, reader.u64()?));
@@ -110,7 +112,8 @@ pub(super) fn put_chunks(out: &mut Vec<u8>, page: &ChunkPage) {
 }
 
 pub(super) fn read_chunks(bytes: &[u8]) -> Result<ChunkPage, DecodeError> {
-    let (reader, mut page) = (&mut Reader::new(bytes), ChunkPage::default());
+    let reader = &mut Reader::new(bytes);
+    let mut page = ChunkPage::default();
     if reader.u8()? != 0 {
         page.end = Some((read_dot(reader)?, reader.prefixed()?.to_vec()));
     }
@@ -127,7 +130,8 @@ pub(super) fn put_whole(out: &mut Vec<u8>, fence: Time, record: &[u8]) {
 
 /// Returns the records with their fences, or `None` if the bytes are malformed.
 pub(super) fn read_whole(bytes: &[u8]) -> Option<Vec<(Record, Time)>> {
-    let (mut reader, mut records) = (Reader::new(bytes), Vec::new());
+    let mut reader = Reader::new(bytes);
+    let mut records = Vec::new();
     while !reader.is_empty() {
         let fence = Time(reader.u64().ok()?);
         records.push((Record::decode(reader.prefixed().ok()?.to_vec()).ok()?, fence));
@@ -145,7 +149,8 @@ mod tests {
 
     #[test]
     fn whole_records_round_trip_and_arbitrary_bytes_decode_to_a_bounded_size() {
-        let (record, mut bytes) = (RecordDraft::from_record(&RecordView::default()).to_record(), Vec::new());
+        let record = RecordDraft::from_record(&RecordView::default()).to_record();
+        let mut bytes = Vec::new();
         [Time(3), Time(4)].into_iter().for_each(|fence| put_whole(&mut bytes, fence, record.as_bytes()));
         assert_eq!(read_whole(&bytes), Some(vec![(record.clone(), Time(3)), (record, Time(4))]));
         assert_eq!(read_whole(&bytes[..bytes.len() - 1]), None);
@@ -154,11 +159,13 @@ mod tests {
 
     #[test]
     fn pages_round_trip_and_arbitrary_bytes_decode_to_a_bounded_size() {
-        let (dot, base) = (dot_of((1, 9)), dot_of((2, 7)));
+        let dot = dot_of((1, 9));
+        let base = dot_of((2, 7));
         let steps = vec![EditStep { dot, base, edits: [1, 2].into() }];
         let edits = EditPage { record: vec![3], chunk_sets: vec![(dot, 4)], steps, has_more: true };
         let chunks = ChunkPage { chunks: [(-5, vec![6]), (8, Vec::new())].into(), end: Some((dot, vec![7])) };
-        let (mut first, mut second) = (Vec::new(), Vec::new());
+        let mut first = Vec::new();
+        let mut second = Vec::new();
         put_edits(&mut first, Time(5), &edits);
         put_chunks(&mut second, &chunks);
         assert_eq!((read_edits(&first).ok(), read_chunks(&second).ok()), (Some((Time(5), edits)), Some(chunks)));

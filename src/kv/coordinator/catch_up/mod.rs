@@ -143,7 +143,9 @@ impl CatchUps {
 
     /// Returns when the next page may be requested, after one of `bytes`. Up to a second of unused bandwidth is saved.
     fn pace(&self, bytes: usize, bandwidth: u64) -> Instant {
-        let (mut until, now, burst) = (self.paced_until.lock(), Instant::now(), Duration::from_secs(1));
+        let mut until = self.paced_until.lock();
+        let now = Instant::now();
+        let burst = Duration::from_secs(1);
         let next = until.unwrap_or(now).clamp(now, now + 10 * burst)
             + Duration::from_secs_f64(bytes as f64 / bandwidth as f64);
         *until = Some(next);
@@ -193,7 +195,8 @@ impl Cluster {
         sync: Option<Weak<SyncCatchUp>>,
     ) -> Result<CancellationToken, Failure> {
         let (coordinator, cluster) = self.coordinator().zip(self.weak_self()).ok_or(Failure::Stopping)?;
-        let (cell, done) = (Replica::cell(key.0, &key.1), CancellationToken::new());
+        let cell = Replica::cell(key.0, &key.1);
+        let done = CancellationToken::new();
         let partition = coordinator.replica.partition_of_cell(&cell);
         let mut running = self.catch_ups().running.lock();
         if let Some(catch_up) = running.get(&cell) {
@@ -248,7 +251,8 @@ impl CatchUpRequest {
         cluster: &Cluster,
         key: &OwnedKey,
     ) -> Result<Vec<u8>, Failure> {
-        let (replica, cell) = (Arc::clone(&coordinator.replica), Replica::cell(key.0, &key.1));
+        let replica = Arc::clone(&coordinator.replica);
+        let cell = Replica::cell(key.0, &key.1);
         let partition = replica.partition_of_cell(&cell);
         // Even a catch-up that has just begun counts, because it may become slow before the next answer.
         let is_behind = cluster.catch_ups().running.lock().values().any(|it| it.partition == partition);
@@ -256,7 +260,8 @@ impl CatchUpRequest {
         let mut state = SenderState { is_busy, is_urgent: cluster.transfers().blocks_writes(key) };
         match self {
             CatchUpRequest::Edits(known) => {
-                let (known, fence) = (known.into_iter().map(dot_of), replica.advertised_fence(partition));
+                let known = known.into_iter().map(dot_of);
+                let fence = replica.advertised_fence(partition);
                 let read = move || {
                     let (page, position) = replica.large().edit_page(&cell, &known.collect::<Vec<_>>())?;
                     let mut answer = state.encode();
@@ -272,8 +277,8 @@ impl CatchUpRequest {
                 // The copy may keep the link so busy that its receiver cannot be asked in time.
                 cluster.catch_ups().record_progress(&cell, Instant::now());
                 let read = move || {
-                    let (page, mut answer) =
-                        (replica.large().chunk_page((&cell, chunk_set), (id, page))?, state.encode());
+                    let page = replica.large().chunk_page((&cell, chunk_set), (id, page))?;
+                    let mut answer = state.encode();
                     answer.reserve(Threshold::CatchUpPageBytes.get());
                     put_chunks(&mut answer, &page);
                     Ok(answer)

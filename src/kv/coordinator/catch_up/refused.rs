@@ -88,11 +88,13 @@ impl Coordinator {
     }
 
     async fn find_remedies(&self, cluster: &Cluster, items: &[WriteItem<'_>]) -> Remedies {
-        let (mut remedies, mut loader) = (Remedies::default(), CellLoader::new(&self.io, cluster));
+        let mut remedies = Remedies::default();
+        let mut loader = CellLoader::new(&self.io, cluster);
         let can_batch = cluster.level() >= ProtocolLevel::BATCHED_CATCH_UPS;
         let hot_since_ms = self.replica.clock().now().own_ms().saturating_sub(HOT_KEY_MS);
         for (index, item) in items.iter().enumerate() {
-            let (key, cell) = ((item.database, item.key.to_vec()), Replica::cell(item.database, item.key));
+            let key = (item.database, item.key.to_vec());
+            let cell = Replica::cell(item.database, item.key);
             let record = RecordView::decode(item.record).unwrap_or_default();
             let has_old_ballot = self.replica.has_old_ballot(&cell, &record);
             if !has_old_ballot && !has_delta(&record) {
@@ -161,7 +163,9 @@ impl Coordinator {
 
     /// Stores fetched records, each with its sender's fence. Returns the versions that are still missing.
     async fn store_small(&self, cluster: &Cluster, page: Vec<(Wanted, (Record, Time))>) -> Vec<Wanted> {
-        let (mut left, mut outdated, mut records) = (Vec::new(), Vec::new(), Vec::new());
+        let mut left = Vec::new();
+        let mut outdated = Vec::new();
+        let mut records = Vec::new();
         for (mut wanted, (record, fence)) in page {
             let cell = Replica::cell(wanted.key.0, &wanted.key.1);
             if !record.view().covers(wanted.dot) || lacks_elements(&record.view()) {
@@ -196,7 +200,9 @@ impl Coordinator {
     ) -> Result<Vec<u8>, Failure> {
         let replica = Arc::clone(&self.replica);
         let read = move || {
-            let (mut answer, mut record, mut position) = (Vec::new(), Vec::new(), Lsn(0));
+            let mut answer = Vec::new();
+            let mut record = Vec::new();
+            let mut position = Lsn(0);
             for (database, key) in keys {
                 let fence = replica.advertised_fence(replica.partition_of(database, &key));
                 record.clear();

@@ -21,7 +21,8 @@ impl Coordinator {
             };
             let others = self.followers(cluster, &key).0.into_iter().filter(|node| *node != request.node);
             let sources = std::iter::once(request.node).chain(others).collect();
-            let (goal, job) = (Goal::AsAt(request.node, request.wanted), Arc::downgrade(&request));
+            let goal = Goal::AsAt(request.node, request.wanted);
+            let job = Arc::downgrade(&request);
             let Ok(done) = cluster.start_catch_up(&key, goal, sources, Some(job.clone())) else {
                 request.finish();
                 continue;

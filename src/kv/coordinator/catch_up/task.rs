@@ -102,7 +102,8 @@ impl CatchUpTask {
 
     /// Decides whether this node yields, once the catch-up has run for `elapsed`.
     fn update_yielding(&self, elapsed: Duration) {
-        let (limit, mut substitute) = (self.cluster.options().timeout, None);
+        let limit = self.cluster.options().timeout;
+        let mut substitute = None;
         self.update(|it| {
             // Early enough for the commands that wait to run elsewhere in time. A catch-up that is slow only because
             // of round trips gets longer, since two changes of leader take more of them.
@@ -146,15 +147,17 @@ impl CatchUpTask {
 
     /// Asks one source after the other for the missed edits, and merges the first record that they lead to.
     async fn use_edits(&self, goal: Goal) -> Result<EditResult, Failure> {
-        let (transfers, mut to_copy) = (self.cluster.transfers(), Vec::new());
+        let transfers = self.cluster.transfers();
+        let mut to_copy = Vec::new();
         let _permit = transfers.follower_permit().await;
         let _buffer = transfers.buffer_deltas(&self.cell);
         for node in self.sources.iter().copied() {
             let Ok(Offer { record, fence, chunk_sets, steps, state }) = self.fetch_offer(node, goal).await else {
                 continue;
             };
-            let (replica, cell, theirs) =
-                (Arc::clone(&self.coordinator.replica), self.cell.clone(), Arc::clone(&record));
+            let replica = Arc::clone(&self.coordinator.replica);
+            let cell = self.cell.clone();
+            let theirs = Arc::clone(&record);
             let prepared =
                 self.coordinator.io.on_pool(move || replica.large().prepare_versions(&cell, &theirs.view(), &steps));
             let (dot, is_final) = match prepared.await? {
@@ -196,12 +199,14 @@ impl CatchUpTask {
     }
 
     async fn fetch_offer(&self, node: NodeNumber, goal: Goal) -> Result<Offer, Failure> {
-        let (replica, mut known) = (&self.coordinator.replica, Vec::new());
+        let replica = &self.coordinator.replica;
+        let mut known = Vec::new();
         let mut loader = CellLoader::new(&self.coordinator.io, &self.cluster);
         loader
             .read(&self.cell, &Vec::new, &mut |mine| known = replica.large_store().base_versions(&self.cell, mine))
             .await?;
-        let (mut steps, mut bytes) = (BTreeMap::new(), 0);
+        let mut steps = BTreeMap::new();
+        let mut bytes = 0;
         loop {
             let (state, answer) = self.ask(node, CatchUpRequest::edits(&known), MIN_RETRY_TIME).await?;
             let (fence, page) = read_edits(&answer).map_err(|_| self.unanswered(node))?;
@@ -223,10 +228,12 @@ impl CatchUpTask {
 
     /// Copies a chunk set of `node`.
     async fn copy(&self, node: NodeNumber, chunk_set: u64) -> Result<(), Failure> {
-        let (replica, catch_ups) = (&self.coordinator.replica, self.cluster.catch_ups());
+        let replica = &self.coordinator.replica;
+        let catch_ups = self.cluster.catch_ups();
         let _permit = catch_ups.copy_permits.acquire().await;
-        let (copy, id, begun) =
-            (Arc::new(replica.large().begin_copy(&self.cell)), replica.next_random(), Instant::now());
+        let copy = Arc::new(replica.large().begin_copy(&self.cell));
+        let id = replica.next_random();
+        let begun = Instant::now();
         for number in 0.. {
             let retry_time = begun.elapsed().clamp(MIN_RETRY_TIME, MAX_RETRY_TIME);
             let (state, answer) =
@@ -235,7 +242,9 @@ impl CatchUpTask {
             catch_ups.record_progress(&self.cell, Instant::now());
             let mut stall_timer = StallTimer::default();
             let position = loop {
-                let (replica, copy, page) = (Arc::clone(replica), Arc::clone(&copy), Arc::clone(&page));
+                let replica = Arc::clone(replica);
+                let copy = Arc::clone(&copy);
+                let page = Arc::clone(&page);
                 match self.coordinator.io.on_pool(move || replica.large().write_chunk_page(&copy, &page)).await? {
                     Some(position) => break position,
                     None => self.coordinator.io.await_store(&mut stall_timer).await?,
@@ -276,7 +285,8 @@ impl CatchUpTask {
     ) -> Result<(SenderState, Vec<u8>), Failure> {
         // Any replica may have the edits, but a copy cannot change its sender.
         let has_other_source = matches!(request, CatchUpRequest::Edits(_)) && self.sources.last() != Some(&node);
-        let (cluster, request) = (&*self.cluster, LeaderRequest::Missed(self.key.clone(), request));
+        let cluster = &*self.cluster;
+        let request = LeaderRequest::Missed(self.key.clone(), request);
         let mut give_up_at = None;
         loop {
             let answer = match has_other_source {

@@ -372,7 +372,8 @@ impl Coordinator {
         members: &[NodeNumber],
         call: ForwardCall<'_>,
     ) -> ForwardAttempt {
-        let (mut reported, mut epoch_mismatch) = (ForwardAttempt::Unreachable, false);
+        let mut reported = ForwardAttempt::Unreachable;
+        let mut epoch_mismatch = false;
         for node in members {
             if *node == cluster.me() {
                 return ForwardAttempt::RunLocally;
@@ -424,7 +425,8 @@ impl Coordinator {
     /// answer is used.
     async fn send_hedged(&self, cluster: &Cluster, members: &[NodeNumber], call: ForwardCall<'_>) -> ForwardAttempt {
         let mut asked = FuturesUnordered::new();
-        let (mut reported, mut epoch_mismatch) = (ForwardAttempt::Unreachable, false);
+        let mut reported = ForwardAttempt::Unreachable;
+        let mut epoch_mismatch = false;
         for (index, node) in members.iter().enumerate() {
             let terms = call.terms_to_send(cluster);
             let is_last = index + 1 == members.len();
@@ -471,7 +473,9 @@ impl Coordinator {
     #[must_use]
     pub fn parse_local_replies(&self, answer: &PeerMessage, count: usize, receipt: Option<&Receipt>) -> ForwardReplies {
         let Some(cluster) = self.cluster() else { return fail_all(count, &no_member_error()) };
-        let (kind, epoch, time) = (answer.kind(), cluster.view().topology.epoch(), self.replica.clock().hlc_now());
+        let kind = answer.kind();
+        let epoch = cluster.view().topology.epoch();
+        let time = self.replica.clock().hlc_now();
         let frame = Frame {
             header: FrameHeader { kind, request: 0, epoch, time, time_left_ms: 0 },
             body: answer.body().to_vec().into(),

@@ -38,14 +38,17 @@ impl Coordinator {
         commit: &CommitQueue,
         bytes: &mut Vec<u8>,
     ) -> Option<Ballot> {
-        let (cluster, replica) = (self.cluster()?, self.replica());
+        let cluster = self.cluster()?;
+        let replica = self.replica();
         let partition = replica.partition_of(database, key);
         if !cluster.view().placement(partition).includes(cluster.me()) {
             return None;
         }
-        let (before, promised) = (bytes.len(), replica.leadership().promised(partition)?);
+        let before = bytes.len();
+        let promised = replica.leadership().promised(partition)?;
         let floor = replica.gc().floor(partition);
-        let (answer, cell) = (&mut *bytes, Replica::cell(database, key));
+        let answer = &mut *bytes;
+        let cell = Replica::cell(database, key);
         let is_unlocked = || self.roles().txns.blockers(&cell).is_none();
         is_unlocked().then_some(())?;
         let shown = replica.read_record(&cell, &[], &mut |record| {

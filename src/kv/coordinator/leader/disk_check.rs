@@ -84,7 +84,8 @@ impl DiskCheck {
 
     /// For how long writes have been stalled since the last call, or zero if flushes and compaction have made no progress.
     pub(super) fn take_stall_with_progress(&mut self, replica: &Replica) -> Duration {
-        let (time, bytes) = (replica.engine().stalled_time(), replica.engine().background_bytes());
+        let time = replica.engine().stalled_time();
+        let bytes = replica.engine().background_bytes();
         let stalled = time.saturating_sub(std::mem::replace(&mut self.stalled_time, time));
         if std::mem::replace(&mut self.background_bytes, bytes) < bytes { stalled } else { Duration::ZERO }
     }

@@ -177,7 +177,8 @@ impl Leader {
 
     /// Whether this node is a replica of `partition` that is neither quarantined nor catching up.
     pub(super) fn may_lead(&self, partition: PartitionId) -> bool {
-        let (cluster, view) = (&self.cluster, self.cluster.borrow_view());
+        let cluster = &self.cluster;
+        let view = self.cluster.borrow_view();
         partition.0 < self.replica.layout().partitions()
             && (cluster.coordinates_all(&view) || cluster.coordinates(view.placement(partition)))
     }
@@ -219,7 +220,8 @@ impl Leader {
             sleep(POLL_PAUSE).await;
             return Ok(());
         }
-        let (replica, own) = (Arc::clone(&self.replica), ballots.clone());
+        let replica = Arc::clone(&self.replica);
+        let own = ballots.clone();
         self.is_promising.store(true, Ordering::Release);
         let promising = FlagGuard(&self.is_promising);
         self.io.on_pool(move || replica.leadership().promise(&own)).await?;
@@ -289,7 +291,8 @@ impl Leader {
         request: &LeaderRequest,
     ) -> Option<Vec<u8>> {
         let bytes = encode(request);
-        let (now, epoch) = (Instant::now(), self.cluster.view().topology.epoch());
+        let now = Instant::now();
+        let epoch = self.cluster.view().topology.epoch();
         let terms = CallContext { epoch, time: self.replica.clock().hlc_now(), now, deadline: now + limit };
         let answer =
             self.cluster.members().request(node, &PeerMessage::cold(topic::LEADER, &bytes), &terms).ok()?.await.ok()?;
@@ -315,7 +318,7 @@ impl Leader {
             if self.stop_computing(&fresh).await {
                 self.updates.drain(TAKEOVER_TIMEOUT).await;
             }
-            let (replica, fresh) = (Arc::clone(&self.replica), fresh);
+            let replica = Arc::clone(&self.replica);
             self.io.on_pool(move || replica.leadership().promise(&fresh)).await?;
         }
         let greater = |(partition, ballot): (PartitionId, Ballot)| {

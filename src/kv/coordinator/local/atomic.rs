@@ -73,7 +73,8 @@ impl Coordinator {
         if self.has_undecided_expiry(batch, input, until) {
             return BatchProgress::Waiting;
         }
-        let (first, kept) = (batch.done(), batch.arena_bytes());
+        let first = batch.done();
+        let kept = batch.arena_bytes();
         let keys = batch.take_keys(Access::Look, input, until);
         let snapshot = self.replica.multi_get(&keys);
         while batch.done() < until {

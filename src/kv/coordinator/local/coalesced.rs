@@ -12,7 +12,8 @@ use crate::replica::{Action, LockResult};
 impl Coordinator {
     /// Runs the operations before `until` atomically, if all are plain writes or deletes and none has to wait.
     pub fn try_coalesce_writes(&self, batch: &mut Batch, input: &[u8], until: usize) {
-        let (first, kept) = (batch.done(), batch.arena_bytes());
+        let first = batch.done();
+        let kept = batch.arena_bytes();
         let is_plain =
             |index| batch.cell(index).is_some_and(|it| matches!(it.action, Action::Write { .. } | Action::Delete));
         // The change feed would record the writes twice if they had to run again.

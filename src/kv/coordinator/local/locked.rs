@@ -54,7 +54,8 @@ impl Coordinator {
                 self.await_capacity(&mut backoff, self.replica.is_any_locked_by_long_command(keys)).await?;
                 continue;
             };
-            let (replica, count) = (Arc::clone(&self.replica), cold.len());
+            let replica = Arc::clone(&self.replica);
+            let count = cold.len();
             fetched = self.io.on_pool(move || replica.fetch_within(&cold, MAX_TXN_BYTES)).await?;
             if fetched.len() < count {
                 return Ok(None);
@@ -148,9 +149,12 @@ impl Coordinator {
             return self.try_apply_plain(locked, batch, input);
         };
         let Operation { database, key, action } = operation;
-        let (key, levels, at_ms) = (batch.operand(key, input).to_vec(), batch.levels(index), batch.now().own_ms());
+        let key = batch.operand(key, input).to_vec();
+        let levels = batch.levels(index);
+        let at_ms = batch.now().own_ms();
         let entry = receipt.begin_key((database, &key), if action.is_write() { levels.write } else { levels.read });
-        let (cell, mut before) = (Replica::cell(database, &key), None);
+        let cell = Replica::cell(database, &key);
+        let mut before = None;
         // If the record cannot be read, the operation fails too.
         drop(self.replica.read_locked(locked, &cell, &mut |record| before = newest_dot(record)));
         if !self.try_apply_plain(locked, batch, input) {

@@ -238,7 +238,8 @@ impl ExecutorTask {
     pub(super) async fn run_batch(&mut self) {
         let Some(ballot) = self.state.term.as_ref().map(|term| term.ballot) else { return };
         self.state.counter += 1;
-        let (sequence, log) = (Sequence { ballot, number: self.state.counter }, self.executor.log);
+        let sequence = Sequence { ballot, number: self.state.counter };
+        let log = self.executor.log;
         let batch = self.open_batch(sequence);
         let epoch = self.cluster.view().topology.epoch();
         // A leader that steps down waits briefly for this guard.
@@ -461,7 +462,8 @@ impl ExecutorTask {
     async fn await_release(&mut self, timeouts: u32, mut failures: u32) {
         let deadline = Instant::now() + self.cluster.options().timeout * timeouts;
         let mut silent = self.state.dirty.clone();
-        let (first, mut next_send) = (self.state.counter + 1, Instant::now());
+        let first = self.state.counter + 1;
+        let mut next_send = Instant::now();
         while silent.iter().any(|node| self.cluster.is_responsive(*node)) && Instant::now() < deadline && failures > 0 {
             if Instant::now() >= next_send {
                 let due = self.state.dirty.clone();

@@ -127,7 +127,8 @@ impl Delivery {
     pub(super) fn new(section: Section, waiting: Option<Nodes>, replicas: impl Fn(&[u8]) -> Nodes) -> Delivery {
         let mut recipients: Vec<Recipient> = Vec::new();
         for (offset, LoggedRecord { key, holders }) in section.records(waiting) {
-            let (others, cost) = (replicas(key.cell).into_iter().filter(|node| !holders.contains(node)), cost_of(key));
+            let others = replicas(key.cell).into_iter().filter(|node| !holders.contains(node));
+            let cost = cost_of(key);
             for node in holders.iter().copied().chain(others) {
                 let is_holder = holders.contains(&node);
                 let position = recipients.iter().position(|it| it.node == node && it.is_holder == is_holder);
@@ -229,7 +230,8 @@ impl Deliveries {
     /// The first records that are due to `node`, for the page `message`.
     pub(super) fn take_page(&mut self, node: NodeNumber, message: u64) -> DueRecords {
         self.nodes.entry(node).or_default().page = Some(message);
-        let (mut page, mut cost) = (Vec::new(), 0);
+        let mut page = Vec::new();
+        let mut cost = 0;
         for batch in &mut self.batches {
             let fits = |offset: &usize| {
                 let is_first = cost == 0;
@@ -376,7 +378,9 @@ mod tests {
 
     #[test]
     fn another_replica_gets_a_record_once_and_a_hint_if_it_is_away() {
-        let (c, mut deliveries, hints) = (NODES[2], batches(&["k"], b"r", &NODES[..2]), Cell::new(0));
+        let c = NODES[2];
+        let mut deliveries = batches(&["k"], b"r", &NODES[..2]);
+        let hints = Cell::new(0);
         assert_eq!([1, 2].map(|message| deliveries.take_for(c, message).len()), [1, 0]);
         deliveries.on_result(c, 2, Stored);
         deliveries.on_result(c, 1, Failed);

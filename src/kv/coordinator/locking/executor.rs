@@ -140,7 +140,8 @@ pub(super) struct Outgoing {
 
 impl Outgoing {
     fn request(&self, node: NodeNumber) -> LockRequest<'_> {
-        let (mut keys, mut limits) = (Vec::with_capacity(self.keys.len()), Vec::with_capacity(self.keys.len()));
+        let mut keys = Vec::with_capacity(self.keys.len());
+        let mut limits = Vec::with_capacity(self.keys.len());
         for key in self.keys.iter().filter(|key| key.replicas.contains(&node)) {
             keys.push(KeyRequest { cell: &key.cell.0, is_leader: key.leader == Some(node), promise: key.promise });
             limits.push(key.limits);
@@ -200,7 +201,9 @@ impl Executor {
         let (state, executor, in_flight) =
             (queue.state.take().unwrap_or_default(), Arc::clone(self), FuturesUnordered::new());
         drop(queue);
-        let (owned, cluster, queue) = (txns.owned(), Arc::clone(&txns.cluster), commit.cloned());
+        let owned = txns.owned();
+        let cluster = Arc::clone(&txns.cluster);
+        let queue = commit.cloned();
         let task = ExecutorTask { txns: owned, coordinator, cluster, executor, queue, state, in_flight };
         txns.cluster.background().spawn(task.run());
     }
@@ -288,7 +291,8 @@ impl ExecutorTask {
     }
 
     async fn run(mut self) {
-        let (mut last_batch, mut next_send) = (Instant::now(), Instant::now());
+        let mut last_batch = Instant::now();
+        let mut next_send = Instant::now();
         loop {
             let (has_work, end_of_pause) = {
                 let mut queue = self.executor.queue.lock();
@@ -306,7 +310,8 @@ impl ExecutorTask {
                 (last_batch, next_send) = (Instant::now(), Instant::now());
                 continue;
             }
-            let (now, end) = (Instant::now(), end_of_pause.unwrap_or(last_batch + LINGER));
+            let now = Instant::now();
+            let end = end_of_pause.unwrap_or(last_batch + LINGER);
             if now >= next_send && now < end {
                 self.release();
                 next_send = now + RESEND_PAUSE;
@@ -428,7 +433,8 @@ impl ExecutorTask {
             term.log.deliveries.held_bytes(node) > Threshold::RepeatedReleaseBytes.get() && !cluster.is_responsive(node)
         };
         nodes.retain(|node| cluster.is_reachable(*node) && !is_too_costly(*node));
-        let (log, sequence) = (self.executor.log, Sequence { ballot: term.ballot, number: message });
+        let log = self.executor.log;
+        let sequence = Sequence { ballot: term.ballot, number: message };
         // This node comes last, so that the others work while it does.
         for node in nodes.iter().filter(|node| **node != cluster.me()).chain(nodes.get(&cluster.me())).copied() {
             let header = LockRequest { batch, databases, ..LockRequest::new(log, sequence) };
@@ -584,7 +590,8 @@ fn call(
         let answer = txns.call_txn((node, epoch, limit), &message);
         return Box::pin(async move { LockResponse::decode(&answer.await.ok()?) });
     }
-    let (txns, queue) = (Arc::clone(txns), queue.cloned());
+    let txns = Arc::clone(txns);
+    let queue = queue.cloned();
     let deadline = Instant::now() + limit;
     let task = cluster.background().spawn(async move {
         if is_local {

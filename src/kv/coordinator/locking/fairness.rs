@@ -105,7 +105,9 @@ impl Transactions {
         let cluster = &self.cluster;
         let timeout = cluster.options().timeout;
         let used = timeout.saturating_sub(deadline.saturating_duration_since(Instant::now()));
-        let (log, executor, length) = (locks.log, locks.batch.ballot.node(), used / 2);
+        let log = locks.log;
+        let executor = locks.batch.ballot.node();
+        let length = used / 2;
         if used < timeout / STARVATION_DIVISOR || !locks.raise_pause(cell, length) {
             return;
         }
@@ -113,7 +115,8 @@ impl Transactions {
             return self.pause_key(log, cell.into(), length);
         }
         if cluster.level() >= ProtocolLevel::KEY_PAUSES {
-            let (txns, request) = (self.owned(), TxnRequest::Pause { log, cell: cell.into(), length });
+            let txns = self.owned();
+            let request = TxnRequest::Pause { log, cell: cell.into(), length };
             // If it is lost, the command asks again at the next batch.
             cluster.background().spawn(async move { txns.ask_txn::<()>((executor, timeout), &request).await.ok() });
         }

@@ -111,7 +111,8 @@ impl Transactions {
         id: Option<AttemptId>,
         queue: Option<&Arc<CommitQueue>>,
     ) -> FlushResponse {
-        let (databases, mut batch) = (flushed_databases(database), Batch::default());
+        let databases = flushed_databases(database);
+        let mut batch = Batch::default();
         queue.into_iter().for_each(|queue| batch.set_commit_queue(queue));
         let log = if id.is_some() { GLOBAL_LOG } else { self.global_log() };
         let mut txn = LockingTxn::new(self, log, ConsistencyLevel::Quorum, []);

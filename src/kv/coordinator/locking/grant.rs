@@ -40,8 +40,10 @@ impl GrantReader<'_> {
 
     /// Replaces `record` with that of the key at `index`. Returns `false` if the key is deferred.
     async fn read(&mut self, index: usize, record: &mut Vec<u8>) -> Result<bool, Failure> {
-        let (request, limits) = (self.request, self.limits(index));
-        let (cell, mut bytes) = (request.keys[index].cell, 0);
+        let request = self.request;
+        let limits = self.limits(index);
+        let cell = request.keys[index].cell;
+        let mut bytes = 0;
         // An executor of release 0.3.0 sends no limits, and would not ask again.
         let has_read_too_much = !request.limits.is_empty()
             && (self.read_bytes > Threshold::MaxGrantReadBytes.get() || self.loader.is_out_of_time(cell));
@@ -90,7 +92,8 @@ impl Transactions {
         unmerged: &Unmerged,
         out: &mut Vec<u8>,
     ) {
-        let (replica, keys) = (&self.replica, &request.keys);
+        let replica = &self.replica;
+        let keys = &request.keys;
         let mut reader = GrantReader {
             request,
             loader: self.loader(),
@@ -99,7 +102,8 @@ impl Transactions {
             read_bytes: 0,
             pacer: CopyPacer::default(),
         };
-        let (mut record, mut bytes) = (Vec::new(), 0);
+        let mut record = Vec::new();
+        let mut bytes = 0;
         let unreadable = self.unreadable_collections();
         out.reserve(keys.len() * GRANT_OVERHEAD);
         for (index, (&KeyRequest { cell, .. }, is_granted)) in keys.iter().zip(granted).enumerate() {
@@ -131,7 +135,8 @@ impl Transactions {
                     let is_leader =
                         is_readable && promised.is_some_and(|ballot| self.leader.leads_under(partition, ballot));
                     let may_lead = is_leader || is_readable && self.leader.may_lead(partition);
-                    let (is_copy_outpaced, record) = (replica.large().is_copy_outpaced(cell), &record[..]);
+                    let is_copy_outpaced = replica.large().is_copy_outpaced(cell);
+                    let record = &record[..];
                     let grant = Grant { promised, is_leader, may_lead, is_copy_outpaced, floor, record };
                     out.reserve(record.len() + GRANT_OVERHEAD);
                     append(out, &KeyResponse::Granted(if counts { grant } else { Grant::uncounted(record) }));

@@ -118,7 +118,8 @@ pub(in crate::coordinator) struct HolderQuery {
 
 impl HolderQuery {
     pub(in crate::coordinator) fn of_cells(cells: impl Iterator<Item = impl AsRef<[u8]>>) -> HolderQuery {
-        let (mut taken, mut bytes) = (Vec::new(), 0);
+        let mut taken = Vec::new();
+        let mut bytes = 0;
         for cell in cells {
             taken.push(Blob::from(cell.as_ref()));
             bytes += cell.as_ref().len();
@@ -195,7 +196,8 @@ impl Transactions {
         }
         let mut nodes = self.replicas_for(&query);
         nodes.retain(|node| *node != cluster.me() && cluster.is_responsive(*node));
-        let (request, deadline) = (TxnRequest::Holder(query), Instant::now() + QUERY_TIMEOUT);
+        let request = TxnRequest::Holder(query);
+        let deadline = Instant::now() + QUERY_TIMEOUT;
         let mut calls = FuturesUnordered::new();
         for node in nodes {
             calls.push(self.ask_txn::<HolderReport>((node, QUERY_TIMEOUT), &request));
@@ -261,7 +263,8 @@ impl Transactions {
     /// Counts the timeouts of the executed operations from `first` on, and blames an old lock for them. They have shared their
     /// messages, so one lock has held up all.
     pub(in crate::coordinator) async fn explain_timeouts(&self, batch: &mut Batch, input: &[u8], first: usize) {
-        let (mut failures, mut cells) = (Vec::new(), Vec::new());
+        let mut failures = Vec::new();
+        let mut cells = Vec::new();
         for index in first..batch.done() {
             if let Some(failure) = batch.failure(index, index + 1).filter(|failure| failure.is_timeout())
                 && let Some(operation) = batch.cell(index)

@@ -146,9 +146,13 @@ impl BatchKeys {
         }
         for (partition, cell) in &request.cells {
             if self.keys.insert(cell.clone()) {
-                let (result, votes, declined) = (Err(NotLocked::NoQuorum(None)), KeyVotes::default(), Nodes::new());
+                let result = Err(NotLocked::NoQuorum(None));
+                let votes = KeyVotes::default();
+                let declined = Nodes::new();
                 let strings = if request.whole_cells.contains(cell) { StringNeed::Certain } else { request.strings };
-                let (cell, partition, may_defer) = (cell.clone(), *partition, request.may_defer);
+                let cell = cell.clone();
+                let partition = *partition;
+                let may_defer = request.may_defer;
                 self.wanted.push(WantedKey { cell, partition, strings, may_defer, votes, declined, result });
             }
         }

@@ -247,7 +247,8 @@ mod tests {
     const HOLDERS: [NodeNumber; 2] = [NodeNumber(1), NodeNumber(300)];
 
     fn log_with(records: usize) -> LogContents {
-        let (mut log, section) = (LogContents::default(), Section::new(&record_bytes().repeat(records)));
+        let mut log = LogContents::default();
+        let section = Section::new(&record_bytes().repeat(records));
         log.flushes.insert(Database(4), Time(5));
         let section = Section::of_records(&Vec::from_iter(section.records(None).map(|(_, record)| record)));
         log.deliveries.push(Delivery::new(section, None, |_| Nodes::new()));

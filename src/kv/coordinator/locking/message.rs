@@ -357,7 +357,8 @@ impl Transactions {
         request: &TxnRequest<'_>,
     ) -> Option<Result<T, NoAnswer>> {
         let cluster = &self.cluster;
-        let (candidates, epoch) = (self.log_leaders(log), cluster.epoch());
+        let candidates = self.log_leaders(log);
+        let epoch = cluster.epoch();
         for node in candidates {
             let now = Instant::now();
             let terms = CallContext { epoch, time: Time::ZERO, now, deadline: now + limit };

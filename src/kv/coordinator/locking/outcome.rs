@@ -76,7 +76,8 @@ impl Transactions {
     async fn ask_successor(&self, log: PartitionId, batch: Sequence) -> TxnOutcome {
         let cluster = &self.cluster;
         let mut deadline = Instant::now() + cluster.options().timeout;
-        let (target, request) = ((log, cluster.options().timeout), TxnRequest::History(log, batch.ballot));
+        let target = (log, cluster.options().timeout);
+        let request = TxnRequest::History(log, batch.ballot);
         let ask = async || match self.ask_leader::<TxnHistory>(target, &request).await {
             Some(history) => history.ok(),
             None => self.log_history((log, batch.ballot), None).await.ok(),

@@ -25,7 +25,8 @@ impl Transactions {
     pub(super) async fn prefetch_on_replicas(&self, cells: Vec<Blob>) -> bool {
         let cluster = &self.cluster;
         ClusterStats::add(&cluster.stats().txn_prefetches, 1);
-        let (view, mut by_node) = (cluster.view(), BTreeMap::<NodeNumber, Vec<Blob>>::new());
+        let view = cluster.view();
+        let mut by_node = BTreeMap::<NodeNumber, Vec<Blob>>::new();
         for cell in cells {
             let nodes = view.placement(self.replica.partition_of_cell(&cell.0)).nodes();
             nodes.for_each(|node| by_node.entry(node).or_default().push(cell.clone()));
@@ -63,7 +64,9 @@ impl Transactions {
 
     /// Reads `cells` and returns the bytes of their values. Stops once those make a transaction long.
     pub(super) async fn prefetch_locally(&self, cells: &[Blob]) -> Result<usize, Failure> {
-        let (mut loader, mut pacer, mut total) = (self.loader(), CopyPacer::default(), 0);
+        let mut loader = self.loader();
+        let mut pacer = CopyPacer::default();
+        let mut total = 0;
         for (index, Blob(cell)) in cells.iter().enumerate() {
             let upcoming = || cells[index + 1..].iter().take(FETCH_KEYS).map(|cell| cell.0.to_vec()).collect();
             let mut bytes = 0;

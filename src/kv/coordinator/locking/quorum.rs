@@ -110,7 +110,8 @@ pub(super) fn count_votes(
     let full = || full_holders(votes, &holders);
     let is_full = 2 * full().count() > holders.len() || full().any(|vote| vote.node == leader);
     let disk_full = full().find_map(|vote| vote.disk_full).filter(|_| is_full).map(Arc::from);
-    let (source, record) = (Some(source).filter(|node| *node != me), Arc::from(record.unwrap_or(&merged)));
+    let source = Some(source).filter(|node| *node != me);
+    let record = Arc::from(record.unwrap_or(&merged));
     Ok(LockedKey { ballot, floor, holders, is_in_sync, omitted, source, disk_full, record })
 }
 
@@ -185,7 +186,8 @@ mod tests {
 
     /// A grant of `node`, which has promised the ballot of `leader`.
     fn grant(node: NodeNumber, leader: NodeNumber, record: &[u8]) -> Vote<'_> {
-        let (promised, is_leader) = (Some(ballot(leader)), node == leader);
+        let promised = Some(ballot(leader));
+        let is_leader = node == leader;
         let grant = Grant { promised, is_leader, may_lead: true, is_copy_outpaced: false, floor: 0, record };
         Vote { node, response: KeyResponse::Granted(grant), disk_full: None }
     }

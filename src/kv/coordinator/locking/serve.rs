@@ -139,7 +139,8 @@ impl Transactions {
             self.replica.engine().expedite(self.replica.visible_lsn());
             queue.start_commit(self.replica.visible_lsn());
         }
-        let (mut response, mut databases) = (Vec::new(), None);
+        let mut response = Vec::new();
+        let mut databases = None;
         let key_count = acquired.as_ref().map_or(0, |acquired| acquired.cells.len());
         // Whether it counts is known only at the end.
         append(&mut response, &(false, ballot, key_count));
@@ -199,7 +200,8 @@ impl Transactions {
     /// Returns the locked keys whose records the store has failed to merge.
     async fn merge_committed(&self, request: &LockRequest<'_>) -> Result<Unmerged, Failure> {
         let mut unmerged = Unmerged::new();
-        let (mut loader, mut pacer) = (self.loader(), CopyPacer::default());
+        let mut loader = self.loader();
+        let mut pacer = CopyPacer::default();
         // Only the log's own requests change its locks, and they are applied one at a time.
         let are_locked = self.replica.locks().are_locked_by(request.log, request.records.iter().map(|it| it.cell));
         for (index, &KeyRecord { cell, record }) in request.records.iter().enumerate() {
@@ -242,7 +244,8 @@ impl Transactions {
 
     /// Releases the locks of the log's earlier batches, except those of `unmerged` keys, adds those of `request`, and stores the result.
     async fn replace_locks(&self, request: &LockRequest<'_>, unmerged: &Unmerged) -> Result<Acquired, Failure> {
-        let (locks, log) = (self.replica.locks(), request.log);
+        let locks = self.replica.locks();
+        let log = request.log;
         let batch = request.batch.map(|number| Sequence { number, ..request.sequence });
         let next = batch.unwrap_or(request.sequence);
         let released = locks.release(log, next, unmerged);
@@ -302,7 +305,9 @@ impl Transactions {
                 }
             }
             let Ok(coordinator) = self.coordinator() else { break };
-            let (owned, partitions, queue) = (Arc::clone(&self.cluster), led.clone(), queue.cloned());
+            let owned = Arc::clone(&self.cluster);
+            let partitions = led.clone();
+            let queue = queue.cloned();
             let recovery = cluster.background().spawn(async move {
                 let recover = |partitions| coordinator.recover(&owned, partitions, queue.as_ref());
                 let Err(failure) = recover(partitions.clone()).await else { return };

@@ -118,7 +118,8 @@ impl Transactions {
         let cluster = &self.cluster;
         let coordinator = self.coordinator()?;
         coordinator.roles().hooks.views.check_room()?;
-        let (id, batch) = (self.replica.next_random(), Batch::default());
+        let id = self.replica.next_random();
+        let batch = Batch::default();
         let mut txn = LockingTxn::new(self, self.global_log(), ConsistencyLevel::Quorum, []);
         txn.label.name = "the start of a backup";
         txn.databases = all_databases();
@@ -141,7 +142,8 @@ impl Transactions {
     /// Has all members open their views. It waits for more than a majority, so that the backup survives a node.
     async fn open_views(&self, id: u64, batch: Sequence) -> Result<BackupStart, SnapshotError> {
         let cluster = &self.cluster;
-        let (view, now) = (cluster.view(), self.replica.clock().now());
+        let view = cluster.view();
+        let now = self.replica.clock().now();
         let limit = cluster.options().timeout / OPEN_DIVISOR;
         let deadline = Instant::now() + limit;
         let request = OpenRequest { id, batch, epoch: view.topology.epoch(), own_ms: now.own_ms() };
@@ -156,7 +158,9 @@ impl Transactions {
         };
         let mut silent: Vec<_> = view.topology.members().iter().map(|member| member.number).collect();
         let mut calls: FuturesUnordered<_> = silent.iter().copied().map(open).collect();
-        let (mut nodes, mut keys, mut error) = (Vec::new(), 0, None);
+        let mut nodes = Vec::new();
+        let mut keys = 0;
+        let mut error = None;
         while silent.iter().any(|node| cluster.is_responsive(*node)) && Instant::now() < deadline {
             let Ok(Some((node, opened))) = timeout_at(Instant::now() + POLL_INTERVAL, calls.next()).await else {
                 continue;

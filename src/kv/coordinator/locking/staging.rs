@@ -145,7 +145,9 @@ impl Transactions {
         let version = Arc::new(version);
         let BuiltVersion { cell, dot, kind, header, set, holders, .. } = &*version;
         let request = |part| {
-            let (log, batch, cell) = (open.executor.log, open.sequence, cell[..].into());
+            let log = open.executor.log;
+            let batch = open.sequence;
+            let cell = cell[..].into();
             StageRequest { log, batch, cell, actor: dot.actor.bits(), time: dot.time.0, part }
         };
         let mut nodes: Nodes = cluster.view().placement(self.replica.partition_of_cell(cell)).nodes().collect();
@@ -156,9 +158,12 @@ impl Transactions {
         }
         // This node has the chunks already.
         let own = Some(set).filter(|_| version.chunks.is_stored());
-        let (mut next, mut number, mut count) = (Some(i64::MIN), 0, 0);
+        let mut next = Some(i64::MIN);
+        let mut number = 0;
+        let mut count = 0;
         while let Some(from) = next {
-            let (replica, version) = (Arc::clone(&self.replica), Arc::clone(&version));
+            let replica = Arc::clone(&self.replica);
+            let version = Arc::clone(&version);
             let read = move || {
                 let page = version.chunks.page(replica.engine(), from..=i64::MAX, Threshold::CatchUpPageBytes.get())?;
                 Ok((to_blobs(page.chunks), page.next))
@@ -187,7 +192,8 @@ impl Transactions {
         request: StageRequest,
         own: Option<&Arc<SparedSet>>,
     ) -> Result<bool, Failure> {
-        let (message, deadline) = (TxnRequest::Stage(request.clone()), Instant::now() + PAGE_TIMEOUT);
+        let message = TxnRequest::Stage(request.clone());
+        let deadline = Instant::now() + PAGE_TIMEOUT;
         let send = async |node: NodeNumber| loop {
             let response = match node == self.cluster.me() {
                 true => Some(self.serve_stage(request.clone(), own).await),
@@ -220,7 +226,8 @@ impl Transactions {
     }
 
     async fn store_part(&self, request: StageRequest, own: Option<&Arc<SparedSet>>) -> Result<StageResponse, Failure> {
-        let (id, locks) = (request.id(), self.replica.locks());
+        let id = request.id();
+        let locks = self.replica.locks();
         // It keeps the release from passing between the check and the write.
         let applied = locks.applied(id.log).filter(|_| is_valid_key(&id.cell)).ok_or(Failure::Changed)?.lock().await;
         let counts = || self.cluster.counts_for([self.replica.partition_of_cell(&request.cell.0)]);
@@ -229,7 +236,8 @@ impl Transactions {
         match request.part {
             StagePart::Page { .. } if own.is_some() => {}
             StagePart::Page { number, chunks } => {
-                let (replica, chunks) = (Arc::clone(&self.replica), Arc::new(chunks));
+                let replica = Arc::clone(&self.replica);
+                let chunks = Arc::new(chunks);
                 let page = Arc::clone(&chunks);
                 let write = move || replica.large().stage_page(&id, number, page.iter().map(|(at, it)| (*at, &*it.0)));
                 let Some(position) = self.io.on_pool(write).await? else { return Ok(StageResponse::Stalled) };

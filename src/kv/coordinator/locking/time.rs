@@ -61,7 +61,8 @@ impl ExecutorTask {
         let lead_ms = round_ms.min(MAX_ROUND_MS).max(keys.time.lead_ms).saturating_mul(2);
         let future = self.txns.replica.clock().txn_time().ahead_by(lead_ms);
         let due = Instant::now() + Duration::from_millis(lead_ms.into());
-        let (count, cells) = (retries.len(), cells_of(&retries));
+        let count = retries.len();
+        let cells = cells_of(&retries);
         let retries = self.run_turns(batch, keys, retries, future).await;
         if retries.len() == count && cells_of(&retries) == cells {
             // Only a guess was wrong. No transaction has finished at the future time, so nothing has to wait for it.

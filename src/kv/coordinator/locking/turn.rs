@@ -70,7 +70,8 @@ impl TxnTurn {
         (batch, input): (&mut Batch, &[u8]),
         (database, global): (Database, GlobalRequest),
     ) -> Option<Result<Outcome, Failure>> {
-        let (replica, overlay) = (&coordinator.replica, &mut *self.overlay);
+        let replica = &coordinator.replica;
+        let overlay = &mut *self.overlay;
         let at_ms = overlay.time.own_ms();
         let page = match global {
             GlobalRequest::Page(PageRequest { cursor, limit, pattern, .. })
@@ -203,7 +204,8 @@ impl Transactions {
 
     /// Adds a listing or a count to the overlay of `open`.
     pub(super) async fn fetch_listing(&self, open: &OpenBatch, missing: MissingListing) -> Result<(), Failure> {
-        let (coordinator, cluster) = (self.coordinator()?, &self.cluster);
+        let coordinator = self.coordinator()?;
+        let cluster = &self.cluster;
         match missing {
             MissingListing::Count(database) => {
                 let count = coordinator.count_cluster_keys(cluster, database).await?;

@@ -59,7 +59,8 @@ impl Transactions {
         source: Option<NodeNumber>,
         all: Vec<(Vec<u8>, OmittedString)>,
     ) -> Result<FetchedValues, Failure> {
-        let (mut fetched, mut wanted) = (FetchedValues::default(), &all[..]);
+        let mut fetched = FetchedValues::default();
+        let mut wanted = &all[..];
         while !wanted.is_empty() {
             let page;
             (page, wanted) = wanted.split_at(page_len(wanted));
@@ -87,11 +88,13 @@ impl Transactions {
 
     /// Returns the string for each of `requests`, unless its version is gone. Their grants have waited for them to be durable.
     pub(super) async fn read_values(&self, requests: &[ValueRequest]) -> Result<Vec<Option<Blob>>, Failure> {
-        let (mut loader, mut pacer) = (self.loader(), CopyPacer::default());
+        let mut loader = self.loader();
+        let mut pacer = CopyPacer::default();
         let mut values = Vec::with_capacity(requests.len());
         for (index, request) in requests.iter().enumerate() {
             let upcoming = || requests[index + 1..].iter().take(FETCH_KEYS).map(|it| it.cell.0.to_vec()).collect();
-            let (omitted, mut value) = (request.omitted(), None);
+            let omitted = request.omitted();
+            let mut value = None;
             let visit = &mut |record: &RecordView<'_>| value = omitted.find_in(record).map(Blob::from);
             loader.read(&request.cell.0, &upcoming, visit).await?;
             pacer.after_record(value.as_ref().map_or(0, |Blob(value)| value.len())).await;

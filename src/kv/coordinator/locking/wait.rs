@@ -134,14 +134,18 @@ impl Transactions {
     /// Asks the leader of the locks' log for its state. It recovers the log first if the executor has changed.
     fn resolve_locks(&self, locks: &Arc<BatchLocks>) {
         let cluster = &self.cluster;
-        let (log, node, batch) = (locks.log, cluster.me(), locks.batch);
+        let log = locks.log;
+        let node = cluster.me();
+        let batch = locks.batch;
         let is_merging_release = self.replica.locks().applied(log).is_some_and(|applied| applied.try_lock().is_err());
         if is_merging_release {
             record_progress(cluster, locks);
         }
-        let (txns, locks) = (self.owned(), Arc::clone(locks));
+        let txns = self.owned();
+        let locks = Arc::clone(locks);
         cluster.background().spawn(async move {
-            let (target, request) = ((log, txns.cluster.options().timeout), TxnRequest::Resolve { log, node, batch });
+            let target = (log, txns.cluster.options().timeout);
+            let request = TxnRequest::Resolve { log, node, batch };
             let asked_at = Instant::now();
             let report = match txns.ask_leader::<HolderReport>(target, &request).await {
                 Some(answer) => answer.unwrap_or_default(),

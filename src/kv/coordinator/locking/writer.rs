@@ -28,7 +28,9 @@ impl TxnLogWriter<'_> {
         leader: LeaderContext<'_>,
         value: &[u8],
     ) -> Result<(Vec<u8>, Lsn), Failure> {
-        let (mut record, mut fetched, mut stall_timer) = (Vec::new(), Vec::new(), StallTimer::default());
+        let mut record = Vec::new();
+        let mut fetched = Vec::new();
+        let mut stall_timer = StallTimer::default();
         loop {
             match self.io.replica.write_txn_log((cell, leader), value, &fetched, &mut record)? {
                 Applied::Done { position, .. } => return Ok((record, position)),

@@ -141,7 +141,8 @@ impl<'a> InFlight<'a> {
     pub(super) fn send(&mut self, mut requests: ReplicaRequests, put: impl Fn(ReplicaRequest, &mut MessageBuilder)) {
         requests.sort_by_key(|request| (request.node, request.op.kind() as u8));
         let sent_at = Instant::now();
-        let (mut before, mut encoded): (&[ReplicaRequest], _) = (&[], Vec::new());
+        let mut before: &[ReplicaRequest] = &[];
+        let mut encoded = Vec::new();
         for group in requests.chunk_by(|one, next| one.node == next.node && one.op.kind() == next.op.kind()) {
             let is_same = group.iter().map(ReplicaRequest::content).eq(before.iter().map(ReplicaRequest::content));
             if !is_same {
@@ -158,7 +159,9 @@ impl<'a> InFlight<'a> {
 
     /// Sends one message to one member.
     fn dispatch(&mut self, message: &PeerMessage, requests: &[ReplicaRequest], sent_at: Instant) {
-        let (node, epoch, requests) = (requests[0].node, self.terms.epoch, ReplicaRequests::from_slice(requests));
+        let node = requests[0].node;
+        let epoch = self.terms.epoch;
+        let requests = ReplicaRequests::from_slice(requests);
         let sent_epoch = if self.has_recent_topology { self.cluster.epoch_to_send(message, epoch) } else { epoch };
         // A replica learns from the time left whether a read starves. Other messages keep a whole timeout without progress.
         let now = if message.is_timed_by_progress() { self.terms.now } else { sent_at };
@@ -167,7 +170,8 @@ impl<'a> InFlight<'a> {
                 self.sent.push(SentMessage { node, requests, sent_at, hedged: 0, epoch, sent_epoch, answering })
             }
             Err(error) => {
-                let (has_epoch_mismatch, is_queue_full) = (false, matches!(error, CallError::Overloaded));
+                let has_epoch_mismatch = false;
+                let is_queue_full = matches!(error, CallError::Overloaded);
                 self.unsent.push(CompletedMessage {
                     node,
                     requests,
@@ -218,7 +222,8 @@ pub(super) async fn next_completed_of(sent: &mut Vec<SentMessage>) -> CompletedM
             if let Poll::Ready(result) = sent[index].answering.as_mut().poll(context) {
                 let SentMessage { node, requests, epoch, sent_epoch, .. } = sent.remove(index);
                 let has_epoch_mismatch = result.as_ref().is_ok_and(|frame| frame.header.epoch != sent_epoch);
-                let (is_queue_full, frame) = (false, result.ok());
+                let is_queue_full = false;
+                let frame = result.ok();
                 return Poll::Ready(CompletedMessage {
                     node,
                     requests,

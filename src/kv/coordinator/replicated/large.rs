@@ -128,7 +128,8 @@ impl<'a> SegmentRun<'a> {
 
     /// Delays a write of `key` while a copy of its collection cannot keep up, but never until the write would time out.
     async fn await_copies(&self, key: &OwnedKey) {
-        let (replica, until) = (&self.coordinator.replica, self.begun + self.cluster.max_wait_for_copy());
+        let replica = &self.coordinator.replica;
+        let until = self.begun + self.cluster.max_wait_for_copy();
         if !replica.large_store().sources.has_any() {
             return;
         }
@@ -239,7 +240,8 @@ impl<'a> SegmentRun<'a> {
         if self.needs_remote_string(&turn, merged) {
             return self.read_remote_string(turn, merged).await;
         }
-        let (replica, held) = (&self.coordinator.replica, merged.greatest().as_ref().map(LiveDot::from_version));
+        let replica = &self.coordinator.replica;
+        let held = merged.greatest().as_ref().map(LiveDot::from_version);
         let reads_siblings = matches!(turn.operation.action, Action::Versions);
         if let Some(tentative) = self.tentative_read.take().filter(|tentative| tentative.index == turn.index)
             && descends_from(held, Some(tentative.version))
@@ -249,7 +251,8 @@ impl<'a> SegmentRun<'a> {
         let cell = Replica::cell(turn.operation.database, self.batch.operand(turn.operation.key, self.input));
         let mut least_bytes = 0;
         while !self.is_past_deadline() {
-            let (mut own, mut expected_bytes) = (None, 0);
+            let mut own = None;
+            let mut expected_bytes = 0;
             let operand = self.batch.operand(turn.operation.action.params().operand, self.input);
             let visit = &mut |record: &RecordView<'_>| {
                 expected_bytes = record.greatest().map_or(0, |it| turn.operation.action.expected_bytes(operand, &it));
@@ -267,7 +270,8 @@ impl<'a> SegmentRun<'a> {
                 yield_to_ready().await;
                 continue;
             }
-            let (dot, kept) = (own.map(|own| own.dot), self.batch.arena_bytes());
+            let dot = own.map(|own| own.dot);
+            let kept = self.batch.arena_bytes();
             let is_held = dot == held.map(|held| held.dot);
             if !is_held && !descends_from(own, held) {
                 // Reading again helps only if this node's own replica is catching up.

@@ -181,7 +181,8 @@ struct CurrentOp {
 
 impl<'a> SegmentRun<'a> {
     fn new(coordinator: &'a Coordinator, cluster: &'a Cluster, batch: &'a mut Batch, input: &'a [u8]) -> Self {
-        let (begun, begun_ms) = (Instant::now(), coordinator.replica.clock().system_time_ms());
+        let begun = Instant::now();
+        let begun_ms = coordinator.replica.clock().system_time_ms();
         let collections = Vec::new();
         SegmentRun {
             coordinator,
@@ -244,7 +245,8 @@ impl<'a> SegmentRun<'a> {
         let mut writes = WriteRound::new(self.cluster, segment.terms);
         writes.is_shared = self.isolates(&segment);
         let mut elsewhere = Vec::new();
-        let (first, held) = (self.batch.done(), self.batch.arena_bytes());
+        let first = self.batch.done();
+        let held = self.batch.arena_bytes();
         for (index, plan) in (first..).zip(std::mem::take(&mut segment.plans)) {
             if index < self.batch.done() {
                 continue;
@@ -345,7 +347,10 @@ impl<'a> SegmentRun<'a> {
     /// Plans the operations, which are either the next ones or earlier ones being retried, and runs their read round.
     async fn prepare(&mut self, operations: impl ExactSizeIterator<Item = usize> + Clone) -> BatchSegment<'a> {
         let is_replan = operations.clone().next().is_some_and(|first| first < self.batch.done());
-        let (mut deposed, mut has_failed, mut expiry_time, mut confirm_until) = (0, false, None, None);
+        let mut deposed = 0;
+        let mut has_failed = false;
+        let mut expiry_time = None;
+        let mut confirm_until = None;
         loop {
             let mut segment = self.new_segment();
             segment.was_deposed = deposed > 0;
@@ -600,7 +605,8 @@ impl<'a> SegmentRun<'a> {
         if segment.is_late {
             return Err(self.deadline_error());
         }
-        let (nothing, level) = (Context::new(), self.batch.levels(index).write);
+        let nothing = Context::new();
+        let level = self.batch.levels(index).write;
         let deletes = matches!(operation.action, Action::Delete);
         let (context, acknowledged, digest) = match learned {
             // This node is among those that answered, so nothing new is written unless a write has arrived since.
@@ -618,15 +624,19 @@ impl<'a> SegmentRun<'a> {
             Some(QuorumResult::Record(..)) | None => (&nothing, &nothing, None),
         };
         let leadership = read.and_then(|read| segment.reads[read].leadership(self.batch.repropose));
-        let (offset, expected, epoch) = (writes.records().len(), self.batch.expected, segment.terms.epoch);
-        let (record, is_quorum) = (writes.records(), read.is_some() || level.has_query());
+        let offset = writes.records().len();
+        let expected = self.batch.expected;
+        let epoch = segment.terms.epoch;
+        let record = writes.records();
+        let is_quorum = read.is_some() || level.has_query();
         let replication = Replication { context, digest, acknowledged, record, expected, epoch, is_quorum };
         let outcome = self.apply_locally(turn, replication, leadership).await;
         drop_redundant_delete(learned.filter(|_| deletes), level, (writes.records(), offset));
         if writes.records().len() > offset {
             ClusterStats::add(&self.cluster.stats().writes, 1);
             let key = self.batch.operand(operation.key, self.input);
-            let (fence, has_queried) = (replica.gc().fence(partition), read.is_some());
+            let fence = replica.gc().fence(partition);
+            let has_queried = read.is_some();
             let record = writes.records().get(offset..).unwrap_or_default();
             let origin = replica.origin_of(record, self.cluster.options().max_skew);
             let database = operation.database;

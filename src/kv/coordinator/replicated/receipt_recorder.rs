@@ -33,7 +33,8 @@ impl ReceiptRecorder {
         recorder.key_indexes.resize(segment.reads.len(), None);
         for (index, plan) in (batch.done()..).zip(&segment.plans) {
             let (Some(receipt), Some(operation)) = (batch.receipt_of(index), batch.cell(index)) else { continue };
-            let (key, levels) = (batch.operand(operation.key, input), batch.levels(index));
+            let key = batch.operand(operation.key, input);
+            let levels = batch.levels(index);
             let level = if operation.action.is_write() { levels.write } else { levels.read };
             let Some(key_index) = receipt.begin_key((operation.database, key), level) else { continue };
             match plan {
@@ -82,7 +83,8 @@ impl ReceiptRecorder {
 
     /// Records the response to a message that was sent in `epoch`.
     pub(super) fn record_response(&self, completed: &CompletedMessage, epoch: Epoch) {
-        let (node, jobs) = (completed.node, completed.requests.iter().map(|sync_job| sync_job.job));
+        let node = completed.node;
+        let jobs = completed.requests.iter().map(|sync_job| sync_job.job);
         match completed.response(epoch) {
             ReplicaResponse::Read(_, items) => {
                 for (job, item) in jobs.zip(items) {

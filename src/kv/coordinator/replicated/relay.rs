@@ -67,7 +67,8 @@ impl Relays {
 impl PendingWrites {
     /// The requests for all writes, with one relay standing in for each remote data centre.
     pub(super) fn relayed_requests(&mut self, cluster: &Cluster) -> ReplicaRequests {
-        let (view, mut requests) = (cluster.view(), ReplicaRequests::new());
+        let view = cluster.view();
+        let mut requests = ReplicaRequests::new();
         for (job, write) in self.all.iter().enumerate() {
             let relays = choose_relays((job, write), cluster, &view);
             for node in write.quorum.members().iter().copied().filter(|node| *node != cluster.me()) {

@@ -64,7 +64,8 @@ impl SegmentRun<'_> {
             built.iter().map(|(index, built)| built.outbound(self.batch.receipt_of(*index).is_some())).collect();
         let receipt = self.batch.receipt().map(|receipt| &**receipt);
         let target = ForwardTarget { members, retry: ForwardRetry::IfUnsent, receipt, as_of: Some(as_of) };
-        let (mut done, mut all_accepted) = (0, true);
+        let mut done = 0;
+        let mut all_accepted = true;
         // A write after a rejected one may be on the same key, and must not overtake it.
         while all_accepted && done < commands.len() {
             // `None` means that this node has become the first member.

@@ -28,7 +28,8 @@ impl SegmentRun<'_> {
         let plans = std::mem::take(&mut segment.plans);
         // The operations that did not fit into the read round.
         let mut retry = operations.split_off(plans.len());
-        let (mut writes, mut elsewhere) = (WriteRound::new(self.cluster, segment.terms), Vec::new());
+        let mut writes = WriteRound::new(self.cluster, segment.terms);
+        let mut elsewhere = Vec::new();
         for (index, plan) in operations.into_iter().zip(plans) {
             let Some(operation) = self.batch.cell(index) else { continue };
             let outcome = match plan {

@@ -71,7 +71,8 @@ impl SegmentRun<'_> {
     }
 
     async fn last_progress(&mut self, operations: impl Iterator<Item = usize>) -> Option<Instant> {
-        let (options, waited) = (self.cluster.options(), self.begun.elapsed());
+        let options = self.cluster.options();
+        let waited = self.begun.elapsed();
         let was_suspended = self.wall_elapsed() > waited + options.max_skew + TIMEOUT_MARGIN;
         if !self.may_restart() || was_suspended {
             return None;
@@ -95,7 +96,8 @@ impl SegmentRun<'_> {
 
     /// Reproposes a write that replicas have refused, and returns whether it has reached its level.
     pub(super) async fn repropose_write(&self, write: &DeposedWrite) -> bool {
-        let (how, refused) = ((Repropose::IfStill(write.source), write.level), self.batch.refusals + 1);
+        let how = (Repropose::IfStill(write.source), write.level);
+        let refused = self.batch.refusals + 1;
         // A repair continues with the replicas that refused, and must not wait for itself.
         if refused > MAX_REFUSALS || self.batch.on_transfer == OnTransfer::Fetch {
             return false;
@@ -103,7 +105,8 @@ impl SegmentRun<'_> {
         // A repair ends once a majority has the collection, so that it holds up no other writes.
         let may_wait = refused == 1 && !is_at_most_a_majority(write.level);
         loop {
-            let (keys, begun) = (vec![write.key.clone()], Instant::now());
+            let keys = vec![write.key.clone()];
+            let begun = Instant::now();
             match self.coordinator.retry_repropose(self.cluster, keys, how, refused, self.nested_progress()).await {
                 Err(failure) if failure.is_timeout() && may_wait && self.await_catch_up(write, begun).await => {}
                 result => return result.is_ok(),

@@ -104,7 +104,8 @@ enum ReadNeed {
 
 impl<'a> BatchSegment<'a> {
     pub(super) fn new(cluster: &'a Cluster, view: Arc<ClusterView>, terms: CallContext) -> Self {
-        let (reads, plans) = (Vec::new(), Vec::new());
+        let reads = Vec::new();
+        let plans = Vec::new();
         BatchSegment {
             cluster,
             view,
@@ -141,7 +142,9 @@ impl<'a> BatchSegment<'a> {
         (self.is_conditional, self.is_routed) = (batch.expected.is_some(), batch.is_routed);
         self.is_repair = batch.on_transfer == OnTransfer::Fetch;
         self.plans.reserve(operations.len());
-        let (mut first_action, mut is_mixed, mut is_sent_to_leader) = (None, false, false);
+        let mut first_action = None;
+        let mut is_mixed = false;
+        let mut is_sent_to_leader = false;
         for index in operations {
             let Some(operation) = batch.requests.get(index).and_then(BatchRequest::cell) else { break };
             let key = batch.operand(operation.key, input);
@@ -256,7 +259,8 @@ impl<'a> BatchSegment<'a> {
 
     /// Returns this node's ballot for an update, or records what is needed first and fails.
     fn ballot(&mut self, coordinator: &Coordinator, update: &OpToPlan<'_>) -> Result<Ballot, Failure> {
-        let (cluster, partition) = (self.cluster, update.partition);
+        let cluster = self.cluster;
+        let partition = update.partition;
         match coordinator.roles().leader.ballot(partition) {
             // Repairs, and commands that were on their way to a former leader, would depose its successor again and again.
             None if (self.is_repair || self.is_routed && coordinator.roles().leader.is_changing_leader(partition))
@@ -283,7 +287,8 @@ impl<'a> BatchSegment<'a> {
         ballot: Option<Ballot>,
         order: &[NodeNumber],
     ) -> Option<CellRead> {
-        let (merges, epoch) = (matches!(need, ReadNeed::Merge(_)) && ballot.is_none(), self.terms.epoch);
+        let merges = matches!(need, ReadNeed::Merge(_)) && ballot.is_none();
+        let epoch = self.terms.epoch;
         let core = match need {
             ReadNeed::Nothing => return None,
             ReadNeed::Query(requirement) => {

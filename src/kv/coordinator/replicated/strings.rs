@@ -40,7 +40,8 @@ impl SegmentRun<'_> {
         if len > MAX_SPLIT_BYTES {
             return Err(Failure::Refused(TOO_LONG.into()));
         }
-        let (mut words, key) = (Vec::new(), self.batch.operand(operation.key, self.input));
+        let mut words = Vec::new();
+        let key = self.batch.operand(operation.key, self.input);
         let spans = [GETRANGE, key, b"0", b"-1"].map(|word| {
             words.extend_from_slice(word);
             Span::new(words.len() - word.len(), word.len())

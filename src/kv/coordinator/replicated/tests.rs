@@ -132,7 +132,8 @@ impl Members for TestLinks {
             return Err(CallError::NotConnected);
         }
         let service = self.others.get().and_then(|others| others.get(&node.0)?.upgrade()).expect("a member");
-        let (request, deadline) = (frame(message, terms), terms.deadline);
+        let request = frame(message, terms);
+        let deadline = terms.deadline;
         if let Ok(PeerRequest::Write(items)) = PeerRequest::decode(&request) {
             self.records.fetch_add(items.len(), Ordering::Relaxed);
         }
@@ -152,7 +153,8 @@ impl Members for TestLinks {
             _ => None,
         };
         let is_lost = self.lossy.lock().contains(&(self.me, node.0));
-        let (terms, delay) = (*terms, *self.delay.lock());
+        let terms = *terms;
+        let delay = *self.delay.lock();
         Ok(Box::pin(async move {
             if is_lost {
                 tokio::time::sleep_until(deadline).await;
@@ -259,13 +261,20 @@ impl TestCluster {
     /// Creates a cluster of `nodes` members with `replicas` copies of each key.
     pub(in crate::coordinator) fn with_size(nodes: u16, replicas: u8) -> TestCluster {
         let topology = Topology::uniform(u8::try_from(nodes).expect("few"), replicas);
-        let (topology, cuts, lossy) = (Arc::new(topology), CutLinks::default(), Arc::default());
+        let topology = Arc::new(topology);
+        let cuts = CutLinks::default();
+        let lossy = Arc::default();
         let links: Vec<Arc<TestLinks>> = (1..=nodes)
             .map(|me| {
-                let (cuts, lossy) = (Arc::clone(&cuts), Arc::clone(&lossy));
-                let (delay, records, forwarded) = (Mutex::default(), AtomicUsize::new(0), Mutex::default());
-                let (others, finds_little) = (OnceLock::new(), AtomicBool::new(false));
-                let (replies, taken) = (Mutex::new((CommandVerdict::Done, &b"+OK\r\n"[..])), Mutex::default());
+                let cuts = Arc::clone(&cuts);
+                let lossy = Arc::clone(&lossy);
+                let delay = Mutex::default();
+                let records = AtomicUsize::new(0);
+                let forwarded = Mutex::default();
+                let others = OnceLock::new();
+                let finds_little = AtomicBool::new(false);
+                let replies = Mutex::new((CommandVerdict::Done, &b"+OK\r\n"[..]));
+                let taken = Mutex::default();
                 Arc::new(TestLinks {
                     me,
                     cuts,
@@ -382,7 +391,8 @@ impl TestCluster {
         batch.clear(member.coordinator.replica().clock().now());
         batch.set_commit_queue(&member.queue);
         for (key, action, operand, level) in operations {
-            let (key, value) = (batch.store(key.as_bytes()), batch.store(operand.as_bytes()));
+            let key = batch.store(key.as_bytes());
+            let value = batch.store(operand.as_bytes());
             let action = match *action {
                 Action::Write { expiry, .. } => Action::Write { value, expiry },
                 Action::Change(change, params) => Action::Change(change, Params { operand: value, ..params }),
@@ -508,7 +518,8 @@ impl TestMember {
         // Incarnations that start at different times get different actors.
         machine.clock.advance(Duration::from_millis(u64::from(links.me)));
         let Env { clock, random, disk, pool, .. } = machine.env();
-        let (dir, layout) = (Path::new("data"), topology.layout());
+        let dir = Path::new("data");
+        let layout = topology.layout();
         let ledger = Ledger::found(disk, &*random, dir, layout).expect("an empty disk");
         let actor = ledger.raise(annulus_env::Clock::wall_ms(&*clock)).expect("a sound disk");
         let floors = PurgeFloors::new(&ledger.facts());

@@ -173,7 +173,8 @@ impl PendingWrites {
 
     /// Processes a replica's response to a request that was sent in `epoch`.
     fn receive(&mut self, completed: &CompletedMessage, cluster: &Cluster, epoch: Epoch) {
-        let (node, jobs) = (completed.node, completed.requests.iter().map(|request| request.job));
+        let node = completed.node;
+        let jobs = completed.requests.iter().map(|request| request.job);
         match completed.response(epoch) {
             ReplicaResponse::Write(items) => {
                 for (job, item) in jobs.zip(items) {
@@ -461,7 +462,9 @@ impl<'a> WriteRound<'a> {
     /// Gives a message that has found no room behind a transfer a new timeout. Once the writes have outlasted
     /// any timeout, a replica may have been restored from a backup, and have synced, since it acknowledged.
     fn follow_transfers(&mut self, completed: &CompletedMessage, flight: &mut InFlight<'_>) {
-        let (cluster, begun, now) = (self.cluster, self.begun, Instant::now());
+        let cluster = self.cluster;
+        let begun = self.begun;
+        let now = Instant::now();
         if completed.is_queue_full && cluster.members().pace(completed.node).is_transferring() {
             (self.terms.now, self.terms.deadline) = (now, now + cluster.options().timeout);
             flight.terms = self.terms;
@@ -591,7 +594,8 @@ impl<'a> WriteRound<'a> {
         let is_deposed = |write: &&mut PendingWrite| write.is_deposed && write.quorum.status() != QuorumStatus::Met;
         let deposed = all.iter_mut().filter(is_deposed).filter_map(|write| {
             let source = source_of(slice_of(bytes, &write.record))?;
-            let (indexes, key) = (std::mem::take(&mut write.indexes), slice_of(bytes, &write.key).to_vec());
+            let indexes = std::mem::take(&mut write.indexes);
+            let key = slice_of(bytes, &write.key).to_vec();
             Some(DeposedWrite { indexes, key: (write.database, key), source, level: write.level })
         });
         deposed.collect()

@@ -246,7 +246,8 @@ impl<'a> ClusterScan<'a> {
             PageLimit::Examine(count) => (count.clamp(1, PAGE_KEYS), PAGE_PARTS),
             PageLimit::First(_) | PageLimit::All(_) => (usize::MAX, usize::MAX),
         };
-        let (mut examined, mut parts) = (0, 0);
+        let mut examined = 0;
+        let mut parts = 0;
         while !range.is_empty() && examined < wanted && parts < most_parts {
             parts += 1;
             // Listing a small database needs no permit for a long part.

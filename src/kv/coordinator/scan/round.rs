@@ -108,7 +108,8 @@ impl<'a> ScanRound<'a> {
         }
         // Leaves time to try other members if one stays silent.
         let deadline = deadline.min(now + limit / 2);
-        let (epoch, time) = (view.topology.epoch(), self.coordinator.replica.clock().hlc_now());
+        let epoch = view.topology.epoch();
+        let time = self.coordinator.replica.clock().hlc_now();
         let terms = CallContext { epoch, time, now, deadline };
         let others = asks.into_iter().filter(|(node, _)| *node != self.cluster.me());
         let ask = |(node, message): (NodeNumber, PeerMessage)| {

@@ -52,7 +52,8 @@ fn scan(
     (count, pattern): (usize, &str),
     level: ConsistencyLevel,
 ) -> Result<Vec<String>, Failure> {
-    let (mut cursor, mut all) = (0, Vec::new());
+    let mut cursor = 0;
+    let mut all = Vec::new();
     loop {
         let page = (page_request(cursor, PageLimit::Examine(count), pattern), pattern);
         let (outcome, keys) = run_global(trio, node, page, level)?;
@@ -113,7 +114,9 @@ fn fill(trio: &TestCluster, keys: &BTreeSet<String>, away: &[u16]) {
 #[test]
 fn scan_agrees_with_get_despite_stale_replicas() {
     let trio = TestCluster::new();
-    let (stay, go, come) = (key_names("stay", 0..40), key_names("go", 0..10), key_names("come", 0..10));
+    let stay = key_names("stay", 0..40);
+    let go = key_names("go", 0..10);
+    let come = key_names("come", 0..10);
     fill(&trio, &stay, &[]);
     fill(&trio, &go, &[]);
     trio.isolate(3);
@@ -145,7 +148,8 @@ fn scan_agrees_with_get_despite_stale_replicas() {
 #[test]
 fn deleted_keys_do_not_fill_a_page() {
     let trio = TestCluster::new();
-    let (gone, left) = (key_names("gone", 0..300), key_names("left", 0..3));
+    let gone = key_names("gone", 0..300);
+    let left = key_names("left", 0..3);
     fill(&trio, &gone, &[]);
     fill(&trio, &left, &[]);
     gone.iter().for_each(|key| assert_eq!(trio.delete(1, key), Existed::Yes));
@@ -175,7 +179,8 @@ fn empty_page_ends_after_bounded_work() {
 #[test]
 fn minority_scans_only_at_level_one() {
     let trio = TestCluster::new();
-    let (both, late) = (key_names("both", 0..20), key_names("late", 0..5));
+    let both = key_names("both", 0..20);
+    let late = key_names("late", 0..5);
     fill(&trio, &both, &[]);
     trio.isolate(3);
     fill(&trio, &late, &[3]);

@@ -99,7 +99,8 @@ impl Ingester {
         self.partitions = shares.iter().filter(|(_, share)| !share.buffer.is_empty()).map(|(key, _)| *key).collect();
         let (end, running) = oneshot::channel();
         self.running = Some(running);
-        let (engine, stats) = (Arc::clone(parts.replica.engine()), Arc::clone(&self.stats));
+        let engine = Arc::clone(parts.replica.engine());
+        let stats = Arc::clone(&self.stats);
         let waker = Arc::clone(&self.waker);
         let job = move || {
             stats.ingested_bytes.fetch_add(ingest(&engine, shares.into_values()), Ordering::Relaxed);

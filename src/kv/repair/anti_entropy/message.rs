@@ -246,7 +246,8 @@ impl<'a> DiffResponse<'a> {
     /// Decodes the response to a request with `hashes` hashes. Returns `None` if the bytes are malformed.
     pub(crate) fn decode(bytes: &'a [u8], hashes: usize) -> Option<DiffResponse<'a>> {
         let mut reader = Reader::new(bytes);
-        let (floor, fence) = (Time(reader.u64().ok()?), Time(reader.u64().ok()?));
+        let floor = Time(reader.u64().ok()?);
+        let fence = Time(reader.u64().ok()?);
         let next = reader.prefixed().ok()?;
         let unknown = reader.bytes(hashes.div_ceil(8)).ok()?;
         let count = usize::try_from(reader.varint().ok()?).ok().filter(|count| *count <= reader.remaining())?;
@@ -277,7 +278,8 @@ impl<'a> DiffResponse<'a> {
 
 fn read_record<'a>(reader: &mut Reader<'a>) -> Option<DiffRecord<'a>> {
     let database = Database(reader.u8().ok()?);
-    let (key, record) = (reader.prefixed().ok()?, reader.prefixed().ok()?);
+    let key = reader.prefixed().ok()?;
+    let record = reader.prefixed().ok()?;
     database.is_stored().then_some(DiffRecord { database, key, record })
 }
 

@@ -71,7 +71,8 @@ impl MissingCollections {
         while self.running.len() < MAX_SYNC_CATCH_UPS
             && let Some((collection, wanted)) = self.waiting.pop_front()
         {
-            let (requests, waker) = (&context.replica.large_store().requests, Waker::from(Arc::clone(context.waker)));
+            let requests = &context.replica.large_store().requests;
+            let waker = Waker::from(Arc::clone(context.waker));
             let request = requests.add(&collection.cell, context.node, wanted, waker);
             self.running.push((collection, request));
         }

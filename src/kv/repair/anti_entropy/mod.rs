@@ -167,12 +167,10 @@ impl AntiEntropy {
     /// Creates an idle worker.
     #[must_use]
     pub fn new(parts: AntiEntropyParts) -> Self {
-        let (stats, waker, queues, rebalancer) = (
-            Arc::<AntiEntropyStats>::default(),
-            Arc::<ResponseWaker>::default(),
-            BTreeMap::new(),
-            Rebalancer::new(parts.me),
-        );
+        let stats = Arc::<AntiEntropyStats>::default();
+        let waker = Arc::<ResponseWaker>::default();
+        let queues = BTreeMap::new();
+        let rebalancer = Rebalancer::new(parts.me);
         let suspect_ranges = Arc::new(SuspectRanges::new(Arc::clone(&waker)));
         AntiEntropy {
             parts,
@@ -327,7 +325,8 @@ impl AntiEntropy {
         if queue.round.is_none() && now >= queue.round_at {
             queue.round = Some(0);
         }
-        let (from, partitions) = (queue.round?, topology.layout().partitions());
+        let from = queue.round?;
+        let partitions = topology.layout().partitions();
         let mut retries = std::mem::take(&mut queue.retries);
         let is_shared =
             |position: &u16| self.is_shared(topology.partition(queue.partition_at(*position, partitions)), node);
@@ -454,7 +453,8 @@ impl AntiEntropy {
         (job, reason): (&mut SyncJob, SyncReason),
         (topology, now): (&Topology, Duration),
     ) -> SyncProgress {
-        let (is_move, adds_to_backlog) = (matches!(reason, SyncReason::Move), self.adds_to_backlog(job));
+        let is_move = matches!(reason, SyncReason::Move);
+        let adds_to_backlog = self.adds_to_backlog(job);
         let begun = Instant::now();
         let time = self.parts.replica.clock().hlc_now();
         let context = SyncContext {
@@ -559,8 +559,8 @@ impl AntiEntropy {
                 self.moves_in_progress.insert(partition);
             }
             self.jobs_in_progress.insert((node, partition));
-            let (target, push_only) =
-                ((partition, topology.partition(partition).changed), self.rebalancer.is_outgoing(partition));
+            let target = (partition, topology.partition(partition).changed);
+            let push_only = self.rebalancer.is_outgoing(partition);
             let job = SyncJob::new(&self.parts.replica, target, push_only);
             let job = match (reason, &queue.range) {
                 (SyncReason::Move, _) if push_only => self.rebalancer.prepare(job, &self.parts.replica),
@@ -610,7 +610,8 @@ impl AntiEntropy {
     /// would starve this worker.
     fn start_drop(&mut self, partitions: Vec<PartitionId>) {
         let (sender, receiver) = oneshot::channel();
-        let (replica, waker) = (Arc::clone(&self.parts.replica), Arc::clone(&self.waker));
+        let replica = Arc::clone(&self.parts.replica);
+        let waker = Arc::clone(&self.waker);
         let job = move || match replica.drop_partitions(&partitions) {
             Ok(()) => {
                 drop(sender.send(partitions));
@@ -706,7 +707,8 @@ impl Worker for AntiEntropy {
                 tracing::debug!(%failure, "cannot store the purge floors of copied partitions now");
             }
         }
-        let (mut queues, mut extra_queues) = (std::mem::take(&mut self.queues), std::mem::take(&mut self.extra_queues));
+        let mut queues = std::mem::take(&mut self.queues);
+        let mut extra_queues = std::mem::take(&mut self.extra_queues);
         (self.moves_in_progress, self.jobs_in_progress) = (self.ingester.partitions().collect(), BTreeSet::new());
         let all = queues.iter().map(|(node, queue)| (*node, queue));
         for (node, queue) in all.chain(extra_queues.iter().map(|((node, _), queue)| (*node, queue))) {

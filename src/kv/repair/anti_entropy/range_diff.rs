@@ -108,7 +108,8 @@ impl RangeDiff {
     }
 
     pub(crate) fn request(&self) -> DiffRequest {
-        let (range, hashes) = (self.range.clone(), self.hashes.clone());
+        let range = self.range.clone();
+        let hashes = self.hashes.clone();
         let RangeDiff { partition, common, is_incremental, .. } = *self;
         DiffRequest { wants_quarantine: true, is_incremental, partition, common, range, hashes }
     }
@@ -233,7 +234,9 @@ mod tests {
     fn answer(copy: &TestReplica, diff: &RangeDiff, (most, floor): (usize, u64)) -> Vec<u8> {
         let request = diff.request();
         let ScanRange { from, to } = request.range;
-        let (mut matcher, mut reply, mut next) = (HashMatcher::new(&request.hashes), DiffResponseBuilder::new(), None);
+        let mut matcher = HashMatcher::new(&request.hashes);
+        let mut reply = DiffResponseBuilder::new();
+        let mut next = None;
         for (key, value) in copy.range(from..to) {
             if reply.bytes() >= most {
                 next = Some(&key[..]);
@@ -250,7 +253,8 @@ mod tests {
     fn sync(mine: &mut TestReplica, theirs: &mut TestReplica, most: usize) -> (usize, usize) {
         let range = ScanRange { from: vec![0], to: vec![9] };
         let mut diff = RangeDiff::new(PartitionId(1), range, HashBounds::default());
-        let (mut transferred, mut requests) = (0, 0);
+        let mut transferred = 0;
+        let mut requests = 0;
         loop {
             while let Some(ahead) = diff.unscanned() {
                 let some: Vec<_> =
@@ -297,7 +301,8 @@ mod tests {
         ];
         for (mine, theirs, expected) in cases {
             for most in [1, 40, 1 << 20] {
-                let (mut mine, mut theirs) = (mine.clone(), theirs.clone());
+                let mut mine = mine.clone();
+                let mut theirs = theirs.clone();
                 let (transferred, _) = sync(&mut mine, &mut theirs, most);
                 assert_eq!((transferred, &mine), (expected, &theirs), "{most}");
             }
@@ -306,7 +311,8 @@ mod tests {
 
     #[test]
     fn newer_record_reaches_both_sides() {
-        let (mut mine, mut theirs) = (replica_of(0..20), replica_of(0..20));
+        let mut mine = replica_of(0..20);
+        let mut theirs = replica_of(0..20);
         mine.insert(vec![1, 3], 5000);
         theirs.insert(vec![1, 7], 6000);
         assert_eq!(sync(&mut mine, &mut theirs, 1 << 20), (3, 2), "one more question for the greater floor");

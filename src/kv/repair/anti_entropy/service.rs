@@ -204,7 +204,8 @@ fn diff_response(
     }
     let whole = replica.partition_range(partition);
     let mut range = ScanRange { from: from.max(&whole.from).clone(), to: to.min(&whole.to).clone() };
-    let (mut scanned, mut bytes) = (0, Vec::new());
+    let mut scanned = 0;
+    let mut bytes = Vec::new();
     let next = loop {
         let page = ScanLimit {
             entries: Threshold::SyncPageEntries.get(),

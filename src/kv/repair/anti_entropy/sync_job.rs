@@ -201,7 +201,8 @@ impl SyncJob {
         let until_ms = replica.clock().hlc_now().wall_ms().saturating_sub(GRACE_MS);
         let common = HashBounds { floor: replica.gc().floor(partition), reaped_until_ms: until_ms };
         let diff = RangeDiff::new(partition, replica.partition_range(partition), common);
-        let (step, requests) = (SyncStep::Scan, PendingRequests::default());
+        let step = SyncStep::Scan;
+        let requests = PendingRequests::default();
         let has_gaps = !push_only && replica.has_gaps(partition);
         SyncJob {
             partition,
@@ -340,8 +341,10 @@ impl SyncJob {
     fn scan(&mut self, context: &SyncContext<'_>) -> Result<SyncProgress, Failure> {
         let Some(range) = self.diff.unscanned() else { return Ok(self.request_diff(context, SyncStep::Await)) };
         let limit = ScanLimit { entries: STEP_LIMIT.entries.min(self.diff.room()), ..STEP_LIMIT };
-        let (diff, mut bytes) = (&mut self.diff, 0);
-        let (common, is_incremental) = (diff.common(), diff.is_incremental());
+        let diff = &mut self.diff;
+        let mut bytes = 0;
+        let common = diff.common();
+        let is_incremental = diff.is_incremental();
         let copy = self.copy.as_deref().filter(|_| is_incremental);
         let may_skip = is_incremental && copy.is_none();
         let mut has_uncopied = false;
@@ -419,7 +422,9 @@ impl SyncJob {
                 if let Some(ingest) = &mut self.ingest {
                     ingest.on_response(bytes.len(), answer.fence);
                 }
-                let (floor, fence, next) = (answer.floor, answer.fence, answer.next.map(<[u8]>::to_vec));
+                let floor = answer.floor;
+                let fence = answer.fence;
+                let next = answer.next.map(<[u8]>::to_vec);
                 let keys = if self.pull_only { Vec::new() } else { self.diff.keys_to_send(&answer) };
                 let keys = keys.into_iter().map(|key| (key, PeerRecord::Missing)).collect();
                 let count = answer.records().count();
@@ -460,7 +465,9 @@ impl SyncJob {
 
     /// Merges some of the member's records.
     fn merge(&mut self, mut merging: MergeState, context: &SyncContext<'_>) -> Result<SyncProgress, Failure> {
-        let (mut bytes, mut fetched, mut is_stalled) = (0, Vec::new(), false);
+        let mut bytes = 0;
+        let mut fetched = Vec::new();
+        let mut is_stalled = false;
         {
             let Some(answer) = decode_diff(&merging.frame, self.diff.hashes()) else { return Ok(SyncProgress::Failed) };
             let mut records = answer.records().skip(merging.merged);
@@ -535,7 +542,8 @@ impl SyncJob {
         fetched: &[Fetched],
         context: &SyncContext<'_>,
     ) -> Result<MergeResult, Failure> {
-        let (replica, floor) = (context.replica, self.diff.common().floor);
+        let replica = context.replica;
+        let floor = self.diff.common().floor;
         let Received { cell, record, fence, .. } = received;
         match self.ingest.as_mut().and_then(|ingest| ingest.buffer_for(replica, received, floor)) {
             Some(buffer) => replica.merge_or_buffer(cell, record, context.node, *fence, fetched, buffer),
@@ -599,7 +607,9 @@ impl SyncJob {
         if !self.requests.is_empty() {
             return Ok(self.receive_ack(sending, context));
         }
-        let (mut batch, mut fetched, mut is_stalled) = (MessageBuilder::new(MessageKind::Write), Vec::new(), false);
+        let mut batch = MessageBuilder::new(MessageKind::Write);
+        let mut fetched = Vec::new();
+        let mut is_stalled = false;
         let mut element_bytes = 0;
         while batch.count() < ITEMS_LIMIT && batch.body_bytes() + element_bytes < Threshold::FrameBytes.get() {
             let Some((cell_key, theirs)) = sending.keys.get(sending.sent) else { break };
@@ -637,7 +647,9 @@ impl SyncJob {
                 self.diff.set_incremental(false);
                 return Ok(SyncProgress::Busy(0));
             }
-            let (database, key, fence) = (cell.database, cell.key, context.replica.advertised_fence(self.partition));
+            let database = cell.database;
+            let key = cell.key;
+            let fence = context.replica.advertised_fence(self.partition);
             batch.push(&WriteItem { origin: wire::WriteOrigin::AntiEntropy, database, fence, key, record: &record });
             element_bytes += fetch_bytes(&record);
             sending.sent += 1;
@@ -662,7 +674,8 @@ impl SyncJob {
     ) -> Result<SyncProgress, Failure> {
         // Make the records durable locally before the member receives them.
         context.replica.sync_to_disk()?;
-        let (count, message) = (batch.count(), batch.finish());
+        let count = batch.count();
+        let message = batch.finish();
         if self
             .requests
             .send((context.node, context.terms.epoch), (&message, &context.terms), context.transport)
@@ -710,7 +723,8 @@ impl SyncJob {
             // A former replica neither reproposes nor catches up, so a retry would normally be refused too.
             WriteAnswer::Refused(refusal) if self.push_only && refusal.reason == RefusalReason::Deposed => {
                 if !std::mem::replace(&mut self.has_skipped, true) {
-                    let (partition, member) = (self.partition.0, node.0);
+                    let partition = self.partition.0;
+                    let member = node.0;
                     tracing::warn!(
                         partition,
                         member,

@@ -70,7 +70,8 @@ impl HintBatch {
             }
             pending.push(PendingHint { hint, awaited_acks: nodes.len(), is_replica });
         }
-        let (requests, errors) = (PendingRequests::default(), DeliveryErrors::default());
+        let requests = PendingRequests::default();
+        let errors = DeliveryErrors::default();
         let mut in_flight = HintBatch { epoch: terms.epoch, hints: pending, requests, errors, bytes: 0 };
         for (node, (batch, pending)) in messages {
             let message = batch.finish();

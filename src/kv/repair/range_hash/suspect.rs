@@ -89,7 +89,8 @@ mod tests {
 
     #[test]
     fn in_flight_writes_differ_from_missing_records() {
-        let (one, other): (Leaf, Leaf) = ((0, 1), (0, 2));
+        let one: Leaf = (0, 1);
+        let other: Leaf = (0, 2);
         assert_eq!(run_checks(&[&[]]), (vec![], true));
         assert_eq!(run_checks(&[&[(one, 5)]]), (vec![], false));
         assert_eq!(run_checks(&[&[(one, 5)], &[]]), (vec![], true), "it has arrived");

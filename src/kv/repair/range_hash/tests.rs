@@ -54,9 +54,13 @@ impl TestMember {
         durability: Durability,
     ) -> TestMember {
         let machine = SimMachine::new(number);
-        let (env, dir, layout) = (machine.env(), Path::new("data"), topology.layout());
+        let env = machine.env();
+        let dir = Path::new("data");
+        let layout = topology.layout();
         let candidacy = Candidacy::begin(env.disk.clone(), &*env.random, dir).expect("an empty disk");
-        let (node_id, cluster_id, secret) = (candidacy.id(), ClusterId([7; 20]), Secret([3; 32]));
+        let node_id = candidacy.id();
+        let cluster_id = ClusterId([7; 20]);
+        let secret = Secret([3; 32]);
         let membership = Membership { node_id, node_number: node, cluster_id, secret, layout, topology: None };
         let ledger = candidacy.become_member(membership).expect("a sound disk");
         let actor = ledger.raise(env.clock.wall_ms()).expect("a sound disk");
@@ -148,16 +152,18 @@ impl RepairTransport for DirectTransport {
     }
 
     fn request(&self, _: NodeNumber, message: &PeerMessage, terms: &CallContext) -> Result<PendingResponse, CallError> {
-        let (asked, epoch) = (framed_at(message, terms.epoch, terms.time), terms.epoch);
-        let (replica, service) = (Arc::clone(&self.replica), Arc::clone(&self.service));
+        let asked = framed_at(message, terms.epoch, terms.time);
+        let epoch = terms.epoch;
+        let replica = Arc::clone(&self.replica);
+        let service = Arc::clone(&self.service);
         Ok(Box::pin(async move {
             let answer = match PeerRequest::decode(&asked) {
                 Ok(PeerRequest::Write(items)) => {
                     let mut answers = MessageBuilder::new(MessageKind::WriteAnswer);
                     for item in items {
                         let record = RecordView::decode(item.record).expect("a record");
-                        let (cell, origin) =
-                            (Replica::cell(item.database, item.key), RecordOrigin { fence: item.fence, ..NOW });
+                        let cell = Replica::cell(item.database, item.key);
+                        let origin = RecordOrigin { fence: item.fence, ..NOW };
                         answers.push(&match replica.merge_record(&cell, (&record, origin), &[]) {
                             Ok(MergeResult::Stored(_)) => WriteAnswer::Merged,
                             Ok(MergeResult::Fenced(_)) => WriteAnswer::Ignored,
@@ -222,7 +228,8 @@ fn start_repair(one: &TestMember, two: &TestMember, topology: Topology) -> impl 
                 member.machine.clock.advance(Duration::from_millis(10));
             });
         }
-        let (compared, known) = (anti_entropy.stats(), checker.stats());
+        let compared = anti_entropy.stats();
+        let known = checker.stats();
         let in_sync_ms = known.in_sync_ms.lock().get(&NodeNumber(2)).copied().unwrap_or_default();
         let load = |counter: &std::sync::atomic::AtomicU64| counter.load(Ordering::Relaxed);
         (load(&compared.received), load(&compared.sent), load(&compared.sent_bytes), in_sync_ms)
@@ -232,7 +239,8 @@ fn start_repair(one: &TestMember, two: &TestMember, topology: Topology) -> impl 
 #[test]
 fn range_is_not_in_sync_while_a_fence_rejects_an_overwrite() {
     let topology = Topology::uniform(2, 2);
-    let (one, two) = (TestMember::new(1, &topology), TestMember::new(2, &topology));
+    let one = TestMember::new(1, &topology);
+    let two = TestMember::new(2, &topology);
     let fence = |member: &TestMember| {
         member.replica.adopt_replica_lists(&topology).expect("a sound disk");
         let partition = member.replica.partition_of(Database(0), b"k");
@@ -255,7 +263,8 @@ fn range_is_not_in_sync_while_a_fence_rejects_an_overwrite() {
 #[test]
 fn silent_divergence_is_detected_and_repaired_narrowly() {
     let topology = Topology::uniform(2, 2);
-    let (one, two) = (TestMember::new(1, &topology), TestMember::new(2, &topology));
+    let one = TestMember::new(1, &topology);
+    let two = TestMember::new(2, &topology);
     for key in 0..500 {
         [&one, &two].into_iter().for_each(|member| member.put(&format!("k{key}"), 5));
     }

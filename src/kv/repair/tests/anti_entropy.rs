@@ -36,9 +36,13 @@ fn new_job(member: &TestMember, topology: &Topology) -> SyncJob {
 
 /// Like [`run_job`], for any job.
 fn run(job: &mut SyncJob, members: [&TestMember; 2], topology: &Topology, is_interrupted: impl Fn() -> bool) -> u64 {
-    let (replica, transport) = (&*members[0].replica, members[1].transport());
-    let (waker, stats, now) = (Arc::<ResponseWaker>::default(), AntiEntropyStats::default(), Instant::now());
-    let (time, deadline) = (replica.clock().hlc_now(), now + Duration::from_secs(3600));
+    let replica = &*members[0].replica;
+    let transport = members[1].transport();
+    let waker = Arc::<ResponseWaker>::default();
+    let stats = AntiEntropyStats::default();
+    let now = Instant::now();
+    let time = replica.clock().hlc_now();
+    let deadline = now + Duration::from_secs(3600);
     let context = SyncContext {
         node: AWAY,
         replica,
@@ -95,7 +99,8 @@ fn sync_skips_records_below_the_floor_only_if_both_sides_have_fenced_and_lost_no
         let members = [1, 2].map(|number| TestMember::new(number, &topology));
         members[0].put(KEY, 5);
         for member in &members[..=usize::from(has_fenced)] {
-            let (replica, formats) = (&member.replica, ProtocolLevel(level).formats());
+            let replica = &member.replica;
+            let formats = ProtocolLevel(level).formats();
             replica.ledger().update(|facts| facts.formats = formats).unwrap();
             let partition = replica.partition_of(Database(0), KEY.as_bytes());
             replica.purge_step((PurgeStep::Floor, AWAY, Time::from_ms(10)), &[partition]).unwrap();
@@ -194,7 +199,8 @@ fn new_replica_keeps_a_sibling_that_the_other_side_has_left_out() {
         test.new.put_version(KEY, b"later", Dot::new(Actor::from_bits(8), Time::from_ms(20)))
     });
     for member in [&test.new, &test.other] {
-        let (cell, mut versions) = (Replica::cell(Database(0), KEY.as_bytes()), 0);
+        let cell = Replica::cell(Database(0), KEY.as_bytes());
+        let mut versions = 0;
         member.replica.read_record(&cell, &[], &mut |record| versions = record.versions().count()).unwrap();
         assert_eq!(versions, 2);
     }

@@ -86,7 +86,8 @@ fn worker_following(topology: watch::Receiver<Arc<Topology>>, [one, two, new]: [
 
 #[test]
 fn floors_are_stored_together_and_before_their_partitions_count_as_filled() {
-    let (topology, floor) = (joining(), Time::from_ms(10));
+    let topology = joining();
+    let floor = Time::from_ms(10);
     let moving = topology.partitions().iter().filter(|partition| partition.is_moving()).count();
     let [one, two, new] = [1, 2, 4].map(|number| TestMember::new(number, &topology));
     for member in [&one, &two] {
@@ -198,7 +199,8 @@ impl Join {
 
     /// The number of versions of `key` on the new node.
     fn versions(&self, key: &str) -> usize {
-        let (cell, mut count) = (Replica::cell(Database(0), key.as_bytes()), 0);
+        let cell = Replica::cell(Database(0), key.as_bytes());
+        let mut count = 0;
         let fetched = self.new_replica().fetch(vec![cell.clone()]).unwrap();
         let visit = &mut |record: &RecordView<'_>| count = record.versions().count();
         assert!(matches!(self.new_replica().read_record(&cell, &fetched, visit), Ok(ReadResult::Done(_))));
@@ -262,7 +264,8 @@ impl Join {
 fn moves_share_their_fsyncs_and_count_only_after_them() {
     for (partitions, durability) in [(60, Durability::Sync), (600, Durability::Sync), (600, Durability::None)] {
         let mut join = Join::new(partitions, durability);
-        let (mut left, mut steps) = (join.keys.clone(), 0);
+        let mut left = join.keys.clone();
+        let mut steps = 0;
         while !left.is_empty() {
             join.step();
             steps += 1;

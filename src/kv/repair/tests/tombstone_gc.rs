@@ -152,7 +152,8 @@ fn round_in_which_only_the_runner_did_not_fence_is_repeated_after_a_restart() {
     let mut four = FourMembers::new();
     let key = &four.write()[0];
     four.purge();
-    let (partition, other) = (four.partition(key), four.placement(key).nodes().nth(1).expect("three replicas"));
+    let partition = four.partition(key);
+    let other = four.placement(key).nodes().nth(1).expect("three replicas");
     let [runner, other] = [ME, other].map(|node| Arc::clone(&four.members[usize::from(node.0) - 1].replica));
     let are_fences_equal = || runner.gc().fence(partition) == other.gc().fence(partition);
     for steps in (0..200).take_while(|_| are_fences_equal()) {

@@ -133,7 +133,8 @@ impl BlockedClients {
 
     /// The state of `interest` at `now`.
     pub(crate) fn state_of(&self, interest: &Interest, now: Instant) -> InterestState {
-        let (queues, cell) = (self.queues.lock(), &interest.cell);
+        let queues = self.queues.lock();
+        let cell = &interest.cell;
         let mut next =
             queues.next_in_turn(cell, &interest.awaited).filter_map(|next| queues.waiters.get(&next)).peekable();
         if next.peek().is_none() {

@@ -203,7 +203,8 @@ impl BlockedClients {
         let keys: Vec<Vec<u8>> = encoded.collect();
         let mut queues = self.queues.lock();
         queues.last_waiter += 1;
-        let (number, awaited) = (queues.last_waiter, Awaited::new(kind, group));
+        let number = queues.last_waiter;
+        let awaited = Awaited::new(kind, group);
         for key in &keys {
             queues.keys.entry(key.clone()).or_default().entry(awaited.clone()).or_default().insert(number);
         }
@@ -484,7 +485,9 @@ mod tests {
     #[test]
     fn a_key_is_served_only_after_those_that_were_written_before_it() {
         let waiting = BlockedClients::default();
-        let (first, both, other) = (enter(&waiting, &["a"]), enter(&waiting, &["b", "a"]), enter(&waiting, &["c"]));
+        let first = enter(&waiting, &["a"]);
+        let both = enter(&waiting, &["b", "a"]);
+        let other = enter(&waiting, &["c"]);
         ["a", "b", "c"].into_iter().for_each(|key| write(&waiting, key, ValueKind::List));
         assert_eq!((called(&both), called(&other), called(&first)), (None, Some(0), Some(0)));
         // Its pop leaves an element.
@@ -497,7 +500,8 @@ mod tests {
     #[test]
     fn a_key_stays_first_while_the_next_one_is_untouched() {
         let waiting = BlockedClients::default();
-        let (first, second) = (enter(&waiting, &["a", "b"]), enter(&waiting, &["b", "a"]));
+        let first = enter(&waiting, &["a", "b"]);
+        let second = enter(&waiting, &["b", "a"]);
         assert_eq!(first.first_filled(vec![(Time(2), 0), (Time(1), 1)]), Some(1));
         drop(first);
         assert_eq!(second.first_filled(vec![(Time(3), 0), (Time(2), 1)]), Some(0), "b after a pop");
@@ -520,7 +524,8 @@ mod tests {
     fn first_waiter_is_signalled_and_passes_on_the_rest() {
         let waiting = BlockedClients::default();
         write(&waiting, "a", ValueKind::List);
-        let (first, second) = (enter(&waiting, &["b", "a"]), enter(&waiting, &["a"]));
+        let first = enter(&waiting, &["b", "a"]);
+        let second = enter(&waiting, &["a"]);
         assert_eq!((called(&first), called(&second), waiting.has_waiters()), (None, None, true));
         write(&waiting, "a", ValueKind::SortedSet);
         write(&waiting, "c", ValueKind::List);

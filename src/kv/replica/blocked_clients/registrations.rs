@@ -179,7 +179,8 @@ impl BlockedClients {
     /// Runs `change` on the registrations. It must not take another lock.
     pub(crate) fn with_registrations<T>(&self, change: impl FnOnce(&mut Registrations) -> T) -> T {
         let mut registrations = self.registrations.lock();
-        let (was_empty, was_due) = (registrations.count == 0, !registrations.due.is_empty());
+        let was_empty = registrations.count == 0;
+        let was_due = !registrations.due.is_empty();
         let result = change(&mut registrations);
         if was_empty && registrations.count > 0 {
             self.count.fetch_add(1, Ordering::Relaxed);
@@ -229,8 +230,10 @@ mod tests {
 
     #[test]
     fn each_write_wakes_the_competitor_that_has_waited_longest() {
-        let (mut table, start) = (Registrations::default(), Instant::now());
-        let (list, now) = (Interest { cell: b"k".to_vec(), awaited: Awaited::List }, start + Duration::from_secs(1));
+        let mut table = Registrations::default();
+        let start = Instant::now();
+        let list = Interest { cell: b"k".to_vec(), awaited: Awaited::List };
+        let now = start + Duration::from_secs(1);
         register(&mut table, 1, (&list, 0), start);
         register(&mut table, 2, (&list, 1500), now);
         register(&mut table, 3, (&list, 500), now);
@@ -243,7 +246,8 @@ mod tests {
 
     #[test]
     fn a_write_wakes_all_readers_of_a_stream_and_one_consumer_per_group() {
-        let (mut table, now) = (Registrations::default(), Instant::now());
+        let mut table = Registrations::default();
+        let now = Instant::now();
         let group = |name: &[u8]| Awaited::Group(name.to_vec());
         for (node, awaited) in (1..).zip([Awaited::Entries, Awaited::Entries, group(b"g"), group(b"g"), group(b"h")]) {
             register(&mut table, node, (&Interest { cell: b"k".to_vec(), awaited }, u64::from(node)), now);
@@ -253,7 +257,8 @@ mod tests {
 
     #[test]
     fn registrations_are_bounded_and_expire() {
-        let (mut table, start) = (Registrations::default(), Instant::now());
+        let mut table = Registrations::default();
+        let start = Instant::now();
         let long = |byte: u8| Interest { cell: vec![byte; MAX_BYTES / 4], awaited: Awaited::List };
         (0..5).for_each(|byte| register(&mut table, 1, (&long(byte), 0), start));
         assert_eq!(table.count, 3);

@@ -119,7 +119,9 @@ impl<'a> FeedItem<'a> {
     fn decode(reader: &mut Reader<'a>) -> Option<FeedItem<'a>> {
         let [kind, database] = reader.array().ok()?;
         let dot = Dot { actor: Actor::from_bits(reader.u64().ok()?), time: Time(reader.u64().ok()?) };
-        let (at_ms, name, key) = (reader.u64().ok()?, reader.prefixed().ok()?, reader.prefixed().ok()?);
+        let at_ms = reader.u64().ok()?;
+        let name = reader.prefixed().ok()?;
+        let key = reader.prefixed().ok()?;
         let reported = match kind {
             0 => Reported::Stored,
             1 => Reported::Flushed,

@@ -186,11 +186,14 @@ impl ChangeFeed {
     #[must_use]
     pub fn poll(&self, node: NodeNumber, poll: &FeedPoll, now: Duration) -> FeedPage {
         let log = &mut *self.log.lock();
-        let (topics, end) = (FeedTopics(poll.topics), log.end());
+        let topics = FeedTopics(poll.topics);
+        let end = log.end();
         let known = log.subscribers.remove(&node);
         let known = known.filter(|known| known.id == poll.id && (known.cursor..=end).contains(&poll.cursor));
         let (id, cursor) = known.map_or_else(|| (log.new_id(), end), |known| (known.id, poll.cursor));
-        let (unread, mut items, mut covered) = (&log.bytes[(cursor - log.start) as usize..], Vec::new(), 0);
+        let unread = &log.bytes[(cursor - log.start) as usize..];
+        let mut items = Vec::new();
+        let mut covered = 0;
         for (item, item_end) in FeedItem::decode_all(unread) {
             if item.topics().overlaps(topics) {
                 items.extend_from_slice(&unread[covered..item_end]);
@@ -204,7 +207,8 @@ impl ChangeFeed {
         let before_pending = log.pending.first_key_value().map_or(u64::MAX, |(time, _)| time.0.saturating_sub(1));
         let watermark = if has_more { 0 } else { poll.wanted_time.min(before_pending) };
         if topics != FeedTopics::NONE {
-            let (awaits_pending, wakeup) = (before_pending < poll.wanted_time, Wakeup::NotNeeded);
+            let awaits_pending = before_pending < poll.wanted_time;
+            let wakeup = Wakeup::NotNeeded;
             log.subscribers.insert(node, Subscriber { id, topics, cursor, polled_at: now, awaits_pending, wakeup });
         }
         self.refresh(log);
@@ -326,7 +330,8 @@ mod tests {
     #[test]
     fn watermark_stays_below_pending_events() {
         let feed = ChangeFeed::new(7);
-        let (pending, twin) = (feed.announce_events(Time(50)), feed.announce_events(Time(50)));
+        let pending = feed.announce_events(Time(50));
+        let twin = feed.announce_events(Time(50));
         drop(twin);
         let page = after(&feed, &FeedPage::default(), 80);
         assert_eq!(page.watermark, 49);

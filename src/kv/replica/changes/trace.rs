@@ -191,7 +191,8 @@ impl WriteContext<'_> {
     #[inline(never)]
     pub(in crate::replica) fn observe(&self, write: &CellWrite<'_, '_>, mut traces: Option<&mut WriteTraces>) {
         let Some(cell) = decode_key(write.draft.key()).filter(|cell| cell.database.0 < DATABASES) else { return };
-        let (feed, at_ms) = (&self.replica.changes, self.replica.clock.expiry_time(self.now).own_ms());
+        let feed = &self.replica.changes;
+        let at_ms = self.replica.clock.expiry_time(self.now).own_ms();
         let is_stored = matches!(write.verdict, Verdict::Put | Verdict::Relieve);
         let new = is_stored.then(|| raw_view(Some(write.draft.record())).ok()).flatten();
         let after = new.as_ref().unwrap_or(write.old).greatest();
@@ -223,7 +224,8 @@ impl WriteContext<'_> {
         // A TTL can pass while its version is stored. The timer reports that expiry, so the command must not.
         let shown_ms =
             if has_written && after.is_some_and(|it| it.dot.time == time) { self.now.own_ms() } else { at_ms };
-        let (shown, before) = (after.filter(|version| !version.is_expired(shown_ms)), write.old.greatest());
+        let shown = after.filter(|version| !version.is_expired(shown_ms));
+        let before = write.old.greatest();
         // Without a majority's record, this replica may have missed the write that extended the TTL.
         let is_certain = has_written && (self.leader.is_some() || !self.replica.is_clustered());
         let expired = before.filter(|version| is_certain && !version.is_delete_marker() && version.is_expired(at_ms));

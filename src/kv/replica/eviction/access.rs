@@ -51,7 +51,9 @@ impl AccessTable {
 
     pub(super) fn touch(&self, hash: u64, now_ms: u64) {
         let (bucket, tag) = self.locate(hash);
-        let (mut replaced, mut longest_ms, mut count) = (&bucket[0], 0, 1);
+        let mut replaced = &bucket[0];
+        let mut longest_ms = 0;
+        let mut count = 1;
         for slot in bucket {
             let entry = slot.load(Ordering::Relaxed);
             let access = decode(entry, now_ms);

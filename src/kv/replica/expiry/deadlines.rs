@@ -98,7 +98,8 @@ impl Replica {
         cell: &[u8],
         mut visit: impl FnMut(&WriteContext<'_>, &RecordView<'_>) -> Result<(), Failure>,
     ) -> Result<Deadlines, Failure> {
-        let (mut deadlines, mut fetched) = (Deadlines::default(), Vec::new());
+        let mut deadlines = Deadlines::default();
+        let mut fetched = Vec::new();
         loop {
             let mut cells = SingleKeyCells { engine: &self.engine, fetched: &fetched };
             let applied = CellOp::new(self, &mut cells, cell, self.clock.now()).update(|ctx, record, _| {

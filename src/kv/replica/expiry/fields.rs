@@ -125,9 +125,12 @@ impl Replica {
     pub(crate) fn run_on_large(&self, key: &[u8], action: Action) -> Result<Outcome, Failure> {
         let database = Database(key.get(2).copied().unwrap_or_default());
         let operation = Operation { database, key: Operand::default(), action };
-        let (mut arena, mut scratch, mut fetched) = (Vec::new(), Scratch::default(), Vec::new());
+        let mut arena = Vec::new();
+        let mut scratch = Scratch::default();
+        let mut fetched = Vec::new();
         loop {
-            let (arena, now) = (&mut arena, self.clock.now());
+            let arena = &mut arena;
+            let now = self.clock.now();
             let work = Workspace {
                 input: &[],
                 arena,

@@ -158,7 +158,8 @@ impl ExpiryIndex {
 impl Replica {
     /// Loads the progress of the expiry index. Call it before any write. Blocks on disk.
     pub(in crate::replica) fn open_expiry_index(&self) {
-        let (index, partitions) = (&self.expiry.index, self.options.layout.partitions());
+        let index = &self.expiry.index;
+        let partitions = self.options.layout.partitions();
         let mut stored = None;
         // An unreadable cell counts as absent. The engine reports the table.
         let fetched = self.fetch(vec![PROGRESS_KEY.to_vec()]).unwrap_or_default();
@@ -242,7 +243,9 @@ impl Replica {
     /// Has the partitions indexed again in which `repair` may bring back older records, or all if it loses entries. The
     /// indexer waits until the result is dropped, so keep that until the repair is committed.
     pub(in crate::replica) fn reindex_after<'a>(&'a self, repair: &mut TableRepair<'_>) -> impl Sized + use<'a> {
-        let (index, layout, entries) = (&self.expiry.index, self.options.layout, DueEntry::range());
+        let index = &self.expiry.index;
+        let layout = self.options.layout;
+        let entries = DueEntry::range();
         let mut progress = index.progress.lock();
         for partition in (0..layout.partitions()).map(PartitionId) {
             let keys = self.partition_range(partition);

@@ -94,7 +94,8 @@ impl Indexer {
     }
 
     fn prune_page(&mut self, replica: &Replica, now_ms: u64) -> Result<bool, Failure> {
-        let (engine, progress) = (&*replica.engine, &replica.expiry.index.progress);
+        let engine = &*replica.engine;
+        let progress = &replica.expiry.index.progress;
         // The reserve of a full disk is for deletes.
         if engine.check_space().is_err() {
             return Ok(false);

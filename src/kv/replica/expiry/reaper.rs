@@ -89,7 +89,8 @@ impl Reaper {
     /// A reaper for `replica`.
     #[must_use]
     pub(crate) fn new(replica: Arc<Replica>) -> Self {
-        let (cursor, jumps) = (replica.expiry.index.first_cursor(), ClockJumps::default());
+        let cursor = replica.expiry.index.first_cursor();
+        let jumps = ClockJumps::default();
         Reaper { replica, cursor, is_behind: false, flush: None, jumps, scanned: 0, failures: 0 }
     }
 
@@ -100,7 +101,8 @@ impl Reaper {
         if !self.has_stable_clock() {
             before_ms = before_ms.min(self.cursor.at_ms());
         }
-        let (replica, until_ms) = (&*self.replica, before_ms.saturating_sub(1));
+        let replica = &*self.replica;
+        let until_ms = before_ms.saturating_sub(1);
         replica.expiry.index.seal(&replica.engine, IndexReader::Reaper, before_ms);
         let has_more = self.cursor.advance(&replica.engine, before_ms, |entry| {
             let reaped = replica.reap_keys(&mut vec![entry.key.clone()], until_ms);
@@ -155,7 +157,8 @@ impl Reaper {
         let replica = &*self.replica;
         let partitions =
             replica.expiry.index.progress.lock().unindexed.values().filter(|from| **from != AFTER_REPAIR).count();
-        let (mut scans, now) = (replica.expiry.scans.lock(), replica.clock.monotonic());
+        let mut scans = replica.expiry.scans.lock();
+        let now = replica.clock.monotonic();
         // A new store builds its index too, in a moment.
         let has_keys = partitions > 0 && (0..DATABASES).any(|database| replica.count(Database(database)) > 0);
         ScanProgress::update(&mut scans.index, if has_keys { partitions } else { 0 }, now);

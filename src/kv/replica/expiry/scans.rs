@@ -40,7 +40,8 @@ impl Replica {
     /// Describes the long scans that this node is running.
     #[must_use]
     pub fn describe_scans(&self) -> Vec<String> {
-        let (scans, now) = (self.expiry.scans.lock(), self.clock.monotonic());
+        let scans = self.expiry.scans.lock();
+        let now = self.clock.monotonic();
         let jobs = [("building the expiry index", scans.index), ("removing flushed keys", scans.flush)];
         jobs.into_iter().filter_map(|(job, scan)| Some(scan?.describe(job, now))).collect()
     }

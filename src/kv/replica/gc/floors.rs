@@ -149,7 +149,8 @@ mod tests {
 
     #[test]
     fn tombstones_drop_only_below_floor_at_deepest_level() {
-        let (env, layout) = (SimMachine::new(1).env(), PartitionLayout::default());
+        let env = SimMachine::new(1).env();
+        let layout = PartitionLayout::default();
         let ledger = Ledger::found(env.disk.clone(), &*env.random, Path::new("data"), layout).expect("an empty disk");
         let floors = PurgeFloors::new(&ledger.facts());
         floors.raise_floor(layout.partition_of(slot_of(Database(0), b"k")), Time(10));

@@ -189,7 +189,8 @@ impl Gc {
             // This is the case for nearly all client writes during a round.
             return true;
         }
-        let (mut rounds, mut is_allowed) = (self.purge_rounds.lock(), true);
+        let mut rounds = self.purge_rounds.lock();
+        let mut is_allowed = true;
         let of_partition =
             rounds.range_mut((partition, NodeNumber(0))..=(partition, NodeNumber(u16::MAX))).map(|(_, round)| round);
         for round in of_partition.filter(|round| least <= round.time) {

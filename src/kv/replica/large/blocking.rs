@@ -14,7 +14,8 @@ pub(in crate::replica) struct BlockingCells<'a>(pub(in crate::replica) &'a Engin
 impl<'a> BlockingCells<'a> {
     /// Returns the contents of `cell`, and the LSN that must be durable before they are revealed.
     pub(in crate::replica) fn get(&self, cell: &[u8]) -> Result<(Option<Vec<u8>>, Lsn), storage::Error> {
-        let (mut found, mut fetched) = (None, Vec::new());
+        let mut found = None;
+        let mut fetched = Vec::new();
         loop {
             match self.0.read(cell, fetched.first(), &mut |bytes| found = bytes.map(<[u8]>::to_vec))? {
                 Read::Done(position) => return Ok((found, position)),

@@ -80,7 +80,8 @@ mod tests {
     #[test]
     fn chunk_changes_agree_with_a_map() {
         for chunks in [11, 3 * LISTED_CHUNKS as i64 + 1] {
-            let (mut changes, mut model) = (ChunkChanges::default(), BTreeMap::<i64, ChunkChange>::new());
+            let mut changes = ChunkChanges::default();
+            let mut model = BTreeMap::<i64, ChunkChange>::new();
             for step in 0..5 * chunks {
                 let number = step * 97 % chunks - 5;
                 assert_eq!(changes.get(number), model.get(&number).map(|(_, cell)| cell.as_deref()));
@@ -88,7 +89,8 @@ mod tests {
                     changes.discard(number);
                     model.remove(&number);
                 } else {
-                    let (was_there, cell) = (step % 2 == 0, (step % 3 != 0).then(|| step.to_le_bytes().to_vec()));
+                    let was_there = step % 2 == 0;
+                    let cell = (step % 3 != 0).then(|| step.to_le_bytes().to_vec());
                     changes.set(number, was_there, cell.clone());
                     model.entry(number).or_insert((was_there, None)).1 = cell;
                 }

@@ -58,7 +58,9 @@ impl<'a> ChunkStore<'a> {
         (key, chunk_set): (&'a [u8], u64),
         read_budget: usize,
     ) -> Self {
-        let (cell, cached, changed) = (chunk_key(key, chunk_set, 0), Vec::new(), ChunkChanges::default());
+        let cell = chunk_key(key, chunk_set, 0);
+        let cached = Vec::new();
+        let changed = ChunkChanges::default();
         ChunkStore {
             access,
             fetched,
@@ -234,7 +236,9 @@ mod tests {
 
     #[test]
     fn long_removal_is_neither_buffered_nor_retried_after_a_fetch() {
-        let (key, mut reads, mut missing) = (Replica::cell(Database(0), b"list"), ColdChunks, Vec::new());
+        let key = Replica::cell(Database(0), b"list");
+        let mut reads = ColdChunks;
+        let mut missing = Vec::new();
         let mut store = ChunkStore::new((&mut reads, &[], &mut missing), (&key, 1), usize::MAX);
         store.short_changes = 10;
         (0..1000).for_each(|number| store.remove(number));

@@ -86,7 +86,8 @@ impl LargeOps<'_> {
             return Lsn(0);
         }
         let operations: SmallVec<[&Operation; 16]> = std::iter::once(first).chain(matching).collect();
-        let (arena_len, done) = (work.arena.len(), outcomes.len());
+        let arena_len = work.arena.len();
+        let done = outcomes.len();
         self.try_coalesced(&operations, &mut work, outcomes).unwrap_or_else(|| {
             work.arena.truncate(arena_len);
             outcomes.truncate(done);
@@ -100,8 +101,11 @@ impl LargeOps<'_> {
         work: &mut Workspace<'_>,
         outcomes: &mut Vec<Outcome>,
     ) -> Option<Lsn> {
-        let (first, now, expiry_time) = (operations.first()?, work.now, self.replica.clock.expiry_time(work.now));
-        let (mut key, mut missing) = (Vec::new(), Vec::new());
+        let first = operations.first()?;
+        let now = work.now;
+        let expiry_time = self.replica.clock.expiry_time(work.now);
+        let mut key = Vec::new();
+        let mut missing = Vec::new();
         encode_key(first.database, operand_bytes(first.key, work.input, work.arena), &mut key);
         let access = if first.action.is_write() { Access::Change } else { Access::Look };
         let Ok(Begin::Ready(mut transaction)) = self.replica.engine.begin(&[&key], work.fetched, (access, READ_BYTES))
@@ -110,9 +114,11 @@ impl LargeOps<'_> {
         };
         let InitialState { current, large, chunk_set, position, .. } =
             self.load_initial_state((&mut transaction, &key), first, expiry_time).ok()?;
-        let (before, own_ms) = (large.as_ref().map_or(0, LargeValue::len), expiry_time.own_ms());
+        let before = large.as_ref().map_or(0, LargeValue::len);
+        let own_ms = expiry_time.own_ms();
         let store = ChunkStore::new((&mut transaction, work.fetched, &mut missing), (&key, chunk_set), READ_BYTES);
-        let (effect, wakes) = (Effect::Keep, Wakes::Nobody);
+        let effect = Effect::Keep;
+        let wakes = Wakes::Nobody;
         let mut coalesced = CoalescedOps { replica: self.replica, current, large, store, now, own_ms, effect, wakes };
         coalesced.run(operations, work, outcomes)?;
         if coalesced.effect == Effect::Keep {
@@ -148,7 +154,8 @@ impl CoalescedOps<'_> {
             list.prefetch_end(end, operations.len(), &mut self.store);
         }
         let arena_limit = work.arena.len() + Threshold::CoalescedAnswerBytes.get();
-        let (mut operand, mut value) = (Vec::new(), Vec::new());
+        let mut operand = Vec::new();
+        let mut value = Vec::new();
         for Operation { action, .. } in operations {
             operand.clear();
             operand.extend_from_slice(operand_bytes(action.params().operand, work.input, work.arena));
@@ -181,7 +188,8 @@ impl CoalescedOps<'_> {
             self.flush().ok()?;
         }
         let window = self.large.as_mut().map(|large| large.open(&query, &mut self.store)).transpose().ok()?;
-        let (kind, expiry) = (action.params().kind?, self.current.as_ref().and_then(|current| current.expiry));
+        let kind = action.params().kind?;
+        let expiry = self.current.as_ref().and_then(|current| current.expiry);
         let current = match &window {
             Some(window) => current_value(self.current.as_ref(), window),
             None => self.current.as_ref().map(|OwnedValue { value, written, .. }| Current {
@@ -269,8 +277,10 @@ impl CoalescedOps<'_> {
     fn finish(mut self, before: usize) -> Option<UpdateResult> {
         self.flush().ok()?;
         let OwnedValue { kind, expiry, value, .. } = self.current?;
-        let (effect, answer, chunks, delta) =
-            (self.effect, Answer::Nil, ChunkWrites::default(), ElementChange::Nothing);
+        let effect = self.effect;
+        let answer = Answer::Nil;
+        let chunks = ChunkWrites::default();
+        let delta = ElementChange::Nothing;
         let result = UpdateResult {
             has_side_effect: false,
             wakes: self.wakes,

@@ -168,7 +168,8 @@ impl CopySources {
         let to = [chunk_key(cell, chunk_set, i64::MAX), vec![0]].concat();
         let unscanned = Some(ScanRange { from: chunk_key(cell, chunk_set, i64::MIN), to });
         let cursor = Some(CopyCursor { unscanned, next_page: 0, previous: Arc::default() });
-        let (cell, marked) = (cell.to_vec(), BTreeSet::new());
+        let cell = cell.to_vec();
+        let marked = BTreeSet::new();
         all.insert(
             id,
             CopySource { cell, chunk_set, marked, marks: 0, sent: 0, used: now, cursor, is_finished: false },
@@ -198,7 +199,9 @@ impl LargeOps<'_> {
     /// Fails if the record cannot be read.
     pub(crate) fn edit_page(&self, cell: &[u8], known: &[Dot]) -> Result<(EditPage, Lsn), Failure> {
         let (bytes, position) = BlockingCells(&self.replica.engine).get(cell)?;
-        let (record, mut page, mut size) = (self.visible_record(cell, bytes.as_deref())?, EditPage::default(), 0);
+        let record = self.visible_record(cell, bytes.as_deref())?;
+        let mut page = EditPage::default();
+        let mut size = 0;
         put_record(&record, &mut page.record);
         for version in record.versions().filter(is_large) {
             page.chunk_sets.push((version.dot, chunk_set_id(version.kind, version.payload)?));
@@ -224,7 +227,8 @@ impl LargeOps<'_> {
         (cell, chunk_set): (&[u8], u64),
         (id, number): (u64, u64),
     ) -> Result<Arc<ChunkPage>, Failure> {
-        let (sources, now) = (&self.large_store.sources, self.replica.clock.monotonic());
+        let sources = &self.large_store.sources;
+        let now = self.replica.clock.monotonic();
         self.large_store.damaged.check(cell, chunk_set)?;
         if number == 0 {
             sources.begin(id, (cell, chunk_set), now)?;
@@ -310,10 +314,12 @@ impl PageReader<'_> {
 
     /// Adds the remaining marked chunks and the header, if they fit and are in memory.
     fn finish(&mut self) -> Result<(), Failure> {
-        let (replica, cell) = (self.replica, self.cell);
+        let replica = self.replica;
+        let cell = self.cell;
         let Some(mut locked) = BlockingCells(&replica.engine).lock(cell, Access::Look)? else { return Ok(()) };
         while let Some(number) = self.next_marked()? {
-            let (chunk_cell, mut chunk) = (chunk_key(cell, self.chunk_set, number), None);
+            let chunk_cell = chunk_key(cell, self.chunk_set, number);
+            let mut chunk = None;
             if locked.read_companion(&chunk_cell, &[], &mut |found| chunk = found.map(<[u8]>::to_vec))? == Read::Cold {
                 return self.with_marked(|marked| _ = marked.insert(number));
             }

@@ -206,7 +206,8 @@ impl LargeOps<'_> {
         let store = &self.large_store;
         for (cell, theirs) in records {
             let (bytes, _) = BlockingCells(&self.replica.engine).get(cell)?;
-            let (mine, theirs) = (self.visible_record(cell, bytes.as_deref())?, theirs.view());
+            let mine = self.visible_record(cell, bytes.as_deref())?;
+            let theirs = theirs.view();
             let unknown = theirs.versions().filter(|version| !mine.covers(version.dot));
             let prepared =
                 unknown.filter_map(|version| self.split_whole(cell, &version, &mine)).map(Arc::new).collect();
@@ -222,7 +223,8 @@ impl LargeOps<'_> {
     fn split_whole(&self, cell: &[u8], version: &Version<'_>, mine: &RecordView<'_>) -> Option<PreparedVersion> {
         let delta = Delta::parse(version.kind, version.payload)?.ok()?;
         let DeltaBase::Full(value) = delta.base else { return None };
-        let (access, missing) = (&mut BlockingCells(&self.replica.engine), &mut Vec::new());
+        let access = &mut BlockingCells(&self.replica.engine);
+        let missing = &mut Vec::new();
         let mut store = ChunkStore::new((access, &[], missing), (cell, 0), usize::MAX);
         let times = (self.replica.clock.now(), mine.newest_time().max(version.dot.time));
         let split = self.large_store.start_large(&mut store, (version.kind, value), times).ok()?;
@@ -245,9 +247,11 @@ impl LargeOps<'_> {
     ) -> Result<Preparation, Failure> {
         let (store, (bytes, _)) = (&self.large_store, BlockingCells(&self.replica.engine).get(cell)?);
         let mine = self.visible_record(cell, bytes.as_deref())?;
-        let (mut bases, mut prepared) = (store.targets.bases(cell, &mine), Vec::new());
+        let mut bases = store.targets.bases(cell, &mine);
+        let mut prepared = Vec::new();
         for version in missing_versions(&mine, theirs) {
-            let (mut dot, mut path) = (version.dot, Vec::new());
+            let mut dot = version.dot;
+            let mut path = Vec::new();
             let base = loop {
                 // Two versions must not share a chunk set.
                 if let Some(index) = bases.iter().position(|base| base.dot == dot) {
@@ -281,11 +285,13 @@ impl LargeOps<'_> {
         version: &Version<'_>,
         (mut base, edits): (Base, &[u8]),
     ) -> Option<PreparedVersion> {
-        let (store, mut missing) = (&self.large_store, Vec::new());
+        let store = &self.large_store;
+        let mut missing = Vec::new();
         if let Some(copy) = &base.copy {
             set_chunk_set_id(version.kind, &mut base.header, copy.id()).ok()?;
         }
-        let (limit, access) = (store.edit_log.catch_up_limit(), &mut BlockingCells(&self.replica.engine));
+        let limit = store.edit_log.catch_up_limit();
+        let access = &mut BlockingCells(&self.replica.engine);
         let room = limit + store.max_pair_bytes;
         let edited: Result<_, LargeError> =
             store.edit_chunks((access, cell), version, (&base.header, edits), ((&[], &mut missing), room));
@@ -307,11 +313,12 @@ impl LargeOps<'_> {
     pub(crate) fn write_chunk_page(&self, copy: &IncomingCopy, page: &ChunkPage) -> Result<Option<Lsn>, Failure> {
         // The engine admits chunks on a full disk, because they normally accompany their key's record.
         self.replica.engine.writable()?;
-        let (cells, mut changes) = (BlockingCells(&self.replica.engine), Vec::with_capacity(page.chunks.len()));
+        let cells = BlockingCells(&self.replica.engine);
+        let mut changes = Vec::with_capacity(page.chunks.len());
         for (number, chunk) in &page.chunks {
             let cell = chunk_key(&copy.cell, copy.set.id(), *number);
-            let (existed, exists) =
-                (cells.get(&cell)?.0.is_some_and(|old| old != CHUNK_TOMBSTONE), chunk != CHUNK_TOMBSTONE);
+            let existed = cells.get(&cell)?.0.is_some_and(|old| old != CHUNK_TOMBSTONE);
+            let exists = chunk != CHUNK_TOMBSTONE;
             if existed || exists {
                 changes.push((cell, chunk, i8::from(exists) - i8::from(existed)));
             }

@@ -53,7 +53,8 @@ impl<'a> Delta<'a> {
     fn read(bytes: &'a [u8]) -> Result<Delta<'a>, Unreadable> {
         let mut reader = Reader::new(bytes);
         let mut size = || usize::try_from(reader.varint()?).map_err(|_| Unreadable);
-        let (count, bytes) = (size()?, size()?);
+        let count = size()?;
+        let bytes = size()?;
         let base = match reader.u8()? {
             BASE_VERSION => {
                 DeltaBase::Version(Dot { actor: Actor::from_bits(reader.u64()?), time: Time(reader.u64()?) })
@@ -168,7 +169,8 @@ impl DeltaChain {
 
     fn extend_greatest(&mut self, before: &KeyState, now: &KeyState, change: ElementChange) {
         let dot = |state: &KeyState| state.version.map(|(dot, _)| dot);
-        let (was, is) = (dot(before), dot(now));
+        let was = dot(before);
+        let is = dot(now);
         let edits = match change {
             ElementChange::Replaced(value) => {
                 *self = DeltaChain { full_value: Some(value), last: is, ..DeltaChain::default() };

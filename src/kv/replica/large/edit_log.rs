@@ -72,7 +72,8 @@ impl EditLog {
         if step.base.time >= step.dot.time || step.bytes() > self.catch_up_limit() {
             return;
         }
-        let (key, mut steps) = ((step.dot.recency(), xxh3_64(cell)), self.steps.lock());
+        let key = (step.dot.recency(), xxh3_64(cell));
+        let mut steps = self.steps.lock();
         steps.bytes += step.bytes();
         let replaced = steps.all.insert(key, step);
         steps.bytes -= replaced.map_or(0, |step| step.bytes());
@@ -104,7 +105,9 @@ impl EditLog {
     /// Returns the steps that lead from one of the `known` versions to the version `dot`, oldest first. Returns `None`
     /// if one is missing, or if they are too large for one catch-up.
     pub(super) fn path(&self, cell: &[u8], mut dot: Dot, known: &[Dot]) -> Option<Vec<EditStep>> {
-        let (hash, mut path, mut room) = (xxh3_64(cell), Vec::new(), self.catch_up_limit());
+        let hash = xxh3_64(cell);
+        let mut path = Vec::new();
+        let mut room = self.catch_up_limit();
         while !known.contains(&dot) {
             // Locked per step, because writers log under their shard's lock.
             let step = self.steps.lock().all.get(&(dot.recency(), hash)).cloned()?;

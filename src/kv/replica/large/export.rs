@@ -82,7 +82,8 @@ impl LargeOps<'_> {
         if bytes > Threshold::WholeCollectionBytes.get() {
             return None;
         }
-        let (cells, mut all) = (&mut BlockingCells(&self.replica.engine), Vec::new());
+        let cells = &mut BlockingCells(&self.replica.engine);
+        let mut all = Vec::new();
         for version in large() {
             self.large_store.damaged.check(cell, chunk_set_id(version.kind, version.payload).ok()?).ok()?;
             let supply = (&[][..], &mut Vec::new());
@@ -109,7 +110,8 @@ impl LargeOps<'_> {
         fetched: &[Fetched],
         out: &mut Vec<u8>,
     ) -> Result<ReadResult, Failure> {
-        let (start, mut has_elements) = (out.len(), false);
+        let start = out.len();
+        let mut has_elements = false;
         let result = self.replica.read_record(cell, fetched, &mut |record| {
             let large = || record.versions().filter(is_large);
             let fits = |Version { kind, payload, .. }: Version<'_>| match kind {
@@ -126,7 +128,8 @@ impl LargeOps<'_> {
             return Ok(result);
         }
         out.truncate(start);
-        let (keys, mut missing) = ([cell], Vec::new());
+        let keys = [cell];
+        let mut missing = Vec::new();
         let mut transaction = match self.replica.engine.begin(&keys, fetched, (Access::Look, MAX_TXN_BYTES))? {
             Begin::Ready(transaction) => transaction,
             Begin::Cold => return Ok(ReadResult::Cold),

@@ -50,7 +50,8 @@ impl ChunkReader {
 
     /// Requests the required chunks that follow `number`.
     fn request_required(&self, number: i64, chunks: &mut impl ChunkAccess) {
-        let (required, mut bytes) = (&self.findings.required, 0);
+        let required = &self.findings.required;
+        let mut bytes = 0;
         let fits = |(number, size): (&i64, &usize)| {
             bytes += size;
             (bytes <= MATCH_BYTES).then_some(*number)
@@ -80,8 +81,11 @@ impl LargeStore {
         own_ms: u64,
         store: &mut ChunkStore<'_>,
     ) -> Result<Vec<usize>, MissingChunk> {
-        let (scans, chunk_set, budget) = (&self.list_scans, list.chunk_set(), store.read_budget());
-        let (private, now_ms) = (store.access.private_chunks(store.key, chunk_set), self.scan_time_ms(own_ms));
+        let scans = &self.list_scans;
+        let chunk_set = list.chunk_set();
+        let budget = store.read_budget();
+        let private = store.access.private_chunks(store.key, chunk_set);
+        let now_ms = self.scan_time_ms(own_ms);
         let mut can_scan = private.is_some();
         let findings = can_scan.then(|| scans.findings(chunk_set, search.element, now_ms)).flatten();
         let mut findings = findings.unwrap_or_default();

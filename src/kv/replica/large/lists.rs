@@ -76,7 +76,8 @@ impl LargeStore {
         query: &ElementQuery<'_>,
         store: &mut ChunkStore<'_>,
     ) -> Result<NativeResult, MissingChunk> {
-        let (mut indexes, mut edits) = (self.search_list((list, search), query.own_ms, store)?, Vec::new());
+        let mut indexes = self.search_list((list, search), query.own_ms, store)?;
+        let mut edits = Vec::new();
         if indexes.is_empty() {
             return Ok((Answer::Integer(0), None));
         }
@@ -93,8 +94,10 @@ impl LargeStore {
         query: &ElementQuery<'_>,
         store: &mut ChunkStore<'_>,
     ) -> Result<NativeResult, MissingChunk> {
-        let (mut items, mut edits) = (query.inputs.items(), Vec::new());
-        let (search, element) = (ListSearch::new(items.next_bytes(), [1, 1, 0]), items.next_bytes());
+        let mut items = query.inputs.items();
+        let mut edits = Vec::new();
+        let search = ListSearch::new(items.next_bytes(), [1, 1, 0]);
+        let element = items.next_bytes();
         let Some(pivot) = self.search_list((list, search), query.own_ms, store)?.pop() else {
             return Ok((Answer::Integer(-1), None));
         };
@@ -192,7 +195,9 @@ pub(super) fn rotate(
     arena: &mut Vec<u8>,
     chunks: &mut impl ChunkAccess,
 ) -> Result<Answer, MissingChunk> {
-    let (mut taken, mut rest, mut more) = (Vec::new(), Vec::new(), Vec::new());
+    let mut taken = Vec::new();
+    let mut rest = Vec::new();
+    let mut more = Vec::new();
     let window = list.read_end(from, 1, chunks)?;
     let opened = List::read(&window.value)?;
     let (outermost, others) = match from {

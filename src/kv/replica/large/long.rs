@@ -230,7 +230,9 @@ impl LargeOps<'_> {
         operation: &Operation,
         Workspace { input, arena, scratch, now, .. }: Workspace<'_>,
     ) -> Applied {
-        let (limit, now, mut position) = (&mut scratch.work_limit, self.replica.clock.expiry_time(now), Lsn(0));
+        let limit = &mut scratch.work_limit;
+        let now = self.replica.clock.expiry_time(now);
+        let mut position = Lsn(0);
         (limit.is_exceeded, limit.snapshot) = (true, None);
         if !operation.action.is_write()
             && let Ok(InitialState { current: Some(current), chunk_set, position: read, .. }) =

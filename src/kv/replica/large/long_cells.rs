@@ -97,8 +97,8 @@ impl BuildScope for LongCells<'_> {
     }
 
     fn open_source(&mut self, cell: &[u8], chunk_set: u64) -> Option<ChunkSource> {
-        let (mut source, range) =
-            (ChunkSource::new(cell, chunk_set), chunk_range(cell, chunk_set, i64::MIN..=i64::MAX));
+        let mut source = ChunkSource::new(cell, chunk_set);
+        let range = chunk_range(cell, chunk_set, i64::MIN..=i64::MAX);
         self.cells.lock.scan_staged(&range, &mut |cell, chunk| source.replace(cell, chunk));
         Some(source)
     }

@@ -134,8 +134,11 @@ impl LargeOps<'_> {
     }
 
     fn prepare_delta(&self, key: &[u8], version: &Version<'_>, mine: &RecordView<'_>) -> Option<PreparedMerge> {
-        let (delta, kind, large) = (new_delta(version, mine)?, version.kind, &self.large_store);
-        let (access, missing) = (&mut BlockingCells(&self.replica.engine), &mut Vec::new());
+        let delta = new_delta(version, mine)?;
+        let kind = version.kind;
+        let large = &self.large_store;
+        let access = &mut BlockingCells(&self.replica.engine);
+        let missing = &mut Vec::new();
         let (base, mut set, (mut header, mut cells)) = match delta.base {
             // A short value needs no stored chunks, and may stay inline.
             DeltaBase::Full(_) if !is_long_delta(&delta, mine) => return None,

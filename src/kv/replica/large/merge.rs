@@ -129,7 +129,8 @@ impl LargeOps<'_> {
         fetched: &[Fetched],
         merge: impl FnOnce(&mut Transaction<'_>, &RecordView<'_>) -> Result<MergeResult, Failure>,
     ) -> Result<MergeResult, Failure> {
-        let (keys, mut missing) = ([cell], Vec::new());
+        let keys = [cell];
+        let mut missing = Vec::new();
         // A lock holder that refused a committed record could never unlock. The executor has bounded its size.
         let must_accept = commit.is_some_and(|commit| commit.is_locked);
         let room = if must_accept { usize::MAX } else { MAX_TXN_BYTES };
@@ -221,7 +222,8 @@ impl LargeStore {
             DeltaBase::Full(value) => (value.to_vec(), self.inline_limit(kind) / 2),
             DeltaBase::Version(dot) => match bases.find(|own| own.dot == dot && own.kind == kind) {
                 Some(own) if is_large(&own) => {
-                    let (change, supply) = ((own.payload, delta.edits), ((fetched, missing), room));
+                    let change = (own.payload, delta.edits);
+                    let supply = ((fetched, missing), room);
                     let (header, cells) = match self.edit_chunks((&mut *access, key), version, change, supply) {
                         Err(LargeError::Failed(_)) if refers_to_external(kind, delta.edits) => {
                             return Ok(self.put_copied((access, key), version, mine));
@@ -354,7 +356,8 @@ fn apply_edits(
         return strings::apply_edits(string, incoming, chunks);
     }
     for edit in decode_edits(incoming) {
-        let (edit, mut names) = (edit?, Vec::new());
+        let edit = edit?;
+        let mut names = Vec::new();
         let (reach, numbers) = match edit {
             CollectionEdit::End { end, removed: 0, .. } => (Reach::Edge { end }, [0; 3]),
             CollectionEdit::End { end, removed, .. } => (Reach::End { end }, [0, removed as i64, 0]),

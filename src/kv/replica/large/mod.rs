@@ -294,7 +294,8 @@ impl LargeStore {
                 let (effect, kind, value, (has_shrunk, chunks, _)) =
                     (if edits.is_some() { Effect::Write } else { Effect::Keep }, current.kind, Vec::new(), nothing());
                 let delta = edits.map_or(ElementChange::Nothing, ElementChange::Edits);
-                let (has_side_effect, wakes) = (false, Wakes::All);
+                let has_side_effect = false;
+                let wakes = Wakes::All;
                 let result = UpdateResult {
                     effect,
                     kind,
@@ -403,7 +404,8 @@ impl LargeStore {
     ) -> Result<UpdateResult, LargeError> {
         let value = large.encode(own_ms, store).map_err(|miss| store.error_for(miss))?;
         let effect = if value.is_some() { Effect::Write } else { Effect::Remove };
-        let (has_shrunk, value) = (large.len() < before, value.unwrap_or_default());
+        let has_shrunk = large.len() < before;
+        let value = value.unwrap_or_default();
         let chunks = store.finish(result.kind);
         Ok(UpdateResult { effect, value, has_shrunk, chunks, ..result })
     }
@@ -480,7 +482,9 @@ impl LargeOps<'_> {
         let InitialState { chunk_set, newest, greatest, position, .. } = state;
         scratch.base_dot = greatest;
         scratch.set_large_key(if state.large.is_some() { key } else { &[] });
-        let (params, own_ms, pair) = (operation.action.params(), expiry_time.own_ms(), self.replica.max_pair_bytes());
+        let params = operation.action.params();
+        let own_ms = expiry_time.own_ms();
+        let pair = self.replica.max_pair_bytes();
         let room = scratch.work_limit.read_budget(&operation.action, state.current.as_ref(), MAX_TXN_BYTES + pair)?;
         let operand = &*detached_operand(params.operand, input, arena);
         let request = ElementQuery { reach: params.reach, inputs: Inputs::at(now, params.numbers, operand), own_ms };
@@ -524,7 +528,8 @@ impl LargeOps<'_> {
                 } else if params.reach == Reach::Bytes {
                     self.large_store.edit_string(state, change, &request, arena, now, &mut store)
                 } else {
-                    let (start, times) = ((state.current.as_ref(), state.large), (now, newest));
+                    let start = (state.current.as_ref(), state.large);
+                    let times = (now, newest);
                     self.large_store.update_large(start, (change, params), (&request, arena, times), &mut store)
                 };
                 let mut new = scratch.work_limit.check_changes(&operation.action, result?)?;
@@ -561,7 +566,9 @@ impl LargeOps<'_> {
         expiry_time: Moment,
     ) -> Result<InitialState, LargeError> {
         let flushed = self.replica.flush_time(operation.database);
-        let (mut found, mut newest, mut greatest) = (Ok(None), Time::ZERO, None);
+        let mut found = Ok(None);
+        let mut newest = Time::ZERO;
+        let mut greatest = None;
         let read = access.read(key, &mut |bytes| {
             found = view(bytes, flushed).and_then(|record| {
                 newest = record.newest_time();
@@ -570,7 +577,9 @@ impl LargeOps<'_> {
             });
         })?;
         let Read::Done(position) = read else { return Err(LargeError::Cold) };
-        let (current, mut large, mut chunk_set) = (found?, None, 0);
+        let current = found?;
+        let mut large = None;
+        let mut chunk_set = 0;
         let wanted = operation.action.params().kind;
         if current.as_ref().is_some_and(|current| wanted.is_some_and(|kind| kind != current.kind.visible())) {
             return Err(Failure::WrongKind.into());

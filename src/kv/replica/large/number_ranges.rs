@@ -25,7 +25,8 @@ impl NumberRanges {
 
     /// All other numbers, in ascending order.
     pub(super) fn gaps(&self) -> Vec<RangeInclusive<i64>> {
-        let (mut gaps, mut next) = (Vec::new(), Some(i64::MIN));
+        let mut gaps = Vec::new();
+        let mut next = Some(i64::MIN);
         for (first, last) in &self.0 {
             gaps.extend(next.filter(|next| next < first).map(|next| next..=first - 1));
             next = last.checked_add(1);

@@ -107,7 +107,8 @@ mod tests {
 
     #[test]
     fn strings_that_exceed_their_share_are_omitted() {
-        let (none, context) = (RecordView::default(), Context::new());
+        let none = RecordView::default();
+        let context = Context::new();
         let single = overwrite(&none, &context, Time::ZERO, version(5)).expect("room").to_record();
         let siblings = replace_covered(&single.view(), &context, Time::ZERO, version(6)).expect("room").to_record();
         for (stored, times) in [(single, &[5][..]), (siblings, &[5, 6])] {

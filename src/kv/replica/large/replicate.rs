@@ -60,7 +60,8 @@ impl LargeStore {
         if !self.is_replicated() {
             return Ok(ElementChange::Nothing);
         }
-        let (values, mut out) = ((&window.value[..], part), Vec::new());
+        let values = (&window.value[..], part);
+        let mut out = Vec::new();
         match (kind, query.reach.end()) {
             (ValueKind::List, None) => edits::diff_indexes(window.before, values, &mut out)?,
             (ValueKind::List, Some(end)) => edits::diff_end(end, values, &mut out)?,
@@ -94,7 +95,8 @@ impl LargeOps<'_> {
     ) -> Option<Applied> {
         let fetched = work.fetched;
         let is_greatest = || {
-            let (mut cells, mut is_match) = (SingleKeyCells { engine: &self.replica.engine, fetched }, false);
+            let mut cells = SingleKeyCells { engine: &self.replica.engine, fetched };
+            let mut is_match = false;
             let visit = &mut |bytes: Option<&[u8]>| {
                 let greatest = raw_view(bytes).ok().and_then(|record| record.greatest());
                 is_match = greatest.map(|greatest| greatest.dot) == version;
@@ -126,7 +128,9 @@ impl LargeOps<'_> {
         };
         // The record written to this buffer refers to local chunks, so it is not sent.
         let mut own = Vec::new();
-        let (mut chain, mut joined_lsn, mut missing) = (DeltaChain::default(), Lsn(0), Vec::new());
+        let mut chain = DeltaChain::default();
+        let mut joined_lsn = Lsn(0);
+        let mut missing = Vec::new();
         let initial = key_state(transaction, key);
         let mut before = initial.clone();
         if let Some(leader) = leader.filter(|leader| leader.quorum.is_some()) {

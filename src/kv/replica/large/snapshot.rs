@@ -55,7 +55,8 @@ impl CollectionSnapshot {
         (numbers, operand): ([i64; 3], Vec<u8>),
         now: Moment,
     ) -> CollectionSnapshot {
-        let (cell, view) = (chunk_key(key, chunk_set, 0), Arc::new(Mutex::new(Some(Arc::new(view)))));
+        let cell = chunk_key(key, chunk_set, 0);
+        let view = Arc::new(Mutex::new(Some(Arc::new(view))));
         CollectionSnapshot { kind, header, numbers, operand, now, cell, view }
     }
 
@@ -108,7 +109,8 @@ impl LargeOps<'_> {
             views.retain(|view| view.strong_count() > 0);
             views.clone()
         };
-        let (mut counted, mut total) = (BTreeSet::new(), 0);
+        let mut counted = BTreeSet::new();
+        let mut total = 0;
         for shared in open.iter().rev().filter_map(Weak::upgrade) {
             let Some(view) = shared.lock().clone() else { continue };
             let (bytes, addresses) = view.retained_bytes(&self.replica.engine, &counted);

@@ -50,7 +50,8 @@ pub(super) fn open(
         Reach::Range { .. } => selected_ranks(set, query, chunks)?.unwrap_or(0..count),
         _ => 0..count,
     };
-    let (before, after) = (ranks.start, count.saturating_sub(ranks.end));
+    let before = ranks.start;
+    let after = count.saturating_sub(ranks.end);
     Ok(ListWindow { value: set.slice(ranks, chunks)?, before, after })
 }
 

@@ -72,8 +72,10 @@ impl StoredVersion {
 
     pub(in crate::replica) fn decode(reader: &mut Reader<'_>) -> Result<StoredVersion, DecodeError> {
         let cell = reader.prefixed()?.to_vec();
-        let (dot, chunk_set) = (Dot::new(Actor::from_bits(reader.u64()?), Time(reader.u64()?)), reader.u64()?);
-        let (chunks, header) = (reader.varint()?, reader.prefixed()?.to_vec());
+        let dot = Dot::new(Actor::from_bits(reader.u64()?), Time(reader.u64()?));
+        let chunk_set = reader.u64()?;
+        let chunks = reader.varint()?;
+        let header = reader.prefixed()?.to_vec();
         Ok(StoredVersion { cell, dot, chunk_set, end: StagedEnd { header, chunks } })
     }
 }
@@ -148,7 +150,8 @@ impl LargeOps<'_> {
         chunks: impl ExactSizeIterator<Item = (i64, &'c [u8])>,
     ) -> Result<Option<Lsn>, Failure> {
         let version = self.large_store.staged.get_or_add(id, || Arc::new(self.new_chunk_set(&id.cell, id.dot.time)));
-        let (mut received, count) = (version.received.lock(), chunks.len() as u64);
+        let mut received = version.received.lock();
+        let count = chunks.len() as u64;
         if number != received.pages {
             return if number < received.pages {
                 Ok(Some(self.replica.engine.appended()))
@@ -198,7 +201,8 @@ impl LargeOps<'_> {
     /// # Errors
     /// Fails if one was dropped.
     pub(in crate::replica) fn check_restored_versions(&self) -> Result<(), Failure> {
-        let (staged, mut result) = (&self.large_store.staged, Ok(()));
+        let staged = &self.large_store.staged;
+        let mut result = Ok(());
         for version in staged.matching(|_| true) {
             if let Err(failure) = self.check_chunks(&version) {
                 staged.update(|all| all.retain(|other| other.id != version.id));

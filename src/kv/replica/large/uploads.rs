@@ -118,8 +118,9 @@ impl LargeOps<'_> {
         (database, key): (Database, &[u8]),
         bytes: usize,
     ) -> (Arc<Upload>, Vec<u8>) {
-        let (mut cell, number, uploads) =
-            (Replica::cell(database, key), self.replica.next_random(), &self.large_store.uploads);
+        let mut cell = Replica::cell(database, key);
+        let number = self.replica.next_random();
+        let uploads = &self.large_store.uploads;
         if self.replica.is_clustered() {
             cell[2] = UPLOAD_DATABASE.0;
         }

@@ -28,7 +28,8 @@ impl Lineage {
     /// Records that `ballot` computes at `cell` from the version `from` of a lower ballot. Call it under the key's
     /// lock.
     pub(crate) fn record(&self, cell: &[u8], from: Derivation, ballot: Ballot) {
-        let (entry, mut entries) = ((cell.to_vec(), from.base, ballot), self.0.lock());
+        let entry = (cell.to_vec(), from.base, ballot);
+        let mut entries = self.0.lock();
         // No local command waits for another node's result.
         if from.ballot.node() != ballot.node() || cell.len() > MAX_KEY_BYTES {
             entries.remove(&entry);

@@ -263,7 +263,8 @@ impl Replica {
     /// # Errors
     /// Fails if the ledger cannot be written.
     pub fn fence_lost_promises(&self, is_selected: impl Fn(PartitionId) -> bool) -> Result<(), Failure> {
-        let (now_ms, facts) = (self.clock.time_source().own_ms(), self.ledger.facts());
+        let now_ms = self.clock.time_source().own_ms();
+        let facts = self.ledger.facts();
         let is_due = |partition: PartitionId| is_selected(partition) && !facts.intact.contains(&partition);
         let owned = (0..)
             .map(PartitionId)

@@ -514,7 +514,8 @@ mod tests {
 
     #[test]
     fn the_global_log_queues_and_a_partitions_log_does_not() {
-        let (locks, cell) = (KeyLocks::new(4), Replica::cell(Database(0), b"k"));
+        let locks = KeyLocks::new(4);
+        let cell = Replica::cell(Database(0), b"k");
         assert!(acquire(&locks, OWN, &cell) && !acquire(&locks, GLOBAL_LOG, &cell));
         assert!(acquire(&locks, OWN, &cell), "asking again keeps a lock");
         assert_eq!(locks.blockers(&cell, true).map(|all| all.len()), Some(2));
@@ -529,7 +530,8 @@ mod tests {
 
     #[test]
     fn the_logs_of_two_partitions_do_not_share_a_key() {
-        let (locks, cell) = (KeyLocks::new(4), Replica::cell(Database(0), b"k"));
+        let locks = KeyLocks::new(4);
+        let cell = Replica::cell(Database(0), b"k");
         assert!(acquire(&locks, OWN, &cell) && !acquire(&locks, PartitionId(2), &cell));
         locks.release(OWN, batch(99), &Unmerged::new());
         assert!(locks.blockers(&cell, true).is_none() && acquire(&locks, PartitionId(2), &cell));
@@ -537,7 +539,8 @@ mod tests {
 
     #[test]
     fn a_database_lock_conflicts_with_the_locks_of_its_keys() {
-        let (locks, cell) = (KeyLocks::new(4), Replica::cell(Database(5), b"k"));
+        let locks = KeyLocks::new(4);
+        let cell = Replica::cell(Database(5), b"k");
         let lock = |database| locks.acquire(GLOBAL_LOG, batch(1), [].into_iter(), DatabaseSet::of([database]));
         assert!(acquire(&locks, OWN, &cell) && lock(Database(4)).databases && !lock(Database(5)).databases);
         locks.release(OWN, batch(99), &Unmerged::new());
@@ -547,7 +550,8 @@ mod tests {
 
     #[test]
     fn below_a_quorum_only_the_own_executor_blocks() {
-        let (locks, cell) = (KeyLocks::new(4), Replica::cell(Database(0), b"k"));
+        let locks = KeyLocks::new(4);
+        let cell = Replica::cell(Database(0), b"k");
         acquire(&locks, OWN, &cell);
         assert!(locks.blockers(&cell, false).is_none());
         locks.set_executing(OWN, Some(batch(1)));

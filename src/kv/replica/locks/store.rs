@@ -55,8 +55,10 @@ impl<'a> StoredLocks<'a> {
         let mut reader = Reader::new(bytes);
         let ballot = Ballot::from_words([reader.u64().ok()?, reader.u64().ok()?])?;
         let message = Sequence { ballot, number: reader.varint().ok()? };
-        let (batch, databases) = (reader.varint().ok()?, DatabaseSet(reader.varint().ok()?));
-        let (mut staged, mut cells) = (Vec::new(), Vec::new());
+        let batch = reader.varint().ok()?;
+        let databases = DatabaseSet(reader.varint().ok()?);
+        let mut staged = Vec::new();
+        let mut cells = Vec::new();
         for _ in 0..if *prefix == STAGED_PREFIX { reader.varint().ok()? } else { 0 } {
             staged.push(StoredVersion::decode(&mut reader).ok()?);
         }
@@ -78,9 +80,11 @@ impl Replica {
     /// # Errors
     /// Returns storage errors.
     pub(crate) fn store_locks(&self, log: PartitionId, message: Sequence) -> Result<Update, Failure> {
-        let (key, mut value) = (Replica::lock_cell(log), PREFIX.to_vec());
+        let key = Replica::lock_cell(log);
+        let mut value = PREFIX.to_vec();
         if let Some(held) = self.locks.table.lock().held.get(&log) {
-            let (batch, cells) = (held.locks.batch.number, held.cells().collect());
+            let batch = held.locks.batch.number;
+            let cells = held.cells().collect();
             let staged = self.large_store.staged.stored(log, held.locks.batch);
             value = StoredLocks { message, batch, databases: held.databases, staged, cells }.encode();
         }
@@ -116,7 +120,8 @@ impl Replica {
             from: Replica::lock_cell(PartitionId(0)),
             to: [&Replica::lock_cell(GLOBAL_LOG)[..], &[0]].concat(),
         };
-        let (limit, mut found) = (ScanLimit { entries: 1024, bytes: 1 << 20 }, Vec::new());
+        let limit = ScanLimit { entries: 1024, bytes: 1 << 20 };
+        let mut found = Vec::new();
         while let Some(next) = self.engine.scan(&range, limit, &mut |key, value| {
             found.extend((value != PREFIX).then(|| (key.to_vec(), value.to_vec())));
         })? {
@@ -168,7 +173,8 @@ mod tests {
     }
 
     fn staged(cell: &[u8], [actor, time, chunk_set]: [u64; 3], chunks: u64, header: &[u8]) -> StoredVersion {
-        let (dot, end) = (Dot::new(Actor::from_bits(actor), Time(time)), StagedEnd { header: header.to_vec(), chunks });
+        let dot = Dot::new(Actor::from_bits(actor), Time(time));
+        let end = StagedEnd { header: header.to_vec(), chunks };
         StoredVersion { cell: cell.to_vec(), dot, chunk_set, end }
     }
 

@@ -68,7 +68,8 @@ impl Overlay {
 
     /// The chunks that lie in the local set `stored`, with the changes that the overlay has for `chunk_set`.
     fn chunks_with_changes(&self, (cell, chunk_set): (&[u8], u64), stored: u64) -> ChunkSource {
-        let (mut source, range) = (ChunkSource::new(cell, stored), chunk_range(cell, chunk_set, i64::MIN..=i64::MAX));
+        let mut source = ChunkSource::new(cell, stored);
+        let range = chunk_range(cell, chunk_set, i64::MIN..=i64::MAX);
         for layer in [&self.batch, &self.attempt.layer] {
             let cells = layer.cells.range(range.from.clone()..range.to.clone());
             cells.for_each(|(cell, chunk)| source.replace(cell, chunk));
@@ -134,7 +135,8 @@ impl BuildScope for OverlayCells<'_> {
 
     fn open_source(&mut self, cell: &[u8], chunk_set: u64) -> Option<ChunkSource> {
         let overlay = &mut *self.overlay;
-        let (key, mut stored) = (overlay.key(cell)?, chunk_set);
+        let key = overlay.key(cell)?;
+        let mut stored = chunk_set;
         if key.source.is_some() && key.header_with(chunk_set).is_some() {
             let source = (cell.to_vec(), chunk_set);
             match overlay.copied_sources.get(&source) {
@@ -148,7 +150,8 @@ impl BuildScope for OverlayCells<'_> {
     }
 
     fn confirm_source(&mut self, cell: &[u8], chunk_set: u64) -> Result<bool, Failure> {
-        let (overlay, source) = (&mut *self.overlay, (cell.to_vec(), chunk_set));
+        let overlay = &mut *self.overlay;
+        let source = (cell.to_vec(), chunk_set);
         let is_unchanged = match (overlay.copied_sources.get(&source), overlay.key(cell)) {
             (Some(copy), _) => copy.is_intact(),
             (None, key) => match key.and_then(|key| key.header_with(chunk_set)) {

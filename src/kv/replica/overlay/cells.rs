@@ -199,7 +199,8 @@ impl ChunkReads for OverlayCells<'_> {
         if self.overlay.has_built(cell, chunk_set) {
             return None;
         }
-        let (locked, current) = (keys.get(cell).filter(|key| key.source.is_none())?, self.replica.read_warm(cell)?);
+        let locked = keys.get(cell).filter(|key| key.source.is_none())?;
+        let current = self.replica.read_warm(cell)?;
         let hash = |record: &[u8]| large_versions_hash(&RecordView::decode(record).ok()?);
         let cells = chunk_key(cell, chunk_set, i64::MIN)..=chunk_key(cell, chunk_set, i64::MAX);
         let chunks =
@@ -254,7 +255,9 @@ impl Replica {
     /// Returns storage errors.
     pub(crate) fn read_chunks(&self, request: &ChunkRequest) -> Result<Option<Vec<Vec<u8>>>, Failure> {
         self.large().run_list_scans(&request.chunks);
-        let (mut chunks, mut bytes, mut fetched) = (Vec::new(), 0, Vec::new());
+        let mut chunks = Vec::new();
+        let mut bytes = 0;
+        let mut fetched = Vec::new();
         while let Some(cell) = request.chunks.get(chunks.len()).filter(|_| bytes < FETCH_BYTES) {
             match self.read_cell(cell, &fetched)? {
                 Some(chunk) => {

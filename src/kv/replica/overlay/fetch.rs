@@ -57,7 +57,8 @@ impl Overlay {
                 by_key.entry(cell).or_default().push(chunk);
             }
         }
-        let (mut fetches, mut awaited) = (Vec::new(), Vec::new());
+        let mut fetches = Vec::new();
+        let mut awaited = Vec::new();
         for (cell, mut chunks) in by_key {
             let Some(key) = self.keys.get(&cell[..]) else { continue };
             let source = key.source;
@@ -118,7 +119,8 @@ impl Overlay {
     /// How many more absent chunks may be read from the chunk set of the `missing` ones.
     fn remaining_misses(&self, cell: &[u8], missing: &[Vec<u8>]) -> usize {
         let Some((_, chunk_set)) = missing.first().and_then(|chunk| parse_chunk_key(chunk)) else { return 0 };
-        let (mut existing, mut absent) = (0, 0);
+        let mut existing = 0;
+        let mut absent = 0;
         let all = chunk_key(cell, chunk_set, i64::MIN)..=chunk_key(cell, chunk_set, i64::MAX);
         for (_, chunk) in self.batch.cells.range(all) {
             if chunk.is_empty() { absent += 1 } else { existing += 1 }

@@ -120,7 +120,9 @@ impl Overlay {
                 && listing.cursors.contains(&cursor)
                 && is_long_enough
         };
-        let (start, mut cells, mut end) = (range_start(slot.0, database, hash), BTreeSet::new(), END_CURSOR);
+        let start = range_start(slot.0, database, hash);
+        let mut cells = BTreeSet::new();
+        let mut end = END_CURSOR;
         if self.flush_time(database) == Time::ZERO {
             let Some(listing) = self.listings.iter().find(serves) else {
                 let pattern = pattern.map(<[u8]>::to_vec);

@@ -399,7 +399,8 @@ impl Replica {
         let cells = &mut OverlayCells { overlay, replica: self };
         let before = operation.action.is_write().then(|| key_state(cells, &cell));
         scratch.delta = ElementChange::Nothing;
-        let (fetched, replication) = (&[][..], None);
+        let fetched = &[][..];
+        let replication = None;
         let work = Workspace { input, arena: &mut *arena, scratch: &mut *scratch, fetched, now, replication, leader };
         let mut applied = self.apply_at_key((&mut *cells, &cell), operation, work);
         if needs_chunks(&applied) {
@@ -485,7 +486,8 @@ impl Replica {
             // Only large collections are replicated in another encoding than they are stored in.
             if has_kinds(staged) && large_versions_hash(&raw_view(Some(staged))?).is_some() {
                 let entry = &mut overlay.attempt.keys[position];
-                let (row, cell) = (entry.row, Arc::clone(&entry.cell));
+                let row = entry.row;
+                let cell = Arc::clone(&entry.cell);
                 let chain = std::mem::take(entry.chain.get_or_insert_default());
                 let Some(record) = self.encode_result(overlay, &cell, &chain)? else { return Ok(None) };
                 encoded.insert(row, record);
@@ -511,7 +513,8 @@ impl Replica {
         chain: &DeltaChain,
     ) -> Result<Option<Vec<u8>>, Failure> {
         let view = raw_view(overlay.staged(cell))?;
-        let (mut record, mut missing) = (Vec::new(), Vec::new());
+        let mut record = Vec::new();
+        let mut missing = Vec::new();
         // The lock holders have staged these, with all later changes.
         let built = Vec::from_iter(view.versions().filter(|it| overlay.built_set(cell, it).is_some()).map(|it| it.dot));
         put_replicated(&view, Some(chain).filter(|chain| !built.iter().any(|dot| chain.leads_to(*dot))), &mut record);

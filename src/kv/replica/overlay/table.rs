@@ -73,7 +73,8 @@ impl KeyTable {
 
     fn find_or_add(&mut self, cell: Arc<[u8]>) -> usize {
         *self.indexes.entry(cell).or_insert_with_key(|cell| {
-            let (cell, records) = (Arc::clone(cell), KeyRecords::new());
+            let cell = Arc::clone(cell);
+            let records = KeyRecords::new();
             self.rows.push(Row { cell, key: None, records, changed: None, was_read: false, position: 0 });
             self.rows.len() - 1
         })

@@ -115,7 +115,8 @@ impl Overlay {
         read_ahead: usize,
     ) -> ValueFetches {
         let omitted_at = |cell: &[u8]| self.keys.get(cell).map_or(&[][..], |key| &key.omitted);
-        let (mut wanted, mut bytes) = (BTreeSet::new(), 0);
+        let mut wanted = BTreeSet::new();
+        let mut bytes = 0;
         let mut want = |cell: &[u8], room: usize| {
             let len: usize = omitted_at(cell).iter().map(|(omitted, _)| omitted.len).sum();
             let is_new = bytes + len <= room && wanted.insert(cell.to_vec());

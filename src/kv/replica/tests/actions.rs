@@ -279,7 +279,8 @@ fn locked_deletes_write_only_keys_that_exist() {
         let outcome = node.apply_locked(locked, (key, Action::Delete), b"");
         matches!(outcome, Outcome::Deleted(Existed::Yes))
     };
-    let (before, names) = (node.replica.visible_lsn(), ["never", "gone"]);
+    let before = node.replica.visible_lsn();
+    let names = ["never", "gone"];
     let keys = key_set(&names);
     let mut locked = node.lock(&keys);
     assert_eq!(names.map(|key| deletes(&mut locked, key)), [false, false]);

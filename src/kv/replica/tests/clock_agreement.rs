@@ -95,7 +95,8 @@ impl World {
 
     /// Applies a random clock step, restart or partition, and describes it.
     fn inject_fault(&mut self) -> String {
-        let (node, by_ms) = (self.below(3) as usize, self.below(8 * HOUR_MS) as i64 - 4 * HOUR_MS as i64);
+        let node = self.below(3) as usize;
+        let by_ms = self.below(8 * HOUR_MS) as i64 - 4 * HOUR_MS as i64;
         match self.below(8) {
             0 | 1 => {
                 self.set_clock(node, by_ms);
@@ -153,7 +154,8 @@ impl World {
                 return Err(format!("a write at {dot} is refused at {now_ms}"));
             }
             for Key { since_ms, lifetime_ms, expiry_ms } in &self.keys {
-                let (age_ms, is_gone) = (self.passed_ms - since_ms, *expiry_ms <= now_ms);
+                let age_ms = self.passed_ms - since_ms;
+                let is_gone = *expiry_ms <= now_ms;
                 let slack_ms = lifetime_ms / 50 + 1_000;
                 if is_gone && age_ms + slack_ms < *lifetime_ms || !is_gone && age_ms > lifetime_ms + slack_ms {
                     return Err(format!("after {age_ms} of {lifetime_ms} ms a key's end is {is_gone}"));
@@ -175,7 +177,8 @@ impl World {
 #[test]
 fn nodes_agree_on_time_despite_clock_steps() {
     for seed in 0..24 {
-        let (mut world, mut faults) = (World::new(seed), Vec::new());
+        let mut world = World::new(seed);
+        let mut faults = Vec::new();
         for _ in 0..60 {
             for _ in 0..12 + world.below(400) {
                 world.tick();

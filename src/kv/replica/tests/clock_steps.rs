@@ -60,7 +60,9 @@ fn ttls_survive_random_clock_steps_and_restarts() {
         let random = SeededRandom::new(seed);
         let below = |limit: u64| random.next_u64() % limit;
         let mut node = TestReplica::fresh(seed);
-        let (mut passed, mut starts, mut keys) = (0_u64, 0, Vec::new());
+        let mut passed = 0_u64;
+        let mut starts = 0;
+        let mut keys = Vec::new();
         for round in 0..60 {
             match below(6) {
                 0 => node.step_clock(below(4 * HOUR) as i64 - 2 * HOUR as i64),

@@ -45,7 +45,8 @@ fn copy_from_page(source: &TestReplica, target: (&TestReplica, &IncomingCopy), f
 /// Prepares the source's version from the steps that it offers, and returns its record.
 fn prepare(source: &TestReplica, target: &TestReplica) -> (Preparation, Record) {
     let mut known = Vec::new();
-    let (cell, replica) = (cell(), &target.replica);
+    let cell = cell();
+    let replica = &target.replica;
     let fetched = replica.fetch(vec![cell.clone()]).expect("a sound disk");
     replica
         .read_record(&cell, &fetched, &mut |mine| known = replica.large_store().base_versions(&cell, mine))
@@ -144,7 +145,8 @@ fn prepared_version_is_not_used_after_its_base_has_changed() {
 fn anti_entropy_skips_chunks() {
     let (source, _) = source_and_empty_target();
     let mut range = source.replica.partition_range(source.replica.partition_of_cell(&cell()));
-    let (limits, mut pages) = ((ScanLimit { entries: 10, bytes: 1 << 20 }, HashBounds::default()), 1);
+    let limits = (ScanLimit { entries: 10, bytes: 1 << 20 }, HashBounds::default());
+    let mut pages = 1;
     while let Some(next) = source.replica.scan_hashed(&range, limits, false, &mut |_, _, _| ()).expect("readable").next
     {
         (range.from, pages) = (next, pages + 1);

@@ -22,7 +22,8 @@ fn delete(node: &TestReplica, key: &str, seen: &Context) -> Vec<u8> {
 
 fn keys(node: &TestReplica) -> usize {
     let request = PageRequest { cursor: 0, end_slot: SLOTS, limit: PageLimit::All(100), pattern: None };
-    let (now, visibility) = (node.replica.clock().now(), PageConsumer::Node);
+    let now = node.replica.clock().now();
+    let visibility = PageConsumer::Node;
     let order = PageQuery { database: Database(0), request, pattern: None, now, consumer: visibility };
     node.replica.page(&order).expect("a readable store").keys.len()
 }
@@ -34,7 +35,8 @@ fn versions(node: &TestReplica) -> usize {
 
 #[test]
 fn delete_marker_is_uncounted_and_hides_late_writes() {
-    let (late, mut node) = (cluster_member(1), cluster_member(2));
+    let late = cluster_member(1);
+    let mut node = cluster_member(2);
     let none = Context::new();
     let replaced = set(&late, "k", b"replaced", &none);
     node.advance(10);
@@ -64,7 +66,8 @@ fn delete_marker_is_uncounted_and_hides_late_writes() {
 /// The quorum read takes 20 s.
 #[test]
 fn update_does_not_hide_a_concurrent_write() {
-    let (other, node) = (cluster_member(1), cluster_member(2));
+    let other = cluster_member(1);
+    let node = cluster_member(2);
     let none = Context::new();
     set(&node, "k", b"old", &none);
     let begun = node.replica.clock().now();
@@ -107,7 +110,8 @@ fn reaped_value_leaves_one_delete_marker() {
 
 #[test]
 fn token_delete_does_not_undo_a_delete() {
-    let (late, node) = (cluster_member(1), cluster_member(2));
+    let late = cluster_member(1);
+    let node = cluster_member(2);
     let replaced = set(&late, "k", b"replaced", &Context::new());
     node.advance(10);
     node.set(0, "k", b"v");

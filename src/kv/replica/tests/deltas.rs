@@ -44,7 +44,8 @@ pub(super) fn list(node: &TestReplica) -> Vec<Vec<u8>> {
 
 /// Returns the record with all elements, as sent to a replica that is missing them.
 fn full_record(node: &TestReplica) -> Record {
-    let (cell, mut record) = (Replica::cell(Database(0), b"list"), Vec::new());
+    let cell = Replica::cell(Database(0), b"list");
+    let mut record = Vec::new();
     let mut fetched = Vec::new();
     while matches!(node.replica.large().read_full_record(&cell, &fetched, &mut record), Ok(ReadResult::Cold)) {
         fetched = node.replica.fetch_batch(&node.replica.cold_cells(&cell, std::iter::empty())).expect("a sound disk");
@@ -91,7 +92,8 @@ fn missed_delta_requires_the_base_or_all_elements() {
     let (one, other) = pair();
     (0..400).for_each(|number| assert_stored(&other, &push(&one, number)));
     other.compact();
-    let (missed, late) = (push(&one, 400), push(&one, 401));
+    let missed = push(&one, 400);
+    let late = push(&one, 401);
     assert_eq!(merge_record(&other, "list", &late.view(), REPAIR), MergeResult::MissingBase);
     assert_eq!(list(&other).len(), 400, "nothing was done");
     assert!(!other.replica.leadership().has_pending_reproposals(), "the caller decides whether to fetch or repropose");
@@ -206,6 +208,7 @@ fn full_replica_accepts_deltas_that_shrink_a_collection() {
     };
     assert!((0..100).any(|number| fill(number).is_err()), "the disk never gets full");
     (0..9).for_each(|number| assert_stored(&other, &change(REMOVE, number)));
-    let (cell, longer) = (Replica::cell(Database(0), b"list"), change(ADD, 8));
+    let cell = Replica::cell(Database(0), b"list");
+    let longer = change(ADD, 8);
     assert!(other.replica.merge_record(&cell, (&longer.view(), REPAIR), &[]).is_err(), "the disk is not full");
 }

@@ -115,7 +115,8 @@ fn key_that_is_set_again_before_it_is_reaped_expires_on_time() {
 
 #[test]
 fn transactions_and_merges_add_entries() {
-    let (mut node, sender) = (at_level(ProtocolLevel::LATEST), at_level(ProtocolLevel::LATEST));
+    let mut node = at_level(ProtocolLevel::LATEST);
+    let sender = at_level(ProtocolLevel::LATEST);
     let write = Action::Write { value: Operand::default(), expiry: Some(node.now_ms() + 1000) };
     // The index lies in the shard of the last partition.
     let is_last = |tag: &String| node.replica.layout().partition_of(slot_of(Database(0), tag.as_bytes())).0 == 255;
@@ -171,7 +172,8 @@ fn ttl_of_a_string_that_is_edited_in_place_adds_an_entry() {
 
 #[test]
 fn record_that_arrives_expired_is_reaped() {
-    let (mut node, sender) = (at_level(ProtocolLevel::LATEST), at_level(ProtocolLevel::LATEST));
+    let mut node = at_level(ProtocolLevel::LATEST);
+    let sender = at_level(ProtocolLevel::LATEST);
     set_keys(&sender, "k", 0..1, Some(1000));
     set_keys(&node, "other", 0..600, Some(1000));
     assert_eq!(after(&mut node, HOUR_MS), (0, 0));
@@ -297,7 +299,8 @@ fn with_damaged_table(place: u64) -> TestReplica {
     set_keys(&node, "a key with a long name ", 0..DAMAGED_KEYS, Some(HOUR_MS));
     node.compact();
     set_keys(&node, "unflushed", 0..1, Some(HOUR_MS));
-    let (disk, dir) = (&node.machine.disk, Path::new("data"));
+    let disk = &node.machine.disk;
+    let dir = Path::new("data");
     let tables = Vec::from_iter(disk.list(dir).expect("it exists").into_iter().filter(|name| name.contains(".table")));
     assert_eq!(tables.len(), 1, "{tables:?}");
     let table = dir.join(&tables[0]);
@@ -330,7 +333,8 @@ fn keys_expire_although_any_block_of_the_index_is_damaged() {
         for _ in 0..4 {
             after(&mut node, HOUR_MS);
         }
-        let (stored, damage) = (node.count(0), node.replica.engine().damage());
+        let stored = node.count(0);
+        let damage = node.replica.engine().damage();
         assert_eq!(node.get(0, "unflushed0"), None);
         assert_eq!(stored, DAMAGED_KEYS - readable, "place {place}: {damage:?}");
         assert!(!is_in_index || damage.is_empty(), "place {place}: {damage:?}");

@@ -161,9 +161,12 @@ fn count_up(node: &TestReplica, (writer, database): (usize, u8), flushes: &Atomi
 #[test]
 fn concurrent_writes_are_ordered_around_a_flush() {
     let node = TestReplica::fresh(5);
-    let (flushes, ends) = (AtomicU64::new(0), AtomicBool::new(false));
+    let flushes = AtomicU64::new(0);
+    let ends = AtomicBool::new(false);
     let resets = thread::scope(|scope| {
-        let (node, flushes, ends) = (&node, &flushes, &ends);
+        let node = &node;
+        let flushes = &flushes;
+        let ends = &ends;
         let writers: Vec<_> = (0..3)
             .map(|writer| scope.spawn(move || count_up(node, (writer, writer as u8 / 2), flushes, ends)))
             .collect();

@@ -71,7 +71,8 @@ impl TestReplica {
 
     /// Starts a replica on a machine that may already have data.
     pub(super) fn start(machine: SimMachine) -> Result<TestReplica, Box<dyn std::error::Error>> {
-        let (env, dir) = (machine.env(), Path::new("data"));
+        let env = machine.env();
+        let dir = Path::new("data");
         let ledger = if Ledger::exists(&*env.disk, dir)? {
             Ledger::open(env.disk.clone(), dir)?
         } else {
@@ -85,8 +86,8 @@ impl TestReplica {
         let parts = ReplicaParts { engine, ledger: ledger.clone(), floors, hlc, clock: env.clock, random: env.random };
         let options = ReplicaOptions { actor, layout: layout(), max_pair_bytes: PAIR_BYTES };
         let replica = Arc::new(Replica::open(parts, options));
-        let (reaper, purger) =
-            (Reaper::new(Arc::clone(&replica)), Purger::new(Arc::clone(&replica), Duration::from_secs(60)));
+        let reaper = Reaper::new(Arc::clone(&replica));
+        let purger = Purger::new(Arc::clone(&replica), Duration::from_secs(60));
         let timer = Mutex::new(ExpiryTimer::new(Arc::clone(&replica)));
         Ok(TestReplica { machine, replica, ledger, timer, reaper, purger })
     }
@@ -116,7 +117,8 @@ impl TestReplica {
     pub(super) fn join_cluster(&self) {
         self.replica.join_cluster();
         let time = self.replica.clock().time_source();
-        let (at, own) = (time.uptime(), ClockReading { wall_ms: time.system_time_ms(), time_ms: None });
+        let at = time.uptime();
+        let own = ClockReading { wall_ms: time.system_time_ms(), time_ms: None };
         time.apply_median(&PeerClocks::default().estimate((at, own), Duration::ZERO), at);
     }
 
@@ -163,8 +165,11 @@ impl TestReplica {
         (seen, leader): (&Context, Option<LeaderContext<'_>>),
     ) -> (Applied, Vec<u8>) {
         let (operation, input) = operation(0, key, action, operand);
-        let (mut arena, mut scratch, mut record) = (Vec::new(), Scratch::default(), Vec::new());
-        let (nothing, mut fetched) = (Context::new(), Vec::new());
+        let mut arena = Vec::new();
+        let mut scratch = Scratch::default();
+        let mut record = Vec::new();
+        let nothing = Context::new();
+        let mut fetched = Vec::new();
         loop {
             let replication = Replication {
                 context: seen,
@@ -225,7 +230,8 @@ impl TestReplica {
         txn: Option<&ExclusiveTxn>,
         (operation, input): &(Operation, Vec<u8>),
     ) -> Result<(Outcome, Lsn, Vec<u8>), Failure> {
-        let (mut arena, mut scratch) = (Vec::new(), Scratch::default());
+        let mut arena = Vec::new();
+        let mut scratch = Scratch::default();
         let mut fetched: Vec<Fetched> = Vec::new();
         loop {
             let work = Workspace {
@@ -384,7 +390,8 @@ impl TestReplica {
         self.walk(|key, value| {
             let cell = decode_key(key).expect("a key of ours");
             let record = RecordView::decode(value).expect("a record");
-            let (entries, versions) = (record.entries().len(), record.versions().count());
+            let entries = record.entries().len();
+            let versions = record.versions().count();
             if cell.database != Database(15) {
                 records.push(RawRecord { key: String::from_utf8_lossy(cell.key).into_owned(), entries, versions });
             }
@@ -442,7 +449,8 @@ impl TestReplica {
         operand: &[u8],
     ) -> Outcome {
         let (operation, input) = operation(0, key, action, operand);
-        let (mut arena, mut scratch) = (Vec::new(), Scratch::default());
+        let mut arena = Vec::new();
+        let mut scratch = Scratch::default();
         let work = Workspace {
             input: &input,
             arena: &mut arena,
@@ -478,7 +486,8 @@ fn operation(database: u8, key: &str, mut action: Action, operand: &[u8]) -> (Op
         Action::Write { value, .. } | Action::Store { value, .. } => *value = operand_span,
         // The operand is the token's length, the token and the value.
         Action::ReplaceCovered { token, value, .. } => {
-            let (start, count) = (key.len() + 1, usize::from(operand[0]));
+            let start = key.len() + 1;
+            let count = usize::from(operand[0]);
             *token = span(start, count);
             *value = span(start + count, operand.len() - 1 - count);
         }

@@ -24,7 +24,8 @@ pub(super) const PUSH: Change = |current, inputs, draft| {
 /// Pops the count in the second number from one end.
 pub(super) const POP: Change = |current, inputs, draft| {
     let Some(current) = current else { return Effect::Keep };
-    let (list, wanted) = (List::read(current.value).expect("a list"), inputs.numbers[1] as usize);
+    let list = List::read(current.value).expect("a list");
+    let wanted = inputs.numbers[1] as usize;
     let rest = match end(inputs.numbers[0]) {
         ListEnd::Left => list.split_at(wanted).expect("a list").1,
         ListEnd::Right => list.split_at(list.count().saturating_sub(wanted)).expect("a list").0,

@@ -15,7 +15,8 @@ const STEP: Change = |current, inputs, draft| {
     let stream = view.transpose().expect("a stream").unwrap_or_default();
     // If a chunk is cold, it is fetched and the operation is retried.
     let Ok(group) = stream.group(GROUP) else { return Effect::Keep };
-    let (mut changes, last) = (stream.new_changes(), StreamId { ms: stream.last().ms + 1, seq: 0 });
+    let mut changes = stream.new_changes();
+    let last = StreamId { ms: stream.last().ms + 1, seq: 0 };
     changes.add(last, [&b"field"[..], &[b'v'; 200]].into_iter());
     changes.set_group(group.as_ref(), &GroupRow { name: GROUP.to_vec(), last, read: None });
     changes.trimmed = inputs.numbers[0] as usize;
@@ -80,7 +81,8 @@ const REGROUP: Change = |current, inputs, draft| {
     let view = current.map(|current| StreamView::new(current.value, inputs.rows.map(|rows| (rows, current.before))));
     let (stream, [name, consumers, entries]) =
         (view.transpose().expect("a stream").unwrap_or_default(), inputs.numbers);
-    let (name, mut changes) = (names()[name as usize], stream.new_changes());
+    let name = names()[name as usize];
+    let mut changes = stream.new_changes();
     match stream.group(name).expect("at hand") {
         Some(group) => changes.destroyed = Some(group.tag()),
         None => changes.set_group(None, &GroupRow { name: name.to_vec(), last: stream.last(), read: None }),

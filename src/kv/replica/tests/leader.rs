@@ -80,7 +80,8 @@ fn new_replica_lists_end_older_ballots() {
 /// A single member's data may differ from the majority's.
 #[test]
 fn bootstrap_source_is_trusted_but_compared_again() {
-    let (a, other) = (member(1), member(2));
+    let a = member(1);
+    let other = member(2);
     let pending = Topology::uniform_with_layout(a.replica.layout(), 2, 2).with_partitions_reassigned(NodeNumber(1), 0);
     a.replica.adopt_replica_lists(&pending).expect("nothing has to go");
     let partition = a.replica.partition_of(Database(0), b"k");
@@ -128,11 +129,13 @@ fn leader_is_deposed_by_a_higher_ballots_result() {
 /// The value was read from a replica that missed its delete, which all others are about to purge.
 #[test]
 fn update_fails_on_a_fenced_version() {
-    let (a, other) = (member(1), member(2));
+    let a = member(1);
+    let other = member(2);
     a.replica.adopt_replica_lists(&Topology::uniform_with_layout(a.replica.layout(), 2, 2)).expect("nothing has to go");
     let found = set(&other, "k", b"old", &Context::new());
     a.advance(60_000);
-    let (partition, time) = (a.replica.partition_of(Database(0), b"k"), Time::from_ms(a.now_ms() - 10_000));
+    let partition = a.replica.partition_of(Database(0), b"k");
+    let time = Time::from_ms(a.now_ms() - 10_000);
     for step in [PurgeStep::Close, PurgeStep::Vote, PurgeStep::Fence] {
         assert_eq!(a.replica.purge_step((step, NodeNumber(0), time), &[partition]).expect("a sound disk"), [true]);
     }

@@ -79,12 +79,14 @@ fn check(node: &TestReplica, model: &Model, act: &Act) {
 }
 
 fn run(seed: u64, acts: &[Act]) {
-    let (mut node, mut model) = (TestReplica::fresh(seed), Model::default());
+    let mut node = TestReplica::fresh(seed);
+    let mut model = Model::default();
     for (turn, act) in acts.iter().enumerate() {
         let now_ms = node.now_ms();
         match act {
             Act::Set { key, lifetime_ms } => {
-                let (pair, value) = (pair(*key), vec![turn as u8; turn % 90]);
+                let pair = pair(*key);
+                let value = vec![turn as u8; turn % 90];
                 let expiry = lifetime_ms.map(|lifetime_ms| now_ms + lifetime_ms);
                 node.set_until(pair.0, &pair.1, (&value, expiry));
                 model.values.insert(pair, (value, expiry));

@@ -56,7 +56,8 @@ pub(super) fn lose_power(
         node.machine.disk.crash_at(node.machine.disk.changes() + at);
         let mut states = PossibleStates { node: &node, possible: vec![Range::default()] };
         write(&node, &mut states);
-        let (possible, is_over) = (states.possible, !node.machine.disk.is_dead());
+        let possible = states.possible;
+        let is_over = !node.machine.disk.is_dead();
         assert!(!is_over || node.replica.large().chunk_count() > 0, "it has never left its one cell");
         let next = node.machine.crash();
         drop(node);

@@ -31,7 +31,8 @@ fn written(number: u64) -> Record {
 
 /// Runs the steps of a round whose time is 50 seconds in the past, and returns whether each succeeded.
 fn run_steps(node: &TestReplica, steps: &[PurgeStep]) -> Vec<bool> {
-    let (partition, time) = (node.replica.partition_of(Database(0), b"k"), Time::from_ms(node.now_ms() - 50_000));
+    let partition = node.replica.partition_of(Database(0), b"k");
+    let time = Time::from_ms(node.now_ms() - 50_000);
     let step =
         |step: &PurgeStep| node.replica.purge_step((*step, NodeNumber(0), time), &[partition]).expect("a sound disk");
     steps.iter().flat_map(step).collect()
@@ -61,7 +62,8 @@ fn restart_during_a_round_restarts_it() {
 
 #[test]
 fn delayed_write_is_rejected_after_close() {
-    let (node, delayed) = (member_ahead(), RecordOrigin { may_be_late: true, ..REPAIR });
+    let node = member_ahead();
+    let delayed = RecordOrigin { may_be_late: true, ..REPAIR };
     assert!(matches!(merge_record(&node, "k", &written(2).view(), delayed), MergeResult::Stored(_)));
     assert_eq!(run_steps(&node, &[PurgeStep::Close]), [true]);
     assert!(matches!(merge_record(&node, "k", &written(3).view(), delayed), MergeResult::Fenced(_)));
@@ -82,7 +84,8 @@ fn round_does_not_close_past_the_txn_log() {
     changes.push(Replica::cell(Database(0), b"k"), written(2).as_bytes().to_vec());
     for (changes, may_close) in [(changes, false), (TxnRecords::default(), true)] {
         let value = TxnLogCell::encode(&TxnHistory::default(), &changes);
-        let (cell, leader) = (node.replica.txn_log().txn_log_cell(partition), LeaderContext::without_quorum(ballot));
+        let cell = node.replica.txn_log().txn_log_cell(partition);
+        let leader = LeaderContext::without_quorum(ballot);
         drop(node.replica.write_txn_log((&cell, leader), &value, &[], &mut Vec::new()).expect("a sound disk"));
         assert_eq!(run_steps(&node, &[PurgeStep::Close]), [may_close]);
     }
@@ -91,7 +94,8 @@ fn round_does_not_close_past_the_txn_log() {
 /// The other replicas may have deleted and purged the key, and their fence has not arrived yet.
 #[test]
 fn pending_replica_rejects_delayed_writes() {
-    let (node, delayed) = (member(1), RecordOrigin { may_be_late: true, ..REPAIR });
+    let node = member(1);
+    let delayed = RecordOrigin { may_be_late: true, ..REPAIR };
     let me = node.ledger.facts().node_number;
     let without = Topology::uniform_with_layout(node.replica.layout(), 2, 2).with_partitions_moved(me, 0);
     let coming = without.apply(&TopologyChange::Weight(me, 100)).and_then(|heavy| heavy.apply(&TopologyChange::Placed));

@@ -63,7 +63,8 @@ pub(super) fn merge_record(
 
 #[test]
 fn record_replicates_in_both_directions() {
-    let (a, b) = (member(1), member(2));
+    let a = member(1);
+    let b = member(2);
     let none = Context::new();
     let sent = set(&a, "k", b"one", &none);
     assert_eq!(sent, read_record(&a, "k"), "what is sent is what is stored");
@@ -83,9 +84,11 @@ fn record_replicates_in_both_directions() {
 
 #[test]
 fn concurrent_writes_stay_until_a_quorum_context_covers_them() {
-    let (a, b) = (member(1), member(2));
+    let a = member(1);
+    let b = member(2);
     let none = Context::new();
-    let (one, two) = (set(&a, "k", b"one", &none), set(&b, "k", b"two", &none));
+    let one = set(&a, "k", b"one", &none);
+    let two = set(&b, "k", b"two", &none);
     merge_record(&a, "k", &two.view(), REPAIR);
     merge_record(&b, "k", &one.view(), REPAIR);
     assert_eq!(read_record(&a, "k"), read_record(&b, "k"));
@@ -104,7 +107,8 @@ fn concurrent_writes_stay_until_a_quorum_context_covers_them() {
 
 #[test]
 fn future_write_is_rejected_unless_it_is_a_repair() {
-    let (a, b) = (member(1), member(2));
+    let a = member(1);
+    let b = member(2);
     a.advance(10_000);
     let sent = set(&a, "k", b"v", &Context::new());
     let fresh = RecordOrigin { latest: Some(Time::from_ms(b.now_ms() + 500)), ..REPAIR };
@@ -118,7 +122,8 @@ fn future_write_is_rejected_unless_it_is_a_repair() {
 
 #[test]
 fn fence_rejects_stale_copies_of_purged_keys() {
-    let (a, mut b) = (member(1), member(2));
+    let a = member(1);
+    let mut b = member(2);
     let stray = set(&a, "k", b"v", &Context::new());
     merge_record(&b, "k", &stray.view(), REPAIR);
     b.delete(0, "k");
@@ -139,13 +144,15 @@ fn fence_rejects_stale_copies_of_purged_keys() {
 
 #[test]
 fn purged_delete_is_acknowledged_without_a_write() {
-    let (a, b) = (member(1), member(2));
+    let a = member(1);
+    let b = member(2);
     merge_record(&b, "k", &set(&a, "k", b"v", &Context::new()).view(), REPAIR);
     let deleted = Record::decode(a.replicate("k", (Action::Delete, b""), &Context::new())).expect("a record");
     merge_record(&b, "k", &deleted.view(), REPAIR);
     b.replica.adopt_replica_lists(&Topology::uniform_with_layout(b.replica.layout(), 2, 2)).expect("nothing has to go");
     b.advance(60_000);
-    let (partition, time) = (b.replica.partition_of(Database(0), b"k"), Time::from_ms(b.now_ms() - 10_000));
+    let partition = b.replica.partition_of(Database(0), b"k");
+    let time = Time::from_ms(b.now_ms() - 10_000);
     for step in [PurgeStep::Close, PurgeStep::Vote, PurgeStep::Fence, PurgeStep::Floor] {
         let done = b.replica.purge_step((step, NodeNumber(0), time), &[partition]).expect("a sound disk");
         assert_eq!(done, [true], "{step:?}");
@@ -165,7 +172,9 @@ fn purged_delete_is_acknowledged_without_a_write() {
 
 #[test]
 fn restored_replica_drops_versions_purged_elsewhere() {
-    let (a, mut b, other) = (member(1), member(2), member(3));
+    let a = member(1);
+    let mut b = member(2);
+    let other = member(3);
     let deleted = set(&a, "k", b"v", &Context::new());
     merge_record(&b, "k", &deleted.view(), REPAIR);
     b.delete(0, "k");
@@ -194,7 +203,8 @@ fn restored_replica_drops_versions_purged_elsewhere() {
 
 #[test]
 fn restored_replica_takes_back_a_value_whose_replacement_is_fenced() {
-    let (restored, complete) = (member(1), member(2));
+    let restored = member(1);
+    let complete = member(2);
     let value = set(&complete, "k", b"acknowledged", &Context::new());
     merge_record(&restored, "k", &value.view(), REPAIR);
     restored.advance(1000);
@@ -245,7 +255,8 @@ fn incomplete_replica_merges_nothing_of_a_fenced_record() {
         }
         let before = b.replica.visible_lsn();
         assert!(matches!(merge_record(&b, "k", &both.view(), REPAIR), MergeResult::Fenced(_)));
-        let (found, was_written) = (b.get(0, "k"), b.replica.visible_lsn() > before);
+        let found = b.get(0, "k");
+        let was_written = b.replica.visible_lsn() > before;
         if gap == Gap::None {
             assert_eq!((found, was_written), (Some((b"w".into(), None)), true));
         } else {
@@ -260,7 +271,8 @@ fn incomplete_replica_merges_nothing_of_a_fenced_record() {
 
 #[test]
 fn write_after_partition_drop_does_not_cover_old_versions() {
-    let (a, b) = (member(1), member(2));
+    let a = member(1);
+    let b = member(2);
     let none = Context::new();
     merge_record(&a, "k", &set(&b, "k", b"old", &none).view(), REPAIR);
     set(&b, "other", b"v", &none);
@@ -280,7 +292,8 @@ fn write_after_partition_drop_does_not_cover_old_versions() {
 #[test]
 fn regained_partition_renews_the_actor() {
     let node = member(1);
-    let (me, partition) = (node.ledger.facts().node_number, node.replica.partition_of(Database(0), b"k"));
+    let me = node.ledger.facts().node_number;
+    let partition = node.replica.partition_of(Database(0), b"k");
     let first = Topology::uniform_with_layout(node.replica.layout(), 2, 2);
     node.replica.adopt_replica_lists(&first).expect("nothing has to go");
     set(&node, "k", b"old", &Context::new());

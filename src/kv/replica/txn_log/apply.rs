@@ -65,7 +65,8 @@ impl Replica {
             Localized::Record(record) => Some(record),
             Localized::MissingBase => return Ok(MergeResult::MissingBase),
         };
-        let (theirs, mut fenced) = (local.as_ref().map_or(theirs, |record| record.view()), 0);
+        let theirs = local.as_ref().map_or(theirs, |record| record.view());
+        let mut fenced = 0;
         let applied = CellOp::new(self, transaction, cell, now).update(|ctx, mine, draft| {
             let merged = merge(mine, &theirs, ctx.bounds(fence))?;
             fenced = merged.fenced;

@@ -80,7 +80,8 @@ impl TxnLogCell {
         let mut reader = Reader::new(bytes.strip_prefix(&[VERSION])?);
         let mut log = TxnLogCell { history: TxnHistory::decode(&mut reader)?, ..TxnLogCell::default() };
         while !reader.is_empty() {
-            let (cell, record) = (reader.prefixed().ok()?, reader.prefixed().ok()?);
+            let cell = reader.prefixed().ok()?;
+            let record = reader.prefixed().ok()?;
             decode_key(cell).and(RecordView::decode(record).ok())?;
             log.changes.bytes += record.len();
             log.changes.records.entry(cell.to_vec()).or_default().push(record.to_vec());
@@ -180,7 +181,8 @@ mod tests {
 
     #[test]
     fn txn_log_keeps_last_record_and_matches_golden_bytes() {
-        let (mut log, cell) = (TxnLogCell::default(), b"\0\0\0hash\x01k");
+        let mut log = TxnLogCell::default();
+        let cell = b"\0\0\0hash\x01k";
         log.history.record(ballot(2), 3);
         log.changes.push(cell.to_vec(), record(5, b"first"));
         log.changes.push(cell.to_vec(), record(6, b"v"));

@@ -129,7 +129,9 @@ impl Replica {
     }
 
     fn read_txn_log(&self, partition: PartitionId) -> Result<Option<TxnLogCell>, Failure> {
-        let (cell, mut fetched, mut log) = (self.txn_log.txn_log_cell(partition), Vec::new(), Ok(None));
+        let cell = self.txn_log.txn_log_cell(partition);
+        let mut fetched = Vec::new();
+        let mut log = Ok(None);
         while self.read_record(&cell, &fetched, &mut |record| log = TxnLogCell::from_record(record))?
             == ReadResult::Cold
         {

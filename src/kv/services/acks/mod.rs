@@ -73,7 +73,8 @@ impl<'a> AckCounter<'a> {
     /// Waits until the sealed `writes` are on as many replicas as `goal` says, or on all. What it has learned stays in
     /// `writes` if it is cancelled.
     pub async fn wait(self, writes: &mut ClientWrites, goal: Acks) {
-        let (mut check, mut rounds) = (None, 0);
+        let mut check = None;
+        let mut rounds = 0;
         loop {
             let all = Acks::complete(self.replica_count());
             let goal = goal.min(all);
@@ -111,7 +112,8 @@ impl<'a> AckCounter<'a> {
     /// Asks the responsive replicas once, and returns the counts that they prove. It returns as soon as those are closer
     /// to `goal`, so that a timeout loses nothing while a slow replica is awaited.
     async fn ask_replicas(self, check: &mut Check, group: &WriteGroup, goal: Acks) -> Acks {
-        let (view, me) = (self.cluster.view(), self.cluster.me());
+        let view = self.cluster.view();
+        let me = self.cluster.me();
         let mut peers = self.cluster.responsive_peers();
         peers.retain(|node| check.partitions(self.replica).any(|it| view.placement(it).includes(*node)));
         let is_live = |node: &NodeNumber| *node == me || peers.contains(node);
@@ -168,7 +170,8 @@ impl Round<'_> {
     /// Whether each of the group's writes in `partition` must be on one of the responders.
     fn includes_writes(&self, partition: PartitionId, group: &WriteGroup) -> bool {
         let placement = self.view.placement(partition);
-        let (replicas, responders) = (placement.replicas.len(), self.responders(partition).count());
+        let replicas = placement.replicas.len();
+        let responders = self.responders(partition).count();
         // With a majority, a write that has timed out is found too if it has taken effect.
         let holders = group.acks.stored.max(group.guaranteed.min(replicas / 2 + 1));
         if responders > 0 && responders + holders > replicas {
@@ -185,7 +188,8 @@ impl Check {
     fn new(counter: AckCounter<'_>, group: &WriteGroup, goal: Acks) -> Check {
         let AckCounter { replica, cluster, .. } = counter;
         let by_partition = |range: &Range<u64>| {
-            let (end, next) = (range.end, |start: &u64| Some(replica.partition_end(*start)));
+            let end = range.end;
+            let next = |start: &u64| Some(replica.partition_end(*start));
             let starts = std::iter::successors(Some(range.start), next).take_while(move |start| *start < end);
             starts.map(move |start| start..end.min(replica.partition_end(start)))
         };

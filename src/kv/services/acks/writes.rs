@@ -49,13 +49,15 @@ impl Acks {
     /// The lesser of each count.
     #[must_use]
     pub fn min(self, other: Acks) -> Acks {
-        let (stored, synced) = (self.stored.min(other.stored), self.synced.min(other.synced));
+        let stored = self.stored.min(other.stored);
+        let synced = self.synced.min(other.synced);
         Acks { stored, synced, is_synced_here: self.is_synced_here && other.is_synced_here }
     }
 
     /// The greater of each count.
     pub(super) fn max(self, other: Acks) -> Acks {
-        let (stored, synced) = (self.stored.max(other.stored), self.synced.max(other.synced));
+        let stored = self.stored.max(other.stored);
+        let synced = self.synced.max(other.synced);
         Acks { stored, synced, is_synced_here: self.is_synced_here || other.is_synced_here }
     }
 }
@@ -192,7 +194,8 @@ impl ClientWrites {
     /// Puts the new writes into a group. Their consistency levels guarantee that so many replicas have each.
     pub fn seal(&mut self, guaranteed: usize) {
         let stored = if std::mem::take(&mut self.has_timed_out) { 1 } else { guaranteed };
-        let (keys, executors) = (std::mem::take(&mut self.keys), std::mem::take(&mut self.executors));
+        let keys = std::mem::take(&mut self.keys);
+        let executors = std::mem::take(&mut self.executors);
         self.has_waited = true;
         let Some(since_ms) = self.since_ms.take() else { return };
         self.has_written = true;
@@ -310,7 +313,8 @@ mod tests {
 
     #[test]
     fn encoded_writes_round_trip_and_truncated_ones_are_refused() {
-        let (mut sent, mut bytes) = (ClientWrites::default(), Vec::new());
+        let mut sent = ClientWrites::default();
+        let mut bytes = Vec::new();
         (0..3_usize).for_each(|number| sent.add_key(Database(3), &number.to_le_bytes(), 7.into()));
         sent.encode(&mut bytes);
         (0..bytes.len()).for_each(|len| assert_eq!(ClientWrites::default().add_encoded(&bytes[..len], 7.into()), None));

@@ -61,7 +61,8 @@ impl Backups {
         let start = match self.coordinator.transactions() {
             Some(txns) => Box::pin(txns.snapshot_under_locks()).await?,
             None => {
-                let (id, now) = (self.replica.next_random(), self.replica.clock().now());
+                let id = self.replica.next_random();
+                let now = self.replica.clock().now();
                 let keys = self.snapshots.open(self.coordinator.io(), id, now.own_ms(), None).await?;
                 BackupStart { token: BackupToken { id, nodes: vec![self.own_number()] }, wall_ms: now.wall_ms, keys }
             }

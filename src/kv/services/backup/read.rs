@@ -166,7 +166,8 @@ impl Backups {
         mut options: BackupReadOptions,
         encode_piece: EncodePiece,
     ) -> Result<BackupPage, Failure> {
-        let (first, end) = (slot_key(slots.start().0), slot_key(slots.end().0 + 1));
+        let first = slot_key(slots.start().0);
+        let end = slot_key(slots.end().0 + 1);
         let cursor = match cursor {
             [] => Some(Cursor { from: first, ..Cursor::default() }),
             bytes => {
@@ -183,7 +184,8 @@ impl Backups {
         // While an upgrade can be rolled back, release 0.2.0 must be able to read the backup.
         options.with_siblings &= has_level(ProtocolLevel::BACKUP_SIBLINGS);
         options.since = options.since.filter(|_| has_level(ProtocolLevel::INCREMENTAL_BACKUPS));
-        let (me, deadline) = (self.own_number(), Instant::now() + PAGE_TIME);
+        let me = self.own_number();
+        let deadline = Instant::now() + PAGE_TIME;
         let (topology, absent, items, keys_with_siblings, bytes) = Default::default();
         let mut reader = Reader {
             backups: self,
@@ -416,7 +418,8 @@ impl Reader<'_> {
         mut covered: Vec<u8>,
     ) -> Result<(), Failure> {
         let responses = join_all(sources.iter().map(|node| self.ask(*node, request))).await;
-        let (mut keys, mut is_complete) = (BTreeMap::<Blob, Copies>::new(), true);
+        let mut keys = BTreeMap::<Blob, Copies>::new();
+        let mut is_complete = true;
         for (node, response) in sources.iter().copied().zip(responses) {
             if let Ok(BackupResponse::Page(records, next)) = response {
                 for (index, (cell, record)) in records.into_iter().enumerate() {
@@ -530,7 +533,9 @@ impl Reader<'_> {
     async fn read_large(&mut self) -> Result<(), Failure> {
         let cell = Blob::from(&self.cursor.from[..]);
         while let Some(large) = self.cursor.large.take() {
-            let (id, version, position) = (self.token.id, large.version, large.position[..].into());
+            let id = self.token.id;
+            let version = large.version;
+            let position = large.position[..].into();
             let request = BackupRequest::Piece { id, cell: cell.clone(), version, position };
             let (bytes, next) = match self.ask(large.node, &request).await {
                 Ok(BackupResponse::Piece(bytes, next)) => (bytes.0, next),
@@ -572,7 +577,9 @@ impl Reader<'_> {
             BackupValue::Piece { bytes, .. } => bytes.len(),
         };
         self.bytes += 2 * key.key.len() + value_bytes + ITEM_OVERHEAD;
-        let (position, database, key) = (Arc::clone(&cell.0), key.database, key.key.to_vec());
+        let position = Arc::clone(&cell.0);
+        let database = key.database;
+        let key = key.key.to_vec();
         self.items.push(BackupItem { position, database, key, expiry, value });
         Ok(())
     }

@@ -134,7 +134,8 @@ impl Backups {
 /// Both methods return the response and the number of bytes read.
 impl Snapshot {
     fn page(&self, ranges: VecDeque<ScanRange>) -> Result<(BackupResponse, usize), Failure> {
-        let (mut records, mut bytes) = (Vec::new(), 0);
+        let mut records = Vec::new();
+        let mut bytes = 0;
         let next = self.view.page(ranges, PAGE_LIMIT, |cell, record| {
             bytes += cell.len() + record.len();
             records.push((cell.into(), record.into()));

@@ -73,7 +73,8 @@ mod tests {
 
     #[test]
     fn progress_is_loaded_only_from_an_intact_file() {
-        let (disk, dir) = (SimDisk::new(1), Path::new("/data"));
+        let disk = SimDisk::new(1);
+        let dir = Path::new("/data");
         disk.make_dir(dir).expect("a sound disk");
         assert_eq!(ScrubProgress::load(&disk, dir), None);
         let position = ScrubPosition::Tables { from: u64::MAX };

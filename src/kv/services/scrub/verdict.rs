@@ -114,7 +114,10 @@ mod tests {
 
     #[test]
     fn only_a_majority_with_the_same_version_outvotes_a_consistent_copy() {
-        let (own, other, third, newer) = (digest(1, 7), digest(1, 8), digest(1, 9), digest(2, 8));
+        let own = digest(1, 7);
+        let other = digest(1, 8);
+        let third = digest(1, 9);
+        let newer = digest(2, 8);
         for (others, replicas, expected) in [
             (&[][..], 1, Verdict::Sound),
             (&[], 3, Verdict::Undecided),

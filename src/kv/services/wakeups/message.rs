@@ -47,7 +47,8 @@ pub(super) struct WakeupRequest {
 impl WakeupRequest {
     /// Takes as many of `items` as fit into one request. Returns `None` if there are none.
     pub(super) fn fill(purpose: Purpose, items: &mut impl Iterator<Item = Item>) -> Option<WakeupRequest> {
-        let (mut taken, mut bytes) = (Vec::new(), 0);
+        let mut taken = Vec::new();
+        let mut bytes = 0;
         while taken.len() < MAX_ITEMS
             && bytes < TARGET_BYTES
             && let Some(item) = items.next()
@@ -86,7 +87,8 @@ impl WakeupRequest {
     pub(super) fn decode(bytes: &[u8]) -> Option<WakeupRequest> {
         let mut reader = Reader::new(bytes);
         let purposes = [Purpose::Register, Purpose::Check, Purpose::Renew, Purpose::Wake];
-        let (purpose, mut items) = (*purposes.get(usize::from(reader.u8().ok()?))?, Vec::new());
+        let purpose = *purposes.get(usize::from(reader.u8().ok()?))?;
+        let mut items = Vec::new();
         while !reader.is_empty() && items.len() < MAX_ITEMS {
             items.push(read_item(&mut reader)?);
         }

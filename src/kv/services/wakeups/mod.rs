@@ -89,7 +89,8 @@ impl ReplicaFinder<'_> {
         let (_, nodes) = self.last.get_or_insert_with(|| {
             let view = cluster.view();
             let placement = view.placement(partition);
-            let (nodes, majority) = (cluster.leader_candidates(placement), placement.replicas.len() / 2 + 1);
+            let nodes = cluster.leader_candidates(placement);
+            let majority = placement.replicas.len() / 2 + 1;
             (partition, nodes.get(..majority).map(NodeOrder::from_slice))
         });
         nodes.clone()
@@ -101,7 +102,8 @@ impl Wakeups<'_> {
     async fn keep_registering(self) {
         loop {
             let changed = self.clients.changed_interests().await;
-            let (mut finder, now) = (ReplicaFinder { wakeups: self, last: None }, Instant::now());
+            let mut finder = ReplicaFinder { wakeups: self, last: None };
+            let now = Instant::now();
             let mut by_leader = BTreeMap::<NodeNumber, Vec<Item>>::new();
             for interest in changed {
                 let demand = match self.clients.state_of(&interest, now) {
@@ -136,7 +138,8 @@ impl Wakeups<'_> {
     }
 
     fn routing(self) -> Routing {
-        let (view, cluster) = (self.cluster.view(), self.cluster);
+        let view = self.cluster.view();
+        let cluster = self.cluster;
         Routing {
             epoch: view.topology.epoch(),
             is_ready: cluster.is_ready(),
@@ -198,7 +201,8 @@ impl Wakeups<'_> {
             let interests: Vec<_> =
                 candidates.iter().map(|next| (&next.interest, next.demand.after, next.trying)).collect();
             let are_ready = self.are_ready(&interests).await;
-            let (mut by_node, now) = (BTreeMap::<NodeNumber, Vec<Item>>::new(), Instant::now());
+            let mut by_node = BTreeMap::<NodeNumber, Vec<Item>>::new();
+            let now = Instant::now();
             for (Candidate { node, interest, .. }, _) in candidates.into_iter().zip(are_ready).filter(|pair| pair.1) {
                 if self.cluster.is_responsive(node) {
                     self.clients.with_registrations(|registrations| registrations.mark_woken(node, &interest, now));

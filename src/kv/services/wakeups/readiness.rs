@@ -38,7 +38,8 @@ impl Wakeups<'_> {
         batch.clear(self.coordinator.replica().clock().now());
         for (interest, after, trying) in interests {
             let (database, key) = interest.key();
-            let (key, operand) = (batch.store(key), batch.store(interest.awaited.group().unwrap_or_default()));
+            let key = batch.store(key);
+            let operand = batch.store(interest.awaited.group().unwrap_or_default());
             let numbers = [after.ms.cast_signed(), after.seq.cast_signed(), *trying as i64];
             let examine = |examine: Examine| {
                 Action::Examine(

@@ -167,7 +167,9 @@ impl<'a> LogAccess<'a> {
                 drop(mutex.lock().await);
                 return Some(());
             };
-            let (txns, queue, log) = (self.txns.owned(), self.queue.cloned(), self.log);
+            let txns = self.txns.owned();
+            let queue = self.queue.cloned();
+            let log = self.log;
             let task = self.cluster.background().spawn(async move {
                 let _guard = guard;
                 let access = txns.log_access(log, queue.as_ref());

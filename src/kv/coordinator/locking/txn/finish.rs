@@ -289,7 +289,8 @@ impl Transactions {
         if !overlay.is_large() {
             return result.join_batch(&self.replica, &mut overlay, open).map(|attempt| (overlay, attempt));
         }
-        let (replica, ticket) = (Arc::clone(&self.replica), Ticket::new(open));
+        let replica = Arc::clone(&self.replica);
+        let ticket = Ticket::new(open);
         let late_reply = result.completion.take_if(|_| Bug::ReplyJoinsBatchLate.is_planted());
         let join = move || result.join_batch(&replica, &mut overlay, &ticket.0).map(|attempt| (overlay, attempt));
         let (overlay, attempt) = self.io.on_pool(join).await?;

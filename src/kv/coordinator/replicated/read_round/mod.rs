@@ -197,7 +197,8 @@ impl ReadRound<'_, '_> {
     /// Queues the retries to members that used another topology, if they are due.
     fn retry_due(&mut self) {
         if self.retry_at.is_some_and(|at| at <= Instant::now()) {
-            let (reads, again) = (&*self.reads, std::mem::take(&mut self.retries));
+            let reads = &*self.reads;
+            let again = std::mem::take(&mut self.retries);
             self.due.extend(again.into_iter().filter(|request| !reads[request.job].has_ended()));
             self.retry_at = None;
         }
@@ -291,8 +292,8 @@ impl ReadRound<'_, '_> {
                 }
                 QuorumAction::Done(nodes) => self.finish(job, nodes).await,
                 QuorumAction::GiveUp => {
-                    let (waited, local_error) =
-                        (self.terms.now.elapsed().as_millis() as u64, self.reads[job].local_error.take());
+                    let waited = self.terms.now.elapsed().as_millis() as u64;
+                    let local_error = self.reads[job].local_error.take();
                     let failure = local_error
                         .unwrap_or_else(|| self.reads[job].timeout_error(waited, &self.view.quorum_topology));
                     self.reads[job].end(Err(failure));
@@ -507,7 +508,8 @@ impl ReadRound<'_, '_> {
     /// Appends a request to a message.
     fn put(&self, request: ReplicaRequest, message: &mut wire::MessageBuilder) {
         let read = &self.reads[request.job];
-        let (database, key) = (read.database, self.batch.operand(read.key, self.input));
+        let database = read.database;
+        let key = self.batch.operand(read.key, self.input);
         match request.op {
             ReplicaOp::Read(form) => {
                 let wants = match form {
@@ -518,7 +520,8 @@ impl ReadRound<'_, '_> {
                 message.push(&ReadItem { extent: wants, database, key, ballot: read.ballot });
             }
             ReplicaOp::Write | ReplicaOp::Relay => {
-                let (origin, fence) = (wire::WriteOrigin::ReadRepair, read.fence());
+                let origin = wire::WriteOrigin::ReadRepair;
+                let fence = read.fence();
                 let record = read.merged().map_or(&[][..], Record::as_bytes);
                 message.push(&WriteItem { origin, database, fence, key, record });
             }
@@ -545,7 +548,8 @@ impl ReadRound<'_, '_> {
 
     async fn receive(&mut self, completed: CompletedMessage) {
         let node = completed.node;
-        let (replica, max_skew) = (&self.coordinator.replica, self.cluster.options().max_skew);
+        let replica = &self.coordinator.replica;
+        let max_skew = self.cluster.options().max_skew;
         let is_ahead =
             completed.frame.as_ref().is_some_and(|frame| !replica.clock().observe(frame.header.time, max_skew));
         let jobs = completed.requests.iter().map(|request| request.job);
@@ -600,7 +604,8 @@ impl ReadRound<'_, '_> {
         {
             return QuorumAction::Wait;
         }
-        let (read, epoch) = (&mut self.reads[job], self.terms.epoch);
+        let read = &mut self.reads[job];
+        let epoch = self.terms.epoch;
         let reading = match answer {
             ReadAnswer::RecordDigest(digest) => match decode_digest(&digest, hlc) {
                 Some(digest) => return read.on_digest(node, epoch, digest),

@@ -206,7 +206,8 @@ impl ReadSnapshot<'_> {
             yield_now().await;
         }
         let coordinator = self.coordinator;
-        let (keys, cells) = (&self.keys, &self.cells);
+        let keys = &self.keys;
+        let cells = &self.cells;
         if index.is_multiple_of(LOOK_AHEAD) {
             coordinator.replica.prefetch_cells(keys[index..].iter().map(|key| key.cell.of(cells)));
         }

@@ -25,7 +25,8 @@ pub(super) struct RoundKey {
 impl Coordinator {
     /// Returns which rounds the operations of `batch` may join, or `None` if they have to run alone.
     pub(super) fn round_key(&self, cluster: &Cluster, batch: &Batch, input: &[u8]) -> Option<RoundKey> {
-        let (writes, levels) = (batch.cell(0)?.action.is_write(), batch.levels(0));
+        let writes = batch.cell(0)?.action.is_write();
+        let levels = batch.levels(0);
         let is_plain = batch.receipt().is_none() && batch.expected.is_none() && !(writes && batch.prefers_leaders);
         if !is_plain || !batch.is_routed || batch.done() > 0 || batch.len() > MAX_OPERATIONS {
             return None;

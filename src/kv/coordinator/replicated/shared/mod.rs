@@ -107,7 +107,8 @@ impl RoundGuard {
         // Polls the sockets once more. That costs a system call, which a single client is spared.
         tokio::task::yield_now().await;
         let Some(mut batch) = self.start() else { return };
-        let (stats, count) = (cluster.stats(), batch.len());
+        let stats = cluster.stats();
+        let count = batch.len();
         ClusterStats::add(if self.round.key.writes { &stats.shared_writes } else { &stats.shared_reads }, count as u64);
         let mut run = SegmentRun::new(&coordinator, cluster, &mut batch, &[]);
         (run.begun, run.begun_ms, run.is_shared) = (begun, begun_ms, true);
@@ -120,7 +121,8 @@ impl RoundGuard {
 
 impl Drop for RoundGuard {
     fn drop(&mut self) {
-        let (mut state, mut is_idle) = (self.queue.rounds.state.lock(), false);
+        let mut state = self.queue.rounds.state.lock();
+        let mut is_idle = false;
         state.close(&self.round);
         if let Some(since) = self.running_since.filter(|_| self.round.key.is_paced) {
             is_idle = state.pacing.finish(Some(since.elapsed()));

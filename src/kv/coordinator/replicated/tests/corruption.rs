@@ -16,7 +16,8 @@ impl TestCluster {
             member.machine.pool.run_until_idle();
             self.set(1, key, "v", ConsistencyLevel::Quorum).expect("all are there");
         }
-        let (disk, dir) = (&member.machine.disk, Path::new("data"));
+        let disk = &member.machine.disk;
+        let dir = Path::new("data");
         let tables = disk.list(dir).expect("it is there").into_iter().filter(|name| name.ends_with(".table"));
         let damaged = tables.map(|name| {
             let file = disk.open(&dir.join(name), OpenMode::ReadWrite).expect("it is there");

@@ -45,7 +45,8 @@ fn pipelined_writes_buffer_only_the_last_record() {
     const RECORD: usize = 10_000;
     let trio = TestCluster::new();
     let cluster = trio.members[0].coordinator.cluster().expect("one of three");
-    let (view, now) = (cluster.view(), tokio::time::Instant::now());
+    let view = cluster.view();
+    let now = tokio::time::Instant::now();
     let terms = CallContext { epoch: view.topology.epoch(), time: Time::ZERO, now, deadline: now };
     let mut writes = WriteRound::new(cluster, terms);
     let keys = ["one", "another"];
@@ -54,9 +55,12 @@ fn pipelined_writes_buffer_only_the_last_record() {
         let before = writes.records().len();
         writes.records().extend([index as u8; RECORD]);
         most = most.max(writes.records().len());
-        let (cell, level) = (index % 2, ConsistencyLevel::Quorum);
-        let (database, key) = (Database(0), keys[cell].as_bytes());
-        let (fence, origin) = (Time::ZERO, WriteOrigin::Fresh);
+        let cell = index % 2;
+        let level = ConsistencyLevel::Quorum;
+        let database = Database(0);
+        let key = keys[cell].as_bytes();
+        let fence = Time::ZERO;
+        let origin = WriteOrigin::Fresh;
         let written =
             LocalWrite { index, cell, database, key, offset: before, level, fence, origin, has_queried: true };
         writes.add(&written, || view.requirement(level, PartitionId(0)));
@@ -74,7 +78,8 @@ fn pipelined_writes_buffer_only_the_last_record() {
 fn updates_share_a_record_only_if_they_have_the_same_base() {
     let trio = TestCluster::new();
     let cluster = trio.members[0].coordinator.cluster().expect("one of three");
-    let (view, now) = (cluster.view(), tokio::time::Instant::now());
+    let view = cluster.view();
+    let now = tokio::time::Instant::now();
     let mut writes =
         WriteRound::new(cluster, CallContext { epoch: view.topology.epoch(), time: Time::ZERO, now, deadline: now });
     let dot = |actor, time| Dot::new(Actor::from_bits(actor), Time(time));
@@ -87,7 +92,10 @@ fn updates_share_a_record_only_if_they_have_the_same_base() {
     for (index, record) in records.iter().enumerate() {
         let before = writes.records().len();
         writes.records().extend_from_slice(record);
-        let (database, level, fence, origin) = (Database(0), ConsistencyLevel::Quorum, Time::ZERO, WriteOrigin::Fresh);
+        let database = Database(0);
+        let level = ConsistencyLevel::Quorum;
+        let fence = Time::ZERO;
+        let origin = WriteOrigin::Fresh;
         let written =
             LocalWrite { index, cell: 0, database, key: b"k", offset: before, level, fence, origin, has_queried: true };
         writes.add(&written, || view.requirement(level, PartitionId(0)));

@@ -94,7 +94,9 @@ impl Coordinator {
         if !self.replica.has_logged_txns() || self.roles().leader.txn_logs.is_sweeping.swap(true, Ordering::AcqRel) {
             return;
         }
-        let (coordinator, background, cluster) = (Arc::clone(self), cluster.background(), Arc::clone(cluster));
+        let coordinator = Arc::clone(self);
+        let background = cluster.background();
+        let cluster = Arc::clone(cluster);
         background.spawn(async move {
             let _guard = FlagGuard(&coordinator.roles().leader.txn_logs.is_sweeping);
             let replica = Arc::clone(&coordinator.replica);
@@ -186,9 +188,11 @@ impl TxnLogWriter<'_> {
         let replica = &self.io.replica;
         let keys: Vec<_> = changes.cells().filter_map(owned_key).collect();
         let (known, collections) = coordinator.read_for_recovery(self.cluster, &keys).await?;
-        let (mut written, mut position) = (TxnRecords::default(), Lsn(0));
+        let mut written = TxnRecords::default();
+        let mut position = Lsn(0);
         for (cell, known) in changes.cells().zip(&known) {
-            let (leader_read, records) = (self.leader_read(known)?, changes.get(cell));
+            let leader_read = self.leader_read(known)?;
+            let records = changes.get(cell);
             let is_held = |record: RecordView<'_>| record.entries().all(|dot| known.majority_context.covers(dot));
             if records.iter().all(|record| RecordView::decode(record).is_ok_and(is_held)) {
                 continue;

@@ -18,14 +18,19 @@ impl TxnLogWriter<'_> {
         position: Lsn,
     ) -> impl Future<Output = Result<(), Failure>> {
         let TxnLogWriter { io, cluster, queue, partition, .. } = self;
-        let (replica, view, now) = (&io.replica, cluster.view(), Instant::now());
+        let replica = &io.replica;
+        let view = cluster.view();
+        let now = Instant::now();
         let deadline = now + cluster.options().timeout;
         let terms = CallContext { epoch: view.topology.epoch(), time: replica.clock().hlc_now(), now, deadline };
-        let (mut writes, level, fence) =
-            (WriteRound::new(cluster, terms), ConsistencyLevel::Quorum, replica.gc().fence(partition));
+        let mut writes = WriteRound::new(cluster, terms);
+        let level = ConsistencyLevel::Quorum;
+        let fence = replica.gc().fence(partition);
         for (index, (cell, record)) in records.into_iter().enumerate() {
             let cell = decode_key(cell).expect("txn logs contain engine keys");
-            let (database, key, before) = (cell.database, cell.key, writes.records().len());
+            let database = cell.database;
+            let key = cell.key;
+            let before = writes.records().len();
             writes.records().extend_from_slice(record);
             let origin = replica.origin_of(record, cluster.options().max_skew);
             let written = LocalWrite {

@@ -170,7 +170,9 @@ impl SyncJob {
         fence: Time,
         context: &SyncContext<'_>,
     ) -> Result<SyncProgress, Failure> {
-        let (replica, mut fetched, mut bytes) = (context.replica, Vec::new(), 0);
+        let replica = context.replica;
+        let mut fetched = Vec::new();
+        let mut bytes = 0;
         while let Some(entry) = entries.front().filter(|_| bytes < STEP_LIMIT.bytes) {
             let Ok(record) = RecordView::decode(entry.record()) else { return Ok(SyncProgress::Failed) };
             let received = Received { cell: entry.key(), record, fence, attempts: 0 };

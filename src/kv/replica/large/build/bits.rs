@@ -49,7 +49,8 @@ fn read_part(engine: &Engine, input: &Input, range: Range<usize>) -> Result<Vec<
         let whole: &[u8] = if input.is_absent() { &[] } else { &input.value };
         return Ok(whole.get(range.start..range.end.min(whole.len())).unwrap_or_default().to_vec());
     };
-    let (reads, missing) = (&mut SourceReads(engine, chunks), &mut Vec::new());
+    let reads = &mut SourceReads(engine, chunks);
+    let missing = &mut Vec::new();
     let store = &mut ChunkStore::new((reads, &[], missing), (&input.cell, 0), usize::MAX);
     ChunkedString::read(&input.value)?.slice(range, store).map_err(|miss| store.error_for(miss))
 }

@@ -89,7 +89,8 @@ impl Members<'_> {
         let mut counts = vec![0; self.inputs.len()];
         for range in HashRange::divide(steps) {
             let buckets = self.inputs.iter().map(|input| self.read_buckets(input, &range));
-            let (buckets, mut members) = (buckets.collect::<Result<Vec<_>, _>>()?, Vec::new());
+            let buckets = buckets.collect::<Result<Vec<_>, _>>()?;
+            let mut members = Vec::new();
             for ((input, buckets), count) in self.inputs.iter().zip(&buckets).zip(&mut counts) {
                 let mut found = Vec::new();
                 if input.chunks.is_none() {

@@ -160,7 +160,8 @@ fn concat_slices(
     store: &mut ChunkStore<'_>,
 ) -> Result<Vec<u8>, MissingChunk> {
     let slices = ranges.map(|ranks| if ranks.is_empty() { Ok(EMPTY_VALUE.to_vec()) } else { set.slice(ranks, store) });
-    let (mut members, mut value) = (Vec::new(), Vec::new());
+    let mut members = Vec::new();
+    let mut value = Vec::new();
     for slice in &slices {
         let elements = SortedSet::read(slice.as_ref().map_err(|miss| *miss)?)?.slice(0..usize::MAX)?;
         members.extend(elements.iter().map(|it| (it.score, it.member)));
@@ -192,9 +193,12 @@ impl LargeOps<'_> {
         Workspace { input, arena, now, .. }: Workspace<'_>,
     ) -> Applied {
         let key = Replica::cell(operation.database, operand_bytes(operation.key, input, arena));
-        let (operand, mut position) = (detached_operand(params.operand, input, arena), Lsn(0));
-        let (mut items, database) = (Items::new(&operand), Database(params.numbers[0] as u8));
-        let (argument, time) = (items.next_bytes(), self.replica.clock.expiry_time(now));
+        let operand = detached_operand(params.operand, input, arena);
+        let mut position = Lsn(0);
+        let mut items = Items::new(&operand);
+        let database = Database(params.numbers[0] as u8);
+        let argument = items.next_bytes();
+        let time = self.replica.clock.expiry_time(now);
         let read = |name: &[u8]| {
             let cell = Replica::cell(database, name);
             let (record, lsn) = scope.source_record(&cell)?;
@@ -229,7 +233,8 @@ impl LargeOps<'_> {
         let needs_build = inputs.iter().any(|input| self.large_store.needs_build(input.kind, &input.value));
         let is_large = needs_build || total_bytes > Threshold::ShortValueBytes.get();
         let Some(first) = inputs.first().filter(|_| is_large && scope.allows_builds()) else { return Ok(None) };
-        let (mut kind, mut expiry) = (first.kind, None);
+        let mut kind = first.kind;
+        let mut expiry = None;
         let value = match recipe {
             Recipe::Copy => {
                 expiry = first.expiry;
@@ -269,7 +274,8 @@ impl LargeOps<'_> {
     }
 
     fn copy(&self, input: &Input, writer: &mut SetWriter<'_>) -> Result<Option<Vec<u8>>, LargeError> {
-        let (chunks, mut header) = (input.chunks.as_ref().ok_or(Unreadable)?, input.value.clone());
+        let chunks = input.chunks.as_ref().ok_or(Unreadable)?;
+        let mut header = input.value.clone();
         chunks.for_each(&self.replica.engine, i64::MIN..=i64::MAX, &mut |number, chunk| writer.add(number, chunk))?;
         set_chunk_set_id(input.kind, &mut header, writer.layout(input.kind).0)?;
         Ok(Some(header))
@@ -284,7 +290,8 @@ impl LargeOps<'_> {
     ) -> Result<Option<Vec<u8>>, LargeError> {
         debug_assert!(matches!(query.reach, Reach::Range { .. }));
         self.build(scope, key, inputs, |inputs, writer| {
-            let (input, missing) = (&inputs[0], &mut Vec::new());
+            let input = &inputs[0];
+            let missing = &mut Vec::new();
             let set = LargeSortedSet::read(&input.value, self.large_store.inline_limit(input.kind))?;
             let reads = &mut SourceReads(&self.replica.engine, input.chunks.as_ref().ok_or(Unreadable)?);
             let store = &mut ChunkStore::new((reads, &[], missing), (&input.cell, 0), usize::MAX);

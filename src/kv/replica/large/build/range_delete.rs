@@ -47,7 +47,9 @@ impl LargeOps<'_> {
         let Some(current) = state.current.as_ref().filter(|current| may_remove && current.is_large()) else {
             return Ok(None);
         };
-        let (kind, value, expiry) = (current.kind, current.value.clone(), current.expiry);
+        let kind = current.kind;
+        let value = current.value.clone();
+        let expiry = current.expiry;
         let mut inputs = [Input { cell: key.to_vec(), kind, value, expiry, chunks: None }];
         // On a full disk, only a removal in place can free space.
         let can_build = access.build_scope().is_some_and(|it| it.allows_builds() && it.check_space(key).is_ok());
@@ -77,7 +79,8 @@ impl LargeOps<'_> {
         input: &Input,
         store: &mut ChunkStore<'_>,
     ) -> Result<Option<Plan>, LargeError> {
-        let (query, mut large) = (delete.query, self.large_store.open_large(input.kind, &input.value)?);
+        let query = delete.query;
+        let mut large = self.large_store.open_large(input.kind, &input.value)?;
         let removed = match (&large, query.reach) {
             (LargeValue::SortedSet(set), Reach::Range { .. }) => {
                 let ranks = selected_ranks(set, query, store).map_err(|miss| store.error_for(miss))?;
@@ -92,7 +95,8 @@ impl LargeOps<'_> {
             (LargeValue::Stream(_), Reach::StreamSeek) => {
                 let current = delete.state.current.as_ref();
                 let window = open_window((current, Some(&mut large)), query, store)?;
-                let (mut changes, mut unused) = (Vec::new(), Vec::new());
+                let mut changes = Vec::new();
+                let mut unused = Vec::new();
                 let mut draft = Draft::new((input.kind, input.expiry), &mut changes, &mut unused);
                 let run = |inputs: &Inputs<'_>| delete.update.0(current_value(current, &window), inputs, &mut draft);
                 let effect = with_inputs(Some(&large), query, store, run).map_err(|miss| store.error_for(miss))?;
@@ -111,7 +115,8 @@ impl LargeOps<'_> {
         (set, ranks): (&LargeSortedSet, Range<usize>),
         store: &mut ChunkStore<'_>,
     ) -> Result<Option<Plan>, LargeError> {
-        let (size, removed) = (input.size(), ranks.len());
+        let size = input.size();
+        let removed = ranks.len();
         if !is_worth_building((removed, share(removed, size)), size.1) {
             return Ok(None);
         }
@@ -137,7 +142,8 @@ impl LargeOps<'_> {
         writer: &mut SetWriter<'_>,
         arena: &mut Vec<u8>,
     ) -> Result<UpdateResult, LargeError> {
-        let (source, missing) = (input.chunks.as_ref().ok_or(Unreadable)?, &mut Vec::new());
+        let source = input.chunks.as_ref().ok_or(Unreadable)?;
+        let missing = &mut Vec::new();
         let reads = &mut SourceReads(&self.replica.engine, source);
         let mut store = ChunkStore::new((reads, &[], missing), (key, state.chunk_set), usize::MAX);
         store.removed = Some(Box::default());

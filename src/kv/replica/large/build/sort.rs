@@ -103,7 +103,8 @@ impl<'a> Sorter<'a> {
 
     fn extend_run(&mut self, mut members: &[Scored<'_>]) -> Result<(), LargeError> {
         while !members.is_empty() {
-            let (mut count, mut bytes) = (0, 0);
+            let mut count = 0;
+            let mut bytes = 0;
             while count < members.len() && bytes <= Threshold::BuildStepBytes.get() / PAGE_DIVISOR {
                 (count, bytes) = (count + 1, bytes + members[count].1.len() + MEMBER_OVERHEAD_BYTES);
             }
@@ -143,7 +144,8 @@ impl<'a> Sorter<'a> {
     }
 
     fn merge(&mut self, runs: Vec<Run>, visit: Visit<'_, 'a>) -> Result<(), LargeError> {
-        let (mut heap, mut merged) = (BinaryHeap::new(), Page::default());
+        let mut heap = BinaryHeap::new();
+        let mut merged = Page::default();
         for run in runs {
             heap.extend(self.open_page(run.pages)?);
         }
@@ -166,7 +168,8 @@ impl<'a> Sorter<'a> {
     /// Returns a cursor at the first of `pages`, if there is one.
     fn open_page(&mut self, mut pages: Range<i64>) -> Result<Option<Cursor>, LargeError> {
         let Some(number) = pages.next() else { return Ok(None) };
-        let (cell, mut page) = (self.writer.edit(|chunks| chunks.read(number))?, Page::default());
+        let cell = self.writer.edit(|chunks| chunks.read(number))?;
+        let mut page = Page::default();
         for member in SortedSet::read(cell.get(1..).unwrap_or_default())?.elements() {
             page.push(member.map(|it| (it.score, it.member))?);
         }

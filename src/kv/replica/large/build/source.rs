@@ -65,9 +65,12 @@ impl ChunkSource {
         numbers: RangeInclusive<i64>,
         max_bytes: usize,
     ) -> Result<SourcePage, Failure> {
-        let (first, end) = (*numbers.start(), *numbers.end());
+        let first = *numbers.start();
+        let end = *numbers.end();
         let limit = ScanLimit { entries: max_bytes.div_ceil(CHUNK_OVERHEAD_BYTES), bytes: max_bytes };
-        let (mut range, mut chunks, mut last) = (chunk_range(&self.key, self.chunk_set, numbers), Vec::new(), end);
+        let mut range = chunk_range(&self.key, self.chunk_set, numbers);
+        let mut chunks = Vec::new();
+        let mut last = end;
         while let Some(next) = engine.scan(&range, limit, &mut |cell, chunk| {
             chunks.extend(chunk_number(cell).map(|number| (number, chunk.to_vec())));
         })? {
@@ -77,7 +80,8 @@ impl ChunkSource {
             }
             range.from = next;
         }
-        let (mut changed, mut bytes) = (Vec::new(), 0);
+        let mut changed = Vec::new();
+        let mut bytes = 0;
         for (number, chunk) in self.changes.range(first..=last) {
             changed.push((*number, chunk.clone()));
             bytes += CHUNK_OVERHEAD_BYTES + chunk.len();

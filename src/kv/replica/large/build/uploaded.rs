@@ -75,14 +75,17 @@ impl LargeOps<'_> {
     ) -> Result<(Vec<u8>, UpdateResult), LargeError> {
         let current = state.current.as_ref();
         let large = current.filter(|it| it.is_large()).map(|it| self.large_store.open_large(it.kind, &it.value));
-        let (mut large, mut value) = (large.transpose()?, Vec::new());
+        let mut large = large.transpose()?;
+        let mut value = Vec::new();
         let window = open_window((current, large.as_mut()), query, store)?;
         let mut draft =
             Draft::new((params.kind.unwrap_or_default(), current.and_then(|it| it.expiry)), &mut value, arena);
         let run = |inputs: &Inputs<'_>| change(current_value(current, &window), inputs, &mut draft);
         let effect = with_inputs(large.as_ref(), query, store, run).map_err(|miss| store.error_for(miss))?;
         let Draft { kind, expiry, answer, has_side_effect, wakes, .. } = draft;
-        let (has_shrunk, chunks, delta) = (false, ChunkWrites::default(), ElementChange::Nothing);
+        let has_shrunk = false;
+        let chunks = ChunkWrites::default();
+        let delta = ElementChange::Nothing;
         let before = if current.is_some() { window.value } else { EMPTY_VALUE.to_vec() };
         Ok((
             before,
@@ -131,7 +134,8 @@ impl LargeOps<'_> {
     ) -> Result<(Vec<u8>, Vec<ExternalValue>), LargeError> {
         let layout = writer.layout(input.kind);
         let no_chunks = ChunkSource::new(&input.cell, layout.0);
-        let (source, missing) = (input.chunks.as_ref().unwrap_or(&no_chunks), &mut Vec::new());
+        let source = input.chunks.as_ref().unwrap_or(&no_chunks);
+        let missing = &mut Vec::new();
         let reads = &mut SourceReads(&self.replica.engine, source);
         let store = &mut ChunkStore::new((reads, &[], missing), (&input.cell, 0), usize::MAX);
         store.removed = Some(Box::default());
@@ -139,13 +143,15 @@ impl LargeOps<'_> {
             Some(_) => LargeMap::<HashCodec>::read(&input.value, layout.1)?,
             None => LargeMap::from_inline(layout, &input.value, store).map_err(|miss| store.error_for(miss))?,
         };
-        let (mut fields, mut added) = (fields_of(after)?, Vec::new());
+        let mut fields = fields_of(after)?;
+        let mut added = Vec::new();
         for field in &mut fields {
             let Some(id) = self.large_store.uploads.parse(field.value) else { continue };
             *field = Element { value: &[], external: Some(hash.add_external(id.bytes)?), ..*field };
             added.extend(field.external);
         }
-        let (mut after, mut header) = (Vec::new(), Vec::new());
+        let mut after = Vec::new();
+        let mut header = Vec::new();
         Hash::put_all(&mut after, &fields);
         hash.apply_diff(before, &after, store).map_err(|miss| store.error_for(miss))?;
         hash.encode(&mut header);
@@ -155,7 +161,8 @@ impl LargeOps<'_> {
     }
 
     fn copy_external(&self, upload: &Upload, value: ExternalValue, writer: &mut SetWriter<'_>) -> Result<(), Failure> {
-        let (mut cell, mut offset) = (vec![CHUNK_TAG], 0);
+        let mut cell = vec![CHUNK_TAG];
+        let mut offset = 0;
         self.visit_upload(upload, value.bytes(), &mut |_, chunk| {
             cell.extend_from_slice(&chunk[1..]);
             offset += chunk.len() - 1;

@@ -142,7 +142,8 @@ impl<'a> SetWriter<'a> {
         edit: impl FnOnce(&mut ChunkStore<'_>) -> Result<T, MissingChunk>,
     ) -> Result<T, LargeError> {
         self.write_page()?;
-        let (access, missing) = (&mut BlockingCells(&self.replica.engine), &mut Vec::new());
+        let access = &mut BlockingCells(&self.replica.engine);
+        let missing = &mut Vec::new();
         let mut store = ChunkStore::new((access, &[], missing), (self.key, self.set.id()), usize::MAX);
         let result = edit(&mut store).map_err(|miss| store.error_for(miss))?;
         chunk_cells(self.key, store.finish(ValueKind::default()))
@@ -166,7 +167,9 @@ impl<'a> SetWriter<'a> {
         if self.page.is_empty() {
             return Ok(());
         }
-        let (engine, page, mut written) = (&self.replica.engine, std::mem::take(&mut self.page), None);
+        let engine = &self.replica.engine;
+        let page = std::mem::take(&mut self.page);
+        let mut written = None;
         let is_written = self.wait_until(&mut || {
             let cells =
                 page.iter().map(|(cell, keys, it)| (cell.clone(), *keys, it.as_deref().unwrap_or(CHUNK_TOMBSTONE)));
@@ -194,8 +197,10 @@ impl<'a> SetWriter<'a> {
 
     /// Repeats `is_done` for as long as background work advances, and returns its last result.
     fn wait_until(&self, is_done: &mut dyn FnMut() -> Result<bool, Failure>) -> Result<bool, Failure> {
-        let (engine, clock) = (&self.replica.engine, self.replica.clock.time_source());
-        let (mut progress, mut waited) = (engine.background_bytes(), Duration::ZERO);
+        let engine = &self.replica.engine;
+        let clock = self.replica.clock.time_source();
+        let mut progress = engine.background_bytes();
+        let mut waited = Duration::ZERO;
         while !is_done()? {
             if self.on_backlog == OnBacklog::Fail || waited >= MAX_WAIT || !clock.block_for(PAUSE) {
                 return Ok(false);
