@@ -433,7 +433,8 @@ mod tests {
             with(&with(&Topology::uniform(3, 3), &TopologyChange::Present(newcomer)), &TopologyChange::Placed);
         let (partition, placement) =
             super::placements(&topology).find(|(_, partition)| partition.is_moving()).expect("there are some");
-        let (key, [one, two, three]) = ((partition, placement.changed), [1, 2, 3].map(NodeNumber));
+        let key = (partition, placement.changed);
+        let [one, two, three] = [1, 2, 3].map(NodeNumber);
         let mut new = Rebalancer::new(NodeNumber(4));
         new.apply_topology(&topology, |_| false);
         let is_due = |new: &Rebalancer, node| new.due_with(node).any(|due| due == partition);

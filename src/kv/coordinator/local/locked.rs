@@ -73,7 +73,9 @@ impl Coordinator {
         let access = if next.iter().any(is_write) { Access::Change } else { Access::Look };
         // The caller runs what is left undone here, without locks. The operations then report a failure themselves, and
         // can wait for chunks on disk.
-        let (keys, first, kept) = (batch.take_keys(access, input, until), batch.done(), batch.arena_bytes());
+        let keys = batch.take_keys(access, input, until);
+        let first = batch.done();
+        let kept = batch.arena_bytes();
         let Ok(Some(mut locked)) = self.lock(&keys).await else { return };
         batch.refresh_time(&self.replica);
         self.advance_locked(&mut locked, batch, input, until);

@@ -282,7 +282,8 @@ impl ExecutorTask {
         self.executor.is_running_turns.store(false, Ordering::Relaxed);
         if matches!(outcome, BatchOutcome::Undecided) && !batch.messages.lock().is_empty() {
             // The tasks of its transactions may be gone, while their origins learn of the commit by a lookup.
-            let (txns, batch) = (Arc::clone(&self.txns), Arc::clone(&batch));
+            let txns = Arc::clone(&self.txns);
+            let batch = Arc::clone(&batch);
             drop(self.cluster.background().spawn(async move { txns.decide_batch(&batch).await }));
         }
         drop(batch.outcome.set(outcome));

@@ -364,7 +364,8 @@ mod tests {
 
     #[test]
     fn a_record_stays_until_every_lock_holder_has_it() {
-        let ([a, b, c], mut deliveries) = (NODES, batches(&["k"], b"r", &NODES[..2]));
+        let [a, b, c] = NODES;
+        let mut deliveries = batches(&["k"], b"r", &NODES[..2]);
         assert!(NODES.iter().all(|node| deliveries.take_for(*node, 5).len() == 1));
         deliveries.on_result(a, 5, Stored);
         deliveries.on_result(c, 5, Stored);

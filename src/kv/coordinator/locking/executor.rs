@@ -198,8 +198,9 @@ impl Executor {
         if std::mem::replace(&mut queue.is_running, true) {
             return self.wake.notify_one();
         }
-        let (state, executor, in_flight) =
-            (queue.state.take().unwrap_or_default(), Arc::clone(self), FuturesUnordered::new());
+        let state = queue.state.take().unwrap_or_default();
+        let executor = Arc::clone(self);
+        let in_flight = FuturesUnordered::new();
         drop(queue);
         let owned = txns.owned();
         let cluster = Arc::clone(&txns.cluster);
@@ -228,7 +229,8 @@ impl Transactions {
         (log, after): (PartitionId, Ballot),
         commit: Option<&Arc<CommitQueue>>,
     ) -> Result<TxnHistory, Failure> {
-        let (executor, (sender, receiver)) = (self.executor(log).ok_or(Failure::Moved)?, oneshot::channel());
+        let executor = self.executor(log).ok_or(Failure::Moved)?;
+        let (sender, receiver) = oneshot::channel();
         // The running batch may take longer than the asker waits.
         if let Some((_, history)) = executor.recovered.lock().as_ref().filter(|(ballot, _)| *ballot > after) {
             return Ok(history.clone());

@@ -150,7 +150,8 @@ impl ExecutorTask {
     /// Has the cluster agree on the flushes in the log. A replica accepts a message only under its sender's topology, so
     /// it has applied them when it unlocks.
     pub(super) async fn complete_flushes(&mut self) -> Result<(), Failure> {
-        let (cluster, Some(term)) = (&self.cluster, &mut self.state.term) else { return Ok(()) };
+        let cluster = &self.cluster;
+        let Some(term) = &mut self.state.term else { return Ok(()) };
         let is_agreed = |database, time: Time| cluster.view().topology.flushed_to(database) >= time.0;
         while let Some((&database, &time)) = term.log.flushes.first_key_value() {
             if !is_agreed(database, time) {

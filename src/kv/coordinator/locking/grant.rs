@@ -127,7 +127,8 @@ impl Transactions {
                 continue;
             }
             // Read before the record, so that no result of a lower ballot arrives unseen.
-            let (promised, floor) = (replica.leadership().promised(partition), replica.gc().floor(partition).0);
+            let promised = replica.leadership().promised(partition);
+            let floor = replica.gc().floor(partition).0;
             match reader.read(index, &mut record).await {
                 Ok(true) => {
                     bytes += record.len();

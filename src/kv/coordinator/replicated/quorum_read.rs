@@ -87,7 +87,8 @@ impl CellRead {
 
     /// The ballot and majority record for an update, or `None` if the read carried no ballot.
     pub(super) fn leadership(&self, mode: Repropose) -> Option<LeaderContext<'_>> {
-        let (ballot, ReadProtocol::Read(read)) = (self.ballot?, &self.protocol) else { return None };
+        let ballot = self.ballot?;
+        let ReadProtocol::Read(read) = &self.protocol else { return None };
         let found = MajorityRead { record: read.merged()?, fence: self.fence(), is_in_sync: read.are_in_sync() };
         Some(LeaderContext {
             floor: read.floor(),

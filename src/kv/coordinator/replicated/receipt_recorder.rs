@@ -32,7 +32,8 @@ impl ReceiptRecorder {
         let mut recorder = ReceiptRecorder::new(batch.receipt()?);
         recorder.key_indexes.resize(segment.reads.len(), None);
         for (index, plan) in (batch.done()..).zip(&segment.plans) {
-            let (Some(receipt), Some(operation)) = (batch.receipt_of(index), batch.cell(index)) else { continue };
+            let Some(receipt) = batch.receipt_of(index) else { continue };
+            let Some(operation) = batch.cell(index) else { continue };
             let key = batch.operand(operation.key, input);
             let levels = batch.levels(index);
             let level = if operation.action.is_write() { levels.write } else { levels.read };

@@ -177,8 +177,9 @@ impl Coordinator {
         let next = scan.fill_page(cursor..END_CURSOR, limit).await?;
         let cells =
             |keys: &KeyList| keys.spans.iter().map(|key| Replica::cell(database, key.of(&keys.bytes))).collect();
-        let (cells, disputed) = (cells(&scan.keys), scan.unverified.as_ref().map(cells).unwrap_or_default());
-        Ok(KeyListing { database, pattern, cursors: cursor..next, cells, disputed })
+        let listed = cells(&scan.keys);
+        let disputed = scan.unverified.as_ref().map(cells).unwrap_or_default();
+        Ok(KeyListing { database, pattern, cursors: cursor..next, cells: listed, disputed })
     }
 }
 

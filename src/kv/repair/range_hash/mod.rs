@@ -310,9 +310,8 @@ impl HashChecker {
                 peer.compare_partitions((&hashes, &response), at_ms.min(frame.header.time.wall_ms()), now);
             }
             SentRequest::LeafList(partition) => {
-                let (Some(mine), Some(theirs)) = (self.parts.replica.leaf_hashes(partition), read_leaves(bytes)) else {
-                    return false;
-                };
+                let Some(mine) = self.parts.replica.leaf_hashes(partition) else { return false };
+                let Some(theirs) = read_leaves(bytes) else { return false };
                 let Some(mut suspect) = peer.suspects.remove(&partition) else { return true };
                 let none = BTreeMap::new();
                 let known = peer.known_differences.get(&partition).unwrap_or(&none);

@@ -70,7 +70,8 @@ mod tests {
 
     #[test]
     fn watermark_follows_the_stalest_member() {
-        let (mut synced, [one, two, gone]) = (SyncWatermarks::default(), [1, 2, 3].map(PartitionId));
+        let mut synced = SyncWatermarks::default();
+        let [one, two, gone] = [1, 2, 3].map(PartitionId);
         synced.update([(one, 0), (two, 0), (gone, 0)].into_iter(), 100);
         synced.update([(one, 700), (two, 0), (one, 900), (two, 900)].into_iter(), 1000);
         assert_eq!([one, two, gone].map(|partition| synced.as_of_ms(partition)), [Some(700), Some(0), None]);

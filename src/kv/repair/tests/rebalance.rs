@@ -104,7 +104,8 @@ fn floors_are_stored_together_and_before_their_partitions_count_as_filled() {
             member.machine.pool.run_until_idle();
             member.machine.clock.advance(Duration::from_millis(1));
         }
-        let (filled, facts) = (worker.stats().moves.lock().filled.clone(), new.replica.ledger().facts());
+        let filled = worker.stats().moves.lock().filled.clone();
+        let facts = new.replica.ledger().facts();
         if reported.insert(filled.len()) {
             assert!(filled.iter().all(|(_, partition)| facts.partition(*partition).floor == floor));
         }

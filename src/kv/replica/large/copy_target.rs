@@ -245,7 +245,8 @@ impl LargeOps<'_> {
         theirs: &RecordView<'_>,
         steps: &BTreeMap<Dot, EditStep>,
     ) -> Result<Preparation, Failure> {
-        let (store, (bytes, _)) = (&self.large_store, BlockingCells(&self.replica.engine).get(cell)?);
+        let store = &self.large_store;
+        let (bytes, _) = BlockingCells(&self.replica.engine).get(cell)?;
         let mine = self.visible_record(cell, bytes.as_deref())?;
         let mut bases = store.targets.bases(cell, &mine);
         let mut prepared = Vec::new();

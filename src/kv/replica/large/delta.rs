@@ -326,9 +326,8 @@ pub(crate) enum Coalesced {
 /// Decides how to send the record `next` while `last` is still queued.
 #[must_use]
 pub(crate) fn coalesce(last: &[u8], next: &[u8]) -> Coalesced {
-    let (Ok(last_record), Ok(next_record)) = (RecordView::decode(last), RecordView::decode(next)) else {
-        return Coalesced::Replace;
-    };
+    let Ok(last_record) = RecordView::decode(last) else { return Coalesced::Replace };
+    let Ok(next_record) = RecordView::decode(next) else { return Coalesced::Replace };
     let mut made = Payloads::new();
     // The base of an omitted string is the version that was granted, never the queued one.
     for version in next_record.versions().filter(|it| is_delta(it) && OmittedString::of_version(it).is_none()) {

@@ -224,7 +224,9 @@ impl LargeOps<'_> {
     }
 
     fn run_list_scan(&self, scan: &Scan, ScanOrder { first_cell: mut cell, ranges, from, limits }: ScanOrder) {
-        let ((mut matches, mut elements), mut bytes, mut match_bytes) = (limits, 0, 0);
+        let (mut matches, mut elements) = limits;
+        let mut bytes = 0;
+        let mut match_bytes = 0;
         for mut numbers in ranges {
             while let Some(number) = if from == ListEnd::Left { numbers.next() } else { numbers.next_back() } {
                 renumber(&mut cell, number);

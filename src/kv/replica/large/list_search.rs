@@ -99,8 +99,9 @@ impl LargeStore {
             let mut progress = SearchProgress::new(search);
             let result = list.find(&mut progress, store, |numbers, store| reader.read_next(numbers, store));
             store.set_read_budget(budget);
-            let (Err(MissingChunk::Missing), Some(numbers)) = (result, reader.unexamined.take()) else {
-                return result.map(|()| progress.matches).inspect(|_| scans.finish(chunk_set, search.element));
+            let numbers = match (result, reader.unexamined.take()) {
+                (Err(MissingChunk::Missing), Some(numbers)) => numbers,
+                _ => return result.map(|()| progress.matches).inspect(|_| scans.finish(chunk_set, search.element)),
             };
             let first = if search.from == ListEnd::Left { numbers.start } else { numbers.end - 1 };
             let ranges = [vec![numbers], list.later_chunks(&progress, MAX_ORDERED_RUNS, store)].concat();

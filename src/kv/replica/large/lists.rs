@@ -132,7 +132,8 @@ pub(super) fn split(
 
 /// Whether a trim to the elements between two indexes had better rewrite them, and leave the chunks to compaction.
 fn keeps_little(list: &LargeList, [start, stop, _]: [i64; 3]) -> bool {
-    let (kept, (bytes, chunks)) = (List::index_range_of(list.count(), start, stop).len(), list.chunk_sizes());
+    let kept = List::index_range_of(list.count(), start, stop).len();
+    let (bytes, chunks) = list.chunk_sizes();
     chunks > MAX_TRIMMED_CHUNKS
         && (1..list.count() / REWRITTEN_SHARE).contains(&kept)
         && (bytes / list.count()).saturating_mul(kept) <= MAX_REWRITTEN_BYTES

@@ -291,8 +291,10 @@ impl LargeStore {
         if let (Some(current), Some(large)) = (current, &mut large) {
             let before = large.len();
             if let Some((answer, edits)) = self.run_native(large, (request, arena), store)? {
-                let (effect, kind, value, (has_shrunk, chunks, _)) =
-                    (if edits.is_some() { Effect::Write } else { Effect::Keep }, current.kind, Vec::new(), nothing());
+                let effect = if edits.is_some() { Effect::Write } else { Effect::Keep };
+                let kind = current.kind;
+                let value = Vec::new();
+                let (has_shrunk, chunks, _) = nothing();
                 let delta = edits.map_or(ElementChange::Nothing, ElementChange::Edits);
                 let has_side_effect = false;
                 let wakes = Wakes::All;

@@ -202,7 +202,8 @@ impl LargeOps<'_> {
         };
         if others.is_none() && has_delta(&record.view()) {
             // The caller derives its delta from the headers before and after, which a catch-up may leave equal.
-            let (mut is_behind, flushed) = (false, self.replica.flush_time(key_head(key).unwrap_or_default().1));
+            let mut is_behind = false;
+            let flushed = self.replica.flush_time(key_head(key).unwrap_or_default().1);
             let mut check = |mine: RecordView<'_>| {
                 is_behind = missing_versions(&mine, &record.view().after_flush(flushed)).next().is_some()
             };
@@ -251,7 +252,8 @@ fn header_hash(version: &Version<'_>) -> u64 {
 
 /// Encodes the edits of an operation that the collection ran directly.
 pub(super) fn native_edits(query: &ElementQuery<'_>, answer: Answer, arena: &[u8]) -> Vec<u8> {
-    let ([start, stop, _], mut out) = (query.inputs.numbers, Vec::new());
+    let [start, stop, _] = query.inputs.numbers;
+    let mut out = Vec::new();
     match (query.reach, answer) {
         (Reach::Trim, _) => CollectionEdit::Trim(start, stop).encode(&mut out),
         (Reach::Rotate { from, to }, Answer::Bytes(span)) => {

@@ -19,7 +19,8 @@ pub(super) fn open(
     query: &ElementQuery<'_>,
     chunks: &mut impl ChunkAccess,
 ) -> Result<ListWindow, MissingChunk> {
-    let (count, [first, second, _]) = (set.len(), query.inputs.numbers);
+    let count = set.len();
+    let [first, second, _] = query.inputs.numbers;
     let wanted = usize::try_from(second).unwrap_or(usize::MAX);
     // For scattered elements, the window indicates only that others exist.
     let some = |value| ListWindow { value, before: count.max(1), after: 0 };

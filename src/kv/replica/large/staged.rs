@@ -213,7 +213,8 @@ impl LargeOps<'_> {
     }
 
     fn check_chunks(&self, StagedVersion { id, set, end, .. }: &StagedVersion) -> Result<(), Failure> {
-        let ((record, _), mut chunks) = (BlockingCells(&self.replica.engine).get(&id.cell)?, 0);
+        let (record, _) = BlockingCells(&self.replica.engine).get(&id.cell)?;
+        let mut chunks = 0;
         // Once it is merged, later versions may change its chunks.
         if self.visible_record(&id.cell, record.as_deref())?.covers(id.dot) {
             return Ok(());

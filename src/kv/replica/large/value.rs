@@ -230,7 +230,8 @@ fn open_map<F: ElementCodec>(
     query: &ElementQuery<'_>,
     chunks: &mut impl ChunkAccess,
 ) -> Result<ListWindow, MissingChunk> {
-    let ([first, second, _], now_ms) = (query.inputs.numbers, query.own_ms);
+    let [first, second, _] = query.inputs.numbers;
+    let now_ms = query.own_ms;
     let part = match query.reach {
         Reach::Nothing | Reach::StreamSeek => Some(EMPTY_VALUE.to_vec()),
         Reach::AllIfSmall if map.size().0 > SMALL_COLLECTION_BYTES => Some(EMPTY_VALUE.to_vec()),

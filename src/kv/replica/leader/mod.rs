@@ -187,8 +187,9 @@ impl Leadership {
     #[must_use]
     pub(crate) fn highest_ballot(&self, partition: PartitionId) -> Option<Ballot> {
         let known = self.ballots(partition)?;
-        let (promised, heard) = (*known.promised.lock(), *known.highest_seen.lock());
-        promised.max(heard)
+        let promised = known.promised.lock();
+        let heard = known.highest_seen.lock();
+        (*promised).max(*heard)
     }
 
     /// Whether updates may be computed under `ballot`: it is promised here, and no greater ballot has been seen.

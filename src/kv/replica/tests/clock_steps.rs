@@ -82,8 +82,9 @@ fn ttls_survive_random_clock_steps_and_restarts() {
             node.advance(pause);
             passed += pause;
             for (key, since, lifetime) in &keys {
+                let age = passed - since;
                 // The clock reading saved before a restart may be a second old.
-                let (age, slack) = (passed - since, lifetime / 90 + 20 + 1_000 * starts);
+                let slack = lifetime / 90 + 20 + 1_000 * starts;
                 let is_there = node.get(0, key).is_some();
                 assert!(
                     is_there || age + slack >= *lifetime,

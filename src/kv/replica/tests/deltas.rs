@@ -127,8 +127,10 @@ fn queued_deltas_merge_into_one_record() {
     assert_stored(&other, &Record::decode(together).expect("a record"));
     assert_eq!(list(&other), list(&one));
     assert_stored(&other, &kept);
+    let first = push(&one, 403);
     // Another node sends the version that arrived in between.
-    let (first, _, third) = (push(&one, 403), push(&one, 404), push(&one, 405));
+    push(&one, 404);
+    let third = push(&one, 405);
     assert_eq!(coalesce(first.as_bytes(), third.as_bytes()), Coalesced::Append);
 }
 

@@ -79,8 +79,8 @@ fn names() -> [&'static [u8]; 3] {
 /// consumers to add, and the third that of entries.
 const REGROUP: Change = |current, inputs, draft| {
     let view = current.map(|current| StreamView::new(current.value, inputs.rows.map(|rows| (rows, current.before))));
-    let (stream, [name, consumers, entries]) =
-        (view.transpose().expect("a stream").unwrap_or_default(), inputs.numbers);
+    let stream = view.transpose().expect("a stream").unwrap_or_default();
+    let [name, consumers, entries] = inputs.numbers;
     let name = names()[name as usize];
     let mut changes = stream.new_changes();
     match stream.group(name).expect("at hand") {

@@ -117,7 +117,8 @@ fn member_reaps_nothing_until_time_is_confirmed() {
     node.reap();
     assert_eq!((node.get(0, "k"), node.count(0)), (None, 1), "it has expired, and is kept");
     // The other clocks report that half an hour less has passed.
-    let (time, mut clocks) = (node.replica.clock().time_source(), PeerClocks::default());
+    let time = node.replica.clock().time_source();
+    let mut clocks = PeerClocks::default();
     let way = (time.uptime(), time.uptime());
     let read = ClockReading { wall_ms: time.system_time_ms() - 1_801_000, time_ms: None };
     (1..3).for_each(|number| clocks.record(NodeId([number; 20]), read, way));

@@ -39,7 +39,8 @@ fn collection_is_sent_whole_only_if_it_is_small_unchanged_and_complete() {
     assert!(list(&target).len() == 400 && list(&target) == list(&source));
 
     // The sender has read the record, and a write comes before it reads the chunks.
-    let (fetched, mut stored) = (source.replica.fetch(vec![cell("list")]).expect("a sound disk"), Vec::new());
+    let fetched = source.replica.fetch(vec![cell("list")]).expect("a sound disk");
+    let mut stored = Vec::new();
     let copy = &mut |bytes: Option<&[u8]>| stored = bytes.expect("a record").to_vec();
     _ = source.replica.engine().read(&cell("list"), fetched.first(), copy).expect("readable");
     drop(push(&source, 400));
@@ -52,7 +53,8 @@ fn collection_is_sent_whole_only_if_it_is_small_unchanged_and_complete() {
     assert!(!lacks_elements(&for_repair(&source, "small").view()));
     source.compact();
     let fetched = source.replica.fetch(vec![cell("small")]).expect("a sound disk");
-    let (key, (chunk, _)) = (cell("small"), source.chunks().swap_remove(0));
+    let key = cell("small");
+    let (chunk, _) = source.chunks().swap_remove(0);
     let Ok(Begin::Ready(mut locked)) =
         source.replica.engine().begin(&[&key], &fetched, (Access::Change, MAX_TXN_BYTES))
     else {

@@ -51,7 +51,8 @@ impl Replica {
         (theirs, fence): (&RecordView<'_>, Time),
         fetched: &[Fetched],
     ) -> Result<MergeResult, Failure> {
-        let (LockedKeys { transaction, missing, .. }, now) = (locked, self.clock.now());
+        let LockedKeys { transaction, missing, .. } = locked;
+        let now = self.clock.now();
         let (_, database) = key_head(cell).unwrap_or_default();
         let theirs = theirs.after_flush(self.flush_time(database));
         let local = self

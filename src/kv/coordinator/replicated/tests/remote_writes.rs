@@ -69,7 +69,8 @@ fn only_rejected_writes_are_rerouted_after_a_move() {
     });
     assert_eq!(batch.failure(0, keys.len()).map(ToString::to_string), None);
     let mut taken = trio.links[0].accepted.lock().clone();
-    let (sent, count) = (trio.links[0].forwarded.lock().iter().sum::<usize>(), taken.len());
+    let sent = trio.links[0].forwarded.lock().iter().sum::<usize>();
+    let count = taken.len();
     taken.sort();
     taken.dedup();
     assert_eq!(taken.len(), count, "none was taken twice");

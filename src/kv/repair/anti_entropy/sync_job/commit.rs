@@ -59,7 +59,8 @@ impl SyncJob {
             self.step = SyncStep::Commit(committing);
             return Ok(SyncProgress::Waiting);
         }
-        let (CommitState { position, polls, floor, fence }, engine) = (committing, context.replica.engine());
+        let CommitState { position, polls, floor, fence } = committing;
+        let engine = context.replica.engine();
         let group_polls = if self.is_move() { GROUP_COMMIT_POLLS } else { 0 };
         let commit_polls = if engine.durability() == Durability::Sync { MAX_COMMIT_POLLS } else { 0 };
         if !engine.is_synced(position) && polls < group_polls + commit_polls {

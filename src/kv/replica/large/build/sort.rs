@@ -35,7 +35,8 @@ impl Page {
     }
 
     fn get(&self, index: usize) -> Scored<'_> {
-        let (start, (score, end)) = (index.checked_sub(1).map_or(0, |before| self.ends[before].1), self.ends[index]);
+        let start = index.checked_sub(1).map_or(0, |before| self.ends[before].1);
+        let (score, end) = self.ends[index];
         (score, &self.names[start..end])
     }
 

@@ -122,7 +122,8 @@ pub(super) struct SourceReads<'a>(pub(super) &'a Engine, pub(super) &'a ChunkSou
 
 impl ChunkReads for SourceReads<'_> {
     fn read_chunk(&mut self, cell: &[u8], _: &[Fetched], visit: ReadFn<'_>) -> Result<Read, storage::Error> {
-        let (SourceReads(engine, source), number) = (self, chunk_number(cell).unwrap_or_default());
+        let SourceReads(engine, source) = self;
+        let number = chunk_number(cell).unwrap_or_default();
         let Some(chunk) = source.changes.get(&number) else {
             return BlockingCells(engine).read_chunk(&chunk_key(&source.key, source.chunk_set, number), &[], visit);
         };

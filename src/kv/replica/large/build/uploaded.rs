@@ -32,7 +32,8 @@ impl LargeOps<'_> {
         (fetched, missing): ChunkSupply<'_>,
         arena: &mut Vec<u8>,
     ) -> Result<Option<UpdateResult>, LargeError> {
-        let (LargeUpdate { key, state, .. }, arena_len) = (update, arena.len());
+        let LargeUpdate { key, state, .. } = update;
+        let arena_len = arena.len();
         let room = MAX_TXN_BYTES + self.replica.options.max_pair_bytes;
         let mut store = ChunkStore::new((&mut *access, fetched, missing), (key, state.chunk_set), room);
         let (before, result) = self.run_with_handles(update, &mut store, arena)?;
