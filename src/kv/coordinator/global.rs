@@ -325,7 +325,7 @@ mod tests {
             let begun = Instant::now();
             let answer = async |&(node, after_ms): &(u16, u64)| {
                 sleep(Duration::from_millis(after_ms)).await;
-                Some(NodeNumber(node)).filter(|_| after_ms < 1000)
+                (after_ms < 1000).then_some(NodeNumber(node))
             };
             let deadline = begun + Duration::from_millis(500);
             let nodes = gather_quorum(cluster, &cluster.view(), answers.iter().map(answer), deadline).await;

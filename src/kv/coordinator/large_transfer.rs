@@ -231,7 +231,10 @@ impl Cluster {
 
     /// Repairs `keys` in the background, and waits for the repairs until `until` at the latest.
     pub(super) async fn repair_all(&self, keys: Vec<OwnedKey>, blocks: WriteBlocking, until: Instant) {
-        let Some(cluster) = self.weak_self().filter(|_| !keys.is_empty()) else { return };
+        if keys.is_empty() {
+            return;
+        }
+        let Some(cluster) = self.weak_self() else { return };
         let all = stream::iter(keys).for_each_concurrent(PARALLEL, move |key| {
             let done = (!cluster.background().is_closed()).then(|| cluster.repair(key, blocks).done);
             async move {
@@ -314,7 +317,7 @@ impl Coordinator {
             is_fetching |= answer.as_deref() == Some(STILL_FETCHING);
             caught_up.extend(answer.filter(|answer| answer != STILL_FETCHING).map(|_| node));
             has_quorum = quorum.shortfall(QuorumOp::Write, quorum.set_of(caught_up.iter().copied())).is_none();
-            if let Some(majority) = majority.filter(|_| has_quorum) {
+            if has_quorum && let Some(majority) = majority {
                 majority.cancel();
             }
         }

@@ -401,9 +401,11 @@ impl MemberService {
                     self.expedite_if_log(item.database, position);
                     // A quarantined replica may have forgotten a lock that would hold back its acknowledgement.
                     let counts = !counts_for_quorum || self.counts_for(&cell);
-                    let locks = self.coordinator.roles().txns.blockers(&cell).filter(|_| counts_for_quorum);
+                    let locks = if counts_for_quorum { self.coordinator.roles().txns.blockers(&cell) } else { None };
                     batch.push(&acknowledgement(counts, locks.is_some() && items.is_shared()));
-                    blockers.extend(locks.filter(|_| !items.is_shared()).into_iter().flatten());
+                    if !items.is_shared() {
+                        blockers.extend(locks.into_iter().flatten());
+                    }
                     if matches!(item.origin, Relay | HintRelay) {
                         relayed.add(&self.cluster, &item);
                     }

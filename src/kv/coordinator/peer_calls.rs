@@ -112,10 +112,12 @@ impl Cluster {
         let terms = CallContext { epoch: self.view().topology.epoch(), time: Time::ZERO, now, deadline: now + limit };
         let mut unanswered = Vec::new();
         let calls = FuturesUnordered::<Call>::new();
-        for node in nodes.iter().copied().filter(|_| payload.len() < BODY_LIMIT) {
-            if let Ok(response) = self.members().request(node, &message, &terms) {
-                unanswered.push(node);
-                calls.push(Box::pin(async move { (node, response.await.ok()) }));
+        if payload.len() < BODY_LIMIT {
+            for node in nodes.iter().copied() {
+                if let Ok(response) = self.members().request(node, &message, &terms) {
+                    unanswered.push(node);
+                    calls.push(Box::pin(async move { (node, response.await.ok()) }));
+                }
             }
         }
         PeerCalls { cluster: self, topic, decode: |bytes| Some(bytes.to_vec()), unanswered, calls }

@@ -90,7 +90,10 @@ impl SharedQuarantine {
 impl ClusterView {
     /// Whether quarantined replicas could make up a quorum of `level`, so that it has to read all replicas.
     pub(super) fn reads_all_replicas(&self, level: ConsistencyLevel, partition: PartitionId) -> bool {
-        let Some(quarantine) = self.quarantine.if_active().filter(|_| level.has_query()) else { return false };
+        if !level.has_query() {
+            return false;
+        }
+        let Some(quarantine) = self.quarantine.if_active() else { return false };
         let placement = self.placement(partition);
         let dc = match level {
             ConsistencyLevel::LocalQuorum => Some(self.quorum_topology.local()),
@@ -190,7 +193,10 @@ impl Cluster {
         level: ConsistencyLevel,
         partition: PartitionId,
     ) -> Result<(), Failure> {
-        let Some(quarantine) = self.quarantine.if_active().filter(|_| level.has_query()) else { return Ok(()) };
+        if !level.has_query() {
+            return Ok(());
+        }
+        let Some(quarantine) = self.quarantine.if_active() else { return Ok(()) };
         let placement = view.placement(partition);
         let (up, down): (NodeOrder, NodeOrder) = placement.nodes().partition(|node| self.is_reachable(*node));
         let (quarantined, intact): (NodeOrder, NodeOrder) =

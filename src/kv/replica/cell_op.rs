@@ -81,7 +81,7 @@ impl<'a, C: Cells> CellOp<'a, C> {
 
     /// Adds to the trace of the update that has just run; see [`Draft::has_side_effect`].
     fn trace_side_effect(&mut self, has_side_effect: bool) {
-        if let Some(traces) = self.traces.as_mut().filter(|_| has_side_effect) {
+        if has_side_effect && let Some(traces) = self.traces.as_mut() {
             traces.mark_side_effect();
         }
     }
@@ -356,7 +356,11 @@ impl<'a, C: Cells> CellOp<'a, C> {
         let (effect, kind, expiry) = seal_field_ttl((effect, kind, expiry), (None, false), &mut value);
         if matches!(effect, Effect::Write | Effect::Replace) && !has_shrunk {
             let beside = if has_chunks(kind, &value) { CELL_OVERHEAD_BYTES } else { 0 };
-            let key = decode_key(self.key).filter(|_| kind == ValueKind::String).map_or(self.key, |cell| cell.key);
+            let key = if kind == ValueKind::String {
+                decode_key(self.key).map_or(self.key, |cell| cell.key)
+            } else {
+                self.key
+            };
             self.replica.check_pair_size((key.len() + value.len()).saturating_sub(beside))?;
         }
         let step = self.update(|ctx, old, draft| {
@@ -379,7 +383,8 @@ impl<'a, C: Cells> CellOp<'a, C> {
     pub(super) fn sweep(&mut self, (effect, value): (Effect, &[u8]), answer: Answer) -> OpResult {
         let at_ms = self.at_ms();
         self.update(|ctx, old, draft| {
-            let Some(winner) = old.winner(at_ms).filter(|_| effect != Effect::Keep) else {
+            let winner = if effect == Effect::Keep { None } else { old.winner(at_ms) };
+            let Some(winner) = winner else {
                 return Ok((Outcome::Changed(answer), Verdict::Keep));
             };
             // The version of a large hash expires with the key.
@@ -438,7 +443,10 @@ impl<'a, C: Cells> CellOp<'a, C> {
     ) -> OpResult {
         let CellOp { replica, partition, now, database, .. } = *self;
         let at_ms = if REPLICATED { self.at_ms() } else { 0 };
-        let before = self.replication.as_ref().filter(|_| REPLICATED).map_or(0, |replication| replication.record.len());
+        let before = match &self.replication {
+            Some(replication) if REPLICATED => replication.record.len(),
+            _ => 0,
+        };
         let args = &UpdateArgs { replica, partition, now, database, at_ms, before };
         let nothing = &Context::new();
         let mut decided = Ok(Outcome::Pending);

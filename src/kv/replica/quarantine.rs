@@ -100,7 +100,10 @@ impl Replica {
     /// acknowledged writes may be missing. Returns `None` again once the other members have repaired it.
     #[must_use]
     pub fn data_loss(&self) -> Option<SuspectData> {
-        self.ledger.facts().suspect_data.filter(|_| !Bug::RestoreSkipsQuarantine.is_planted())
+        if Bug::RestoreSkipsQuarantine.is_planted() {
+            return None;
+        }
+        self.ledger.facts().suspect_data
     }
 
     /// Like [`Replica::data_loss`], for one partition.

@@ -280,7 +280,9 @@ impl WriteContext<'_> {
         old: &RecordView<'v>,
         source: Option<Derivation>,
     ) -> Result<RecordDraft<'v>, Failure> {
-        if let Some(source) = source.filter(|_| old.may_have_siblings()) {
+        if old.may_have_siblings()
+            && let Some(source) = source
+        {
             keep_hidden_results(old, self.now.own_ms(), source, &mut plan, |covered| self.next_dot_after(covered))?;
         }
         Ok(plan)
@@ -348,7 +350,9 @@ impl WriteContext<'_> {
         old: &RecordView<'_>,
         draft: &mut storage::Draft<'_>,
     ) -> Result<Verdict, Failure> {
-        if let Some(greatest) = old.greatest().filter(|_| self.leader.is_some()) {
+        if let Some(greatest) = old.greatest()
+            && self.leader.is_some()
+        {
             let dot = self.next_dot(old);
             let version = Version { dot, expiry, derivation: self.source(old, dot), ..greatest };
             let plan = replace_greatest(old, self.purge_floor(), version)?;

@@ -58,7 +58,10 @@ impl<'a> FieldExpirer<'a> {
             }
             let mut round = Vec::new();
             remaining.retain(|hash, parts| {
-                let Some(part) = parts.next().filter(|_| self.leads_hash(hash)) else { return false };
+                let Some(part) = parts.next() else { return false };
+                if !self.leads_hash(hash) {
+                    return false;
+                }
                 let kind = Some(ValueKind::Hash);
                 let numbers = [i64::from(part), i64::from(parts.end), 0];
                 round.push((hash.clone(), Params { kind, numbers, reach: Reach::ExpiredFields, ..Params::default() }));

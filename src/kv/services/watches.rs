@@ -126,6 +126,6 @@ impl Watches {
     fn settled_replicas(&self, cluster: &Cluster, id: &WatchId) -> Vec<NodeNumber> {
         let view = cluster.view();
         let placement = view.placement(self.replica.partition_of(id.database, &id.key));
-        placement.nodes().filter(|_| !placement.is_moving()).collect()
+        if placement.is_moving() { Vec::new() } else { placement.nodes().collect() }
     }
 }

@@ -217,7 +217,7 @@ impl Batch {
 
     /// Has the next read of a large collection fail as a long one beyond this many bytes of chunks.
     pub(in crate::coordinator) fn begin_limited_read(&mut self, bytes: usize) {
-        self.scratch.work_limit.reserved_limit = Some(bytes).filter(|_| self.uses_client_memory);
+        self.scratch.work_limit.reserved_limit = self.uses_client_memory.then_some(bytes);
     }
 
     /// Returns whether that read has failed only because of this limit, and then forgets its failure.
@@ -319,7 +319,7 @@ impl Batch {
 
     /// The receipt, if it covers operation `index`.
     pub(super) fn receipt_of(&self, index: usize) -> Option<&Arc<Receipt>> {
-        self.receipt().filter(|_| self.receipt_start() <= Some(index))
+        if self.receipt_start() <= Some(index) { self.receipt() } else { None }
     }
 
     /// Sets the reactor's commit queue, which makes the batch's writes durable.

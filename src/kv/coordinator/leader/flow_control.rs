@@ -56,7 +56,8 @@ impl Cluster {
         let view = self.view();
         let paces = view.topology.members().iter().filter_map(|member| self.members().pace_if_reachable(member.number));
         let of_peers = paces.filter_map(|pace| pace.since_progress).min().and_then(|it| Instant::now().checked_sub(it));
-        of_peers.max(self.stall_progress()).filter(|_| !self.may_have_hung_disk())
+        let progress = of_peers.max(self.stall_progress())?;
+        (!self.may_have_hung_disk()).then_some(progress)
     }
 }
 

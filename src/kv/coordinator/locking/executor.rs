@@ -545,7 +545,10 @@ impl ExecutorTask {
     pub(super) fn give_up(&mut self, is_away: impl Fn(NodeNumber) -> bool) {
         let Some(term) = &mut self.state.term else { return };
         term.log.deliveries.give_up(is_away, |node, KeyRecord { cell, record }| {
-            let Some(key) = decode_key(cell).filter(|_| node != self.cluster.me()) else { return };
+            let Some(key) = decode_key(cell) else { return };
+            if node == self.cluster.me() {
+                return;
+            }
             ClusterStats::add(&self.cluster.stats().hinted, 1);
             self.cluster.hints().keep(
                 node,

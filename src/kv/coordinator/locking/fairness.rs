@@ -53,7 +53,7 @@ impl KeyPause {
 
     /// When the transactions that are held back may go on, if there are any.
     pub(super) fn end(&self) -> Option<Instant> {
-        self.until.filter(|_| !self.held_back.is_empty())
+        if self.held_back.is_empty() { None } else { self.until }
     }
 }
 

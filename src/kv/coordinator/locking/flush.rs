@@ -156,7 +156,8 @@ impl ExecutorTask {
         while let Some((&database, &time)) = term.log.flushes.first_key_value() {
             if !is_agreed(database, time) {
                 let is_all = (0..DATABASES).all(|other| term.log.flushes.get(&Database(other)) >= Some(&time));
-                let agreed = cluster.members().flush(Some(database).filter(|_| !is_all), time).await;
+                let database = (!is_all).then_some(database);
+                let agreed = cluster.members().flush(database, time).await;
                 agreed.map_err(|failure| {
                     let text =
                         format!("a flush is committed and keeps its keys locked, but is not complete: {failure}");

@@ -92,7 +92,7 @@ impl Transactions {
         let cluster = &self.cluster;
         let Some(executor) = self.executor(log) else { return HolderReport::default() };
         let is_running = executor.is_running_turns.load(Ordering::Relaxed);
-        let overdue = self.coordinator().ok().filter(|_| is_running).and_then(|it| it.overdue_script());
+        let overdue = if is_running { self.coordinator().ok().and_then(|it| it.overdue_script()) } else { None };
         let has_good_disk = !cluster.may_have_hung_disk();
         let last = executor.last_turn.lock();
         // It may still be locking its keys, or be a recovered batch whose records are being delivered.
@@ -135,7 +135,9 @@ impl HolderQuery {
 fn blame(holder: &LockHolder, failure: &Failure, may_write: bool) -> Failure {
     let has_no_effect = failure.class().effect == ErrorEffect::None;
     // Clients repeat a command after `BUSY`, so it must have had no effect.
-    if let Some(kind) = holder.overdue.filter(|_| !may_write || has_no_effect) {
+    if let Some(kind) = holder.overdue
+        && (!may_write || has_no_effect)
+    {
         return Failure::ScriptBusy(kind);
     }
     let text = failure.to_string();

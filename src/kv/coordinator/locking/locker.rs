@@ -178,9 +178,10 @@ impl BatchKeys {
             first => first,
         });
         let waits = request.waits_for_copies && request.cells.iter().any(|(_, cell)| self.outpaced.contains(cell));
-        refusal
-            .or_else(|| self.database_refusal.clone().filter(|_| !self.databases.includes(request.databases)))
-            .or(waits.then_some(Refusal::Later))
+        let database_refusal = || {
+            if self.databases.includes(request.databases) { None } else { self.database_refusal.clone() }
+        };
+        refusal.or_else(database_refusal).or(waits.then_some(Refusal::Later))
     }
 
     fn is_decided(&self) -> bool {
@@ -432,9 +433,10 @@ impl ExecutorTask {
             drop(view);
             let is_leader = self.is_leading();
             delayed_rounds += usize::from(keys.required.have_delayed);
-            let pause = PAUSES_MS.get(round - 1).or(PAUSES_MS.last().filter(|_| keys.required.have_delayed));
+            let pause = PAUSES_MS.get(round - 1);
+            let pause = if keys.required.have_delayed { pause.or(PAUSES_MS.last()) } else { pause };
             let time = if keys.is_shared && round >= LAGGING_AFTER { limit / SHARED_TIME_DIVISOR } else { limit };
-            let pause = pause.filter(|_| is_leader && begun.elapsed() < time);
+            let pause = if is_leader && begun.elapsed() < time { pause } else { None };
             let is_global = self.executor.log == GLOBAL_LOG || self.executor.log == self.txns.global_log();
             if is_leader && keys.is_partly_read() {
                 return keys.end_round(is_global, round, false, locked);

@@ -160,7 +160,9 @@ impl LogContents {
         let mut room = [Threshold::LogHeadBytes.get(), REPEATED_BYTES[0], REPEATED_BYTES[1]];
         let mut place = |section: &mut Section| {
             let room = &mut room[section.writes.min(REPEATED_BYTES.len())];
-            if let Some(left) = room.checked_sub(section.bytes().len()).filter(|_| section.piece.is_none()) {
+            if let Some(left) = room.checked_sub(section.bytes().len())
+                && section.piece.is_none()
+            {
                 *room = left;
                 section.writes += 1;
                 return StoredSection::Inline(section.bytes.clone());

@@ -36,7 +36,7 @@ pub(super) fn extend_for_recovery(cluster: &Cluster, log: PartitionId, deadline:
             2 * nodes().filter(|node| cluster.is_responsive(*node)).count() > nodes().count()
         }
     };
-    let progress = cluster.last_progress().filter(|_| has_majority && !cluster.is_stopping());
+    let progress = if has_majority && !cluster.is_stopping() { cluster.last_progress() } else { None };
     progress.map_or(deadline, |progress| deadline.max(progress + cluster.options().timeout))
 }
 

@@ -109,7 +109,7 @@ pub(super) fn count_votes(
     let omitted = record.map_or(omitted, OmittedString::in_record).into_iter().map(with_source).collect();
     let full = || full_holders(votes, &holders);
     let is_full = 2 * full().count() > holders.len() || full().any(|vote| vote.node == leader);
-    let disk_full = full().find_map(|vote| vote.disk_full).filter(|_| is_full).map(Arc::from);
+    let disk_full = if is_full { full().find_map(|vote| vote.disk_full).map(Arc::from) } else { None };
     let source = Some(source).filter(|node| *node != me);
     let record = Arc::from(record.unwrap_or(&merged));
     Ok(LockedKey { ballot, floor, holders, is_in_sync, omitted, source, disk_full, record })

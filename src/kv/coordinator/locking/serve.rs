@@ -116,7 +116,7 @@ impl Transactions {
         epoch: Epoch,
         deadline: Instant,
     ) -> Result<Vec<u8>, Failure> {
-        let applied = self.replica.locks().applied(request.log).filter(|_| is_valid(request));
+        let applied = if is_valid(request) { self.replica.locks().applied(request.log) } else { None };
         // The mutex is fair, so the requests of one executor are applied in the order of their arrival.
         let mut applied = applied.ok_or_else(|| Failure::Refused("invalid lock request".into()))?.lock().await;
         if Instant::now() >= deadline {
@@ -135,7 +135,7 @@ impl Transactions {
         }
         let ballot = applied.unwrap_or(request.sequence).ballot;
         drop(applied);
-        if let Some(queue) = queue.filter(|_| !is_delayed) {
+        if !is_delayed && let Some(queue) = queue {
             self.replica.engine().expedite(self.replica.visible_lsn());
             queue.start_commit(self.replica.visible_lsn());
         }
@@ -249,7 +249,9 @@ impl Transactions {
         let batch = request.batch.map(|number| Sequence { number, ..request.sequence });
         let next = batch.unwrap_or(request.sequence);
         let released = locks.release(log, next, unmerged);
-        if let Some(released) = released.as_ref().filter(|_| batch.is_some()) {
+        if batch.is_some()
+            && let Some(released) = released.as_ref()
+        {
             drop(timeout(WAITERS_TIMEOUT, released.await_waiters()).await);
         }
         let cells = request.keys.iter().map(|key| key.cell);

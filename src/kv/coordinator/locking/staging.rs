@@ -157,7 +157,7 @@ impl Transactions {
             nodes.retain(|node| *node == cluster.me());
         }
         // This node has the chunks already.
-        let own = Some(set).filter(|_| version.chunks.is_stored());
+        let own = version.chunks.is_stored().then_some(set);
         let mut next = Some(i64::MIN);
         let mut number = 0;
         let mut count = 0;
@@ -228,11 +228,16 @@ impl Transactions {
     async fn store_part(&self, request: StageRequest, own: Option<&Arc<SparedSet>>) -> Result<StageResponse, Failure> {
         let id = request.id();
         let locks = self.replica.locks();
+        if !is_valid_key(&id.cell) {
+            return Err(Failure::Changed);
+        }
         // It keeps the release from passing between the check and the write.
-        let applied = locks.applied(id.log).filter(|_| is_valid_key(&id.cell)).ok_or(Failure::Changed)?.lock().await;
+        let applied = locks.applied(id.log).ok_or(Failure::Changed)?.lock().await;
         let counts = || self.cluster.counts_for([self.replica.partition_of_cell(&request.cell.0)]);
-        let message = applied.filter(|_| locks.is_locked_by(id.log, id.batch, &id.cell) && counts());
-        let message = message.ok_or(Failure::Changed)?;
+        let message = match *applied {
+            Some(message) if locks.is_locked_by(id.log, id.batch, &id.cell) && counts() => message,
+            _ => return Err(Failure::Changed),
+        };
         match request.part {
             StagePart::Page { .. } if own.is_some() => {}
             StagePart::Page { number, chunks } => {

@@ -59,7 +59,10 @@ impl Transactions {
     /// The batches that have locked the engine key `cell`.
     #[inline]
     pub(in crate::coordinator) fn blockers(&self, cell: &[u8]) -> Option<Blockers> {
-        self.replica.locks().blockers(cell, true).filter(|_| !Bug::ReadIgnoresLock.is_planted())
+        if Bug::ReadIgnoresLock.is_planted() {
+            return None;
+        }
+        self.replica.locks().blockers(cell, true)
     }
 
     /// Waits until all `blockers` have released their locks. Later batches do not matter: they see what is stored now.

@@ -141,7 +141,11 @@ impl<'a> SegmentRun<'a> {
 
     /// Which replica has to get the elements of `key` before `read` can be acted on.
     async fn lagging_replica(&self, read: &CellRead, key: &OwnedKey, mode: OnTransfer) -> Option<LaggingReplica> {
-        let found = read.merged().filter(|_| read.result().is_ok())?.view();
+        let merged = read.merged()?;
+        if read.result().is_err() {
+            return None;
+        }
+        let found = merged.view();
         if !has_delta(&found) {
             return None;
         }
@@ -257,7 +261,7 @@ impl<'a> SegmentRun<'a> {
             let visit = &mut |record: &RecordView<'_>| {
                 expected_bytes = record.greatest().map_or(0, |it| turn.operation.action.expected_bytes(operand, &it));
                 let is_complete = !reads_siblings || merged.values().all(|version| record.covers(version.dot));
-                own = record.greatest().filter(|_| is_complete).as_ref().map(LiveDot::from_version);
+                own = if is_complete { record.greatest().as_ref().map(LiveDot::from_version) } else { None };
             };
             if matches!(replica.read_record(&cell, &self.batch.fetched, visit)?, ReadResult::Cold) {
                 self.fetch_cold_from(turn.index).await?;
@@ -288,7 +292,8 @@ impl<'a> SegmentRun<'a> {
                 continue;
             }
             let now_ms = replica.clock().expiry_time(self.batch.now()).own_ms();
-            match applied.filter(|_| reads_siblings || !own.is_some_and(|own| own.is_expired(now_ms))) {
+            let applied = if reads_siblings || !own.is_some_and(|own| own.is_expired(now_ms)) { applied } else { None };
+            match applied {
                 Some(Applied::Done { outcome, position }) => {
                     self.batch.raise_position(position);
                     return self.answer_if_held(turn.index, Ok(outcome), own, is_held);
@@ -296,7 +301,7 @@ impl<'a> SegmentRun<'a> {
                 Some(Applied::Failed { failure, position }) => {
                     self.batch.raise_position(position);
                     // A long read has left a snapshot of this version.
-                    return self.answer_if_held(turn.index, Err(failure), own.filter(|_| is_long), is_held);
+                    return self.answer_if_held(turn.index, Err(failure), if is_long { own } else { None }, is_held);
                 }
                 Some(Applied::Cold | Applied::Busy) => self.fetch_cold_from(turn.index).await?,
                 // Another reactor has written meanwhile, or the key has expired since the read round.

@@ -207,7 +207,9 @@ impl<'a> SegmentRun<'a> {
     /// Executes the operations before `end`: at least one, unless that has to wait for memory.
     async fn run(&mut self, end: usize) {
         let first = self.batch.done();
-        while let Some(epoch) = self.run_in_epoch(end).await.filter(|_| self.batch.done() == first) {
+        while let Some(epoch) = self.run_in_epoch(end).await
+            && self.batch.done() == first
+        {
             if self.is_past_deadline() && !Box::pin(self.restart(first..end)).await {
                 let failure = self.deadline_error();
                 self.batch.push_outcome(Err(failure));
@@ -365,8 +367,9 @@ impl<'a> SegmentRun<'a> {
                 Box::pin(self.cluster.await_handover()).await;
                 continue;
             }
-            if let Some(partition) =
-                segment.needs_leadership.filter(|_| !self.is_past_deadline() && !self.batch.is_recovery)
+            if let Some(partition) = segment.needs_leadership
+                && !self.is_past_deadline()
+                && !self.batch.is_recovery
             {
                 drop(segment);
                 Box::pin(self.take_leadership(partition)).await;
@@ -613,9 +616,7 @@ impl<'a> SegmentRun<'a> {
             Some(QuorumResult::Contexts(contexts)) if contexts.is_already_deleted && deletes => {
                 (&nothing, &nothing, Some(contexts.merged))
             }
-            Some(QuorumResult::Contexts(contexts)) => {
-                (contexts.context, &nothing, Some(contexts.merged).filter(|_| deletes))
-            }
+            Some(QuorumResult::Contexts(contexts)) => (contexts.context, &nothing, deletes.then_some(contexts.merged)),
             // A majority, including this node, already stores what was read.
             Some(QuorumResult::Record(record, _)) if is_at_most_a_majority(level) => {
                 (&nothing, &record.view().context(), None)
@@ -631,7 +632,9 @@ impl<'a> SegmentRun<'a> {
         let is_quorum = read.is_some() || level.has_query();
         let replication = Replication { context, digest, acknowledged, record, expected, epoch, is_quorum };
         let outcome = self.apply_locally(turn, replication, leadership).await;
-        drop_redundant_delete(learned.filter(|_| deletes), level, (writes.records(), offset));
+        if deletes {
+            drop_redundant_delete(learned, level, (writes.records(), offset));
+        }
         if writes.records().len() > offset {
             ClusterStats::add(&self.cluster.stats().writes, 1);
             let key = self.batch.operand(operation.key, self.input);

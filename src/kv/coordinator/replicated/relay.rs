@@ -169,7 +169,10 @@ impl Cluster {
     #[must_use]
     pub fn remote_member(&self, id: NodeId) -> Option<NodeNumber> {
         let view = self.view();
-        let node = view.topology.member_by_id(id).filter(|_| view.quorum_topology.is_multi_dc())?.number;
+        if !view.quorum_topology.is_multi_dc() {
+            return None;
+        }
+        let node = view.topology.member_by_id(id)?.number;
         (view.quorum_topology.dc_of(node) != Some(view.quorum_topology.local())).then_some(node)
     }
 }

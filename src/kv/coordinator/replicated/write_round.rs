@@ -337,7 +337,9 @@ impl<'a> WriteRound<'a> {
             }
             _ => Coalesced::Replace,
         };
-        if let Some(write) = last.filter(|_| next != Coalesced::Append) {
+        if let Some(write) = last
+            && next != Coalesced::Append
+        {
             write.indexes.push(index);
             if let Coalesced::Merged(both) = next {
                 self.stale_bytes += record.len();

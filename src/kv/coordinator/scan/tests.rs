@@ -41,7 +41,7 @@ fn run_global(
 
 fn page_request(cursor: u64, limit: PageLimit, pattern: &str) -> GlobalRequest {
     let span = Span { start: 0, len: pattern.len() as u32 };
-    let pattern = Some(Operand::Input(span)).filter(|_| !pattern.is_empty());
+    let pattern = (!pattern.is_empty()).then_some(Operand::Input(span));
     GlobalRequest::Page(PageRequest { cursor, end_slot: SLOTS, limit, pattern })
 }
 

@@ -229,8 +229,10 @@ impl AntiEntropy {
             let first = (index * usize::from(topology.layout().partitions()) / topology.members().len()) as u16;
             let new = || PeerQueue::new(first, (round_at, now));
             self.queues.entry(node).or_insert_with(new);
-            for extra in (1..locality::CROSS_DC_QUEUES).filter(|_| !topology.in_same_dc(me, node)) {
-                self.extra_queues.entry((node, extra)).or_insert_with(|| PeerQueue::extra(first, now));
+            if !topology.in_same_dc(me, node) {
+                for extra in 1..locality::CROSS_DC_QUEUES {
+                    self.extra_queues.entry((node, extra)).or_insert_with(|| PeerQueue::extra(first, now));
+                }
             }
         }
         // After a recovery, a majority of the survivors may be missing a write that only one of them and the lost nodes
@@ -305,7 +307,8 @@ impl AntiEntropy {
         if let Some(part) = &queue.range {
             return Some((part.partition, SyncReason::HashMismatch));
         }
-        if let Some(repair) = self.loss_repair.as_ref().filter(|_| !queue.is_extra)
+        if !queue.is_extra
+            && let Some(repair) = self.loss_repair.as_ref()
             && let Some(partition) = repair.left_with(node, topology).find(|it| self.is_ready(*it, node, queue, now))
         {
             return Some((partition, SyncReason::DataLoss));
@@ -594,10 +597,12 @@ impl AntiEntropy {
                 replica.reopen_bootstraps();
                 self.extra_queues.values_mut().for_each(|queue| queue.cancel(|_, _| true));
             }
-            for (node, queue) in self.queues.iter_mut().filter(|_| data_loss.is_some()) {
-                queue.cancel(|_, _| true);
-                if self.loss_repair.as_ref().is_some_and(|repair| repair.covers_all(topology)) {
-                    queue.end_round(me < *node, now);
+            if data_loss.is_some() {
+                for (node, queue) in &mut self.queues {
+                    queue.cancel(|_, _| true);
+                    if self.loss_repair.as_ref().is_some_and(|repair| repair.covers_all(topology)) {
+                        queue.end_round(me < *node, now);
+                    }
                 }
             }
         }

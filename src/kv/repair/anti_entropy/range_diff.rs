@@ -260,7 +260,7 @@ mod tests {
                 let some: Vec<_> =
                     mine.range(ahead.from..ahead.to).take(3).map(|(key, hash)| (key.clone(), *hash)).collect();
                 some.iter().for_each(|(key, hash)| diff.add(key, *hash));
-                let next = some.last().filter(|_| some.len() == 3).map(|(key, _)| [&key[..], &[0]].concat());
+                let next = if some.len() == 3 { some.last().map(|(key, _)| [&key[..], &[0]].concat()) } else { None };
                 diff.scanned_to(next);
             }
             requests += 1;

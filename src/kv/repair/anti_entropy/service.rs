@@ -216,7 +216,9 @@ fn diff_response(
         let visit = &mut |cell_key: &[u8], record: &RecordView<'_>, hash: u64| {
             if reply.bytes() >= response_bytes {
                 first_left_out.get_or_insert_with(|| cell_key.to_vec());
-            } else if let Some(cell) = decode_key(cell_key).filter(|_| !matcher.matches(hash)) {
+            } else if let Some(cell) = decode_key(cell_key)
+                && !matcher.matches(hash)
+            {
                 bytes.clear();
                 replica.large().put_for_repair(cell_key, record, &mut bytes);
                 reply.reserve(response_bytes + SPARE_BYTES);

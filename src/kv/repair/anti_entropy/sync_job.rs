@@ -345,11 +345,12 @@ impl SyncJob {
         let mut bytes = 0;
         let common = diff.common();
         let is_incremental = diff.is_incremental();
-        let copy = self.copy.as_deref().filter(|_| is_incremental);
+        let copy = if is_incremental { self.copy.as_deref() } else { None };
         let may_skip = is_incremental && copy.is_none();
         let mut has_uncopied = false;
         let visit = &mut |key: &[u8], record: &RecordView<'_>, hash: u64| {
-            match copy.filter(|_| record.newest_time() <= common.floor) {
+            let copy = if record.newest_time() <= common.floor { copy } else { None };
+            match copy {
                 Some(copy) => has_uncopied |= !copy.contains(hash),
                 None => diff.add(key, hash),
             }
@@ -471,7 +472,9 @@ impl SyncJob {
         {
             let Some(answer) = decode_diff(&merging.frame, self.diff.hashes()) else { return Ok(SyncProgress::Failed) };
             let mut records = answer.records().skip(merging.merged);
-            while let Some(remote) = records.next().filter(|_| bytes < STEP_LIMIT.bytes) {
+            while let Some(remote) = records.next()
+                && bytes < STEP_LIMIT.bytes
+            {
                 let Ok(record) = RecordView::decode(remote.record) else { return Ok(SyncProgress::Failed) };
                 let cell = Replica::cell(remote.database, remote.key);
                 if context.replica.partition_of(remote.database, remote.key) != self.partition {
@@ -632,7 +635,8 @@ impl SyncJob {
                     _ => {}
                 }
             }
-            let Some(cell) = decode_key(cell_key).filter(|_| *theirs != PeerRecord::UpToDate) else {
+            let cell = if *theirs == PeerRecord::UpToDate { None } else { decode_key(cell_key) };
+            let Some(cell) = cell else {
                 sending.sent += 1;
                 continue;
             };

@@ -214,7 +214,7 @@ impl HintedHandoff {
         queue.in_flight = Some((in_flight, now + 2 * TIMEOUT));
         if queue.from.is_none() && !is_reachable {
             // If a hint for other members did not reach them, the scan has failed and must be repeated in this epoch.
-            queue.scanned_epoch = Some(queue.scan_epoch).filter(|_| !queue.has_failed);
+            queue.scanned_epoch = (!queue.has_failed).then_some(queue.scan_epoch);
         }
         self.collect_responses(node, queue, now);
         Ok(())

@@ -184,7 +184,7 @@ mod tests {
             HashResponse::decode(&partitions_response(1, &partitions, hash_of)),
             each(&[(0, 0), (9, 27), (1023, 3069)])
         );
-        let knows_one = |partition: PartitionId| hash_of(partition).filter(|_| partition.0 == 9);
+        let knows_one = |partition: PartitionId| if partition.0 == 9 { hash_of(partition) } else { None };
         assert_eq!(HashResponse::decode(&partitions_response(same, &partitions, knows_one)), each(&[(9, 27)]));
         assert_eq!(HashResponse::decode(&partitions_response(same, &partitions, |_| None)), each(&[]));
         let leaves = LeafHashes::from([(0, vec![1, 2].into()), (15, vec![3].into())]);

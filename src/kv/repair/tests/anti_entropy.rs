@@ -160,9 +160,9 @@ fn new_replica_skips_records_only_up_to_the_fence_of_its_source() {
     {
         let test = CopyTest::new();
         test.other.put("{k}second", 5);
-        test.source
-            .replica
-            .set_quarantined(test.source.replica.all_partitions().into_iter().filter(|_| is_quarantined));
+        let quarantined =
+            if is_quarantined { test.source.replica.all_partitions().into_iter().collect() } else { Vec::new() };
+        test.source.replica.set_quarantined(quarantined);
         test.copy_and_sync(floors_ms, || ());
         assert_eq!(test.new.has("{k}second"), !is_skipped, "{floors_ms:?} {is_quarantined}");
     }

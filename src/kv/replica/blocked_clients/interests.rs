@@ -172,9 +172,10 @@ impl BlockedClients {
 
     /// Marks the interests that the waiter `number` represents as changed: at its key with index `only`, or at all.
     pub(super) fn mark_waiter_changed(&self, queues: &mut Queues, number: u64, only: Option<usize>) {
-        let Some(Waiter { keys, awaited, .. }) = queues.waiters.get(&number).filter(|_| self.uses_wakeups()) else {
+        if !self.uses_wakeups() {
             return;
-        };
+        }
+        let Some(Waiter { keys, awaited, .. }) = queues.waiters.get(&number) else { return };
         let is_first = |cell: &[u8]| queues.queue(cell, awaited).next() == Some(number);
         let cells = keys.get(only.map_or(0..keys.len(), |index| index..index + 1)).unwrap_or_default();
         let cells = cells.iter().filter(|cell| !awaited.is_consumed() || is_first(cell));

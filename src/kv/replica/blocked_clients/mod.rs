@@ -423,9 +423,10 @@ impl Drop for WaitTicket<'_> {
         // Pass unused signals to the next waiter before this one stops counting as signalled. Each XREAD has had its own.
         let mut tasks = queues.resume_deferred();
         if !waiting.uses_wakeups() {
-            let unused = waiter.ready.iter().filter(|_| waiter.awaited.is_consumed());
-            let unused = unused.filter_map(|signal| Some((waiter.keys.get(signal.key)?, Some(signal.sequence))));
-            let polled = waiter.keys.iter().filter(|_| waiter.polls).map(|key| (key, None));
+            let unused = if waiter.awaited.is_consumed() { &waiter.ready[..] } else { &[] };
+            let unused = unused.iter().filter_map(|signal| Some((waiter.keys.get(signal.key)?, Some(signal.sequence))));
+            let polled = if waiter.polls { &waiter.keys[..] } else { &[] };
+            let polled = polled.iter().map(|key| (key, None));
             for (key, sequence) in unused.chain(polled) {
                 let numbers = queues.next_in_turn(key, &waiter.awaited).collect();
                 tasks.extend(queues.signal_each(numbers, (key, sequence), &waiting.signalled));

@@ -138,7 +138,8 @@ impl Registrations {
                 chosen.retain(|known| known.woken.is_none());
                 if awaited.is_consumed() {
                     let longest = chosen.iter().copied().max_by_key(|known| known.demand_at(now).waited);
-                    chosen = Vec::from_iter(longest.filter(|_| trying == 0 || reason == DueReason::Written));
+                    chosen =
+                        if trying == 0 || reason == DueReason::Written { Vec::from_iter(longest) } else { Vec::new() };
                 }
                 candidates.extend(chosen.into_iter().map(|known| Candidate {
                     node: known.node,

@@ -217,7 +217,8 @@ impl WriteContext<'_> {
         }
         let Some(traces) = traces else { return };
         let has_written = write.has_written;
-        let time = match new.as_ref().filter(|_| has_written) {
+        let written = if has_written { new.as_ref() } else { None };
+        let time = match written {
             Some(new) => new.newest_time(),
             None => self.replica.clock.hlc().next(self.dot_clock_ms(), write.old.newest_time()),
         };

@@ -66,7 +66,9 @@ impl WriteContext<'_> {
             return None;
         }
         let now_ms = self.replica.clock.expiry_time(self.now).own_ms();
-        if let Some(at_ms) = before.key.filter(|_| before.key != after.key) {
+        if let Some(at_ms) = before.key
+            && before.key != after.key
+        {
             self.replace_expiring(cell, at_ms, now_ms);
         }
         let first_ms = after.first?;

@@ -50,7 +50,9 @@ impl DueHashes {
             large_bytes(hash.kind, hash.payload).div_ceil(Threshold::FieldExpiryBytes.get()).min(count).max(1)
         });
         let mut hashes = self.hashes.lock();
-        if let Some(cell) = decode_key(cell).filter(|_| hashes.len() < MAX_DUE_HASHES) {
+        if let Some(cell) = decode_key(cell)
+            && hashes.len() < MAX_DUE_HASHES
+        {
             hashes.insert((cell.database, cell.key.to_vec()), parts as u32);
             self.added.notify_one();
         }

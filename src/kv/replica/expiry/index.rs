@@ -318,9 +318,12 @@ impl IndexCursor {
             self.visited += 1;
         }
         let next_ms = page.next.as_ref().map_or(u64::MAX, |next| next.at_ms);
-        let Some(next) = page.next.filter(|_| next_ms < before_ms) else {
-            *self = IndexCursor { next_ms, added, visited: self.visited, ..IndexCursor::at(before_ms) };
-            return Ok(false);
+        let next = match page.next {
+            Some(next) if next_ms < before_ms => next,
+            _ => {
+                *self = IndexCursor { next_ms, added, visited: self.visited, ..IndexCursor::at(before_ms) };
+                return Ok(false);
+            }
         };
         self.position = next;
         Ok(true)

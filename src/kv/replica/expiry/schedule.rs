@@ -122,7 +122,9 @@ impl ExpirySchedule {
         let keys = &mut *self.keys.lock();
         let reported = self.remove(keys, cell);
         let is_new = at_ms <= now_ms && reported != Some(at_ms);
-        if let Some(at_ms) = is_new.then_some(at_ms).or(reported).filter(|_| keys.reserve(cell)) {
+        if let Some(at_ms) = is_new.then_some(at_ms).or(reported)
+            && keys.reserve(cell)
+        {
             keys.replaced.insert(cell.to_vec(), at_ms);
         }
         is_new

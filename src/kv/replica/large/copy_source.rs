@@ -115,7 +115,10 @@ impl CopySources {
     /// Marks chunks of one collection as changed. Call it under the key's lock.
     #[inline]
     pub(super) fn mark(&self, cells: &[ChunkCell]) {
-        let Some((first, ..)) = cells.first().filter(|_| self.has_any()) else { return };
+        if !self.has_any() {
+            return;
+        }
+        let Some((first, ..)) = cells.first() else { return };
         self.retain(|_, copy| {
             let is_copied = |number| chunk_key(&copy.cell, copy.chunk_set, number) == *first;
             if !copy.is_finished && chunk_number(first).is_some_and(is_copied) {
@@ -293,7 +296,9 @@ impl PageReader<'_> {
         let limit = ScanLimit { entries: page_bytes / ITEM_BYTES, bytes: page_bytes };
         let mut found = Vec::new();
         let next = self.replica.engine.scan(&range, limit, &mut |cell, chunk| {
-            found.extend(chunk_number(cell).filter(|_| chunk != CHUNK_TOMBSTONE).map(|it| (it, chunk.to_vec())));
+            if chunk != CHUNK_TOMBSTONE {
+                found.extend(chunk_number(cell).map(|it| (it, chunk.to_vec())));
+            }
         })?;
         self.with_marked(|marked| found.retain(|(number, _)| !marked.contains(number)))?;
         for (number, chunk) in found {

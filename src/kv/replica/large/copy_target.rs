@@ -195,7 +195,7 @@ impl LargeOps<'_> {
             Some(node),
         );
         let is_unprepared = |dot: &Dot| !self.large_store.is_prepared(cell, *dot, &mine);
-        Ok(missing.iter().map(|version| version.dot).find(is_unprepared).filter(|_| !is_refused))
+        Ok(if is_refused { None } else { missing.iter().map(|version| version.dot).find(is_unprepared) })
     }
 
     /// Prepares the versions that come with all their elements in `records`, which are by engine key. Blocks on disk.
@@ -229,7 +229,10 @@ impl LargeOps<'_> {
         let times = (self.replica.clock.now(), mine.newest_time().max(version.dot.time));
         let split = self.large_store.start_large(&mut store, (version.kind, value), times).ok()?;
         let (header, cells) = finish_edits(split, (version, delta.edits), store).ok()?;
-        let chunk_set = chunk_set_id(version.kind, &header).ok().filter(|_| has_chunks(version.kind, &header))?;
+        if !has_chunks(version.kind, &header) {
+            return None;
+        }
+        let chunk_set = chunk_set_id(version.kind, &header).ok()?;
         let set = self.replica.gc.floors.chunk_gc.spare(self.replica.partition_of_cell(cell), chunk_set);
         let base = Base { dot: version.dot, header: header.clone(), copy: Some(Arc::new(set)) };
         Some(PreparedVersion { dot: version.dot, base, header, bytes: cell_bytes(&cells), cells })

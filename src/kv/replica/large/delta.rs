@@ -334,11 +334,10 @@ pub(crate) fn coalesce(last: &[u8], next: &[u8]) -> Coalesced {
         let Some(Ok(delta)) = Delta::parse(version.kind, version.payload) else { return Coalesced::Append };
         let DeltaBase::Version(base) = delta.base else { continue };
         let is_base = |known: &Version<'_>| known.dot == base && known.kind == version.kind;
-        let known = last_record
-            .versions()
-            .find(is_base)
-            .filter(|_| last.len() + next.len() <= Threshold::MergedDeltaBytes.get());
-        let Some(known) = known else { return Coalesced::Append };
+        if last.len() + next.len() > Threshold::MergedDeltaBytes.get() {
+            return Coalesced::Append;
+        }
+        let Some(known) = last_record.versions().find(is_base) else { return Coalesced::Append };
         let (base, earlier) = match Delta::parse(known.kind, known.payload) {
             Some(Ok(earlier)) => (earlier.base, earlier.edits),
             Some(Err(_)) => return Coalesced::Append,

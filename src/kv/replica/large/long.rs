@@ -158,9 +158,10 @@ impl LargeStore {
     /// Except for GET from protocol level 3 on, a string of up to [`MAX_SPLIT_BYTES`] is limited like a whole one, because a node that does not store it cannot stream it for MGET.
     #[inline]
     fn short_read_bytes(&self, limit: &WorkLimit, action: &Action, state: &InitialState) -> usize {
-        let Some(OwnedValue { kind, value, .. }) = state.current.as_ref().filter(|_| limit.is_enabled) else {
+        if !limit.is_enabled {
             return usize::MAX;
-        };
+        }
+        let Some(OwnedValue { kind, value, .. }) = &state.current else { return usize::MAX };
         match action {
             Action::Versions => usize::MAX,
             Action::Read | Action::ReadAny if self.needs_build(*kind, value) => 0,
@@ -194,7 +195,10 @@ impl Action {
     /// Estimates the bytes of elements that a read of the stored `version` of a collection copies.
     pub(crate) fn expected_bytes(&self, operand: &[u8], version: &Version<'_>) -> usize {
         let Action::Examine(_, Params { reach, numbers: [first, second, third], .. }) = *self else { return 0 };
-        let count = large_count(version.kind, version.payload).filter(|_| version.kind != ValueKind::ChunkedString);
+        if version.kind == ValueKind::ChunkedString {
+            return 0;
+        }
+        let count = large_count(version.kind, version.payload);
         let Some(count) = count.filter(|count| *count > 0) else { return 0 };
         if has_external_values(version.kind, version.payload) {
             // An average says nothing here, and a read of more than this is streamed.

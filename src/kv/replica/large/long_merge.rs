@@ -57,7 +57,8 @@ impl PreparedMerges {
 
 /// Returns the delta of `version`, unless the local record `mine` has that version.
 fn new_delta<'a>(version: &Version<'a>, mine: &RecordView<'_>) -> Option<Delta<'a>> {
-    Delta::parse(version.kind, version.payload)?.ok().filter(|_| !mine.covers(version.dot))
+    let delta = Delta::parse(version.kind, version.payload)?.ok()?;
+    (!mine.covers(version.dot)).then_some(delta)
 }
 
 /// Whether applying `delta` to the local record `mine` takes long even if all chunks are in memory.
@@ -148,7 +149,10 @@ impl LargeOps<'_> {
                 // Each edit of the inline value would copy all of it.
                 let split = large.start_large(&mut store, (kind, value), times).ok()?;
                 let (header, cells) = finish_edits(split, (version, delta.edits), store).ok()?;
-                let chunk_set = chunk_set_id(kind, &header).ok().filter(|_| has_chunks(kind, &header))?;
+                if !has_chunks(kind, &header) {
+                    return None;
+                }
+                let chunk_set = chunk_set_id(kind, &header).ok()?;
                 let set = self.replica.gc.floors.chunk_gc.spare(self.replica.partition_of_cell(key), chunk_set);
                 (None, Some(set), (header, cells))
             }

@@ -301,7 +301,9 @@ pub(super) fn finish_edits(
 ) -> Result<(Vec<u8>, Vec<ChunkCell>), LargeError> {
     let header = apply_edits(&mut large, (kind, edits), &mut store).and_then(|()| large.encode(0, &mut store));
     let mut header = header.map_err(|miss| store.error_for(miss))?;
-    if let Some(value) = header.as_mut().filter(|_| kind == ValueKind::Hash) {
+    if kind == ValueKind::Hash
+        && let Some(value) = header.as_mut()
+    {
         update_ttl_header(value, expiry);
     }
     Ok((header.unwrap_or_else(|| EMPTY_VALUE.to_vec()), chunk_cells(store.key, store.finish(kind))))

@@ -45,9 +45,10 @@ impl LargeOps<'_> {
         if cost < min_cost {
             return Rewrite::InPlace;
         }
-        let Some(old_set) = chunk_set_id(kind, header).ok().filter(|_| has_chunks(kind, header)) else {
+        if !has_chunks(kind, header) {
             return Rewrite::Unneeded;
-        };
+        }
+        let Ok(old_set) = chunk_set_id(kind, header) else { return Rewrite::Unneeded };
         // The write in place decides whether such a chunk is allowed.
         let is_oversized = sizes().any(|bytes| key.len() + bytes > self.replica.max_pair_bytes());
         let copy_factor = if cost < BRIEF_COST_FACTOR * min_cost { 2 } else { MAX_COPY_FACTOR };

@@ -124,7 +124,8 @@ impl StagedVersions {
     /// The complete versions of a batch.
     pub(in crate::replica) fn stored(&self, log: PartitionId, batch: Sequence) -> Vec<StoredVersion> {
         let to_stored = |version: &Arc<StagedVersion>| {
-            let end = version.end.get().filter(|_| version.set.is_intact())?.clone();
+            let end = version.end.get()?;
+            let end = version.set.is_intact().then(|| end.clone())?;
             Some(StoredVersion { cell: version.id.cell.clone(), dot: version.id.dot, chunk_set: version.set.id(), end })
         };
         self.matching(|id| id.log == log && id.batch == batch).iter().filter_map(to_stored).collect()

@@ -147,7 +147,7 @@ impl LargeStore {
     /// Like [`LargeStore::max_string_bytes`], for a key with a name of `key_bytes`.
     #[must_use]
     pub fn max_string_bytes_for(&self, key_bytes: usize) -> Option<usize> {
-        self.max_string_bytes().filter(|_| key_bytes <= MAX_LONG_VALUE_KEY_BYTES)
+        if key_bytes <= MAX_LONG_VALUE_KEY_BYTES { self.max_string_bytes() } else { None }
     }
 
     /// Checks the length that an edit gives to the string of a key with a name of `key_bytes`.

@@ -21,9 +21,11 @@ impl LargeStore {
     ) -> Result<Applied, LargeError> {
         let is_list = written.kind == ValueKind::List;
         let cells = chunk_cells(op.cells_and_key().1, written);
-        for (chunk_cell, _, cell) in cells.iter().filter(|_| is_list) {
-            let bytes = chunk_cell.len() + cell.as_ref().map_or(0, Vec::len);
-            check_pair_size(self.max_pair_bytes, bytes.saturating_sub(CELL_OVERHEAD_BYTES))?;
+        if is_list {
+            for (chunk_cell, _, cell) in &cells {
+                let bytes = chunk_cell.len() + cell.as_ref().map_or(0, Vec::len);
+                check_pair_size(self.max_pair_bytes, bytes.saturating_sub(CELL_OVERHEAD_BYTES))?;
+            }
         }
         op.changes_chunks = true;
         let applied = step(&mut op)?;

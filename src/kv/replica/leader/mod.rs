@@ -290,7 +290,7 @@ impl Replica {
         mut versions: impl Iterator<Item = Version<'a>>,
         source_node: Option<NodeNumber>,
     ) -> bool {
-        let promised = self.leadership.promised(partition).filter(|_| !Bug::StaleBallotAccepted.is_planted());
+        let promised = if Bug::StaleBallotAccepted.is_planted() { None } else { self.leadership.promised(partition) };
         let is_stale = |version: &Version<'_>| version.derivation.is_some_and(|source| Some(source.ballot) < promised);
         let is_new = |version: &Version<'_>| mine.versions().all(|own| own.dot != version.dot);
         versions.any(|version| is_stale(&version) && is_new(&version))
@@ -310,7 +310,10 @@ impl Replica {
     }
 
     fn is_bootstrap_source(&self, partition: PartitionId, node: NodeNumber) -> bool {
-        let Some(state) = self.partition_state(partition).filter(|_| self.has_gaps(partition)) else { return false };
+        let Some(state) = self.partition_state(partition) else { return false };
+        if !self.has_gaps(partition) {
+            return false;
+        }
         // A salvage that is cancelled ends the quarantine without the comparisons that check what the source has sent.
         if self.data_loss().is_some_and(|loss| self.is_salvage_pending(loss)) {
             return false;
@@ -474,7 +477,8 @@ impl WriteContext<'_> {
         }
         let dot = self.next_dot(old);
         let source = Some(self.source_under(leader, old, dot));
-        let version = match old.greatest().filter(|_| !confirms_expiry) {
+        let greatest = if confirms_expiry { None } else { old.greatest() };
+        let version = match greatest {
             Some(greatest) => Version { dot, derivation: source, ..greatest },
             None => Version { derivation: source, ..Version::delete_marker(dot) },
         };

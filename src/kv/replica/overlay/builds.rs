@@ -50,14 +50,17 @@ impl LockedKey {
     fn header_with(&self, chunk_set: u64) -> Option<u64> {
         let record = RecordView::decode(&self.record).unwrap_or_default();
         let has_set = record.versions().filter(is_large).any(|it| chunk_set_id(it.kind, it.payload) == Ok(chunk_set));
-        large_versions_hash(&record).filter(|_| has_set)
+        if has_set { large_versions_hash(&record) } else { None }
     }
 }
 
 impl Overlay {
     /// The chunk set of `version`, if the attempt has built it for `cell`.
     pub(super) fn built_set(&self, cell: &[u8], version: &Version<'_>) -> Option<&Arc<SparedSet>> {
-        let chunk_set = chunk_set_id(version.kind, version.payload).ok().filter(|_| is_large(version))?;
+        if !is_large(version) {
+            return None;
+        }
+        let chunk_set = chunk_set_id(version.kind, version.payload).ok()?;
         self.attempt.built.get(cell)?.iter().find(|set| set.id() == chunk_set)
     }
 
@@ -201,7 +204,8 @@ impl Replica {
         };
         let Some(header) = header else {
             let Some(upload) = self.large_store.uploads.get(*chunk_set) else { return Ok(None) };
-            return Ok(Some(read(&upload.cell, upload.set.id())?).filter(|_| upload.set.is_intact()));
+            let page = read(&upload.cell, upload.set.id())?;
+            return Ok(upload.set.is_intact().then_some(page));
         };
         self.large_store.damaged_collections().check(cell, *chunk_set)?;
         let page = read(cell, *chunk_set)?;

@@ -93,7 +93,9 @@ impl Overlay {
 
     /// Adds a chunk that was read from its replica, unless a transaction has changed it.
     pub(crate) fn add_chunk(&mut self, cell: Vec<u8>, chunk: Vec<u8>) {
-        if let Some((key, _)) = parse_chunk_key(&cell).filter(|_| !self.batch.cells.contains_key(&cell)) {
+        if let Some((key, _)) = parse_chunk_key(&cell)
+            && !self.batch.cells.contains_key(&cell)
+        {
             *self.chunk_reads.entry(key).or_default() += chunk.len();
             self.batch.put(cell, chunk);
         }
@@ -183,7 +185,9 @@ impl Cells for OverlayCells<'_> {
         let Some(record) = self.overlay.record(key) else { return Ok(Update::Cold) };
         let mut draft = Draft::new(key, disk_full.is_some());
         let verdict = change(Some(&*record).filter(|record| !record.is_empty()), &mut draft);
-        if let Some(error) = disk_full.filter(|_| verdict == Verdict::Put) {
+        if let Some(error) = disk_full
+            && verdict == Verdict::Put
+        {
             self.overlay.attempt.refusal.get_or_insert(Failure::Storage(error));
         }
         if verdict != Verdict::Keep {
@@ -258,7 +262,9 @@ impl Replica {
         let mut chunks = Vec::new();
         let mut bytes = 0;
         let mut fetched = Vec::new();
-        while let Some(cell) = request.chunks.get(chunks.len()).filter(|_| bytes < FETCH_BYTES) {
+        while let Some(cell) = request.chunks.get(chunks.len())
+            && bytes < FETCH_BYTES
+        {
             match self.read_cell(cell, &fetched)? {
                 Some(chunk) => {
                     bytes += chunk.len();

@@ -332,11 +332,10 @@ impl Overlay {
     fn flush_time(&mut self, database: Database) -> Time {
         self.attempt.is_speculative |= self.speculative.flushes.contains_key(&database);
         let layers = [&self.attempt.layer, &self.speculative, &self.batch];
-        layers
-            .iter()
-            .find_map(|layer| layer.flushes.get(&database).copied())
-            .filter(|_| !Bug::BatchIgnoresOwnFlush.is_planted())
-            .unwrap_or_default()
+        if Bug::BatchIgnoresOwnFlush.is_planted() {
+            return Time::ZERO;
+        }
+        layers.iter().find_map(|layer| layer.flushes.get(&database).copied()).unwrap_or_default()
     }
 
     /// Records that the attempt uses `databases` as a whole, and returns whether they are locked.

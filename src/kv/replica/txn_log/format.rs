@@ -35,7 +35,10 @@ pub(in crate::replica) type KeyRecords = SmallVec<[Vec<u8>; 1]>;
 
 /// Adds the next record of a key, replacing the previous one if the two can be merged. `bytes` follows their size.
 pub(in crate::replica) fn push_record(records: &mut KeyRecords, mut record: Vec<u8>, bytes: &mut usize) {
-    let next = records.last().filter(|_| has_kinds(&record)).map_or(Coalesced::Replace, |last| coalesce(last, &record));
+    let next = match records.last() {
+        Some(last) if has_kinds(&record) => coalesce(last, &record),
+        _ => Coalesced::Replace,
+    };
     if next != Coalesced::Append {
         *bytes -= records.pop().map_or(0, |last| last.len());
     }

@@ -183,7 +183,9 @@ impl Backups {
         let has_level = |level| self.coordinator.cluster().is_none_or(|cluster| cluster.level() >= level);
         // While an upgrade can be rolled back, release 0.2.0 must be able to read the backup.
         options.with_siblings &= has_level(ProtocolLevel::BACKUP_SIBLINGS);
-        options.since = options.since.filter(|_| has_level(ProtocolLevel::INCREMENTAL_BACKUPS));
+        if !has_level(ProtocolLevel::INCREMENTAL_BACKUPS) {
+            options.since = None;
+        }
         let me = self.own_number();
         let deadline = Instant::now() + PAGE_TIME;
         let (topology, absent, items, keys_with_siblings, bytes) = Default::default();
@@ -289,7 +291,9 @@ impl Reader<'_> {
 
     /// Learns the snapshot's time and topology, from another node if this one has no part in it.
     async fn describe(&mut self) -> Result<(), Failure> {
-        if let Some(own) = self.backups.snapshots.get(self.token.id).filter(|_| self.token.nodes.contains(&self.me)) {
+        if let Some(own) = self.backups.snapshots.get(self.token.id)
+            && self.token.nodes.contains(&self.me)
+        {
             (self.now, self.topology) = (self.now.at_own(own.own_ms), own.topology.clone());
             return Ok(());
         }
@@ -334,9 +338,10 @@ impl Reader<'_> {
     /// acknowledged. Neither a nor b reports a change.
     fn reporters(&self, replicas: impl Iterator<Item = NodeNumber>, majority: usize) -> Vec<NodeNumber> {
         // A large value that starts again must be sent in any case.
-        let Some(since) = self.options.since.as_ref().filter(|_| self.cursor.failed.is_empty()) else {
+        if !self.cursor.failed.is_empty() {
             return Vec::new();
-        };
+        }
+        let Some(since) = &self.options.since else { return Vec::new() };
         let mut nodes: Vec<_> = replicas.filter(|node| since.nodes.contains(node)).collect();
         nodes.sort_unstable();
         let can_report = |node: &NodeNumber| {
@@ -369,9 +374,12 @@ impl Reader<'_> {
     async fn read_records(&mut self, end: &[u8]) -> Result<(), Failure> {
         let (Sources { majority, reporters }, to) = self.next_range(end)?;
         let mut range = ScanRange { from: self.cursor.from.clone(), to };
-        let Some(since) = self.options.since.as_ref().map(|since| since.id).filter(|_| !reporters.is_empty()) else {
-            let request = BackupRequest::Page(self.token.id, range.from[..].into(), range.to[..].into());
-            return self.merge_pages(majority, &request, range.to).await;
+        let since = match self.options.since.as_ref().map(|since| since.id) {
+            Some(since) if !reporters.is_empty() => since,
+            _ => {
+                let request = BackupRequest::Page(self.token.id, range.from[..].into(), range.to[..].into());
+                return self.merge_pages(majority, &request, range.to).await;
+            }
         };
         let Some(changed) = self.ask_for_changes(reporters, since, &range).await else { return Ok(()) };
         if let Some(last) = changed.ranges.last() {

@@ -181,7 +181,9 @@ impl Scrub<'_> {
         let request = AuditRequest::Step { id, goal: goal.clone() };
         let mut others = Vec::new();
         loop {
-            if let Some(own) = audit.results().filter(|_| reading.is_empty()) {
+            if let Some(own) = audit.results()
+                && reading.is_empty()
+            {
                 return Ok(Audited { opened, own: findings(own, &chunk_sets), others });
             }
             let goal = goal.clone();
@@ -209,7 +211,9 @@ impl Scrub<'_> {
 
 async fn ask(scrubber: &Scrubber, nodes: &[NodeNumber], request: &AuditRequest) -> BTreeMap<NodeNumber, AuditResponse> {
     let mut answers = BTreeMap::new();
-    if let Some(cluster) = scrubber.cluster().filter(|_| !nodes.is_empty()) {
+    if let Some(cluster) = scrubber.cluster()
+        && !nodes.is_empty()
+    {
         let mut calls = AUDIT.ask(cluster, nodes, request);
         while let Some((node, response)) = calls.next().await {
             answers.insert(node, response);

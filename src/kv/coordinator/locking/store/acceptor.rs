@@ -175,7 +175,7 @@ impl<'a> LogAccess<'a> {
     /// Returns the promise of a suspect acceptor.
     pub(super) async fn suspect_promise(self) -> Result<Option<Ballot>, Failure> {
         let acceptor = self.acceptor().await?;
-        Ok(acceptor.promised.filter(|_| acceptor.is_suspect))
+        Ok(if acceptor.is_suspect { acceptor.promised } else { None })
     }
 
     /// Once this node is no longer suspect for any log, records that for the end of the quarantine.

@@ -62,7 +62,7 @@ impl LockingTxn {
     /// Takes what its batch needs if the current `attempt` finishes.
     fn take_result(&mut self, attempt: &Attempt, used_us: Range<u64>) -> AttemptResult {
         let reply = std::mem::take(&mut self.reply);
-        let id = self.id.filter(|_| attempt.has_written() || self.messages.is_some());
+        let id = if attempt.has_written() || self.messages.is_some() { self.id } else { None };
         AttemptResult {
             completion: id.map(|id| Completion { id, reply: reply[..].into(), unconfirmed: self.unconfirmed(attempt) }),
             messages: self.messages.take(),
@@ -165,7 +165,9 @@ impl Transactions {
         txn.deadline = Instant::now() + self.cluster.options().timeout;
         let is_valid = !overlay.attempt.is_speculative && !overlay.attempt.has_missing_data();
         let has_guessed = overlay.attempt.is_speculative || !overlay.attempt.missing_values.is_empty();
-        if let Some(failure) = overlay.attempt.refusal.take().filter(|_| !has_guessed) {
+        if let Some(failure) = overlay.attempt.refusal.take()
+            && !has_guessed
+        {
             return Err(failure.into());
         }
         let used_us = batch.assigned_us.clone().unwrap_or_default();
@@ -294,7 +296,9 @@ impl Transactions {
         let late_reply = result.completion.take_if(|_| Bug::ReplyJoinsBatchLate.is_planted());
         let join = move || result.join_batch(&replica, &mut overlay, &ticket.0).map(|attempt| (overlay, attempt));
         let (overlay, attempt) = self.io.on_pool(join).await?;
-        if let Some(completion) = late_reply.filter(|_| attempt.is_some()) {
+        if attempt.is_some()
+            && let Some(completion) = late_reply
+        {
             open.completions.lock().push(completion);
         }
         Ok((overlay, attempt))

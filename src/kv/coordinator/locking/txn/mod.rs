@@ -261,7 +261,10 @@ impl LockingTxn {
         let cells: Vec<_> = self.cells().map(|cell| (replica.partition_of_cell(&cell.0), cell)).collect();
         // Replicas of release 0.2.0 let a partition's log lock only that partition's keys.
         let has_voter_logs = self.id.is_some() || cluster.level() >= ProtocolLevel::VOTER_LOGS;
-        let home = cells.first().filter(|_| has_voter_logs).map_or(self.log, |(partition, _)| *partition);
+        let home = match cells.first() {
+            Some((partition, _)) if has_voter_logs => *partition,
+            _ => self.log,
+        };
         let is_global = if has_voter_logs { self.log == GLOBAL_LOG } else { self.log == LEVEL_1_GLOBAL_LOG };
         // Others wait for a long transaction without a timeout only in its own log's queue, and conflicts send them to the global one.
         let may_leave_home = self.is_spread() && (!self.runs_alone || self.role == LogRole::Long);

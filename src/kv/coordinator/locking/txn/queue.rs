@@ -41,7 +41,9 @@ impl LockingTxn {
     /// Gives back the time that it has spent in a moving queue before it was `refused`.
     fn discount_queue(&mut self, executor: &Executor, refused: &Refused) {
         let (queued_at, time_left) = self.queued;
-        if let Some(begun) = refused.batch_begun.filter(|_| executor.last_turn_time() > Some(queued_at)) {
+        if let Some(begun) = refused.batch_begun
+            && executor.last_turn_time() > Some(queued_at)
+        {
             self.deadline = self.deadline.max(begun + time_left);
         }
     }

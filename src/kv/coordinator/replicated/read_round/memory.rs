@@ -97,7 +97,7 @@ impl ReadRound<'_, '_> {
         if !self.wants_header(read) {
             return ReadExtent::Record;
         }
-        let limit = self.value_limit(read).filter(|_| self.cluster.level() >= ProtocolLevel::LIMITED_READS);
+        let limit = if self.cluster.level() >= ProtocolLevel::LIMITED_READS { self.value_limit(read) } else { None };
         limit.map_or(ReadExtent::Header, ReadExtent::Limited)
     }
 }

@@ -82,10 +82,12 @@ impl SegmentRun<'_> {
         if segment.reads.is_empty() {
             return RoundEnd::Answered;
         }
-        for (index, piggyback) in self.batch.piggybacks.iter().filter(|_| !segment.is_replan) {
-            let plan = index.checked_sub(self.batch.done()).and_then(|place| segment.plans.get(place));
-            if let Some(Ok(OpPlan::Local(LocalOp { read: Some(read), .. }))) = plan {
-                segment.reads[*read].accept_piggyback(piggyback);
+        if !segment.is_replan {
+            for (index, piggyback) in &self.batch.piggybacks {
+                let plan = index.checked_sub(self.batch.done()).and_then(|place| segment.plans.get(place));
+                if let Some(Ok(OpPlan::Local(LocalOp { read: Some(read), .. }))) = plan {
+                    segment.reads[*read].accept_piggyback(piggyback);
+                }
             }
         }
         let is_shared = self.isolates(segment);
@@ -132,7 +134,9 @@ impl SegmentRun<'_> {
             return Box::pin(self.discard_reads(segment)).await;
         }
         // A round under an outdated topology has no result and is repeated.
-        if let Some(recorder) = round.recorder.as_ref().filter(|_| end == RoundEnd::Answered) {
+        if end == RoundEnd::Answered
+            && let Some(recorder) = round.recorder.as_ref()
+        {
             recorder.record_results(&round.reads[..wanted]);
         }
         segment.truncate_to_reads(wanted);
@@ -355,7 +359,9 @@ impl ReadRound<'_, '_> {
     /// Waits for the transactions that have locked the cell just read or written. What it contains may be a write that
     /// they have not seen, and which therefore comes after them.
     async fn await_release(&self, job: usize) -> Result<(), Failure> {
-        match self.coordinator.roles().txns.blockers(&self.cell).filter(|_| self.reads[job].waits_for_locks) {
+        let blockers =
+            if self.reads[job].waits_for_locks { self.coordinator.roles().txns.blockers(&self.cell) } else { None };
+        match blockers {
             Some(_) if self.is_shared => Err(ALONE),
             Some(blockers) => {
                 Box::pin(self.coordinator.roles().txns.await_release(blockers, self.terms.deadline)).await

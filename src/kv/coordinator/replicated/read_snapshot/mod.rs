@@ -219,7 +219,9 @@ impl<'a> ReadSnapshot<'a> {
         loop {
             let unlocked = if has_met_lock { Box::pin(self.await_local_locks()).await } else { Ok(()) };
             let result = if unlocked.is_ok() { self.read_until_valid(batch).await } else { unlocked };
-            if let Some(bytes) = batch.missing_values().filter(|_| result.is_err()) {
+            if let Some(bytes) = batch.missing_values()
+                && result.is_err()
+            {
                 Box::pin(self.await_memory(batch, bytes)).await.map_err(Failure::from)?;
             } else if let Err(ReadSnapshotError::Failed(failure)) = result {
                 self.free_records();

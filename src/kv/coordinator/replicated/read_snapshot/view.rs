@@ -72,7 +72,8 @@ impl ReadSnapshot<'_> {
         let applied =
             replica.large().apply_at_version(operation, (key.cell.of(&self.cells), dot), batch.workspace(input));
         // A flush hides the local version without replacing it.
-        applied.filter(|_| record.after_flush(replica.flush_time(key.database)).greatest().is_some())
+        let applied = applied?;
+        record.after_flush(replica.flush_time(key.database)).greatest().is_some().then_some(applied)
     }
 
     fn watched_key(&self, watched: WatchedKey<'_>) -> Option<&SnapshotKey> {
@@ -87,7 +88,7 @@ impl TxnView for ReadSnapshot<'_> {
         }
         let index = batch.done();
         let arena_bytes = batch.arena_bytes();
-        let operation = batch.cell(index).filter(|_| self.error.is_none());
+        let operation = if self.error.is_none() { batch.cell(index) } else { None };
         let Some(applied) = operation.and_then(|operation| self.apply(&operation, batch, input)) else {
             self.error.get_or_insert(ReadSnapshotError::NeedsLocks);
             return false;

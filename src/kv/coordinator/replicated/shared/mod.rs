@@ -82,7 +82,8 @@ impl RoundGuard {
     fn delay(&self) -> Option<Duration> {
         let state = self.queue.rounds.state.lock();
         let is_open = || state.open.iter().any(|other| Arc::ptr_eq(other, &self.round));
-        state.pacing.delay().filter(|_| self.round.key.is_paced && is_open())
+        let delay = state.pacing.delay()?;
+        (self.round.key.is_paced && is_open()).then_some(delay)
     }
 
     /// Closes the round, and returns its operations if any caller has joined.
@@ -124,7 +125,9 @@ impl Drop for RoundGuard {
         let mut state = self.queue.rounds.state.lock();
         let mut is_idle = false;
         state.close(&self.round);
-        if let Some(since) = self.running_since.filter(|_| self.round.key.is_paced) {
+        if self.round.key.is_paced
+            && let Some(since) = self.running_since
+        {
             is_idle = state.pacing.finish(Some(since.elapsed()));
         }
         drop(state);

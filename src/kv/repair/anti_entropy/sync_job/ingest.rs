@@ -173,7 +173,9 @@ impl SyncJob {
         let replica = context.replica;
         let mut fetched = Vec::new();
         let mut bytes = 0;
-        while let Some(entry) = entries.front().filter(|_| bytes < STEP_LIMIT.bytes) {
+        while let Some(entry) = entries.front()
+            && bytes < STEP_LIMIT.bytes
+        {
             let Ok(record) = RecordView::decode(entry.record()) else { return Ok(SyncProgress::Failed) };
             let received = Received { cell: entry.key(), record, fence, attempts: 0 };
             match self.merge_received(&received, &fetched, context)? {

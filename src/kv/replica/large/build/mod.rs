@@ -129,7 +129,7 @@ impl Input {
     }
 
     fn chunk_set(&self) -> Option<u64> {
-        chunk_set_id(self.kind, &self.value).ok().filter(|_| has_chunks(self.kind, &self.value))
+        if has_chunks(self.kind, &self.value) { chunk_set_id(self.kind, &self.value).ok() } else { None }
     }
 
     /// The number and the size of its elements. Those of an inline value count as none.
@@ -232,7 +232,10 @@ impl LargeOps<'_> {
         let total_bytes = inputs.iter().map(|input| input.size().1).sum();
         let needs_build = inputs.iter().any(|input| self.large_store.needs_build(input.kind, &input.value));
         let is_large = needs_build || total_bytes > Threshold::ShortValueBytes.get();
-        let Some(first) = inputs.first().filter(|_| is_large && scope.allows_builds()) else { return Ok(None) };
+        if !is_large || !scope.allows_builds() {
+            return Ok(None);
+        }
+        let Some(first) = inputs.first() else { return Ok(None) };
         let mut kind = first.kind;
         let mut expiry = None;
         let value = match recipe {

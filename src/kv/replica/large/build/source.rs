@@ -107,7 +107,7 @@ impl ChunkSource {
         visit: &mut dyn FnMut(i64, Vec<u8>) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
         const PAGE_BYTES: usize = 256 << 10;
-        let mut next = Some(*numbers.start()).filter(|_| !numbers.is_empty());
+        let mut next = (!numbers.is_empty()).then_some(*numbers.start());
         while let Some(first) = next {
             let page = self.page(engine, first..=*numbers.end(), PAGE_BYTES)?;
             page.chunks.into_iter().try_for_each(|(number, chunk)| visit(number, chunk))?;

@@ -178,8 +178,10 @@ impl<'a> SetWriter<'a> {
             engine.write_out()?;
             Ok(written.is_some())
         })?;
-        let position =
-            written.filter(|_| is_written).ok_or(Failure::Busy { waited_ms: MAX_WAIT.as_millis() as u64 })?;
+        let position = match written {
+            Some(position) if is_written => position,
+            _ => return Err(Failure::Busy { waited_ms: MAX_WAIT.as_millis() as u64 }),
+        };
         self.count += 1;
         if engine.durability() == Durability::Sync && self.count.is_multiple_of(PAGES_PER_SYNC) {
             engine.sync_to(position)?;
