@@ -24,5 +24,5 @@ pub fn snapshot(env: &Env, dir: &Path, to: &Path) -> Result<Inspection, Error> {
         return Err(Failure::Refused(what.into()).into());
     }
     let snapshot = Snapshot::of_stopped(&env.disk, &dir.join(FOLDER))?;
-    Ok(write_snapshot(&snapshot, (&ledger.facts, env.clock.wall_ms()), to)?)
+    Ok(write_snapshot(&snapshot, &ledger.facts, env.clock.wall_ms(), to)?)
 }

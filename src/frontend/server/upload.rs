@@ -57,7 +57,7 @@ impl Connection {
             self.refuse_upload(work, error, bytes);
             return Ok(());
         }
-        let (upload, handle) = coordinator.begin_upload((self.session.database, begun.get(1)), bytes);
+        let (upload, handle) = coordinator.begin_upload(self.session.database, begun.get(1), bytes);
         let line = argument.line;
         // The input from `start` on has not been written yet.
         let mut start = 0;

@@ -106,7 +106,8 @@ impl<'a> CellLoader<'a> {
         &mut self,
         cell: &[u8],
         upcoming: UpcomingCells<'_>,
-        (extent, partition): (ReadExtent, PartitionId),
+        extent: ReadExtent,
+        partition: PartitionId,
         batch: &mut MessageBuilder,
     ) -> Result<Lsn, Failure> {
         let replica = &self.io.replica;
@@ -160,7 +161,8 @@ impl<'a> CellLoader<'a> {
         &mut self,
         cell: &[u8],
         upcoming: UpcomingCells<'_>,
-        (record, origin): (&RecordView<'_>, RecordOrigin),
+        record: &RecordView<'_>,
+        origin: RecordOrigin,
     ) -> Result<MergeResult, Failure> {
         let mut stall_timer = StallTimer::default();
         let mut polls = 0;
@@ -174,7 +176,7 @@ impl<'a> CellLoader<'a> {
                 let prepare = move || replica.large().prepare_merge(&cell, &record.view());
                 prepared = Some(Box::pin(self.io.run_on_own_thread("long-merge", prepare)).await.unwrap_or_default());
             }
-            match self.io.replica.merge_record(cell, (record, origin), &self.fetched)? {
+            match self.io.replica.merge_record(cell, record, origin, &self.fetched)? {
                 MergeResult::Cold => {
                     fetches += 1;
                     self.fetch(cell, upcoming).await?;

@@ -262,20 +262,22 @@ impl ClientMemory {
         if reservation.try_grow(bytes).is_ok() {
             return Ok(reservation);
         }
-        self.await_turn(self.queue(class), || self.has_room_to_read(class, 0), (reservation, bytes), limit).await
+        self.await_turn(self.queue(class), || self.has_room_to_read(class, 0), reservation, bytes, limit).await
     }
 
     /// Waits for a reservation of `bytes` for a transaction that has no locks.
     pub(super) async fn await_txn(self: &Arc<Self>, bytes: usize) -> Result<Reservation, NoMemory> {
-        let wanted = (Reservation::new(self, MemoryUse::Txn), bytes);
-        self.await_turn(&self.state, || self.has_room_for_txn(0), wanted, WaitLimit::Stall(MAX_STALL, None)).await
+        let reservation = Reservation::new(self, MemoryUse::Txn);
+        self.await_turn(&self.state, || self.has_room_for_txn(0), reservation, bytes, WaitLimit::Stall(MAX_STALL, None))
+            .await
     }
 
     async fn await_turn(
         &self,
         queue: &WaitQueue,
         has_room: impl Fn() -> bool,
-        (mut reservation, bytes): (Reservation, usize),
+        mut reservation: Reservation,
+        bytes: usize,
         limit: WaitLimit<'_>,
     ) -> Result<Reservation, NoMemory> {
         self.count_wait();

@@ -430,7 +430,7 @@ impl Cluster {
 
     /// Returns when to reconsider hedging a request that was sent to `node` at `asked` and is still unanswered at
     /// `now`.
-    pub(super) fn next_hedge_check(&self, node: NodeNumber, (asked, now): (Instant, Instant)) -> Instant {
+    pub(super) fn next_hedge_check(&self, node: NodeNumber, asked: Instant, now: Instant) -> Instant {
         let pace = self.members.pace(node);
         let first = asked + self.usual_time(&pace).min(pace.stall_timeout()) + TIMER_RESOLUTION;
         if first > now {

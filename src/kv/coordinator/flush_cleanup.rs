@@ -24,7 +24,7 @@ impl Coordinator {
         for database in database.map_or(0..DATABASES, |one| one.0..one.0 + 1).map(Database) {
             let mut cursor = Some(0);
             while let Some(from) = cursor {
-                cursor = self.delete_future_page(cluster, (database, from), time).await?;
+                cursor = self.delete_future_page(cluster, database, from, time).await?;
             }
         }
         Ok(())
@@ -34,7 +34,8 @@ impl Coordinator {
     async fn delete_future_page(
         &self,
         cluster: &Cluster,
-        (database, cursor): (Database, u64),
+        database: Database,
+        cursor: u64,
         time: Time,
     ) -> Result<Option<u64>, Failure> {
         let limit = PageLimit::Examine(Threshold::FlushedKeys.get());
@@ -52,7 +53,7 @@ impl Coordinator {
     }
 
     fn batch_for_keys(&self, keys: &[(Database, &[u8])], action: Action) -> Batch {
-        Batch::for_keys((self.replica.clock().now(), ConsistencyLevels::default()), keys.iter().copied(), action)
+        Batch::for_keys(self.replica.clock().now(), ConsistencyLevels::default(), keys.iter().copied(), action)
     }
 
     /// Executes the whole batch and returns it, or its first failure.

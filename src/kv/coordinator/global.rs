@@ -27,12 +27,7 @@ const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(100);
 
 impl Coordinator {
     /// Executes the next request of `batch`, which concerns whole databases.
-    pub(super) async fn run_global(
-        &self,
-        batch: &mut Batch,
-        input: &[u8],
-        (database, global): (Database, GlobalRequest),
-    ) {
+    pub(super) async fn run_global(&self, batch: &mut Batch, input: &[u8], database: Database, global: GlobalRequest) {
         let outcome = match global {
             GlobalRequest::Broadcast(read) => return self.scatter_gather(batch, input, read).await,
             GlobalRequest::Page(request) => self.page(batch, input, database, request).await,
@@ -99,7 +94,7 @@ impl Coordinator {
         database: Database,
         request: PageRequest,
     ) -> Result<Outcome, Failure> {
-        let order = page_order(batch, input, (database, request));
+        let order = page_order(batch, input, database, request);
         let replica = Arc::clone(&self.replica);
         let held = batch.exclusive.clone();
         let page = self.io.on_pool(move || replica.page_in(&order, held.as_deref())).await?;
@@ -175,7 +170,7 @@ impl Coordinator {
 }
 
 /// Resolves a page request into a self-contained job for the pool.
-pub(super) fn page_order(batch: &Batch, input: &[u8], (database, request): (Database, PageRequest)) -> PageQuery {
+pub(super) fn page_order(batch: &Batch, input: &[u8], database: Database, request: PageRequest) -> PageQuery {
     let pattern = request.pattern.map(|pattern| match pattern {
         Operand::Input(span) => span.of(input).to_vec(),
         Operand::Arena(span) => span.of(&batch.arena).to_vec(),
@@ -234,7 +229,7 @@ impl Coordinator {
         let view = cluster.view();
         let deadline = Instant::now() + cluster.options().timeout;
         let adopting =
-            other_members(cluster, &view).map(|node| self.await_member_adoption(cluster, node, (&view, deadline)));
+            other_members(cluster, &view).map(|node| self.await_member_adoption(cluster, node, &view, deadline));
         let adopted = gather_quorum(cluster, &view, adopting, deadline).await;
         match shortfall(&view, &adopted) {
             None => Ok(Outcome::Written),
@@ -250,10 +245,10 @@ impl Coordinator {
         &self,
         cluster: &Cluster,
         node: NodeNumber,
-        at: (&ClusterView, Instant),
+        view: &ClusterView,
+        deadline: Instant,
     ) -> Option<NodeNumber> {
-        let epoch = at.0.topology.epoch();
-        let deadline = at.1;
+        let epoch = view.topology.epoch();
         loop {
             let now = Instant::now();
             let terms = CallContext { epoch, time: self.replica.clock().hlc_now(), now, deadline };

@@ -263,7 +263,7 @@ impl Coordinator {
         let are_all_live = keys.iter().map(|key| self.followers(cluster, key)).all(|(live, all)| live.len() == all);
         // `Always` waits for every replica that is connected.
         let mode = if are_all_live { Repropose::Always } else { Repropose::ForTxnLog };
-        let mut batch = self.repropose_batch(keys, (mode, ConsistencyLevel::Quorum));
+        let mut batch = self.repropose_batch(keys, mode, ConsistencyLevel::Quorum);
         batch.on_transfer = OnTransfer::Fetch;
         self.run_reproposal(cluster, &mut batch).await?;
         keys.iter().for_each(|key| self.replica.large_store().forget_fetched(&Replica::cell(key.0, &key.1)));
@@ -346,7 +346,8 @@ impl Coordinator {
     pub(super) async fn catch_up(
         &self,
         cluster: &Cluster,
-        (key, leader): (&OwnedKey, NodeNumber),
+        key: &OwnedKey,
+        leader: NodeNumber,
         header: &[u8],
     ) -> Result<Vec<u8>, Failure> {
         let cell = Replica::cell(key.0, &key.1);
@@ -384,10 +385,11 @@ impl Coordinator {
         &self,
         cluster: &Cluster,
         cell: &[u8],
-        fetched: (Record, Time),
+        record: Record,
+        fence: Time,
         is_for_sync: bool,
     ) -> Result<(), Failure> {
-        let mut records = vec![fetched];
+        let mut records = vec![(record, fence)];
         let mut loader = CellLoader::new(&self.io, cluster);
         let mut merged = 0_usize;
         while !records.is_empty() {
@@ -403,7 +405,7 @@ impl Coordinator {
                     bootstrap_source: None,
                     commit: None,
                 };
-                match loader.merge(cell, &Vec::new, (&record.view(), origin)).await? {
+                match loader.merge(cell, &Vec::new, &record.view(), origin).await? {
                     MergeResult::Stored(_) if merged == 0 => self.replica.large_store().forget_fetched(cell),
                     // After a long copy, the version may be too old to be accepted.
                     MergeResult::Fenced(_) | MergeResult::Deposed if !is_for_sync => {

@@ -167,7 +167,7 @@ impl MemberService {
                 return refusal_message(RefusalReason::Failed, "collections are copied in chunks");
             }
             Ok(LeaderRequest::CatchUp { key, leader, header }) => {
-                coordinator.catch_up(cluster, (&key, leader), &header).await
+                coordinator.catch_up(cluster, &key, leader, &header).await
             }
             Ok(LeaderRequest::Missed(key, request)) => request.serve(coordinator, cluster, &key).await,
             Ok(LeaderRequest::SmallCollections(keys)) => coordinator.serve_small_collections(keys).await,
@@ -285,7 +285,7 @@ impl MemberService {
                 }
                 has_promised = true;
             }
-            Replica::encode_cell((item.database, item.key), &mut cell);
+            Replica::encode_cell(item.database, item.key, &mut cell);
             if loader.is_answer_full(item.extent, batch.body_bytes()) || loader.is_out_of_time(&cell) {
                 batch.push(&ReadAnswer::Refused(Refusal::bare(RefusalReason::Busy)));
                 continue;
@@ -318,7 +318,7 @@ impl MemberService {
                 continue;
             }
             let start = batch.body_bytes();
-            match loader.answer(&cell, &upcoming, (item.extent, partition), &mut batch).await {
+            match loader.answer(&cell, &upcoming, item.extent, partition, &mut batch).await {
                 Ok(position) => shown = shown.max(position),
                 Err(failure) => batch.push(&ReadAnswer::Refused(refusal_for(&failure, &failure.to_string()))),
             }
@@ -337,7 +337,7 @@ impl MemberService {
         if !cell.is_empty() && replica.has_flushed_after(frame.header.epoch) {
             return refusal_message(RefusalReason::OtherEpoch, "this node has applied a later flush");
         }
-        self.finish_when_released((shown, Blockers::new()), batch, frame).await
+        self.finish_when_released(shown, Blockers::new(), batch, frame).await
     }
 
     /// How `item` is merged, if this node accepts fresh timestamps up to `latest`.
@@ -370,7 +370,7 @@ impl MemberService {
             self.coordinator.io.track_if_stalled(&mut stalled_message);
             let origin = self.origin_of(&item, latest);
             let counts_for_quorum = origin.counts_for_quorum;
-            Replica::encode_cell((item.database, item.key), &mut cell);
+            Replica::encode_cell(item.database, item.key, &mut cell);
             let upcoming = || items.clone().map(|item| Replica::cell(item.database, item.key)).collect();
             let taken = match RecordView::decode(item.record) {
                 // A quarantined replica may have forgotten its promises.
@@ -378,12 +378,12 @@ impl MemberService {
                     if has_delta(&record) {
                         // The elements would not arrive by any other path.
                         let origin = RecordOrigin { counts_for_quorum: false, ..origin };
-                        drop(loader.merge(&cell, &upcoming, (&record, origin)).await);
+                        drop(loader.merge(&cell, &upcoming, &record, origin).await);
                     }
                     Ok(MergeResult::Deposed)
                 }
                 Ok(record) => loop {
-                    let taken = loader.merge(&cell, &upcoming, (&record, origin)).await;
+                    let taken = loader.merge(&cell, &upcoming, &record, origin).await;
                     let is_refused = matches!(taken, Ok(MergeResult::Deposed)) && !counts_for_quorum;
                     let Some(until) = is_refused.then(|| resolves.take(&record, frame)).flatten() else { break taken };
                     let rest: Vec<_> = std::iter::once(item).chain(items.clone()).collect();
@@ -425,7 +425,7 @@ impl MemberService {
         if !self.commit.is_durable(written) {
             self.commit.throttle().await;
         }
-        self.finish_when_released((written, blockers), batch, frame).await
+        self.finish_when_released(written, blockers, batch, frame).await
     }
 
     fn relay_context(&self) -> CallContext {
@@ -453,7 +453,8 @@ impl MemberService {
     /// Returns the finished message once `position` is durable and `blockers` have released their locks.
     async fn finish_when_released(
         &self,
-        (position, blockers): (Lsn, Blockers),
+        position: Lsn,
+        blockers: Blockers,
         batch: MessageBuilder,
         frame: &Frame,
     ) -> PeerMessage {

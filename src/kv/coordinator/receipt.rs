@@ -169,8 +169,8 @@ impl Receipt {
     }
 
     /// Records that the command is forwarded to `node`, which may return more detail.
-    pub fn record_forward(&self, node: NodeNumber, key: (Database, &[u8]), level: ConsistencyLevel) {
-        if let Some(index) = self.begin_key(key, level) {
+    pub fn record_forward(&self, node: NodeNumber, database: Database, key: &[u8], level: ConsistencyLevel) {
+        if let Some(index) = self.begin_key(database, key, level) {
             self.set_coordinator(index, node);
         }
     }
@@ -221,7 +221,7 @@ impl Receipt {
 /// Recording methods for the coordinator. Keys are identified by their index in the receipt.
 impl Receipt {
     /// Starts or restarts the entry of a key and returns its index, or `None` if the receipt is full.
-    pub(super) fn begin_key(&self, (database, key): (Database, &[u8]), level: ConsistencyLevel) -> Option<usize> {
+    pub(super) fn begin_key(&self, database: Database, key: &[u8], level: ConsistencyLevel) -> Option<usize> {
         let mut state = self.0.lock();
         let index = state.entry(database, key)?;
         let command = state.command.clone();
@@ -234,7 +234,7 @@ impl Receipt {
     }
 
     /// The index of a key's entry.
-    pub(super) fn index_of(&self, (database, key): (Database, &[u8])) -> Option<usize> {
+    pub(super) fn index_of(&self, database: Database, key: &[u8]) -> Option<usize> {
         self.0.lock().entry(database, key)
     }
 
@@ -395,7 +395,7 @@ mod tests {
     async fn durations_match_the_client_wait() {
         let receipt = Receipt::new(b"eval", NodeNumber(1));
         let pass = async || tokio::time::sleep(Duration::from_millis(5)).await;
-        let place = receipt.begin_key((Database(0), b"k"), ConsistencyLevel::Quorum).expect("room");
+        let place = receipt.begin_key(Database(0), b"k", ConsistencyLevel::Quorum).expect("room");
         pass().await;
         receipt.begin_command(b"incr");
         receipt.record_write(place, &RecordView::default(), &[NodeNumber(2), NodeNumber(1)]);
@@ -412,7 +412,7 @@ mod tests {
         let receipt = Receipt::new(b"mget", NodeNumber(1));
         let other = Receipt::new(b"MGET", NodeNumber(2));
         for index in 0..=u8::try_from(MAX_KEYS).expect("few") {
-            let place = receipt.begin_key((Database(0), &[index; 2 * MAX_KEY_BYTES]), ConsistencyLevel::One);
+            let place = receipt.begin_key(Database(0), &[index; 2 * MAX_KEY_BYTES], ConsistencyLevel::One);
             assert_eq!(place, Some(usize::from(index)).filter(|place| *place < MAX_KEYS));
         }
         assert!(receipt.keys().iter().all(|report| report.key.len() == MAX_KEY_BYTES));

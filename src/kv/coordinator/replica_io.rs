@@ -208,7 +208,8 @@ impl ReplicaIo {
     /// Adds a page to a new chunk set, at the pace of the store.
     pub(super) async fn write_copied(
         &self,
-        (cell, copy): (&[u8], &Arc<SparedSet>),
+        cell: &[u8],
+        copy: &Arc<SparedSet>,
         chunks: Arc<Vec<(i64, Blob)>>,
     ) -> Result<(), Failure> {
         let mut stall_timer = StallTimer::default();
@@ -218,7 +219,7 @@ impl ReplicaIo {
             let copy = Arc::clone(copy);
             let page = Arc::clone(&chunks);
             let write =
-                move || replica.large().write_new_chunks((&cell, &copy), page.iter().map(|(at, it)| (*at, &*it.0)));
+                move || replica.large().write_new_chunks(&cell, &copy, page.iter().map(|(at, it)| (*at, &*it.0)));
             if let Some(position) = self.on_pool(write).await? {
                 // Keeps the fsyncs that clients wait for short.
                 self.await_durable(position, None).await?;

@@ -54,9 +54,9 @@ impl Coordinator {
         };
         let mut left = keys;
         while let Some((database, key)) = left.first() {
-            let members = self.leader_candidates((*database, key));
+            let members = self.leader_candidates(*database, key);
             let (now, later): (Vec<OwnedKey>, _) =
-                left.into_iter().partition(|(database, key)| self.leader_candidates((*database, key)) == members);
+                left.into_iter().partition(|(database, key)| self.leader_candidates(*database, key) == members);
             left = later;
             let request = match blocks {
                 WriteBlocking::Never => LeaderRequest::Repropose(now.clone()),
@@ -68,8 +68,7 @@ impl Coordinator {
                 reproposed = if node == cluster.me() {
                     self.repropose_for_peer(cluster, &now, blocks).await
                 } else if requester == Requester::Background {
-                    let answer =
-                        self.roles().leader.call_with_timeout((node, cluster.options().timeout), &request).await;
+                    let answer = self.roles().leader.call_with_timeout(node, cluster.options().timeout, &request).await;
                     answer.map(|_| ()).ok_or(Failure::Deposed)
                 } else {
                     self.roles().leader.call_member(node, &request).await.map(|_| ()).ok_or(Failure::Deposed)
@@ -94,7 +93,7 @@ impl Coordinator {
         blocks: WriteBlocking,
     ) -> Result<(), Failure> {
         let until = Instant::now() + cluster.options().timeout / 4;
-        let mut batch = self.repropose_batch(keys, (Repropose::Always, ConsistencyLevel::Quorum));
+        let mut batch = self.repropose_batch(keys, Repropose::Always, ConsistencyLevel::Quorum);
         batch.on_transfer = OnTransfer::Skip;
         let reproposed = self.run_reproposal(cluster, &mut batch).await;
         let is_large =
@@ -109,12 +108,13 @@ impl Coordinator {
         &'a self,
         cluster: &'a Cluster,
         keys: Vec<OwnedKey>,
-        how: (Repropose, ConsistencyLevel),
+        mode: Repropose,
+        write: ConsistencyLevel,
         refused: u8,
         progress: Option<CommandProgress>,
     ) -> Pin<Box<dyn Future<Output = Result<(), Failure>> + Send + 'a>> {
         Box::pin(async move {
-            let mut batch = self.repropose_batch(&keys, how);
+            let mut batch = self.repropose_batch(&keys, mode, write);
             batch.refusals = refused;
             batch.progress = progress;
             self.run_reproposal(cluster, &mut batch).await
@@ -122,11 +122,11 @@ impl Coordinator {
     }
 
     /// A batch that reproposes `keys`.
-    pub(super) fn repropose_batch(&self, keys: &[OwnedKey], (mode, write): (Repropose, ConsistencyLevel)) -> Batch {
+    pub(super) fn repropose_batch(&self, keys: &[OwnedKey], mode: Repropose, write: ConsistencyLevel) -> Batch {
         let levels = ConsistencyLevels { read: ConsistencyLevel::Quorum, write };
         let keys = keys.iter().map(|(database, key)| (*database, &key[..]));
         let noop = Action::Change(NOOP_UPDATE, Params { kind: None, ..Params::default() });
-        let mut batch = Batch::for_keys((self.replica.clock().now(), levels), keys, noop);
+        let mut batch = Batch::for_keys(self.replica.clock().now(), levels, keys, noop);
         batch.repropose = mode;
         batch
     }

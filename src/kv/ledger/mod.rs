@@ -146,7 +146,7 @@ impl Ledger {
     ///
     /// # Errors
     /// [`Error::Exists`] or [`Error::Io`].
-    pub(crate) fn write_copy(disk: &dyn Disk, dir: &Path, (facts, now_ms): (&Facts, u64)) -> Result<(), Error> {
+    pub(crate) fn write_copy(disk: &dyn Disk, dir: &Path, facts: &Facts, now_ms: u64) -> Result<(), Error> {
         if Ledger::exists(disk, dir)? {
             return Err(Error::Exists { path: dir.join(NAMES[0]) });
         }

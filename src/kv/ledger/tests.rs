@@ -262,7 +262,7 @@ fn copy_is_marked_as_restored() {
     let actor = ledger.raise(1000).expect("a sound disk");
     let copy = Path::new("copy");
     disk.make_dir(copy).expect("a sound disk");
-    Ledger::write_copy(&disk, copy, (&ledger.facts(), 5000)).expect("a sound disk");
+    Ledger::write_copy(&disk, copy, &ledger.facts(), 5000).expect("a sound disk");
     assert_eq!(ledger.facts().suspect_data, None);
     let copied = Ledger::open(Arc::new(disk), copy).expect("it was written");
     let restored = SuspectData { cause: Cause::Restored, wall_ms: 5000 };

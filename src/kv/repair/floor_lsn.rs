@@ -69,7 +69,7 @@ impl FloorLsns {
         let Some(mut scan) = scans.pop() else { return self.store(replica).map(|()| None) };
         let bounds = HashBounds { floor: scan.sample.newest, reaped_until_ms: 0 };
         let mut bytes = 0;
-        let page = replica.scan_hashed(&scan.range, (STEP_LIMIT, bounds), true, &mut |key, record, _| {
+        let page = replica.scan_hashed(&scan.range, STEP_LIMIT, bounds, true, &mut |key, record, _| {
             scan.sample.newest = scan.sample.newest.max(record.newest_time());
             bytes += key.len() + record.versions().map(|version| version.payload.len()).sum::<usize>();
         });

@@ -83,7 +83,7 @@ pub fn is_replaced(topology: &Topology, node: NodeNumber) -> bool {
 }
 
 /// Whether both members are full replicas of a partition, and not pending ones.
-fn is_shared(placement: &PartitionPlacement, (one, other): (NodeNumber, NodeNumber)) -> bool {
+fn is_shared(placement: &PartitionPlacement, one: NodeNumber, other: NodeNumber) -> bool {
     let answers = |node| placement.includes(node) && !placement.is_pending(node);
     answers(one) && answers(other)
 }

@@ -52,8 +52,10 @@ impl<T> PendingRequests<T> {
     /// Sends a request. Returns the tag as the error if it cannot be sent now.
     pub(super) fn send(
         &mut self,
-        (node, tag): (NodeNumber, T),
-        (message, terms): (&PeerMessage, &CallContext),
+        node: NodeNumber,
+        tag: T,
+        message: &PeerMessage,
+        terms: &CallContext,
         transport: &dyn RepairTransport,
     ) -> Result<(), T> {
         match transport.request(node, message, terms) {

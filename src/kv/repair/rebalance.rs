@@ -154,7 +154,7 @@ impl Rebalancer {
     }
 
     /// Whether an incoming partition may be synced with `node` now.
-    fn may_sync_with(&self, partition: PartitionId, (placement, node): (&PartitionPlacement, NodeNumber)) -> bool {
+    fn may_sync_with(&self, partition: PartitionId, placement: &PartitionPlacement, node: NodeNumber) -> bool {
         let Some(sources) = self.sources.get(&partition) else { return is_listed(placement, node) };
         if sources.contains(&node) {
             let has = |copied: &BTreeSet<(Epoch, PartitionId)>| copied.contains(&(placement.changed, partition));
@@ -181,7 +181,7 @@ impl Rebalancer {
         let pending =
             self.incoming.iter().filter(|partition| is_multi_dc && topology.partition(**partition).is_pending(self.me));
         let sources = pending.map(|partition| {
-            (*partition, locality::local_sources(topology, (topology.partition(*partition), self.me), &self.absent))
+            (*partition, locality::local_sources(topology, topology.partition(*partition), self.me, &self.absent))
         });
         self.sources = sources.filter(|(_, nodes)| !nodes.is_empty()).collect();
         let newcomers = self.sources.iter().flat_map(|(partition, nodes)| nodes.iter().map(|node| (*partition, *node)));
@@ -242,7 +242,7 @@ impl Rebalancer {
             let has = |synced: &BTreeMap<_, BTreeSet<_>>| synced.get(&key).is_some_and(|with| with.contains(&node));
             let is_enough = self.progress.filled.contains(&(placement.changed, partition));
             let is_done = has(&self.synced) || is_enough && has(&self.synced_quarantined);
-            let is_due = is_wanted && !is_done && self.may_sync_with(partition, (placement, node));
+            let is_due = is_wanted && !is_done && self.may_sync_with(partition, placement, node);
             let due = self.due.entry(node).or_default();
             if is_due {
                 due.insert(partition)
@@ -307,7 +307,8 @@ impl Rebalancer {
     /// Records that `partition`, whose replica lists changed in epoch `changed`, is in sync with `node`.
     pub(super) fn mark_synced(
         &mut self,
-        (partition, changed): (PartitionId, Epoch),
+        partition: PartitionId,
+        changed: Epoch,
         node: NodeNumber,
         topology: &Topology,
     ) {
@@ -318,7 +319,8 @@ impl Rebalancer {
     /// Records a sync of `partition` with a `node` that is quarantined and may be missing data.
     pub(super) fn mark_synced_quarantined(
         &mut self,
-        (partition, changed): (PartitionId, Epoch),
+        partition: PartitionId,
+        changed: Epoch,
         node: NodeNumber,
         topology: &Topology,
     ) {
@@ -332,7 +334,7 @@ impl Rebalancer {
         let (damaged, missing) = self.synced_partly.entry(key).or_default();
         damaged.insert(node);
         missing.remove_covered(job.peer());
-        self.mark_synced_quarantined(key, node, topology);
+        self.mark_synced_quarantined(job.partition, job.changed, node, topology);
     }
 
     fn synced_with(&self, partition: PartitionId, placement: &PartitionPlacement) -> Option<&BTreeSet<NodeNumber>> {
@@ -397,7 +399,7 @@ mod tests {
         }
         let topology = with(&topology, &TopologyChange::Placed);
         let (partition, placement) = super::placements(&topology).next().expect("there are some");
-        let key = (partition, placement.changed);
+        let changed = placement.changed;
         let new = placement.target().iter().map(|replica| replica.node).filter(|node| node.0 > 3);
         let [first, second, third] = new.collect::<Vec<_>>()[..] else { panic!("{placement:?}") };
         let filler = |node| {
@@ -413,11 +415,11 @@ mod tests {
         assert_eq!((sources(&other), other.awaited().contains(&first)), (vec![], true));
         other.set_copied(first, [(placement.changed, partition)].into(), &topology);
         assert_eq!(sources(&other), [first.0]);
-        other.mark_synced(key, first, &topology);
+        other.mark_synced(partition, changed, first, &topology);
         assert_eq!(sources(&other), [1, 2, 3], "it may still lack what was acknowledged meanwhile");
         for node in [1, 2, 3].map(NodeNumber) {
             assert!(!other.progress().filled.contains(&(placement.changed, partition)));
-            other.mark_synced(key, node, &topology);
+            other.mark_synced(partition, changed, node, &topology);
         }
         assert!(other.progress().filled.contains(&(placement.changed, partition)));
         // The earlier new replicas are down, so the next one copies remotely.
@@ -433,21 +435,21 @@ mod tests {
             with(&with(&Topology::uniform(3, 3), &TopologyChange::Present(newcomer)), &TopologyChange::Placed);
         let (partition, placement) =
             super::placements(&topology).find(|(_, partition)| partition.is_moving()).expect("there are some");
-        let key = (partition, placement.changed);
+        let changed = placement.changed;
         let [one, two, three] = [1, 2, 3].map(NodeNumber);
         let mut new = Rebalancer::new(NodeNumber(4));
         new.apply_topology(&topology, |_| false);
         let is_due = |new: &Rebalancer, node| new.due_with(node).any(|due| due == partition);
-        new.mark_synced_quarantined(key, one, &topology);
-        new.mark_synced(key, two, &topology);
+        new.mark_synced_quarantined(partition, changed, one, &topology);
+        new.mark_synced(partition, changed, two, &topology);
         new.set_absent([three].into(), &topology);
         assert!(new.progress().filled.is_empty() && is_due(&new, one) && !is_due(&new, two));
-        new.mark_synced(key, one, &topology);
+        new.mark_synced(partition, changed, one, &topology);
         assert_eq!(new.progress().filled.len(), 1);
         new.reset(&topology);
         assert!(new.progress().filled.is_empty() && is_due(&new, two));
-        new.mark_synced_quarantined(key, one, &topology);
-        [two, three].into_iter().for_each(|node| new.mark_synced(key, node, &topology));
+        new.mark_synced_quarantined(partition, changed, one, &topology);
+        [two, three].into_iter().for_each(|node| new.mark_synced(partition, changed, node, &topology));
         assert!(new.progress().filled.len() == 1 && !is_due(&new, one));
     }
 
@@ -470,7 +472,7 @@ mod tests {
             assert!(new.due_with(node).eq(to_come.iter().copied()), "from each of them");
             assert_eq!((new.progress().filled.len(), new.progress().unfilled), (0, to_come.len()));
             to_come.iter().for_each(|partition| {
-                new.mark_synced((*partition, topology.partition(*partition).changed), node, &topology)
+                new.mark_synced(*partition, topology.partition(*partition).changed, node, &topology)
             });
             assert_eq!(new.due_with(node).count(), 0);
         }
@@ -498,7 +500,7 @@ mod tests {
         for node in [2, 4].map(NodeNumber) {
             assert!(old.handed_over(&moved).is_empty());
             gone.iter()
-                .for_each(|partition| old.mark_synced((*partition, moved.partition(*partition).changed), node, &moved));
+                .for_each(|partition| old.mark_synced(*partition, moved.partition(*partition).changed, node, &moved));
         }
         assert_eq!(old.handed_over(&moved), gone[1..]);
         assert_eq!(old.due_with(NodeNumber(3)).count(), 0, "a majority is enough");

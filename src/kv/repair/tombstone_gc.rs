@@ -242,12 +242,12 @@ impl TombstoneGc {
         let mut missing = 0;
         for node in &round.others {
             missing += 1;
-            if requests.send((*node, ()), (&message, &terms), &*self.parts.transport).is_err() {
+            if requests.send(*node, (), &message, &terms, &*self.parts.transport).is_err() {
                 // This member will never answer, so make the count unreachable.
                 missing = usize::MAX / 2;
             }
         }
-        let done = self.parts.replica.purge_step((step, self.parts.me, round.time), &round.partitions)?;
+        let done = self.parts.replica.purge_step(step, self.parts.me, round.time, &round.partitions)?;
         round.stage = GcStage::Ask { step, requests, missing, done };
         Ok(())
     }
@@ -283,8 +283,9 @@ impl TombstoneGc {
                         self.request_step(round, PurgeStep::Vote)?;
                         return Ok(GcProgress::Work(0));
                     };
-                    let target = (partition, topology.partition(partition).changed);
-                    let new = SyncJob::new(&self.parts.replica, target, false).incremental(&self.parts.replica);
+                    let changed = topology.partition(partition).changed;
+                    let new =
+                        SyncJob::new(&self.parts.replica, partition, changed, false).incremental(&self.parts.replica);
                     *job = Some((Box::new(new), node));
                 }
                 let Some((work, node)) = job else { return Ok(GcProgress::Failed) };

@@ -48,7 +48,7 @@ impl AbsentWatch {
     /// Starts to follow flushes for a key with the fingerprint `seen`. Returns `None` if the key exists, since any
     /// flush then changes it.
     #[must_use]
-    pub fn start(replica: &Arc<Replica>, (database, key): (Database, &[u8]), seen: Fingerprint) -> Option<Self> {
+    pub fn start(replica: &Arc<Replica>, database: Database, key: &[u8], seen: Fingerprint) -> Option<Self> {
         if seen.hash != 0 {
             return None;
         }
@@ -141,12 +141,7 @@ impl Replica {
 
     /// Moves the watches of unwritten keys in `database` from its `previous` flush to the one at `time`. Call it before
     /// the records are dropped, while no write is in progress. May block on disk.
-    pub(super) fn advance_watches(
-        &self,
-        database: Database,
-        (previous, time): (Time, Time),
-        txn: Option<&ExclusiveTxn>,
-    ) {
+    pub(super) fn advance_watches(&self, database: Database, previous: Time, time: Time, txn: Option<&ExclusiveTxn>) {
         let watches: Vec<_> = self.absent_watches.0.lock().values().cloned().collect();
         for watched in watches {
             let (slot, its_database) = key_head(&watched.cell).unwrap_or_default();

@@ -57,7 +57,8 @@ impl Replica {
     pub(crate) fn scan_hashed(
         &self,
         range: &ScanRange,
-        (limit, common): (ScanLimit, HashBounds),
+        limit: ScanLimit,
+        common: HashBounds,
         is_incremental: bool,
         visit: &mut dyn FnMut(&[u8], &RecordView<'_>, u64),
     ) -> Result<HashedPage, Failure> {

@@ -81,7 +81,7 @@ impl Scratch {
 
     /// Converts the error of an operation that did nothing into its result. `missing` lists the chunks that it needs of
     /// the collection at `key`.
-    pub(super) fn abort(&mut self, error: LargeError, (key, mut missing): (&[u8], Vec<Vec<u8>>)) -> Applied {
+    pub(super) fn abort(&mut self, error: LargeError, key: &[u8], mut missing: Vec<Vec<u8>>) -> Applied {
         match error {
             LargeError::Failed(failure) => Applied::Failed { failure, position: Lsn(0) },
             LargeError::Cold => {
@@ -169,7 +169,8 @@ impl Replica {
     pub(crate) fn prefetch<'a>(
         &self,
         operations: impl Iterator<Item = &'a Operation>,
-        (input, arena): (&[u8], &[u8]),
+        input: &[u8],
+        arena: &[u8],
         scratch: &mut Scratch,
     ) {
         scratch.ahead.resize_with(LOOK_AHEAD, Vec::new);
@@ -198,7 +199,7 @@ impl Replica {
             let arena = &mut *arena;
             let buffers = &mut *scratch;
             let work = Workspace { input, arena, scratch: buffers, fetched, now, replication, leader };
-            let applied = self.apply_at_key((&mut cells, &key), operation, work);
+            let applied = self.apply_at_key(&mut cells, &key, operation, work);
             if !needs_chunks(&applied) {
                 scratch.key = key;
                 return applied;
@@ -226,7 +227,7 @@ impl Replica {
         }
         let key = std::mem::take(&mut scratch.key);
         let work = Workspace { input, arena, scratch: &mut *scratch, fetched, now, replication: None, leader: None };
-        let applied = self.large().apply_large_locked((access, &key), operation, work);
+        let applied = self.large().apply_large_locked(access, &key, operation, work);
         scratch.key = key;
         applied
     }
@@ -241,7 +242,7 @@ impl Replica {
         let scratch = work.scratch;
         let mut engine_key = std::mem::take(&mut scratch.key);
         encode_key(operation.database, operand_bytes(operation.key, work.input, work.arena), &mut engine_key);
-        let applied = self.apply_at_key((cells, &engine_key), operation, Workspace { scratch: &mut *scratch, ..work });
+        let applied = self.apply_at_key(cells, &engine_key, operation, Workspace { scratch: &mut *scratch, ..work });
         scratch.key = engine_key;
         applied
     }
@@ -250,7 +251,8 @@ impl Replica {
     #[inline]
     pub(super) fn apply_at_key<C: Cells>(
         &self,
-        (cells, engine_key): (&mut C, &[u8]),
+        cells: &mut C,
+        engine_key: &[u8],
         operation: &Operation,
         work: Workspace<'_>,
     ) -> Applied {
@@ -297,7 +299,7 @@ impl Replica {
                 let token = read_token(operand_bytes(token, input, arena));
                 let value = &*detached_operand(value, input, arena);
                 let fits = self.check_pair_size(key_bytes + value.len());
-                fits.and(token).and_then(|token| op.replace_covered(&token, (value, expiry), arena))
+                fits.and(token).and_then(|token| op.replace_covered(&token, value, expiry, arena))
             }
             Action::RemoveCovered { token, .. } => {
                 read_token(operand_bytes(token, input, arena)).and_then(|token| op.remove_covered(&token))
@@ -310,7 +312,7 @@ impl Replica {
             Action::Examine(examine, params) => {
                 let operand = &*detached_operand(params.operand, input, arena);
                 let inputs = Inputs::at(now, params.numbers, operand);
-                op.examine((examine, (params.kind, params.reach)), &inputs, arena)
+                op.examine(examine, params.kind, params.reach, &inputs, arena)
             }
         };
         if C::IS_STAGED {

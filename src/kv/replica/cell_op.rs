@@ -25,7 +25,7 @@ use crate::replica::read::{
     BaseValue, base_value, fingerprint, fingerprint_of, found_size, found_string, found_value, run_examine,
 };
 use crate::replica::replication::{Replication, put_record};
-use crate::replica::write::WriteContext;
+use crate::replica::write::{NewValue, WriteContext};
 use crate::replica::{Failure, Moment, Replica, Retry, Wakes};
 
 /// An operation in progress on one cell.
@@ -132,17 +132,19 @@ impl<'a, C: Cells> CellOp<'a, C> {
     /// Computes an answer from the winning value.
     pub(super) fn examine(
         &mut self,
-        (examine, kind): (Examine, (Option<ValueKind>, Reach)),
+        examine: Examine,
+        kind: Option<ValueKind>,
+        reach: Reach,
         inputs: &Inputs<'_>,
         arena: &mut Vec<u8>,
     ) -> OpResult {
         let now = self.expiry_time();
         let mut scanned_bytes = 0;
         let step = self.try_inspect(|record| {
-            if C::IS_STAGED && matches!(kind, (Some(ValueKind::String), Reach::All | Reach::ByteScan)) {
+            if C::IS_STAGED && kind == Some(ValueKind::String) && matches!(reach, Reach::All | Reach::ByteScan) {
                 scanned_bytes = record.greatest().map_or(0, |version| version.payload.len());
             }
-            run_examine(record, now, (examine, kind, inputs), arena)
+            run_examine(record, now, examine, kind, reach, inputs, arena)
         });
         self.processed_bytes = scanned_bytes;
         step
@@ -200,7 +202,7 @@ impl<'a, C: Cells> CellOp<'a, C> {
         let at_ms = self.at_ms();
         let expiry = self.to_own_time(expiry);
         let step = self.update(|ctx, old, draft| {
-            let verdict = ctx.store_version((kind, value, expiry), at_ms, old, draft)?;
+            let verdict = ctx.store_version(NewValue { kind, payload: value, expiry }, at_ms, old, draft)?;
             Ok((Outcome::Written, verdict))
         });
         if kind.is_collection() {
@@ -295,7 +297,7 @@ impl<'a, C: Cells> CellOp<'a, C> {
             let inputs = Inputs::at(now, params.numbers, operand);
             let expiry = current.and_then(|current| current.expiry);
             let kind = params.kind.unwrap_or_default();
-            let mut next = Draft::new((kind, expiry), value, arena);
+            let mut next = Draft::new(kind, expiry, value, arena);
             if let (Some(current), Some(string)) = (&mut current, &mut detached) {
                 current.value = string.bytes;
                 next.patches = Some(&mut string.patches);
@@ -309,23 +311,25 @@ impl<'a, C: Cells> CellOp<'a, C> {
             let is_rebuilt = start.as_ref().is_some_and(BaseValue::is_rebuilt);
             let is_trimmed = is_rebuilt && params.reach == Reach::ExpiredFields;
             let effect = if is_trimmed && effect == Effect::Keep { Effect::Touch } else { effect };
-            let (effect, kind, expiry) = seal_field_ttl((effect, kind, expiry), (current, is_rebuilt), value);
+            let (effect, kind, expiry) = seal_field_ttl(effect, kind, expiry, current, is_rebuilt, value);
             let patched_len = detached.as_mut().and_then(|string| {
                 string.effect = effect;
                 string.patched_len()
             });
             copied_bytes = value.len();
             let is_edit = params.reach == Reach::Bytes && effect == Effect::Write;
-            let lengths = || (current.map_or(0, |it| it.value.len()), patched_len.unwrap_or(value.len()));
-            if is_edit && (has_gap || ctx.replica.large_store.should_split_string(lengths())) {
+            let old_len = current.map_or(0, |it| it.value.len());
+            let new_len = patched_len.unwrap_or(value.len());
+            if is_edit && (has_gap || ctx.replica.large_store.should_split_string(old_len, new_len)) {
                 arena.truncate(arena_len);
                 return Err(Failure::Retry(Retry::Large));
             }
-            let fits = ctx.check_fit(start.as_ref(), (effect, kind), value, key_bytes + patched_len.unwrap_or(0));
+            let fits = ctx.check_fit(start.as_ref(), effect, kind, value, key_bytes + patched_len.unwrap_or(0));
             let effect = fits.inspect_err(|_| arena.truncate(arena_len))?;
             let effect = if current.is_none() && effect == Effect::Touch { Effect::Keep } else { effect };
             let is_emptied = current.is_some_and(|current| current.kind.is_collection());
-            let verdict = ctx.store_effect((effect, is_emptied), ((kind, value, expiry), at_ms), old, draft)?;
+            let new = NewValue { kind, payload: value, expiry };
+            let verdict = ctx.store_effect(effect, is_emptied, new, at_ms, old, draft)?;
             if matches!(effect, Effect::Write | Effect::Replace) {
                 written = kind;
             }
@@ -346,14 +350,17 @@ impl<'a, C: Cells> CellOp<'a, C> {
     /// has fewer elements than before.
     pub(super) fn write_large(
         &mut self,
-        (effect, has_shrunk): (Effect, bool),
-        (kind, value, expiry): (ValueKind, &[u8], Option<u64>),
-        (answer, has_side_effect, wakes): (Answer, bool, Wakes),
+        effect: Effect,
+        has_shrunk: bool,
+        NewValue { kind, payload, expiry }: NewValue<'_>,
+        answer: Answer,
+        has_side_effect: bool,
+        wakes: Wakes,
     ) -> OpResult {
         let at_ms = self.at_ms();
-        let mut value = value.to_vec();
+        let mut value = payload.to_vec();
         let expiry = self.to_own_time(expiry);
-        let (effect, kind, expiry) = seal_field_ttl((effect, kind, expiry), (None, false), &mut value);
+        let (effect, kind, expiry) = seal_field_ttl(effect, kind, expiry, None, false, &mut value);
         if matches!(effect, Effect::Write | Effect::Replace) && !has_shrunk {
             let beside = if has_chunks(kind, &value) { CELL_OVERHEAD_BYTES } else { 0 };
             let key = if kind == ValueKind::String {
@@ -365,7 +372,8 @@ impl<'a, C: Cells> CellOp<'a, C> {
         }
         let step = self.update(|ctx, old, draft| {
             let ctx = &ctx.for_update();
-            let verdict = ctx.store_effect((effect, true), ((kind, &value, expiry), at_ms), old, draft)?;
+            let new = NewValue { kind, payload: &value, expiry };
+            let verdict = ctx.store_effect(effect, true, new, at_ms, old, draft)?;
             Ok((
                 Outcome::Changed(answer),
                 if has_shrunk && verdict == Verdict::Put { Verdict::Relieve } else { verdict },
@@ -380,7 +388,7 @@ impl<'a, C: Cells> CellOp<'a, C> {
 
     /// Stores a hash without its expired fields, or removes it if none remain. Each replica does this independently,
     /// because the version and its visible contents stay the same.
-    pub(super) fn sweep(&mut self, (effect, value): (Effect, &[u8]), answer: Answer) -> OpResult {
+    pub(super) fn sweep(&mut self, effect: Effect, value: &[u8], answer: Answer) -> OpResult {
         let at_ms = self.at_ms();
         self.update(|ctx, old, draft| {
             let winner = if effect == Effect::Keep { None } else { old.winner(at_ms) };
@@ -470,7 +478,7 @@ impl<'a, C: Cells> CellOp<'a, C> {
                 let raw = &RecordView::decode_or_empty(bytes);
                 let raw = raw.as_ref().map_err(|error| unreadable(*error))?;
                 let (context, digest) = replication.as_ref().map_or((nothing, None), |it| (it.context, it.digest));
-                let ctx = args.write_context::<C>((raw, flushed), (context, digest), leader);
+                let ctx = args.write_context::<C>(raw, flushed, context, digest, leader);
                 let mut old = raw.after_flush(flushed);
                 let merged = match &leader {
                     Some(leader) if !C::IS_OVERLAY => ctx.merge_quorum(leader, &old, draft.key())?,
@@ -487,7 +495,7 @@ impl<'a, C: Cells> CellOp<'a, C> {
                     (decided, Some(leader)) => ctx.repropose_if_needed(leader, &old, decided, draft)?,
                     (decided, None) => decided.map(|(outcome, verdict)| (Ok(outcome), verdict))?,
                 };
-                let verdict = allow_if_frees_space(verdict, (database, &old), draft);
+                let verdict = allow_if_frees_space(verdict, database, &old, draft);
                 if let Some(replication) = &mut replication {
                     put_for_replicas(replication, verdict, &old, draft, leader.is_some())?;
                     if !self.changes_chunks {
@@ -544,8 +552,10 @@ impl<'a> UpdateArgs<'a> {
     #[inline]
     fn write_context<C: Cells>(
         &self,
-        (raw, flushed): (&'a RecordView<'a>, Time),
-        (context, digest): (&'a Context, Option<&'a CellDigest>),
+        raw: &'a RecordView<'a>,
+        flushed: Time,
+        context: &'a Context,
+        digest: Option<&'a CellDigest>,
         leader: Option<LeaderContext<'a>>,
     ) -> WriteContext<'a> {
         let UpdateArgs { replica, partition, now, database, .. } = *self;
@@ -598,7 +608,8 @@ fn after_update(update: Update, decided: Result<Outcome, Failure>) -> Applied {
 #[inline]
 fn allow_if_frees_space(
     verdict: Verdict,
-    (database, old): (Database, &RecordView<'_>),
+    database: Database,
+    old: &RecordView<'_>,
     draft: &storage::Draft<'_>,
 ) -> Verdict {
     let is_shrinking = verdict == Verdict::Put && draft.is_disk_full() && frees_space(database, old, draft.record());
@@ -609,8 +620,11 @@ fn allow_if_frees_space(
 /// earlier, so a new expiry requires a new value. The same applies if expired fields were filtered out (`is_rebuilt`),
 /// because the record still has all fields and the old expiry.
 fn seal_field_ttl(
-    (effect, kind, expiry): (Effect, ValueKind, Option<u64>),
-    (current, is_rebuilt): (Option<Current<'_>>, bool),
+    effect: Effect,
+    kind: ValueKind,
+    expiry: Option<u64>,
+    current: Option<Current<'_>>,
+    is_rebuilt: bool,
     value: &mut Vec<u8>,
 ) -> (Effect, ValueKind, Option<u64>) {
     match (effect, current) {

@@ -110,7 +110,7 @@ impl Replica {
 
     /// Whether a long command has locked `key`.
     #[must_use]
-    pub fn is_locked_by_long_command(&self, (database, key): (Database, &[u8])) -> bool {
+    pub fn is_locked_by_long_command(&self, database: Database, key: &[u8]) -> bool {
         self.engine.locked_keys().is_some_and(|locked| locked.contains(&Replica::cell(database, key)))
     }
 
@@ -131,7 +131,7 @@ impl Replica {
         }
         let cells = &mut LongCells { replica: self, cells, txn };
         match operation.action {
-            Action::Build(recipe, params) => self.large().apply_build(cells, (operation, recipe, params), work),
+            Action::Build(recipe, params) => self.large().apply_build(cells, operation, recipe, params, work),
             _ => self.apply_with_chunks(cells, operation, work),
         }
     }
@@ -145,7 +145,7 @@ impl Replica {
         self.clock.hlc().raise_floor(time);
         for database in databases {
             let previous = txn.flushed.lock().get(database).copied().unwrap_or_else(|| self.flush_time(*database));
-            self.advance_watches(*database, (previous, time), Some(txn));
+            self.advance_watches(*database, previous, time, Some(txn));
         }
         let (ranges, has_chunks) = self.database_ranges(databases);
         txn.drops_all_chunks.fetch_or(has_chunks, Ordering::Relaxed);

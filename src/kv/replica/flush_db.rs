@@ -181,7 +181,7 @@ impl Replica {
         }
         self.expiry.schedule.forget(|_, database| flushes.iter().any(|(flushed, _)| *flushed == database));
         for (database, time) in flushes {
-            self.advance_watches(*database, (self.flush_time(*database), *time), None);
+            self.advance_watches(*database, self.flush_time(*database), *time, None);
             self.flush_times[usize::from(database.0)].store(time.0, Ordering::Release);
         }
         self.changes.append(&FeedItem::flushed());

@@ -61,10 +61,10 @@ impl Replica {
     ) -> Result<MergeResult, Failure> {
         let cells = &mut BufferedCells { engine: &self.engine, fetched, buffer };
         if fence == Time::ZERO {
-            return self.merge_into(cells, cell, (theirs, RecordOrigin::of_sync(node, fence)));
+            return self.merge_into(cells, cell, theirs, RecordOrigin::of_sync(node, fence));
         }
-        match self.forget_fenced_overwrite(cell, (theirs, fence), fetched)? {
-            MergeResult::Stored(_) => self.defer_in(cells, cell, (node, theirs, fence)),
+        match self.forget_fenced_overwrite(cell, theirs, fence, fetched)? {
+            MergeResult::Stored(_) => self.defer_in(cells, cell, node, theirs, fence),
             other => Ok(other),
         }
     }

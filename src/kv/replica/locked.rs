@@ -13,7 +13,7 @@ use crate::replica::cell_op::{CellOp, applied, view};
 use crate::replica::key::{HEAD_BYTES, append_key, encode_key, is_key_of, key_head};
 use crate::replica::large::LargeError;
 use crate::replica::large::delta::{DeltaChain, ElementChange};
-use crate::replica::large::replicate::key_state;
+use crate::replica::large::replicate::{ChunkSupply, key_state};
 use crate::replica::leader::LeaderContext;
 use crate::replica::operation::{Action, Existed, Fingerprint, Operation, Outcome};
 use crate::replica::read::read_outcome;
@@ -63,7 +63,8 @@ impl KeySet {
         &mut self,
         access: Access,
         operations: impl Iterator<Item = &'a Operation>,
-        (input, arena): (&[u8], &[u8]),
+        input: &[u8],
+        arena: &[u8],
         scratch: &mut Scratch,
     ) {
         self.access = access;
@@ -178,7 +179,8 @@ impl Replica {
     /// reported as cold.
     pub(crate) fn apply_multi_get(
         &self,
-        (multi_get, index): (&MultiGet<'_>, usize),
+        multi_get: &MultiGet<'_>,
+        index: usize,
         operation: &Operation,
         work: Workspace<'_>,
     ) -> Applied {
@@ -189,7 +191,7 @@ impl Replica {
         let mut outcome = Ok(None);
         let read = multi_get.read(index, fetched, &mut |bytes| {
             if let Some(work) = work.take() {
-                let answered = |record| read_outcome(operation, (&record, flushed), work).transpose();
+                let answered = |record| read_outcome(operation, &record, flushed, work).transpose();
                 outcome = view(bytes, flushed).and_then(answered);
             }
         });
@@ -247,7 +249,7 @@ impl Replica {
         }
         let work = Workspace { input, arena: &mut *arena, scratch: &mut *scratch, fetched, now, replication, leader };
         let applied = match next {
-            Some(next) => self.apply_at_key((&mut *transaction, next), operation, work),
+            Some(next) => self.apply_at_key(&mut *transaction, next, operation, work),
             None => self.apply_to_cells(transaction, operation, work),
         };
         if !needs_chunks(&applied) {
@@ -256,7 +258,7 @@ impl Replica {
         let mut key = Vec::new();
         encode_key(operation.database, operand_bytes(operation.key, input, arena), &mut key);
         let work = Workspace { input, arena, scratch: &mut *scratch, fetched, now, replication: None, leader };
-        let applied = self.large().apply_large_locked((transaction, &key), operation, work);
+        let applied = self.large().apply_large_locked(transaction, &key, operation, work);
         if matches!(applied, Applied::Cold) {
             let mut missing = scratch.take_missing();
             // Storing a large value reaches this point even if its key is not locked, and a fetch would not lock it.
@@ -281,8 +283,14 @@ impl Replica {
         let mut missing = Vec::new();
         let before = key_state(&mut locked.transaction, cell);
         let now = self.clock.now();
-        let joined =
-            self.large().merge_quorum_large((&mut locked.transaction, cell), (leader, None), (&[], &mut missing), now);
+        let joined = self.large().merge_quorum_large(
+            &mut locked.transaction,
+            cell,
+            leader,
+            None,
+            ChunkSupply { fetched: &[], missing: &mut missing },
+            now,
+        );
         let after = key_state(&mut locked.transaction, cell);
         if after != before {
             locked.delta_chains.entry(cell.to_vec()).or_default().extend(&before, &after, ElementChange::Nothing);
@@ -327,7 +335,7 @@ impl Replica {
     ) -> Result<Lsn, Failure> {
         let chain = locked.delta_chains.get(cell).cloned();
         self.read_locked(locked, cell, &mut |record| {
-            self.large_store.put_logged((cell, record), chain.as_ref(), out);
+            self.large_store.put_logged(cell, record, chain.as_ref(), out);
         })
     }
 

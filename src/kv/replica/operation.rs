@@ -432,11 +432,7 @@ pub(super) struct Patch {
 impl<'a> Draft<'a> {
     /// Creates a draft with the type that the update expects, and the current expiry.
     #[inline]
-    pub(crate) fn new(
-        (kind, expiry): (ValueKind, Option<u64>),
-        value: &'a mut Vec<u8>,
-        arena: &'a mut Vec<u8>,
-    ) -> Self {
+    pub(crate) fn new(kind: ValueKind, expiry: Option<u64>, value: &'a mut Vec<u8>, arena: &'a mut Vec<u8>) -> Self {
         Draft {
             value,
             kind,

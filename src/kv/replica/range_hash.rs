@@ -68,7 +68,7 @@ impl Replica {
 
     /// Returns the key range of the leaf at index `index` of a database in `partition`.
     #[must_use]
-    pub(crate) fn leaf_key_range(&self, partition: PartitionId, (database, index): (u8, usize)) -> ScanRange {
+    pub(crate) fn leaf_key_range(&self, partition: PartitionId, database: u8, index: usize) -> ScanRange {
         leaf_range(partition.0 * self.options.layout.slots_per_partition(), database, index)
     }
 

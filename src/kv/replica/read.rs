@@ -230,7 +230,10 @@ fn copy_value(value: &[u8], arena: &mut Vec<u8>) -> Span {
 pub(super) fn run_examine(
     record: &RecordView<'_>,
     now: Moment,
-    (examine, (kind, reach), inputs): (Examine, (Option<ValueKind>, Reach), &Inputs<'_>),
+    examine: Examine,
+    kind: Option<ValueKind>,
+    reach: Reach,
+    inputs: &Inputs<'_>,
     arena: &mut Vec<u8>,
 ) -> Result<Outcome, Failure> {
     let start = base_value(record, now, kind, reach, inputs.numbers)?;
@@ -272,7 +275,8 @@ pub(super) fn fingerprint(record: &RecordView<'_>, at_ms: u64, flushed: Time) ->
 /// Returns the outcome of a read-only operation on `record`, or `None` if the operation is a write.
 pub(super) fn read_outcome(
     operation: &Operation,
-    (record, flushed): (&RecordView<'_>, Time),
+    record: &RecordView<'_>,
+    flushed: Time,
     work: Workspace<'_>,
 ) -> Option<Result<Outcome, Failure>> {
     let Workspace { input, arena, now, .. } = work;
@@ -285,7 +289,7 @@ pub(super) fn read_outcome(
         Action::Examine(examine, params) => {
             let operand = &*detached_operand(params.operand, input, arena);
             let inputs = Inputs::at(now, params.numbers, operand);
-            return Some(run_examine(record, now, (examine, (params.kind, params.reach), &inputs), arena));
+            return Some(run_examine(record, now, examine, params.kind, params.reach, &inputs, arena));
         }
         Action::Write { .. } | Action::Store { .. } | Action::Delete | Action::Change(..) => return None,
         Action::ReplaceCovered { .. } | Action::RemoveCovered { .. } | Action::Build(..) => return None,

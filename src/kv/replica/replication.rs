@@ -142,13 +142,13 @@ impl Replica {
     #[must_use]
     pub fn cell(database: Database, key: &[u8]) -> Vec<u8> {
         let mut cell = Vec::new();
-        Replica::encode_cell((database, key), &mut cell);
+        Replica::encode_cell(database, key, &mut cell);
         cell
     }
 
     /// Like [`Replica::cell`], but overwrites the buffer `cell`.
     #[inline]
-    pub(crate) fn encode_cell((database, key): (Database, &[u8]), cell: &mut Vec<u8>) {
+    pub(crate) fn encode_cell(database: Database, key: &[u8], cell: &mut Vec<u8>) {
         encode_key(database, key, cell);
     }
 
@@ -223,7 +223,7 @@ impl Replica {
         record: &RecordView<'_>,
         work: Workspace<'_>,
     ) -> Option<Result<Outcome, Failure>> {
-        read_outcome(operation, (record, self.flush_time(operation.database)), work)
+        read_outcome(operation, record, self.flush_time(operation.database), work)
     }
 
     /// Returns the engine key `first`, which was found cold, and the cold keys among `others`, without duplicates.
@@ -249,17 +249,18 @@ impl Replica {
     pub fn merge_record(
         &self,
         cell: &[u8],
-        (theirs, origin): (&RecordView<'_>, RecordOrigin),
+        theirs: &RecordView<'_>,
+        origin: RecordOrigin,
         fetched: &[Fetched],
     ) -> Result<MergeResult, Failure> {
         if origin.latest.is_some_and(|latest| theirs.newest_time() > latest) {
             return Ok(MergeResult::TooFarAhead);
         }
         if !theirs.versions().any(|version| is_delta(&version)) {
-            return self.merge_into(&mut SingleKeyCells { engine: &self.engine, fetched }, cell, (theirs, origin));
+            return self.merge_into(&mut SingleKeyCells { engine: &self.engine, fetched }, cell, theirs, origin);
         }
-        let result = self.large().merge_large(cell, (theirs, origin.commit), fetched, |cells, theirs| {
-            self.merge_into(cells, cell, (theirs, origin))
+        let result = self.large().merge_large(cell, theirs, origin.commit, fetched, |cells, theirs| {
+            self.merge_into(cells, cell, theirs, origin)
         })?;
         if matches!(result, MergeResult::MissingBase) && origin.commit.is_none() {
             return self.refuse_without_base(cell, theirs, origin.fence, fetched);
@@ -292,7 +293,8 @@ impl Replica {
         &self,
         cells: &mut C,
         cell: &[u8],
-        (theirs, origin): (&RecordView<'_>, RecordOrigin),
+        theirs: &RecordView<'_>,
+        origin: RecordOrigin,
     ) -> Result<MergeResult, Failure> {
         let (slot, database) = key_head(cell).unwrap_or_default();
         let mut op = CellOp::new(self, cells, cell, self.clock.now());
@@ -308,7 +310,7 @@ impl Replica {
                 return Ok((Outcome::Absent, Verdict::Keep));
             }
             let theirs = theirs.after_flush(self.flush_time(database));
-            if origin.may_be_late && is_late(mine, &theirs, (self.gc.closed_until(partition), op.purge_floor())) {
+            if origin.may_be_late && is_late(mine, &theirs, self.gc.closed_until(partition), op.purge_floor()) {
                 fenced = 1;
                 return Ok((Outcome::Absent, Verdict::Keep));
             }
@@ -365,19 +367,20 @@ impl Replica {
     pub(crate) fn defer_to(
         &self,
         cell: &[u8],
-        (node, theirs, fence): (NodeNumber, &RecordView<'_>, Time),
+        node: NodeNumber,
+        theirs: &RecordView<'_>,
+        fence: Time,
         fetched: &[Fetched],
     ) -> Result<MergeResult, Failure> {
-        let forgotten = self.forget_fenced_overwrite(cell, (theirs, fence), fetched)?;
+        let forgotten = self.forget_fenced_overwrite(cell, theirs, fence, fetched)?;
         if !matches!(forgotten, MergeResult::Stored(_)) {
             return Ok(forgotten);
         }
         if !theirs.versions().any(|version| is_delta(&version)) {
-            return self.defer_in(&mut SingleKeyCells { engine: &self.engine, fetched }, cell, (node, theirs, fence));
+            return self.defer_in(&mut SingleKeyCells { engine: &self.engine, fetched }, cell, node, theirs, fence);
         }
-        self.large().merge_large(cell, (theirs, None), fetched, |cells, theirs| {
-            self.defer_in(cells, cell, (node, theirs, fence))
-        })
+        self.large()
+            .merge_large(cell, theirs, None, fetched, |cells, theirs| self.defer_in(cells, cell, node, theirs, fence))
     }
 
     /// Empties the local record if `fence` rejects a version that was to replace one of `theirs`. Otherwise its context
@@ -385,7 +388,8 @@ impl Replica {
     pub(super) fn forget_fenced_overwrite(
         &self,
         cell: &[u8],
-        (theirs, fence): (&RecordView<'_>, Time),
+        theirs: &RecordView<'_>,
+        fence: Time,
         fetched: &[Fetched],
     ) -> Result<MergeResult, Failure> {
         let (_, database) = key_head(cell).unwrap_or_default();
@@ -406,7 +410,9 @@ impl Replica {
         &self,
         cells: &mut C,
         cell: &[u8],
-        (node, theirs, fence): (NodeNumber, &RecordView<'_>, Time),
+        node: NodeNumber,
+        theirs: &RecordView<'_>,
+        fence: Time,
     ) -> Result<MergeResult, Failure> {
         let (slot, database) = key_head(cell).unwrap_or_default();
         let mut is_deposed = false;
@@ -510,7 +516,7 @@ pub(super) fn merge_result(applied: Applied) -> Result<MergeResult, Failure> {
 
 /// Whether `theirs` has a write that is unknown here and not later than `closed`. Deletes up to `floor` are ignored,
 /// because they may be purged here and still stored elsewhere.
-fn is_late(mine: &RecordView<'_>, theirs: &RecordView<'_>, (closed, floor): (Time, Time)) -> bool {
+fn is_late(mine: &RecordView<'_>, theirs: &RecordView<'_>, closed: Time, floor: Time) -> bool {
     if closed == Time::ZERO {
         return false;
     }

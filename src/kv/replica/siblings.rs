@@ -31,7 +31,8 @@ impl<C: Cells> CellOp<'_, C> {
     pub(super) fn replace_covered(
         &mut self,
         token: &Context,
-        (payload, expiry): (&[u8], Option<u64>),
+        payload: &[u8],
+        expiry: Option<u64>,
         arena: &mut Vec<u8>,
     ) -> Result<Applied, Failure> {
         let at_ms = self.at_ms();

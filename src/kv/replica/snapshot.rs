@@ -34,7 +34,7 @@ impl Replica {
                 break (facts, snapshot);
             }
         };
-        let copied = write_snapshot(&snapshot, (&facts, self.clock.system_time_ms()), to);
+        let copied = write_snapshot(&snapshot, &facts, self.clock.system_time_ms(), to);
         match &copied {
             Ok(Inspection { files, bytes, .. }) => {
                 tracing::info!(to = %to.display(), files, bytes, "snapshot created and verified");
@@ -50,7 +50,7 @@ impl Replica {
 ///
 /// # Errors
 /// Returns the reason why no snapshot was made. Any leftovers have no ledger, so they cannot be mistaken for one.
-pub fn write_snapshot(snapshot: &Snapshot, (facts, now_ms): (&Facts, u64), to: &Path) -> Result<Inspection, Failure> {
+pub fn write_snapshot(snapshot: &Snapshot, facts: &Facts, now_ms: u64, to: &Path) -> Result<Inspection, Failure> {
     let disk = &**snapshot.disk();
     let is_new = match disk.list(to) {
         Ok(names) if names.is_empty() => false,
@@ -65,7 +65,7 @@ pub fn write_snapshot(snapshot: &Snapshot, (facts, now_ms): (&Facts, u64), to: &
         Err(error) => return Err(storage_failure(error)),
     };
     let names = dirs_to_sync(disk, to);
-    write(snapshot, (facts, now_ms), (to, &names)).inspect_err(|_| {
+    write(snapshot, facts, now_ms, to, &names).inspect_err(|_| {
         // The topmost directory already existed.
         let made = names.split_last().map_or(&[][..], |(_, made)| made);
         remove_partial(disk, to, if is_new { made } else { &[] });
@@ -77,11 +77,7 @@ fn storage_failure(error: io::Error) -> Failure {
 }
 
 /// Writes and verifies the copy, and fsyncs the directories `names`.
-fn write(
-    snapshot: &Snapshot,
-    (facts, now_ms): (&Facts, u64),
-    (to, names): (&Path, &[&Path]),
-) -> Result<Inspection, Failure> {
+fn write(snapshot: &Snapshot, facts: &Facts, now_ms: u64, to: &Path, names: &[&Path]) -> Result<Inspection, Failure> {
     let disk = &**snapshot.disk();
     let store = to.join(FOLDER);
     disk.make_dir(&store).map_err(storage_failure)?;
@@ -96,7 +92,7 @@ fn write(
     names.iter().try_for_each(|dir| disk.sync_dir(dir)).map_err(storage_failure)?;
     let data = snapshot.dir().parent().unwrap_or(Path::new("."));
     file::copy(disk, data, to).map_err(storage_failure)?;
-    Ledger::write_copy(disk, to, (facts, now_ms))?;
+    Ledger::write_copy(disk, to, facts, now_ms)?;
     Ok(found)
 }
 
@@ -173,13 +169,13 @@ mod tests {
                 let before = machine.disk.files();
                 let first = machine.disk.operations();
                 machine.disk.fail_at(first + at, Fault::Full);
-                let copied = write_snapshot(&snapshot, (&ledger.facts(), 1), to);
+                let copied = write_snapshot(&snapshot, &ledger.facts(), 1, to);
                 machine.disk.heal();
                 if copied.is_err() {
                     failures += 1;
                     assert_eq!(machine.disk.files(), before, "operation {at}");
                     assert_eq!(machine.disk.list(to).is_ok(), is_there, "operation {at}");
-                    write_snapshot(&snapshot, (&ledger.facts(), 1), to).expect("there is room again");
+                    write_snapshot(&snapshot, &ledger.facts(), 1, to).expect("there is room again");
                 } else if machine.disk.operations() <= first + at {
                     break;
                 }
@@ -192,8 +188,8 @@ mod tests {
     fn snapshot_in_new_directories_survives_power_loss() {
         let (machine, ledger, snapshot) = stopped();
         let to = Path::new("/some/new/place");
-        write_snapshot(&snapshot, (&ledger.facts(), 1), to).expect("an empty place");
-        let again = write_snapshot(&snapshot, (&ledger.facts(), 1), to);
+        write_snapshot(&snapshot, &ledger.facts(), 1, to).expect("an empty place");
+        let again = write_snapshot(&snapshot, &ledger.facts(), 1, to);
         assert!(matches!(again, Err(Failure::Refused(_))), "the store is sound");
         let disk = machine.disk.crash_with(Survival::Nothing);
         assert!(disk.list(to).expect("the names are durable").contains(&"ledger".to_owned()));

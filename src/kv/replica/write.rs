@@ -47,6 +47,14 @@ pub(super) struct WriteContext<'a> {
 /// always earlier than that.
 const CONCURRENCY_WINDOW_MS: u64 = 5_000;
 
+/// The value that a write stores.
+#[derive(Clone, Copy)]
+pub(super) struct NewValue<'a> {
+    pub(super) kind: ValueKind,
+    pub(super) payload: &'a [u8],
+    pub(super) expiry: Option<u64>,
+}
+
 impl WriteContext<'_> {
     /// Allocates a dot later than everything in `old` and in the majority's context. Call it under the key's lock.
     #[inline]
@@ -222,7 +230,7 @@ impl WriteContext<'_> {
     #[inline]
     pub(super) fn store_version(
         &self,
-        (kind, payload, expiry): (ValueKind, &[u8], Option<u64>),
+        NewValue { kind, payload, expiry }: NewValue<'_>,
         at_ms: u64,
         old: &RecordView<'_>,
         draft: &mut storage::Draft<'_>,
@@ -259,7 +267,7 @@ impl WriteContext<'_> {
     /// Replaces the visible value with one that was computed from it.
     fn store_computed(
         &self,
-        (kind, payload, expiry): (ValueKind, &[u8], Option<u64>),
+        NewValue { kind, payload, expiry }: NewValue<'_>,
         at_ms: u64,
         old: &RecordView<'_>,
         draft: &mut storage::Draft<'_>,
@@ -296,7 +304,8 @@ impl WriteContext<'_> {
     pub(super) fn check_fit(
         &self,
         start: Option<&BaseValue<'_>>,
-        (effect, kind): (Effect, ValueKind),
+        effect: Effect,
+        kind: ValueKind,
         value: &mut Vec<u8>,
         key_bytes: usize,
     ) -> Result<Effect, Failure> {
@@ -327,14 +336,16 @@ impl WriteContext<'_> {
     /// Applies an update's effect to the cell. `is_emptied` indicates that the removed value was a collection.
     pub(super) fn store_effect(
         &self,
-        (effect, is_emptied): (Effect, bool),
-        (value, at_ms): ((ValueKind, &[u8], Option<u64>), u64),
+        effect: Effect,
+        is_emptied: bool,
+        value: NewValue<'_>,
+        at_ms: u64,
         old: &RecordView<'_>,
         draft: &mut storage::Draft<'_>,
     ) -> Result<Verdict, Failure> {
         match effect {
             Effect::Keep => Ok(Verdict::Keep),
-            Effect::Touch => self.store_expiry(value.2, at_ms, old, draft),
+            Effect::Touch => self.store_expiry(value.expiry, at_ms, old, draft),
             Effect::Write => self.store_computed(value, at_ms, old, draft),
             Effect::Replace => self.store_version(value, at_ms, old, draft),
             Effect::Remove if is_emptied => self.store_delete(old, draft),

@@ -309,7 +309,7 @@ impl<'a> Evictor<'a> {
     async fn evict_at_leaders(self, victims: Vec<Victim>) -> usize {
         let mut by_leader: BTreeMap<Option<NodeNumber>, Vec<Victim>> = BTreeMap::new();
         for victim in victims {
-            let leader = self.coordinator.leader_candidates((victim.database, &victim.key)).first().copied();
+            let leader = self.coordinator.leader_candidates(victim.database, &victim.key).first().copied();
             by_leader.entry(leader).or_default().push(victim);
         }
         let evictions = by_leader.into_iter().map(|(leader, victims)| self.evict_at(leader, victims));
@@ -448,7 +448,7 @@ mod tests {
             let version = |time| Current { kind, value: b"v", expiry: None, written: Time(time), before: 0, after: 0 };
             let value = &mut Vec::new();
             let arena = &mut Vec::new();
-            let mut draft = Draft::new((kind, None), value, arena);
+            let mut draft = Draft::new(kind, None, value, arena);
             evict_if_unchanged(written.map(version), &Inputs { numbers, ..Inputs::default() }, &mut draft)
         };
         assert_eq!([effect(Some(7), [7, 0, 0]), effect(None, [7, 1, 0])], [Effect::Remove; 2]);

@@ -95,7 +95,7 @@ impl<'a> FieldExpirer<'a> {
     }
 
     fn leads_hash(&self, hash: &HashKey) -> bool {
-        let candidates = || self.coordinator.leader_candidates((hash.0, &hash.1));
+        let candidates = || self.coordinator.leader_candidates(hash.0, &hash.1);
         self.coordinator.cluster().is_none_or(|cluster| candidates().first() == Some(&cluster.me()))
     }
 

@@ -117,7 +117,7 @@ impl Watches {
             followed.pop_front();
         }
         let watch =
-            AbsentWatch::start(&self.replica, (id.database, &id.key), Fingerprint { hash: 0, newest: Time(id.seen) });
+            AbsentWatch::start(&self.replica, id.database, &id.key, Fingerprint { hash: 0, newest: Time(id.seen) });
         followed.extend(watch.map(|watch| (id, watch)));
         true
     }

@@ -172,7 +172,7 @@ mod tests {
                 commit: None,
             },
         );
-        assert!(matches!(replica.merge_record(&cell, (&record.view(), origin), &[]), Ok(MergeResult::Stored(_))));
+        assert!(matches!(replica.merge_record(&cell, &record.view(), origin, &[]), Ok(MergeResult::Stored(_))));
     }
 
     fn has(replica: &Replica, key: &str) -> bool {

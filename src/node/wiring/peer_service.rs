@@ -125,7 +125,7 @@ impl NodeService {
             topic::TOPOLOGY => Some(Box::pin(self.serve_topology(from, TopologyRequest::decode(bytes)?)).await),
             topic::GOSSIP => self.gossip.handle_request(bytes),
             topic::ANTI_ENTROPY => Some(match self.member_and_locality(from.node) {
-                Some(requester) => Box::pin(self.anti_entropy.answer(requester, bytes)).await,
+                Some((node, is_local_dc)) => Box::pin(self.anti_entropy.answer(node, is_local_dc, bytes)).await,
                 None => refused_non_member(),
             }),
             topic::BROADCAST => self.commands.answer_broadcast(bytes),

@@ -243,7 +243,7 @@ impl Cluster {
                 bootstrap_source: None,
                 commit: None,
             };
-            coordinator.replica().merge_record(&cell, (&record.view(), origin), &[]).unwrap();
+            coordinator.replica().merge_record(&cell, &record.view(), origin, &[]).unwrap();
         });
     }
 }

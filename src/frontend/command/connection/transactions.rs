@@ -75,7 +75,7 @@ fn finish_watch(finishing: &mut FinishContext<'_>) -> FinishResult {
     for (index, operation) in (1..finishing.args.count()).zip(finishing.first..) {
         if let Outcome::Fingerprint(seen) = finishing.batch.outcome(operation) {
             let key = finishing.args.get(index).to_vec();
-            let absent = AbsentWatch::start(finishing.services.coordinator.replica(), (database, &key), seen);
+            let absent = AbsentWatch::start(finishing.services.coordinator.replica(), database, &key, seen);
             let watched = Watched { database, key, fingerprint: seen, checked_until: None };
             if finishing.session.watched.count() < MAX_ANNOUNCED_KEYS {
                 finishing.services.watches.announce(watched.as_key());

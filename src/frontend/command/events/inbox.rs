@@ -196,7 +196,7 @@ impl Services {
         let (all, mut ready, mut start) = ([std::mem::take(&mut state.held), items].concat(), Vec::new(), 0);
         for (item, end) in FeedItem::decode_all(&all) {
             let is_held = item.reported == Reported::Stored
-                && self.coordinator.replica().is_locked_by_long_command((item.database, item.key));
+                && self.coordinator.replica().is_locked_by_long_command(item.database, item.key);
             let target = if is_held { &mut state.held } else { &mut ready };
             target.extend_from_slice(&all[start..end]);
             start = end;
@@ -357,7 +357,7 @@ impl Services {
             from,
             replicas: self.replicas(item).into_iter().filter(is_live).count(),
             is_known_here: from != self.admin.identity().node_number
-                && coordinator.coordinates_key((database, key))
+                && coordinator.coordinates_key(database, key)
                 && coordinator.replica().has_seen(database, key, dot),
         })
     }

@@ -168,7 +168,7 @@ impl Connection {
         let waiting = services.coordinator.replica().waiting();
         let database = self.session.database;
         let after = resolved.command.stream_positions(args, &keys, stream_ids);
-        let enter = || waiting.register(database, keys.iter().map(|key| args.get(*key)), (kind, group), &after);
+        let enter = || waiting.register(database, keys.iter().map(|key| args.get(*key)), kind, group, &after);
         let mut woken = if waiting.uses_wakeups() { WakeReason::Registered } else { WakeReason::RetryDue };
         let mut waiter = enter();
         client.set_last_command(resolved.index);

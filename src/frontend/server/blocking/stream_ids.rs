@@ -69,7 +69,7 @@ impl Connection {
         };
         let route = ForwardRoute {
             epoch: services.coordinator.epoch(),
-            members: services.coordinator.leader_candidates((session.database, key)),
+            members: services.coordinator.leader_candidates(session.database, key),
             levels: ConsistencyLevels { read: session.levels.read().0, ..ConsistencyLevels::default() },
             repeat: ForwardRetry::IfSlow,
             database: session.database,

@@ -156,7 +156,7 @@ impl Reactor {
         let attempt = async || {
             let rerouted = moved_key.map(|key| {
                 let epoch = coordinator.epoch();
-                ForwardRoute { members: coordinator.leader_candidates((target.database, key)), epoch, ..*target }
+                ForwardRoute { members: coordinator.leader_candidates(target.database, key), epoch, ..*target }
             });
             let replies = self.send_or_serve(rerouted.as_ref().unwrap_or(target).destination(receipt), &command).await;
             let reply = replies.into_iter().next().unwrap_or(Err(Failure::Stopping));
@@ -196,7 +196,8 @@ impl Reactor {
         }
         for (command, key) in commands.iter_mut().zip(keys) {
             let mut digest = Vec::with_capacity(DIGEST_BYTES);
-            let ballot = key.and_then(|key| coordinator.write_piggyback(key, &self.commit, &mut digest));
+            let ballot =
+                key.and_then(|(database, key)| coordinator.write_piggyback(database, key, &self.commit, &mut digest));
             command.piggyback = ballot.map(|ballot| (ballot, digest));
         }
     }

@@ -171,7 +171,7 @@ impl Connection {
         let database = work.database_of(entry)?;
         let key = first_key(entry_args(work, index))?;
         let as_of = coordinator.epoch();
-        let members = coordinator.leader_candidates((database, key));
+        let members = coordinator.leader_candidates(database, key);
         let levels = match &entry.step {
             RequestStep::Forward(_, target) => target.levels,
             _ => work.batch.levels(entry.operations.start),

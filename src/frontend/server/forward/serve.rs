@@ -518,7 +518,7 @@ fn plan_group(
         if let (Some(sender), Some(read), Disposition::Planned(run)) = (sender, &command.piggyback, disposition)
             && run.operations().len() == 1
         {
-            stage.batch.accept_piggyback(run.operations().start, (sender.node, sender.time), read);
+            stage.batch.accept_piggyback(run.operations().start, sender.node, sender.time, read);
         }
     }
     planned

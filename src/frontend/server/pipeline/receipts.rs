@@ -24,7 +24,7 @@ pub(crate) fn record_forward(receipt: &Receipt, part: &ParsedCommand<'_>, target
     let level = if command.flags.has(CommandFlags::WRITE) { levels.write } else { levels.read };
     let Some(node) = members.first() else { return };
     for key in command.key_indexes(*args) {
-        receipt.record_forward(*node, (*database, args.get(key)), level);
+        receipt.record_forward(*node, *database, args.get(key), level);
     }
 }
 

@@ -83,7 +83,7 @@ impl Reactor {
             }
         }
         let epoch = coordinator.epoch();
-        let leaders = coordinator.leader_candidates((exec.session.database, command.args.get(1)));
+        let leaders = coordinator.leader_candidates(exec.session.database, command.args.get(1));
         self.forward_planned(exec, command, run, leaders, epoch).await
     }
 

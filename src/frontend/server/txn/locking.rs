@@ -137,7 +137,7 @@ async fn take_turn(
         state.reply = stage.written_keys();
         state.reply.extend_from_slice(stage.output);
     }
-    Ok(match txns.end_turn(state, (turn, commits), stage.batch).await? {
+    Ok(match txns.end_turn(state, turn, commits, stage.batch).await? {
         TurnResult::Committed | TurnResult::RolledBack if matches!(result, Ok(_) | Err(Abort::Refused(_))) => result,
         _ => {
             stage.batch.discard_from(first);

@@ -130,7 +130,8 @@ impl DerefMut for Batch {
 impl Batch {
     /// Creates an internal batch that applies `action` to each key. The keys are copied into its arena.
     pub(super) fn for_keys<'a>(
-        (now, levels): (Moment, ConsistencyLevels),
+        now: Moment,
+        levels: ConsistencyLevels,
         keys: impl IntoIterator<Item = (Database, &'a [u8])>,
         action: Action,
     ) -> Batch {
@@ -361,7 +362,7 @@ impl Batch {
         let plan = &self.results.plan;
         let next = plan.requests.get(first..).unwrap_or(&[]);
         if next.len() > 1 {
-            replica.prefetch(cell_operations(next), (input, &plan.arena), &mut self.scratch);
+            replica.prefetch(cell_operations(next), input, &plan.arena, &mut self.scratch);
         }
     }
 
@@ -412,7 +413,7 @@ impl Batch {
         let mut keys = std::mem::take(&mut self.keys);
         let done = self.done();
         let plan = &self.results.plan;
-        keys.refill(access, cell_operations(&plan.requests[done..until]), (input, &plan.arena), &mut self.scratch);
+        keys.refill(access, cell_operations(&plan.requests[done..until]), input, &plan.arena, &mut self.scratch);
         keys
     }
 

@@ -73,7 +73,7 @@ impl Batch {
             };
             self.push_outcome(outcome);
             self.raise_position(shared.position());
-            self.traces().adopt(own, (shared.traces(), index));
+            self.traces().adopt(own, shared.traces(), index);
         }
     }
 

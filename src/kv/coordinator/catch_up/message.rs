@@ -55,7 +55,7 @@ impl SenderState {
     }
 }
 
-pub(super) fn dot_of((actor, time): (u64, u64)) -> Dot {
+pub(super) fn dot_of(actor: u64, time: u64) -> Dot {
     Dot::new(Actor::from_bits(actor), Time(time))
 }
 
@@ -65,7 +65,7 @@ fn put_dot(out: &mut Vec<u8>, dot: Dot) {
 }
 
 fn read_dot(reader: &mut Reader<'_>) -> Result<Dot, DecodeError> {
-    Ok(dot_of((reader.u64()?, reader.u64()?)))
+    Ok(dot_of(reader.u64()?, reader.u64()?))
 }
 
 pub(super) fn put_edits(out: &mut Vec<u8>, fence: Time, page: &EditPage) {
@@ -159,8 +159,8 @@ mod tests {
 
     #[test]
     fn pages_round_trip_and_arbitrary_bytes_decode_to_a_bounded_size() {
-        let dot = dot_of((1, 9));
-        let base = dot_of((2, 7));
+        let dot = dot_of(1, 9);
+        let base = dot_of(2, 7);
         let steps = vec![EditStep { dot, base, edits: [1, 2].into() }];
         let edits = EditPage { record: vec![3], chunk_sets: vec![(dot, 4)], steps, has_more: true };
         let chunks = ChunkPage { chunks: [(-5, vec![6]), (8, Vec::new())].into(), end: Some((dot, vec![7])) };

@@ -260,7 +260,7 @@ impl CatchUpRequest {
         let mut state = SenderState { is_busy, is_urgent: cluster.transfers().blocks_writes(key) };
         match self {
             CatchUpRequest::Edits(known) => {
-                let known = known.into_iter().map(dot_of);
+                let known = known.into_iter().map(|(actor, time)| dot_of(actor, time));
                 let fence = replica.advertised_fence(partition);
                 let read = move || {
                     let (page, position) = replica.large().edit_page(&cell, &known.collect::<Vec<_>>())?;
@@ -277,7 +277,7 @@ impl CatchUpRequest {
                 // The copy may keep the link so busy that its receiver cannot be asked in time.
                 cluster.catch_ups().record_progress(&cell, Instant::now());
                 let read = move || {
-                    let page = replica.large().chunk_page((&cell, chunk_set), (id, page))?;
+                    let page = replica.large().chunk_page(&cell, chunk_set, id, page)?;
                     let mut answer = state.encode();
                     answer.reserve(Threshold::CatchUpPageBytes.get());
                     put_chunks(&mut answer, &page);

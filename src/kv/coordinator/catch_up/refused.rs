@@ -145,7 +145,7 @@ impl Coordinator {
         let mut left = Vec::new();
         while !wanted.is_empty() && Instant::now() < until {
             let request = LeaderRequest::SmallCollections(wanted.iter().map(|it| it.key.clone()).collect());
-            let Some(answer) = self.roles().leader.call_with_timeout((node, cluster.options().timeout), &request).await
+            let Some(answer) = self.roles().leader.call_with_timeout(node, cluster.options().timeout, &request).await
             else {
                 break;
             };
@@ -176,8 +176,7 @@ impl Coordinator {
             if wanted.has_old_ballot && self.is_next_leader(cluster, &cell) {
                 outdated.push(wanted);
                 records.push((cell, record));
-            } else if wanted.has_old_ballot || self.store_fetched(cluster, &cell, (record, fence), false).await.is_err()
-            {
+            } else if wanted.has_old_ballot || self.store_fetched(cluster, &cell, record, fence, false).await.is_err() {
                 left.push(wanted);
             }
         }

@@ -195,7 +195,7 @@ impl CatchUpTask {
                 return Ok(());
             }
         }
-        self.coordinator.store_fetched(&self.cluster, &self.cell, (record, fence), sync.is_some()).await
+        self.coordinator.store_fetched(&self.cluster, &self.cell, record, fence, sync.is_some()).await
     }
 
     async fn fetch_offer(&self, node: NodeNumber, goal: Goal) -> Result<Offer, Failure> {
@@ -291,7 +291,7 @@ impl CatchUpTask {
         loop {
             let answer = match has_other_source {
                 true => self.coordinator.roles().leader.call_unless_hung(node, &request, PAGE_TIMEOUT).await,
-                false => self.coordinator.roles().leader.call_with_timeout((node, PAGE_TIMEOUT), &request).await,
+                false => self.coordinator.roles().leader.call_with_timeout(node, PAGE_TIMEOUT, &request).await,
             };
             if let Some((state, rest)) = answer.as_deref().and_then(SenderState::decode) {
                 self.update(|it| (it.substitute, it.bytes) = ((!state.is_busy).then_some(node), it.bytes + rest.len()));

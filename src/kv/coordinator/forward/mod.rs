@@ -265,7 +265,7 @@ impl Coordinator {
     /// The members that may lead the partition of `key`, in order of preference and possibly including this node. Empty
     /// on a standalone node.
     #[must_use]
-    pub fn leader_candidates(&self, (database, key): (Database, &[u8])) -> Vec<NodeNumber> {
+    pub fn leader_candidates(&self, database: Database, key: &[u8]) -> Vec<NodeNumber> {
         self.cluster().map_or_else(Vec::new, |cluster| {
             let view = cluster.view();
             cluster.leader_candidates(view.topology.placement_at(slot_of(database, key))).into_vec()
@@ -282,12 +282,12 @@ impl Coordinator {
     #[must_use]
     pub fn coordinates_operation(&self, batch: &Batch, input: &[u8], first: usize) -> bool {
         let first = cell_operations(batch.requests.get(first..).unwrap_or(&[])).next();
-        first.is_none_or(|first| self.coordinates_key((first.database, batch.operand(first.key, input))))
+        first.is_none_or(|first| self.coordinates_key(first.database, batch.operand(first.key, input)))
     }
 
     /// Whether this node is a replica of `key` and may coordinate for it.
     #[must_use]
-    pub fn coordinates_key(&self, (database, key): (Database, &[u8])) -> bool {
+    pub fn coordinates_key(&self, database: Database, key: &[u8]) -> bool {
         self.cluster()
             .is_none_or(|cluster| cluster.coordinates(cluster.view().topology.placement_at(slot_of(database, key))))
     }
@@ -309,7 +309,7 @@ impl Coordinator {
         let deadline = begun + cluster.options().timeout + TIMEOUT_MARGIN;
         let mut has_recent_topology = cluster.topology_is_recent(begun);
         loop {
-            let terms = self.forward_terms(cluster, (Instant::now(), deadline));
+            let terms = self.forward_terms(cluster, Instant::now(), deadline);
             let call = ForwardCall {
                 message: &message,
                 terms: &terms,
@@ -356,10 +356,10 @@ impl Coordinator {
     /// Whether the first command's leader has come up since `members` were chosen. They may then keep refusing it.
     fn has_leader_outside(&self, members: &[NodeNumber], commands: &[OutboundCommand<'_>]) -> bool {
         let Some(&OutboundCommand { database, key: Some(key), .. }) = commands.first() else { return false };
-        self.leader_candidates((database, key)).first().is_some_and(|leader| !members.contains(leader))
+        self.leader_candidates(database, key).first().is_some_and(|leader| !members.contains(leader))
     }
 
-    fn forward_terms(&self, cluster: &Cluster, (now, deadline): (Instant, Instant)) -> CallContext {
+    fn forward_terms(&self, cluster: &Cluster, now: Instant, deadline: Instant) -> CallContext {
         // The receiver uses the timestamp to measure the transit time, so an unreliable clock sends none.
         let time = if cluster.trusts_clock() { self.replica.clock().hlc_now() } else { Time::ZERO };
         CallContext { epoch: cluster.view().topology.epoch(), time, now, deadline }
@@ -392,7 +392,7 @@ impl Coordinator {
                 Err(error) => Err(error),
             };
             match answer {
-                Ok(frame) => match self.parse_replies(cluster, (*node, &frame), call.expected) {
+                Ok(frame) => match self.parse_replies(cluster, *node, &frame, call.expected) {
                     Some(replies) => return ForwardAttempt::Done(replies),
                     // They have waited there for so long that the members have to be chosen again.
                     None if !call.is_for_txn() && Instant::now() >= terms.deadline => {
@@ -448,7 +448,7 @@ impl Coordinator {
                 let limit = if is_last && !epoch_mismatch { LONGEST_WAIT } else { pace.stall_timeout() };
                 match timeout(limit, asked.next()).await {
                     Ok(Some((from, sent_epoch, Ok(frame)))) => {
-                        match self.parse_replies(cluster, (from, &frame), call.expected) {
+                        match self.parse_replies(cluster, from, &frame, call.expected) {
                             Some(replies) if matches!(replies.first(), Some(Err(Failure::TimedOut(_)))) => {
                                 reported = ForwardAttempt::Done(replies);
                             }
@@ -480,7 +480,7 @@ impl Coordinator {
             header: FrameHeader { kind, request: 0, epoch, time, time_left_ms: 0 },
             body: answer.body().to_vec().into(),
         };
-        let replies = self.parse_replies(cluster, (cluster.me(), &frame), ExpectedReplies { count, receipt });
+        let replies = self.parse_replies(cluster, cluster.me(), &frame, ExpectedReplies { count, receipt });
         replies.unwrap_or_else(|| fail_all(count, &Failure::NotFirst))
     }
 
@@ -488,7 +488,8 @@ impl Coordinator {
     fn parse_replies(
         &self,
         cluster: &Cluster,
-        (node, frame): (NodeNumber, &Frame),
+        node: NodeNumber,
+        frame: &Frame,
         ExpectedReplies { count, receipt }: ExpectedReplies<'_>,
     ) -> Option<ForwardReplies> {
         self.replica.clock().observe(frame.header.time, cluster.options().max_skew);

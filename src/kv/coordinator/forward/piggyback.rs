@@ -34,7 +34,8 @@ impl Coordinator {
     #[must_use]
     pub fn write_piggyback(
         &self,
-        (database, key): (Database, &[u8]),
+        database: Database,
+        key: &[u8],
         commit: &CommitQueue,
         bytes: &mut Vec<u8>,
     ) -> Option<Ballot> {
@@ -68,12 +69,7 @@ impl Coordinator {
 impl Batch {
     /// Stores the read that member `from` piggybacked on the command whose only operation is at `index`. `time` is that
     /// member's clock.
-    pub fn accept_piggyback(
-        &mut self,
-        index: usize,
-        (from, time): (NodeNumber, Time),
-        piggyback: &wire::Piggyback<'_>,
-    ) {
+    pub fn accept_piggyback(&mut self, index: usize, from: NodeNumber, time: Time, piggyback: &wire::Piggyback<'_>) {
         let digest = piggyback.digest().and_then(|digest| decode_digest(&digest, time));
         self.piggybacks
             .extend(digest.map(|digest| (index, PiggybackedRead { node: from, ballot: piggyback.ballot, digest })));

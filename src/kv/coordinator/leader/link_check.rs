@@ -103,7 +103,7 @@ impl Leader {
         if node == self.cluster.me() {
             return Some(self.cluster.serve_probe(targets).await);
         }
-        let answer = self.call_with_timeout((node, TEST_TIMEOUT), &LeaderRequest::Probe(targets)).await?;
+        let answer = self.call_with_timeout(node, TEST_TIMEOUT, &LeaderRequest::Probe(targets)).await?;
         postcard::from_bytes(&answer).ok()
     }
 }

@@ -229,7 +229,7 @@ impl Leader {
         let view = cluster.view();
         let answers = |node: &NodeNumber| cluster.is_reachable(*node) && !cluster.members().pace(*node).is_stalled();
         let asked = other_members(&view, cluster.me()).into_iter().filter(answers);
-        let asked = asked.map(|node| self.request_promises((node, &view), &ballots));
+        let asked = asked.map(|node| self.request_promises(node, &view, &ballots));
         // A member that hangs is asked again with the first read.
         drop(timeout(TAKEOVER_TIMEOUT, join_all(asked)).await);
         for (partition, ballot) in ballots {
@@ -252,7 +252,7 @@ impl Leader {
         partitions.filter_map(next).collect()
     }
 
-    async fn request_promises(&self, (node, view): (NodeNumber, &ClusterView), ballots: &[(PartitionId, Ballot)]) {
+    async fn request_promises(&self, node: NodeNumber, view: &ClusterView, ballots: &[(PartitionId, Ballot)]) {
         let held = ballots.iter().filter(|(partition, _)| view.placement(*partition).includes(node));
         let asked: Vec<_> = held.copied().collect();
         if asked.is_empty() {
@@ -274,7 +274,7 @@ impl Leader {
         request: &LeaderRequest,
         limit: Duration,
     ) -> Option<Vec<u8>> {
-        let mut call = pin!(self.call_with_timeout((node, limit), request));
+        let mut call = pin!(self.call_with_timeout(node, limit, request));
         loop {
             match timeout(LIVENESS_POLL, &mut call).await {
                 Ok(answer) => return answer,
@@ -287,7 +287,8 @@ impl Leader {
     /// Returns the answer of `node`, unless it refuses or takes longer than `limit`.
     pub(super) async fn call_with_timeout(
         &self,
-        (node, limit): (NodeNumber, Duration),
+        node: NodeNumber,
+        limit: Duration,
         request: &LeaderRequest,
     ) -> Option<Vec<u8>> {
         let bytes = encode(request);

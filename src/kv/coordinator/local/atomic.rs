@@ -81,7 +81,7 @@ impl Coordinator {
             let index = batch.done() - first;
             let NextRequest { request, work, .. } = batch.next_request(input);
             let applied = match request {
-                BatchRequest::Cell(operation) => self.replica.apply_multi_get((&snapshot, index), operation, work),
+                BatchRequest::Cell(operation) => self.replica.apply_multi_get(&snapshot, index, operation, work),
                 BatchRequest::GlobalRequest(..) => Applied::Cold,
             };
             if batch.record_applied(applied).is_some() {

@@ -113,7 +113,7 @@ impl Coordinator {
         let Some(held) = batch.exclusive.clone() else { return batch.fail_operation(Failure::Stopping) };
         let page = match global {
             GlobalRequest::Page(request) => {
-                self.replica.page_in(&page_order(batch, input, (database, request)), Some(&held))
+                self.replica.page_in(&page_order(batch, input, database, request), Some(&held))
             }
             GlobalRequest::RandomKey => self.replica.random_key(database, batch.now(), Some(&held)),
             GlobalRequest::Count => {

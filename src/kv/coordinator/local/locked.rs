@@ -154,7 +154,7 @@ impl Coordinator {
         let key = batch.operand(key, input).to_vec();
         let levels = batch.levels(index);
         let at_ms = batch.now().own_ms();
-        let entry = receipt.begin_key((database, &key), if action.is_write() { levels.write } else { levels.read });
+        let entry = receipt.begin_key(database, &key, if action.is_write() { levels.write } else { levels.read });
         let cell = Replica::cell(database, &key);
         let mut before = None;
         // If the record cannot be read, the operation fails too.

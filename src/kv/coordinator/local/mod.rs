@@ -67,13 +67,13 @@ impl Coordinator {
                 continue;
             };
             match want {
-                WaitReason::Global(database, global) => self.run_global(batch, input, (database, global)).await,
+                WaitReason::Global(database, global) => self.run_global(batch, input, database, global).await,
                 WaitReason::Record => self.fetch_cold(batch, input).await,
                 WaitReason::Capacity => {
                     backoff.reset_for(batch.done());
                     let is_key_locked = batch
                         .key_of(batch.done(), input)
-                        .is_some_and(|key| self.replica.is_locked_by_long_command(key));
+                        .is_some_and(|(database, key)| self.replica.is_locked_by_long_command(database, key));
                     if let Err(failure) = self.await_capacity(&mut backoff, is_key_locked).await {
                         batch.fail_operation(failure);
                     }

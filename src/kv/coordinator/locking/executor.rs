@@ -215,7 +215,8 @@ impl Transactions {
     pub(super) fn resend_state(
         &self,
         log: PartitionId,
-        (node, batch): (NodeNumber, Sequence),
+        node: NodeNumber,
+        batch: Sequence,
         commit: Option<&Arc<CommitQueue>>,
     ) {
         let Some(executor) = self.executor(log) else { return };
@@ -226,7 +227,8 @@ impl Transactions {
     /// Returns which batches of `log` are committed, once it is recovered under a ballot greater than `after`.
     pub(super) async fn log_history(
         &self,
-        (log, after): (PartitionId, Ballot),
+        log: PartitionId,
+        after: Ballot,
         commit: Option<&Arc<CommitQueue>>,
     ) -> Result<TxnHistory, Failure> {
         let executor = self.executor(log).ok_or(Failure::Moved)?;
@@ -592,7 +594,7 @@ fn call(
     {
         let message = to_message(request);
         let epoch = if may_use_older_epoch { cluster.epoch_to_send(&message, epoch) } else { epoch };
-        let answer = txns.call_txn((node, epoch, limit), &message);
+        let answer = txns.call_txn(node, epoch, limit, &message);
         return Box::pin(async move { LockResponse::decode(&answer.await.ok()?) });
     }
     let txns = Arc::clone(txns);
@@ -606,7 +608,7 @@ fn call(
         }
         // Later messages may overtake it meanwhile, as they may on the connection.
         let message = txns.io.on_pool(move || Ok(to_message(outgoing.request(node)))).await.ok()?;
-        let answer = txns.call_txn((node, epoch, limit), &message);
+        let answer = txns.call_txn(node, epoch, limit, &message);
         drop(message);
         answer.await.ok()
     });

@@ -118,7 +118,7 @@ impl Transactions {
             let txns = self.owned();
             let request = TxnRequest::Pause { log, cell: cell.into(), length };
             // If it is lost, the command asks again at the next batch.
-            cluster.background().spawn(async move { txns.ask_txn::<()>((executor, timeout), &request).await.ok() });
+            cluster.background().spawn(async move { txns.ask_txn::<()>(executor, timeout, &request).await.ok() });
         }
     }
 }

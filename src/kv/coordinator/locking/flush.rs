@@ -76,12 +76,12 @@ impl Transactions {
         let attempt = if log == GLOBAL_LOG { self.begin_attempt(log, NO_CLIENT) } else { None };
         let Some(attempt) = attempt else {
             // The leader needs up to one timeout each to lock, to commit and to change the topology.
-            let target = (log, 3 * self.cluster.options().timeout);
-            return self.ask_leader(target, &TxnRequest::Flush(database, time.0)).await;
+            let limit = 3 * self.cluster.options().timeout;
+            return self.ask_leader(log, limit, &TxnRequest::Flush(database, time.0)).await;
         };
         let request = TxnRequest::NumberedFlush { database, time: time.0, header: attempt.header() };
         // The leader times it out, unless it waits for a long transaction.
-        let mut answer = pin!(self.ask_leader::<FlushResponse>((log, LONGEST_WAIT), &request));
+        let mut answer = pin!(self.ask_leader::<FlushResponse>(log, LONGEST_WAIT, &request));
         let response = loop {
             match timeout(LEADER_POLL, &mut answer).await {
                 Ok(response) => break response?,
@@ -122,7 +122,7 @@ impl Transactions {
         let mut attempt = async || {
             let mut turn = self.await_turn(&mut txn, &batch).await?;
             self.replica.flush_overlay(&mut turn.overlay, &databases, time);
-            self.end_turn(&mut txn, (turn, true), &batch).await
+            self.end_turn(&mut txn, turn, true, &batch).await
         };
         match Box::pin(attempt()).await {
             Ok(TurnResult::Committed) => FlushResponse::Done,

@@ -202,7 +202,7 @@ impl Transactions {
         let deadline = Instant::now() + QUERY_TIMEOUT;
         let mut calls = FuturesUnordered::new();
         for node in nodes {
-            calls.push(self.ask_txn::<HolderReport>((node, QUERY_TIMEOUT), &request));
+            calls.push(self.ask_txn::<HolderReport>(node, QUERY_TIMEOUT, &request));
         }
         loop {
             if let Some(report) = timeout_at(deadline, calls.next()).await.ok()??.ok().filter(&is_wanted) {

@@ -216,7 +216,7 @@ impl BatchKeys {
         let are_all_up = view.topology.members().iter().all(|member| cluster.is_reachable(member.number));
         let check = |partition| match are_all_up {
             true => cluster.check_quarantine(view, ConsistencyLevel::Quorum, partition),
-            false => check_reachable(cluster, view, (ConsistencyLevel::Quorum, partition)),
+            false => check_reachable(cluster, view, ConsistencyLevel::Quorum, partition),
         };
         let refusal = |failure| Refusal::Failed(add_majority_hint(failure));
         self.wanted.retain(|key| {
@@ -365,7 +365,8 @@ fn accept_without(unread: &[NodeNumber], required: &mut RequiredNodes, coverage:
 pub(super) fn check_reachable(
     cluster: &Cluster,
     view: &ClusterView,
-    (level, partition): (ConsistencyLevel, PartitionId),
+    level: ConsistencyLevel,
+    partition: PartitionId,
 ) -> Result<(), Failure> {
     cluster.check_quarantine(view, level, partition)?;
     let requirement = view.read_requirement(level, partition);
@@ -428,8 +429,8 @@ impl ExecutorTask {
                 keys.required.nodes.extend(requests.nodes.iter().filter(|node| self.cluster.is_responsive(**node)));
             }
             let round_end = if keys.required.nodes.is_empty() { deadline } else { required_until };
-            let sent = self.send(&view, Some(batch.number), requests);
-            self.await_grants(keys, &view, sent, round_end).await;
+            let (message, silent) = self.send(&view, Some(batch.number), requests);
+            self.await_grants(keys, &view, message, silent, round_end).await;
             drop(view);
             let is_leader = self.is_leading();
             delayed_rounds += usize::from(keys.required.have_delayed);
@@ -454,7 +455,8 @@ impl ExecutorTask {
         &mut self,
         keys: &mut BatchKeys,
         view: &ClusterView,
-        (message, mut silent): (u64, BTreeSet<NodeNumber>),
+        message: u64,
+        mut silent: BTreeSet<NodeNumber>,
         end: Instant,
     ) {
         // The answers are slices of these.

@@ -311,7 +311,9 @@ impl Transactions {
     /// Sends `request` at once, under `epoch`, and returns a future for the encoded answer.
     pub(super) fn call_txn(
         &self,
-        (node, epoch, limit): (NodeNumber, Epoch, Duration),
+        node: NodeNumber,
+        epoch: Epoch,
+        limit: Duration,
         request: &PeerMessage,
     ) -> impl Future<Output = Result<Bytes, NoAnswer>> + use<> {
         let now = Instant::now();
@@ -343,17 +345,19 @@ impl Transactions {
     /// Sends `request` under the current epoch and waits up to `limit` for the answer.
     pub(super) async fn ask_txn<T: DeserializeOwned>(
         &self,
-        (node, limit): (NodeNumber, Duration),
+        node: NodeNumber,
+        limit: Duration,
         request: &TxnRequest<'_>,
     ) -> Result<T, NoAnswer> {
-        let answer = self.call_txn((node, self.cluster.epoch(), limit), &request.to_message()).await?;
+        let answer = self.call_txn(node, self.cluster.epoch(), limit, &request.to_message()).await?;
         postcard::from_bytes(&answer).map_err(|_| NoAnswer::Unknown)
     }
 
     /// Sends `request` to the first leader candidate of `log` that can lead it. Returns `None` if that is this node.
     pub(super) async fn ask_leader<T: DeserializeOwned>(
         &self,
-        (log, limit): (PartitionId, Duration),
+        log: PartitionId,
+        limit: Duration,
         request: &TxnRequest<'_>,
     ) -> Option<Result<T, NoAnswer>> {
         let cluster = &self.cluster;
@@ -368,7 +372,7 @@ impl Transactions {
             if !probe_liveness(cluster, node, &terms).await {
                 return Some(Err(NoAnswer::Refused));
             }
-            match self.ask_txn((node, limit), request).await {
+            match self.ask_txn(node, limit, request).await {
                 Err(NoAnswer::CannotLead) => {}
                 answer => return Some(answer),
             }

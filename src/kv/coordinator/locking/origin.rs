@@ -149,7 +149,7 @@ impl Transactions {
         let limit = cluster.options().timeout;
         let mut deadline = Instant::now() + limit;
         while Instant::now() < deadline {
-            let answer = match self.ask_leader((log, limit), &TxnRequest::LookUp(log, id)).await {
+            let answer = match self.ask_leader(log, limit, &TxnRequest::LookUp(log, id)).await {
                 Some(answer) => answer.ok(),
                 None => self.serve_lookup(log, id, None).await.ok(),
             };
@@ -184,7 +184,7 @@ impl Transactions {
                 let txns = self.owned();
                 self.cluster.background().spawn(async move {
                     let request = TxnRequest::Acknowledge(log, acknowledgement.clone());
-                    if txns.ask_leader::<()>((log, txns.cluster.options().timeout), &request).await.is_none() {
+                    if txns.ask_leader::<()>(log, txns.cluster.options().timeout, &request).await.is_none() {
                         txns.acknowledge(log, acknowledgement);
                     }
                 });

@@ -50,7 +50,7 @@ impl Transactions {
         let keys: Vec<_> = cells.iter().filter_map(|cell| owned_key(&cell.0)).collect();
         let levels = ConsistencyLevels { read: level, write: level };
         let keys = keys.iter().map(|(database, key)| (*database, &key[..]));
-        let mut read = Batch::for_keys((self.replica.clock().now(), levels), keys, Action::Stat);
+        let mut read = Batch::for_keys(self.replica.clock().now(), levels, keys, Action::Stat);
         read.progress = Some(CommandProgress::start());
         // The read's own error may say that the command was not executed, upon which a client would repeat it.
         let confirmed = Box::pin(self.coordinator()?.run_to_end(&self.cluster, read)).await;
@@ -76,11 +76,11 @@ impl Transactions {
     async fn ask_successor(&self, log: PartitionId, batch: Sequence) -> TxnOutcome {
         let cluster = &self.cluster;
         let mut deadline = Instant::now() + cluster.options().timeout;
-        let target = (log, cluster.options().timeout);
+        let limit = cluster.options().timeout;
         let request = TxnRequest::History(log, batch.ballot);
-        let ask = async || match self.ask_leader::<TxnHistory>(target, &request).await {
+        let ask = async || match self.ask_leader::<TxnHistory>(log, limit, &request).await {
             Some(history) => history.ok(),
-            None => self.log_history((log, batch.ballot), None).await.ok(),
+            None => self.log_history(log, batch.ballot, None).await.ok(),
         };
         loop {
             let history = timeout_at(deadline, ask()).await.ok().flatten();

@@ -57,8 +57,8 @@ impl Transactions {
             return self.prefetch_locally(&cells).await.unwrap_or_default();
         }
         // The caller's own deadline comes first.
-        let target = (node, 2 * self.cluster.options().timeout);
-        let answer: Result<usize, NoAnswer> = self.ask_txn(target, &TxnRequest::Prefetch(cells)).await;
+        let limit = 2 * self.cluster.options().timeout;
+        let answer: Result<usize, NoAnswer> = self.ask_txn(node, limit, &TxnRequest::Prefetch(cells)).await;
         answer.unwrap_or_default()
     }
 

@@ -59,11 +59,11 @@ impl Transactions {
         let answer = match request {
             Ok(TxnRequest::Lock(request)) => self.apply_lock_request(&request, Some(queue), epoch, deadline).await,
             Ok(TxnRequest::Resolve { log, node, batch }) => {
-                self.resend_state(log, (node, batch), Some(queue));
+                self.resend_state(log, node, batch, Some(queue));
                 Ok(encode(&self.describe_batch(log, batch)))
             }
             Ok(TxnRequest::History(log, after)) => {
-                self.log_history((log, after), Some(queue)).await.map(|history| encode(&history))
+                self.log_history(log, after, Some(queue)).await.map(|history| encode(&history))
             }
             Ok(TxnRequest::Chunks(request)) => self.serve_chunks(request).await.map(|chunks| encode(&chunks)),
             Ok(TxnRequest::Flush(database, time)) => {
@@ -148,7 +148,7 @@ impl Transactions {
             if self.replica.engine().check_space().is_err() {
                 self.leader.report_write_refusal();
             }
-            self.prepare_ballots(&request.keys, (queue, deadline)).await?;
+            self.prepare_ballots(&request.keys, queue, deadline).await?;
             self.read_locked_keys(request, &acquired.cells, &quarantined, &unmerged, &mut response).await;
             let is_current = quarantined.is_empty() && !unmerged.keys().any(|cell| request.databases.has_cell(cell));
             databases = (acquired.databases && is_current).then(|| self.replica.max_dot_time().0);
@@ -221,7 +221,7 @@ impl Transactions {
                 commit: Some(Committed { is_locked }),
             };
             let upcoming = || request.records[index + 1..].iter().take(FETCH_KEYS).map(|it| it.cell.to_vec()).collect();
-            match loader.merge(cell, &upcoming, (&record, origin)).await {
+            match loader.merge(cell, &upcoming, &record, origin).await {
                 Ok(MergeResult::Busy | MergeResult::Cold | MergeResult::TooFarAhead) => {
                     return Err(Failure::Busy { waited_ms: 0 });
                 }
@@ -278,7 +278,8 @@ impl Transactions {
     async fn prepare_ballots(
         &self,
         keys: &[KeyRequest<'_>],
-        (queue, deadline): (Option<&Arc<CommitQueue>>, Instant),
+        queue: Option<&Arc<CommitQueue>>,
+        deadline: Instant,
     ) -> Result<(), Failure> {
         let cluster = &self.cluster;
         let partition_of = |key: &KeyRequest<'_>| self.replica.partition_of_cell(key.cell);

@@ -93,9 +93,10 @@ impl Transactions {
     pub(crate) async fn snapshot_under_locks(&self) -> Result<BackupStart, Failure> {
         let mut attempts = 0;
         loop {
+            let log = self.global_log();
             // The leader needs up to one timeout each to lock, to commit and to unlock.
-            let target = (self.global_log(), 4 * self.cluster.options().timeout);
-            let taken = match self.ask_leader(target, &TxnRequest::Snapshot).await {
+            let limit = 4 * self.cluster.options().timeout;
+            let taken = match self.ask_leader(log, limit, &TxnRequest::Snapshot).await {
                 None => self.take_snapshot().await,
                 Some(Ok(taken)) => taken,
                 Some(Err(NoAnswer::CannotLead)) => Err(self.cluster.no_coordinator_error().into()),
@@ -128,7 +129,7 @@ impl Transactions {
             let sequence = txn.batch().ok_or_else(|| later("the leader has changed"))?;
             let start = self.open_views(id, sequence).await?;
             // The commit proves that no successor has released the lock on one node before another had opened its view.
-            match self.end_turn(&mut txn, (turn, true), &batch).await? {
+            match self.end_turn(&mut txn, turn, true, &batch).await? {
                 TurnResult::Committed => Ok(start),
                 TurnResult::RolledBack | TurnResult::Retry => Err(later("the leader has changed")),
             }
@@ -152,7 +153,7 @@ impl Transactions {
                 if node == cluster.me() {
                     return (node, self.open_locked_view(request, deadline).await);
                 }
-                let answer = self.ask_txn((node, limit), &TxnRequest::OpenView(request)).await;
+                let answer = self.ask_txn(node, limit, &TxnRequest::OpenView(request)).await;
                 (node, answer.unwrap_or_else(|_| Err(later("no answer"))))
             })
         };

@@ -95,7 +95,7 @@ impl Transactions {
                 let Some(Some((chunks, next))) = self.ask_until_away::<SourceResponse>(node, &page).await else {
                     return Ok(false);
                 };
-                self.io.write_copied((&request.cell, &copy), Arc::new(chunks)).await?;
+                self.io.write_copied(&request.cell, &copy, Arc::new(chunks)).await?;
                 let Some(next) = next else { break };
                 request.from = next;
             }
@@ -117,7 +117,7 @@ impl Transactions {
         let mut asking = pin!(async {
             // Requests are refused while the two nodes are in different epochs.
             loop {
-                match self.ask_txn((node, PAGE_TIMEOUT), request).await {
+                match self.ask_txn(node, PAGE_TIMEOUT, request).await {
                     Ok(answer) => return answer,
                     Err(_) => sleep(RETRY_PAUSE).await,
                 }
@@ -172,7 +172,7 @@ impl Transactions {
             (chunks, next) = self.io.on_pool(read).await?;
             count += chunks.len() as u64;
             let page = request(StagePart::Page { number, chunks });
-            if !self.send_part((&mut nodes, holders), page, own).await? {
+            if !self.send_part(&mut nodes, holders, page, own).await? {
                 return Ok(false);
             }
             number += 1;
@@ -182,13 +182,14 @@ impl Transactions {
             return Ok(false);
         }
         let end = request(StagePart::End { kind: *kind as u8, header: header[..].into(), chunks: count });
-        self.send_part((&mut nodes, holders), end, own).await
+        self.send_part(&mut nodes, holders, end, own).await
     }
 
     /// Sends `request` to `nodes`, and removes those that have not stored it. Returns whether all `holders` have.
     async fn send_part(
         &self,
-        (nodes, holders): (&mut Nodes, &[NodeNumber]),
+        nodes: &mut Nodes,
+        holders: &[NodeNumber],
         request: StageRequest,
         own: Option<&Arc<SparedSet>>,
     ) -> Result<bool, Failure> {
@@ -254,7 +255,8 @@ impl Transactions {
                 let kind = ValueKind::of_record(kind).ok_or(Failure::Changed)?;
                 self.replica.large().complete_staged(
                     &id,
-                    (kind, StagedEnd { header: header.0.to_vec(), chunks }),
+                    kind,
+                    StagedEnd { header: header.0.to_vec(), chunks },
                     own,
                 )?;
                 self.store_locks(id.log, message).await?;

@@ -67,8 +67,10 @@ impl TxnTurn {
     fn run_global(
         &mut self,
         coordinator: &Coordinator,
-        (batch, input): (&mut Batch, &[u8]),
-        (database, global): (Database, GlobalRequest),
+        batch: &mut Batch,
+        input: &[u8],
+        database: Database,
+        global: GlobalRequest,
     ) -> Option<Result<Outcome, Failure>> {
         let replica = &coordinator.replica;
         let overlay = &mut *self.overlay;
@@ -78,7 +80,7 @@ impl TxnTurn {
                 if !matches!(limit, PageLimit::First(_)) =>
             {
                 let pattern = pattern.map(|pattern| batch.operand(pattern, input));
-                overlay.page((database, pattern), (cursor, limit), at_ms)?
+                overlay.page(database, pattern, cursor, limit, at_ms)?
             }
             GlobalRequest::RandomKey => overlay.random_key(database, batch.next_random(replica), at_ms)?,
             GlobalRequest::Count => return overlay.count(database, at_ms).map(|count| Ok(Outcome::Count(count))),
@@ -111,7 +113,7 @@ impl TxnView for TxnTurn {
                 batch.record_applied(applied).is_none()
             }
             BatchRequest::GlobalRequest(database, global) => {
-                let outcome = self.run_global(coordinator, (batch, input), (database, global));
+                let outcome = self.run_global(coordinator, batch, input, database, global);
                 outcome.map(|outcome| batch.push_outcome(outcome)).is_some()
             }
         }
@@ -178,7 +180,7 @@ impl Transactions {
                 None => self.local_chunks(request.clone()).await?,
                 Some(node) => {
                     let request = TxnRequest::Chunks(request.clone());
-                    self.ask_txn((node, self.cluster.options().timeout), &request).await.ok().flatten()
+                    self.ask_txn(node, self.cluster.options().timeout, &request).await.ok().flatten()
                 }
             };
             let Some(chunks) = chunks.filter(|chunks| (1..=request.chunks.len()).contains(&chunks.len())) else {
@@ -218,8 +220,7 @@ impl Transactions {
                 };
                 let reads_all = open.overlay.lock().await.coverage == ReadCoverage::All;
                 let level = if reads_all { ConsistencyLevel::All } else { ConsistencyLevel::Quorum };
-                let listing =
-                    coordinator.list_locked_keys(cluster, (database, pattern), (cursor, limit), level).await?;
+                let listing = coordinator.list_locked_keys(cluster, database, pattern, cursor, limit, level).await?;
                 let mut overlay = open.overlay.lock().await;
                 overlay.add_listing(listing);
                 overlay.check_size(self.replica.max_pair_bytes())?;
@@ -229,17 +230,12 @@ impl Transactions {
     }
 
     /// Lists the keys of a valid attempt, with their lock holders, in the batch's receipt.
-    pub(super) fn fill_receipt(
-        &self,
-        batch: &Batch,
-        (overlay, attempt): (&Overlay, &Attempt),
-        level: ConsistencyLevel,
-    ) {
+    pub(super) fn fill_receipt(&self, batch: &Batch, overlay: &Overlay, attempt: &Attempt, level: ConsistencyLevel) {
         let Some(receipt) = batch.receipt() else { return };
         for (cell, key) in
             BTreeSet::from_iter(attempt.cells()).into_iter().filter_map(|cell| Some((cell, overlay.key(cell)?)))
         {
-            let entry = owned_key(cell).and_then(|(database, key)| receipt.begin_key((database, &key), level));
+            let entry = owned_key(cell).and_then(|(database, key)| receipt.begin_key(database, &key, level));
             let Some(entry) = entry else { return };
             let record = RecordView::decode_or_empty(overlay.finished_record(cell)).unwrap_or_default();
             let answer = match record.winner(self.replica.clock().now().own_ms()) {

@@ -68,8 +68,8 @@ impl Transactions {
             let values = match source {
                 None => Some(self.read_values(&requests).await?),
                 Some(node) => {
-                    let target = (node, self.cluster.options().timeout);
-                    self.ask_txn(target, &TxnRequest::Values(requests)).await.ok()
+                    let limit = self.cluster.options().timeout;
+                    self.ask_txn(node, limit, &TxnRequest::Values(requests)).await.ok()
                 }
             };
             let Some(values) = values.filter(|values| values.len() == page.len()) else {

@@ -147,13 +147,13 @@ impl Transactions {
         let txns = self.owned();
         let locks = Arc::clone(locks);
         cluster.background().spawn(async move {
-            let target = (log, txns.cluster.options().timeout);
+            let limit = txns.cluster.options().timeout;
             let request = TxnRequest::Resolve { log, node, batch };
             let asked_at = Instant::now();
-            let report = match txns.ask_leader::<HolderReport>(target, &request).await {
+            let report = match txns.ask_leader::<HolderReport>(log, limit, &request).await {
                 Some(answer) => answer.unwrap_or_default(),
                 None => {
-                    txns.resend_state(log, (node, batch), None);
+                    txns.resend_state(log, node, batch, None);
                     txns.describe_batch(log, batch)
                 }
             };

@@ -79,7 +79,7 @@ impl SegmentRun<'_> {
     }
 
     fn leader_of(&self, key: &OwnedKey) -> Option<NodeNumber> {
-        self.coordinator.leader_candidates((key.0, &key.1)).first().copied()
+        self.coordinator.leader_candidates(key.0, &key.1).first().copied()
     }
 
     async fn confirm_with(&self, leader: Option<NodeNumber>, keys: Vec<OwnedKey>, until: Instant) {
@@ -89,8 +89,8 @@ impl SegmentRun<'_> {
                 Some(node) if node == cluster.me() => coordinator.confirm_expiries(cluster, &keys).await.is_ok(),
                 Some(node) if cluster.level() >= ProtocolLevel::LEADER_REQUESTS => {
                     let request = LeaderRequest::ConfirmExpiries(keys.clone());
-                    let target = (node, cluster.options().timeout);
-                    coordinator.roles().leader.call_with_timeout(target, &request).await.is_some()
+                    let limit = cluster.options().timeout;
+                    coordinator.roles().leader.call_with_timeout(node, limit, &request).await.is_some()
                 }
                 _ => false,
             };
@@ -115,7 +115,7 @@ impl Coordinator {
     ) -> Result<(), Failure> {
         let keys = keys.iter().map(|(database, key)| (*database, &key[..]));
         let noop = Action::Change(NOOP_UPDATE, Params { kind: None, reach: Reach::Nothing, ..Params::default() });
-        let mut batch = Batch::for_keys((self.replica.clock().now(), ConsistencyLevels::default()), keys, noop);
+        let mut batch = Batch::for_keys(self.replica.clock().now(), ConsistencyLevels::default(), keys, noop);
         self.run_reproposal(cluster, &mut batch).await
     }
 }

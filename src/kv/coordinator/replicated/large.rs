@@ -99,7 +99,7 @@ impl<'a> SegmentRun<'a> {
             let failure = match (mode, lagging) {
                 _ if read.ballot.is_none() => {
                     // A node that does not coordinate the key answers from the header, or passes the command on.
-                    read.has_missing_elements = self.coordinator.coordinates_key((key.0, &key.1));
+                    read.has_missing_elements = self.coordinator.coordinates_key(key.0, &key.1);
                     continue;
                 }
                 (OnTransfer::Skip, _) => {
@@ -285,7 +285,7 @@ impl<'a> SegmentRun<'a> {
             let limit = READ_LIMIT_FACTOR * reserved_bytes.max(Threshold::FreeReadBytes.get());
             self.batch.begin_limited_read(limit);
             let applied =
-                replica.large().apply_at_version(&turn.operation, (&cell, dot), self.batch.workspace(self.input));
+                replica.large().apply_at_version(&turn.operation, &cell, dot, self.batch.workspace(self.input));
             let is_long = matches!(&applied, Some(Applied::Failed { failure, .. }) if failure.is_long());
             if self.batch.end_limited_read(is_long) {
                 least_bytes = limit;

@@ -104,7 +104,7 @@ impl Coordinator {
     /// Executes the next segment of the operations before `until`.
     pub(super) async fn replicate_some(&self, cluster: &Cluster, batch: &mut Batch, input: &[u8], until: usize) {
         if let Some(BatchRequest::GlobalRequest(database, global)) = batch.requests.get(batch.done()).copied() {
-            return Box::pin(self.run_cluster_global(cluster, batch, input, (database, global))).await;
+            return Box::pin(self.run_cluster_global(cluster, batch, input, database, global)).await;
         }
         let begun = batch.done();
         if batch.missing_values().is_some() {
@@ -361,7 +361,7 @@ impl<'a> SegmentRun<'a> {
             segment.reads_all_replicas =
                 (self.batch.repropose == Repropose::Always || self.batch.refusals > 1) && !has_failed;
             segment.is_replan = is_replan;
-            segment.plan(self.coordinator, (self.batch, self.input), operations.clone());
+            segment.plan(self.coordinator, self.batch, self.input, operations.clone());
             if segment.has_updates && self.cluster.handover().is_pending() {
                 drop(segment);
                 Box::pin(self.cluster.await_handover()).await;
@@ -633,7 +633,7 @@ impl<'a> SegmentRun<'a> {
         let replication = Replication { context, digest, acknowledged, record, expected, epoch, is_quorum };
         let outcome = self.apply_locally(turn, replication, leadership).await;
         if deletes {
-            drop_redundant_delete(learned, level, (writes.records(), offset));
+            drop_redundant_delete(learned, level, writes.records(), offset);
         }
         if writes.records().len() > offset {
             ClusterStats::add(&self.cluster.stats().writes, 1);
@@ -745,7 +745,8 @@ fn as_not_executed(failure: Failure) -> Failure {
 fn drop_redundant_delete(
     learned: Option<QuorumResult<'_>>,
     level: ConsistencyLevel,
-    (records, before): (&mut Vec<u8>, usize),
+    records: &mut Vec<u8>,
+    before: usize,
 ) {
     let Some(QuorumResult::Contexts(QueryResult { context: seen, merged: reported, is_already_deleted: true })) =
         learned

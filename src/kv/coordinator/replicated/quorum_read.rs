@@ -217,7 +217,8 @@ impl CellRead {
     /// Handles a replica's record, with its fence unless it has no record.
     pub(super) fn on_record(
         &mut self,
-        (node, fence): (NodeNumber, Option<Time>),
+        node: NodeNumber,
+        fence: Option<Time>,
         epoch: Epoch,
         reading: RecordResponse,
     ) -> QuorumAction {

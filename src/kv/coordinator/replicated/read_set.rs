@@ -75,7 +75,8 @@ impl Coordinator {
                 .take(Threshold::SegmentOperations.get())
                 .map(|(database, key)| (*database, &key[..]));
             let mut reads = Batch::for_keys(
-                (batch.now(), levels),
+                batch.now(),
+                levels,
                 some,
                 Action::Change(NOOP_UPDATE, Params { kind: None, ..Params::default() }),
             );

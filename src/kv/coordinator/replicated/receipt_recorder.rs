@@ -37,7 +37,7 @@ impl ReceiptRecorder {
             let key = batch.operand(operation.key, input);
             let levels = batch.levels(index);
             let level = if operation.action.is_write() { levels.write } else { levels.read };
-            let Some(key_index) = receipt.begin_key((operation.database, key), level) else { continue };
+            let Some(key_index) = receipt.begin_key(operation.database, key, level) else { continue };
             match plan {
                 Ok(OpPlan::Local(here)) => {
                     if let Some(known) = here.read.and_then(|read| recorder.key_indexes.get_mut(read)) {
@@ -126,12 +126,7 @@ impl ReceiptRecorder {
     }
 
     /// Records that `record`, written locally as `job`, is sent to `members`.
-    pub(super) fn record_write(
-        &mut self,
-        job: usize,
-        key_index: Option<usize>,
-        (record, members): (&[u8], &[NodeNumber]),
-    ) {
+    pub(super) fn record_write(&mut self, job: usize, key_index: Option<usize>, record: &[u8], members: &[NodeNumber]) {
         self.key_indexes.resize(self.key_indexes.len().max(job + 1), None);
         self.key_indexes[job] = key_index;
         if let (Some(key_index), Ok(record)) = (key_index, RecordView::decode(record)) {

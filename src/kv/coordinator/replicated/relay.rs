@@ -58,7 +58,7 @@ impl Relays {
 
     /// Returns the replicas that `node` was to relay a write to, if any. A relay that accepted is kept, because the
     /// level may need more acknowledgements.
-    fn on_response(&mut self, (job, node): (usize, NodeNumber), has_accepted: bool) -> Option<Nodes> {
+    fn on_response(&mut self, job: usize, node: NodeNumber, has_accepted: bool) -> Option<Nodes> {
         let index = self.0.iter().position(|relay| (relay.job, relay.node) == (job, node))?;
         Some(if has_accepted { self.0[index].others.clone() } else { self.0.swap_remove(index).others })
     }
@@ -70,7 +70,7 @@ impl PendingWrites {
         let view = cluster.view();
         let mut requests = ReplicaRequests::new();
         for (job, write) in self.all.iter().enumerate() {
-            let relays = choose_relays((job, write), cluster, &view);
+            let relays = choose_relays(job, write, cluster, &view);
             for node in write.quorum.members().iter().copied().filter(|node| *node != cluster.me()) {
                 if relays.iter().any(|relay| relay.others.contains(&node)) {
                     continue;
@@ -87,16 +87,16 @@ impl PendingWrites {
 
     /// Records whether a node has accepted a write that it may have been asked to relay.
     #[inline]
-    pub(super) fn on_relay_response(&mut self, place: (usize, NodeNumber), has_accepted: bool) {
+    pub(super) fn on_relay_response(&mut self, job: usize, node: NodeNumber, has_accepted: bool) {
         if !self.relays.is_empty() {
-            self.end_relay(place, has_accepted);
+            self.end_relay(job, node, has_accepted);
         }
     }
 
     #[cold]
-    fn end_relay(&mut self, place: (usize, NodeNumber), has_accepted: bool) {
-        let Some(others) = self.relays.on_response(place, has_accepted) else { return };
-        let write = &mut self.all[place.0];
+    fn end_relay(&mut self, job: usize, node: NodeNumber, has_accepted: bool) {
+        let Some(others) = self.relays.on_response(job, node, has_accepted) else { return };
+        let write = &mut self.all[job];
         if !has_accepted {
             write.resend_to.extend(others);
             return;
@@ -104,7 +104,7 @@ impl PendingWrites {
         for node in others {
             write.quorum.delegate(node);
             if let Some(witness) = &self.recorder {
-                witness.record_answer(place.0, node, ReplicaAnswer::Relayed);
+                witness.record_answer(job, node, ReplicaAnswer::Relayed);
             }
         }
     }
@@ -121,7 +121,7 @@ impl PendingWrites {
 
 /// Chooses a relay for each remote data centre with several replicas: the first responsive one in the preference list.
 /// This spreads the relaying across members.
-fn choose_relays((job, write): (usize, &PendingWrite), cluster: &Cluster, view: &ClusterView) -> SmallVec<[Relay; 2]> {
+fn choose_relays(job: usize, write: &PendingWrite, cluster: &Cluster, view: &ClusterView) -> SmallVec<[Relay; 2]> {
     let mut relays = SmallVec::<[Relay; 2]>::new();
     if write.origin != WriteOrigin::Fresh {
         return relays;

@@ -47,11 +47,11 @@ impl SegmentRun<'_> {
         for (index, members) in writes {
             groups.entry(members).or_default().push(index);
         }
-        let passed = groups.iter().map(|(members, indexes)| self.forward_group((members, as_of), indexes));
+        let passed = groups.iter().map(|(members, indexes)| self.forward_group(members, as_of, indexes));
         join_all(passed).await.into_iter().flatten().collect()
     }
 
-    async fn forward_group(&self, (members, as_of): (&[NodeNumber], Epoch), indexes: &[usize]) -> Outcomes {
+    async fn forward_group(&self, members: &[NodeNumber], as_of: Epoch, indexes: &[usize]) -> Outcomes {
         let mut outcomes = Outcomes::with_capacity(indexes.len());
         let mut built = Vec::with_capacity(indexes.len());
         for index in indexes {

@@ -96,7 +96,7 @@ impl SegmentRun<'_> {
 
     /// Reproposes a write that replicas have refused, and returns whether it has reached its level.
     pub(super) async fn repropose_write(&self, write: &DeposedWrite) -> bool {
-        let how = (Repropose::IfStill(write.source), write.level);
+        let mode = Repropose::IfStill(write.source);
         let refused = self.batch.refusals + 1;
         // A repair continues with the replicas that refused, and must not wait for itself.
         if refused > MAX_REFUSALS || self.batch.on_transfer == OnTransfer::Fetch {
@@ -107,7 +107,11 @@ impl SegmentRun<'_> {
         loop {
             let keys = vec![write.key.clone()];
             let begun = Instant::now();
-            match self.coordinator.retry_repropose(self.cluster, keys, how, refused, self.nested_progress()).await {
+            match self
+                .coordinator
+                .retry_repropose(self.cluster, keys, mode, write.level, refused, self.nested_progress())
+                .await
+            {
                 Err(failure) if failure.is_timeout() && may_wait && self.await_catch_up(write, begun).await => {}
                 result => return result.is_ok(),
             }

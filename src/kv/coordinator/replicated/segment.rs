@@ -131,7 +131,8 @@ impl<'a> BatchSegment<'a> {
     pub(super) fn plan(
         &mut self,
         coordinator: &Coordinator,
-        (batch, input): (&Batch, &[u8]),
+        batch: &Batch,
+        input: &[u8],
         operations: impl ExactSizeIterator<Item = usize>,
     ) {
         let mut reachable = ReachabilityCache::new(self.cluster);

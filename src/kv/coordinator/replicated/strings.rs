@@ -21,7 +21,7 @@ impl SegmentRun<'_> {
         let key = self.batch.operand(turn.operation.key, self.input);
         record.greatest().is_some_and(|version| version.kind == ValueKind::ChunkedString)
             && !matches!(turn.operation.action, Action::Versions)
-            && !self.coordinator.coordinates_key((turn.operation.database, key))
+            && !self.coordinator.coordinates_key(turn.operation.database, key)
     }
 
     /// Reads the string from a replica, at the operation's level, and runs the operation on its value. Returns

@@ -213,14 +213,12 @@ impl TestLinks {
         let (verdict, reply) = *self.replies.lock();
         for command in commands {
             let key = command.arguments.iter().nth(1).expect("the key");
-            answers.push(
-                &match (member.coordinator().coordinates_key((command.database, key)), command.wants_verdict) {
-                    (false, _) => wire::Reply::Refused(Refusal::bare(RefusalReason::NotMember)),
-                    (true, true) => wire::Reply::WithVerdict { verdict, reply, receipt: b"" },
-                    (true, false) => wire::Reply::Bytes(reply),
-                },
-            );
-            if member.coordinator().coordinates_key((command.database, key)) {
+            answers.push(&match (member.coordinator().coordinates_key(command.database, key), command.wants_verdict) {
+                (false, _) => wire::Reply::Refused(Refusal::bare(RefusalReason::NotMember)),
+                (true, true) => wire::Reply::WithVerdict { verdict, reply, receipt: b"" },
+                (true, false) => wire::Reply::Bytes(reply),
+            });
+            if member.coordinator().coordinates_key(command.database, key) {
                 self.accepted.lock().push(key.to_vec());
             }
         }
@@ -334,11 +332,13 @@ impl TestCluster {
     pub(in crate::coordinator) fn execute(
         &self,
         node: u16,
-        (key, action, operand): (&str, Action, &[u8]),
+        key: &str,
+        action: Action,
+        operand: &[u8],
         level: ConsistencyLevel,
     ) -> (Result<Outcome, Failure>, Vec<u8>) {
         let member = &self.members[usize::from(node) - 1];
-        let (mut batch, input) = self.batch(node, (key, action, operand), level);
+        let (mut batch, input) = self.batch(node, key, action, operand, level);
         self.run(async {
             member.coordinator.execute_until(&mut batch, &input, 1).await;
             member.queue.wait(batch.position()).await.expect("a sound disk");
@@ -348,12 +348,7 @@ impl TestCluster {
     }
 
     /// Builds a batch of one operation for `node`, with its input.
-    fn batch(
-        &self,
-        node: u16,
-        (key, action, operand): (&str, Action, &[u8]),
-        level: ConsistencyLevel,
-    ) -> (Batch, Vec<u8>) {
+    fn batch(&self, node: u16, key: &str, action: Action, operand: &[u8], level: ConsistencyLevel) -> (Batch, Vec<u8>) {
         let input = [key.as_bytes(), operand].concat();
         let span = |start: usize, len: usize| Operand::Input(Span { start: start as u32, len: len as u32 });
         let value = span(key.len(), operand.len());
@@ -412,7 +407,7 @@ impl TestCluster {
         level: ConsistencyLevel,
     ) -> Result<Outcome, Failure> {
         let write = Action::Write { value: Operand::default(), expiry: None };
-        self.execute(node, (key, write, value.as_bytes()), level).0
+        self.execute(node, key, write, value.as_bytes(), level).0
     }
 
     pub(in crate::coordinator) fn get(
@@ -421,7 +416,7 @@ impl TestCluster {
         key: &str,
         level: ConsistencyLevel,
     ) -> Result<Option<String>, Failure> {
-        let (outcome, bytes) = self.execute(node, (key, Action::Read, b""), level);
+        let (outcome, bytes) = self.execute(node, key, Action::Read, b"", level);
         Ok(match outcome? {
             Outcome::Found(_) => Some(String::from_utf8(bytes).expect("text")),
             Outcome::Absent => None,
@@ -430,15 +425,14 @@ impl TestCluster {
     }
 
     pub(in crate::coordinator) fn delete(&self, node: u16, key: &str) -> Existed {
-        match self.execute(node, (key, Action::Delete, b""), ConsistencyLevel::Quorum).0 {
+        match self.execute(node, key, Action::Delete, b"", ConsistencyLevel::Quorum).0 {
             Ok(Outcome::Deleted(existed)) => existed,
             other => panic!("{other:?}"),
         }
     }
 
     fn append(&self, node: u16, key: &str, text: &str) -> Result<Outcome, Failure> {
-        self.execute(node, (key, Action::Change(APPEND, Params::default()), text.as_bytes()), ConsistencyLevel::Quorum)
-            .0
+        self.execute(node, key, Action::Change(APPEND, Params::default()), text.as_bytes(), ConsistencyLevel::Quorum).0
     }
 
     /// The record of `key` on `node`.
@@ -669,8 +663,8 @@ fn update_sees_write_that_arrived_during_its_read() {
     *trio.links[1].delay.lock() = Duration::from_millis(100);
     let change = Action::Change(APPEND, Params::default());
     let write = Action::Write { value: Operand::default(), expiry: None };
-    let (mut slow, slow_input) = trio.batch(2, ("k", change, b"er"), ConsistencyLevel::Quorum);
-    let (mut quick, quick_input) = trio.batch(1, ("k", write, b"new"), ConsistencyLevel::All);
+    let (mut slow, slow_input) = trio.batch(2, "k", change, b"er", ConsistencyLevel::Quorum);
+    let (mut quick, quick_input) = trio.batch(1, "k", write, b"new", ConsistencyLevel::All);
     let execute_until = async |node: usize, batch: &mut Batch, input: &[u8]| {
         trio.members[node - 1].coordinator.execute_until(batch, input, 1).await;
     };
@@ -745,7 +739,7 @@ fn cancelled_write_leaves_hints() {
     trio.set(1, "k", "old", ConsistencyLevel::All).expect("all are there");
     trio.quiesce();
     *trio.links[0].delay.lock() = Duration::from_millis(100);
-    let (mut batch, input) = trio.batch(1, ("k", WRITE, b""), ConsistencyLevel::Quorum);
+    let (mut batch, input) = trio.batch(1, "k", WRITE, b"", ConsistencyLevel::Quorum);
     trio.run(async {
         let carried = trio.members[0].coordinator.execute_until(&mut batch, &input, 1);
         tokio::select! {

@@ -178,7 +178,7 @@ impl PendingWrites {
         match completed.response(epoch) {
             ReplicaResponse::Write(items) => {
                 for (job, item) in jobs.zip(items) {
-                    self.on_relay_response((job, node), item == WriteAnswer::Merged);
+                    self.on_relay_response(job, node, item == WriteAnswer::Merged);
                     self.all[job].is_deposed |= is_ballot_refusal(&item);
                     let is_locked = matches!(item, WriteAnswer::Refused(it) if it.reason == RefusalReason::Locked);
                     self.all[job].is_locked |= is_locked;
@@ -205,13 +205,13 @@ impl PendingWrites {
             ReplicaResponse::EpochMismatch(newer) => {
                 cluster.members().on_topology_mismatch(node, newer);
                 for job in jobs {
-                    self.on_relay_response((job, node), false);
+                    self.on_relay_response(job, node, false);
                     self.all[job].resend_to.push(node);
                 }
             }
             ReplicaResponse::Stale => {}
             ReplicaResponse::Read(..) | ReplicaResponse::Failed => jobs.for_each(|job| {
-                self.on_relay_response((job, node), false);
+                self.on_relay_response(job, node, false);
                 self.all[job].quorum.failed(node);
                 if completed.may_be_repeated() {
                     self.all[job].disconnected.push(node);
@@ -384,10 +384,10 @@ impl<'a> WriteRound<'a> {
         let PendingWrites { all, bytes, recorder, .. } = &mut self.writes;
         let Some(job) = all.iter().rposition(|write| write.indexes.contains(&index)) else { return };
         let write = &all[job];
-        let place = receipt.index_of((write.database, slice_of(bytes, &write.key)));
+        let place = receipt.index_of(write.database, slice_of(bytes, &write.key));
         let record = slice_of(bytes, &write.record);
         let recorder = recorder.get_or_insert_with(|| ReceiptRecorder::new(receipt));
-        recorder.record_write(job, place, (record, write.quorum.members()));
+        recorder.record_write(job, place, record, write.quorum.members());
     }
 
     /// Drops superseded records once they make up most of the buffer, so that each byte is moved about once.

@@ -86,7 +86,8 @@ struct KeyReport<'a> {
 /// # Errors
 /// Fails if the keys exceed the byte limit of a list.
 pub(super) fn merge_pages(
-    (database, consumer): (Database, PageConsumer),
+    database: Database,
+    consumer: PageConsumer,
     page: &[MemberPage],
     range: Range<u64>,
     topology: &Topology,

@@ -112,7 +112,8 @@ impl Coordinator {
         cluster: &Cluster,
         batch: &mut Batch,
         input: &[u8],
-        (database, global): (Database, GlobalRequest),
+        database: Database,
+        global: GlobalRequest,
     ) {
         loop {
             let begun = Instant::now();
@@ -136,14 +137,14 @@ impl Coordinator {
         let (page, position) = match global {
             GlobalRequest::Page(request) if !matches!(request.limit, PageLimit::First(_)) => {
                 let pattern = request.pattern.map(|pattern| batch.operand(pattern, input).to_vec());
-                ClusterScan::new(self, cluster, (&*batch, database), pattern).page(request).await?
+                ClusterScan::new(self, cluster, &*batch, database, pattern).page(request).await?
             }
-            GlobalRequest::RandomKey => ClusterScan::new(self, cluster, (&*batch, database), None).random_key().await?,
+            GlobalRequest::RandomKey => ClusterScan::new(self, cluster, &*batch, database, None).random_key().await?,
             GlobalRequest::Count => return self.count(cluster, batch, database, 0..SLOTS).await,
             GlobalRequest::CountRange { first, end } => return self.count(cluster, batch, database, first..end).await,
             // These concern only this node's share, or go through the agreed topology.
             _ => {
-                self.run_global(batch, input, (database, global)).await;
+                self.run_global(batch, input, database, global).await;
                 return Ok(());
             }
         };
@@ -165,13 +166,15 @@ impl Coordinator {
     pub(super) async fn list_locked_keys(
         &self,
         cluster: &Cluster,
-        (database, pattern): (Database, Option<Vec<u8>>),
-        (cursor, limit): (u64, PageLimit),
+        database: Database,
+        pattern: Option<Vec<u8>>,
+        cursor: u64,
+        limit: PageLimit,
         level: ConsistencyLevel,
     ) -> Result<KeyListing, Failure> {
         let mut batch = Batch::default();
         batch.clear(self.replica.clock().now());
-        let mut scan = ClusterScan::new(self, cluster, (&batch, database), pattern.clone());
+        let mut scan = ClusterScan::new(self, cluster, &batch, database, pattern.clone());
         (scan.level, scan.prefers_all) = (level, level != ConsistencyLevel::All);
         scan.unverified = Some(KeyList::default());
         let next = scan.fill_page(cursor..END_CURSOR, limit).await?;
@@ -187,7 +190,8 @@ impl<'a> ClusterScan<'a> {
     fn new(
         coordinator: &'a Coordinator,
         cluster: &'a Cluster,
-        (batch, database): (&Batch, Database),
+        batch: &Batch,
+        database: Database,
         pattern: Option<Vec<u8>>,
     ) -> Self {
         ClusterScan {
@@ -278,7 +282,7 @@ impl<'a> ClusterScan<'a> {
             if self.unverified.is_none() { Some(self.cluster.scan_permits().acquire(examine).await) } else { None };
         self.round.restart_timer();
         let union = loop {
-            if let Some(union) = self.query_window((range.clone(), from), examine).await? {
+            if let Some(union) = self.query_window(range.clone(), from, examine).await? {
                 break union;
             }
         };
@@ -295,7 +299,8 @@ impl<'a> ClusterScan<'a> {
     /// members have to be tried.
     async fn query_window(
         &mut self,
-        (range, from): (Range<u64>, Slot),
+        range: Range<u64>,
+        from: Slot,
         examine: usize,
     ) -> Result<Option<MergedPage>, Failure> {
         let view = self.cluster.view();
@@ -304,7 +309,7 @@ impl<'a> ClusterScan<'a> {
         let is_optional = of_all.is_some();
         let is_majority = self.unverified.is_some() && !is_optional && self.level != ConsistencyLevel::All;
         let with_tombstones = is_majority && self.cluster.level() >= ProtocolLevel::ORDERED_READS;
-        let window = of_all.map_or_else(|| next_window(&view, (self.level, self.max_nodes), from, &mut order), Ok);
+        let window = of_all.map_or_else(|| next_window(&view, self.level, self.max_nodes, from, &mut order), Ok);
         let window = window.map_err(|short| self.round.shortfall_error(&view, &short))?;
         let range = range.start..range.end.min(cursor_of(window.end_slot));
         let ask = KeyPageRequest {
@@ -329,7 +334,7 @@ impl<'a> ClusterScan<'a> {
         pages.extend(own);
         // If the window was sparse, the next one covers more of the ring.
         self.max_nodes = window.nodes.len() * 2;
-        let merged = merge_pages((self.database, consumer_of(&ask)), &pages, range, &view.topology)?;
+        let merged = merge_pages(self.database, consumer_of(&ask), &pages, range, &view.topology)?;
         if is_optional && merged.disputed.len() > MAX_DISPUTES_OF_ALL {
             self.prefers_all = false;
             return Ok(None);
@@ -341,7 +346,7 @@ impl<'a> ClusterScan<'a> {
     fn window_of_all(&self, view: &ClusterView, from: Slot) -> Option<ScanWindow> {
         let mut order = self.prefers_all.then(|| self.round.order())?;
         let is_stalled = |node| node != self.cluster.me() && self.cluster.members().pace(node).is_stalled();
-        let window = next_window(view, (ConsistencyLevel::All, self.max_nodes), from, &mut |placement| {
+        let window = next_window(view, ConsistencyLevel::All, self.max_nodes, from, &mut |placement| {
             let mut nodes = order(placement);
             nodes.retain(|node| !placement.is_pending(*node) && !is_stalled(*node));
             nodes

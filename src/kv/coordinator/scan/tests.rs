@@ -20,7 +20,8 @@ use crate::replica::{Action, Existed, Failure, Operand, Outcome, PageLimit, Page
 fn run_global(
     trio: &TestCluster,
     node: u16,
-    (global, pattern): (GlobalRequest, &str),
+    global: GlobalRequest,
+    pattern: &str,
     level: ConsistencyLevel,
 ) -> Result<(Outcome, Vec<String>), Failure> {
     let member = &trio.members[usize::from(node) - 1];
@@ -49,14 +50,15 @@ fn page_request(cursor: u64, limit: PageLimit, pattern: &str) -> GlobalRequest {
 fn scan(
     trio: &TestCluster,
     node: u16,
-    (count, pattern): (usize, &str),
+    count: usize,
+    pattern: &str,
     level: ConsistencyLevel,
 ) -> Result<Vec<String>, Failure> {
     let mut cursor = 0;
     let mut all = Vec::new();
     loop {
-        let page = (page_request(cursor, PageLimit::Examine(count), pattern), pattern);
-        let (outcome, keys) = run_global(trio, node, page, level)?;
+        let page = page_request(cursor, PageLimit::Examine(count), pattern);
+        let (outcome, keys) = run_global(trio, node, page, pattern, level)?;
         let Outcome::Page { cursor: next, .. } = outcome else { panic!("{outcome:?}") };
         all.extend(keys);
         assert!(next == 0 || next > cursor, "a page goes on from a later place");
@@ -68,12 +70,12 @@ fn scan(
 }
 
 fn keys(trio: &TestCluster, node: u16, limit: usize) -> Result<Vec<String>, Failure> {
-    run_global(trio, node, (page_request(0, PageLimit::All(limit), ""), ""), ConsistencyLevel::Quorum)
+    run_global(trio, node, page_request(0, PageLimit::All(limit), ""), "", ConsistencyLevel::Quorum)
         .map(|(_, keys)| keys)
 }
 
 fn count(trio: &TestCluster, node: u16) -> Result<u64, Failure> {
-    run_global(trio, node, (GlobalRequest::Count, ""), ConsistencyLevel::Quorum).map(|(outcome, _)| match outcome {
+    run_global(trio, node, GlobalRequest::Count, "", ConsistencyLevel::Quorum).map(|(outcome, _)| match outcome {
         Outcome::Count(count) => count,
         other => panic!("{other:?}"),
     })
@@ -81,7 +83,7 @@ fn count(trio: &TestCluster, node: u16) -> Result<u64, Failure> {
 
 fn random_key(trio: &TestCluster, node: u16) -> Option<String> {
     let (_, mut keys) =
-        run_global(trio, node, (GlobalRequest::RandomKey, ""), ConsistencyLevel::Quorum).expect("a majority is there");
+        run_global(trio, node, GlobalRequest::RandomKey, "", ConsistencyLevel::Quorum).expect("a majority is there");
     assert!(keys.len() <= 1, "{keys:?}");
     keys.pop()
 }
@@ -124,7 +126,7 @@ fn scan_agrees_with_get_despite_stale_replicas() {
     go.iter().for_each(|key| assert_eq!(trio.delete(1, key), Existed::Yes));
     let soon = trio.members[0].machine.clock.wall_ms() + 200;
     let expiring = Action::Write { value: Operand::default(), expiry: Some(soon) };
-    trio.execute(1, ("stay-not", expiring, b"v"), ConsistencyLevel::Quorum).0.expect("a majority is there");
+    trio.execute(1, "stay-not", expiring, b"v", ConsistencyLevel::Quorum).0.expect("a majority is there");
     trio.quiesce();
     trio.members.iter().for_each(|member| member.machine.clock.advance(Duration::from_millis(300)));
     trio.heal();
@@ -132,12 +134,12 @@ fn scan_agrees_with_get_despite_stale_replicas() {
     // Node 3 is still stale; the first scan through it repairs it.
     let count_of = |node: u16| trio.members[usize::from(node) - 1].coordinator.replica().count(Database(0));
     assert_eq!(count_of(3), 50);
-    assert_same(scan(&trio, 3, (7, ""), ConsistencyLevel::Quorum), &expected);
+    assert_same(scan(&trio, 3, 7, "", ConsistencyLevel::Quorum), &expected);
     trio.quiesce();
     assert_eq!(count_of(3), 50, "it has learned of the deletes and of the keys that came");
     for (node, count) in [(1, 1), (2, 10), (3, 1000)] {
-        assert_same(scan(&trio, node, (count, ""), ConsistencyLevel::Quorum), &expected);
-        assert_same(scan(&trio, node, (count, "come*"), ConsistencyLevel::All), &come);
+        assert_same(scan(&trio, node, count, "", ConsistencyLevel::Quorum), &expected);
+        assert_same(scan(&trio, node, count, "come*", ConsistencyLevel::All), &come);
         assert_same(keys(&trio, node, 50), &expected);
         let reported = keys(&trio, node, 49).expect_err("they are 50").to_string();
         assert_eq!(reported, "more than 49 keys");
@@ -155,7 +157,7 @@ fn deleted_keys_do_not_fill_a_page() {
     gone.iter().for_each(|key| assert_eq!(trio.delete(1, key), Existed::Yes));
     trio.quiesce();
     let (outcome, keys) =
-        run_global(&trio, 2, (page_request(0, PageLimit::Examine(10), ""), ""), ConsistencyLevel::Quorum)
+        run_global(&trio, 2, page_request(0, PageLimit::Examine(10), ""), "", ConsistencyLevel::Quorum)
             .expect("all there");
     assert!(matches!(outcome, Outcome::Page { cursor: 0, .. }), "{outcome:?}");
     assert_eq!(keys.into_iter().collect::<BTreeSet<_>>(), left);
@@ -166,7 +168,7 @@ fn empty_page_ends_after_bounded_work() {
     let trio = TestCluster::new();
     trio.return_empty_pages(1);
     let page = |cursor, limit| {
-        run_global(&trio, 1, (page_request(cursor, limit, ""), ""), ConsistencyLevel::Quorum).expect("all there").0
+        run_global(&trio, 1, page_request(cursor, limit, ""), "", ConsistencyLevel::Quorum).expect("all there").0
     };
     let parts = PAGE_PARTS as u64;
     for begin in [0, 5 * parts] {
@@ -184,39 +186,39 @@ fn minority_scans_only_at_level_one() {
     fill(&trio, &both, &[]);
     trio.isolate(3);
     fill(&trio, &late, &[3]);
-    assert_same(scan(&trio, 3, (10, ""), ConsistencyLevel::One), &both);
-    let reported = scan(&trio, 3, (10, ""), ConsistencyLevel::Quorum).expect_err("it is alone").to_string();
+    assert_same(scan(&trio, 3, 10, "", ConsistencyLevel::One), &both);
+    let reported = scan(&trio, 3, 10, "", ConsistencyLevel::Quorum).expect_err("it is alone").to_string();
     assert_eq!(reported, "read needs 2 of 3 replicas, 1 is reachable (node-1, node-2 down)");
     assert_eq!(count(&trio, 3).expect("it holds all"), 20);
-    assert_same(scan(&trio, 1, (10, ""), ConsistencyLevel::Quorum), &both.union(&late).cloned().collect());
+    assert_same(scan(&trio, 1, 10, "", ConsistencyLevel::Quorum), &both.union(&late).cloned().collect());
 }
 
 #[test]
 fn each_key_is_listed_and_counted_once() {
     let trio = TestCluster::with_size(6, 3);
     assert_eq!((random_key(&trio, 1), count(&trio, 1).expect("all are there")), (None, 0));
-    assert_same(scan(&trio, 2, (10, ""), ConsistencyLevel::Quorum), &BTreeSet::new());
+    assert_same(scan(&trio, 2, 10, "", ConsistencyLevel::Quorum), &BTreeSet::new());
     let all = key_names("key", 0..120);
     fill(&trio, &all, &[]);
     for node in 1..=6 {
         assert_eq!(count(&trio, node).expect("all are there"), 120);
-        assert_same(scan(&trio, node, (10, ""), ConsistencyLevel::Quorum), &all);
+        assert_same(scan(&trio, node, 10, "", ConsistencyLevel::Quorum), &all);
     }
     assert_same(keys(&trio, 4, 1000), &all);
     let drawn: BTreeSet<String> = (0..20).filter_map(|_| random_key(&trio, 5)).collect();
     assert!(drawn.len() > 5 && drawn.is_subset(&all), "{drawn:?}");
     trio.isolate(6);
     for node in 1..=5 {
-        assert_same(scan(&trio, node, (1000, ""), ConsistencyLevel::Quorum), &all);
+        assert_same(scan(&trio, node, 1000, "", ConsistencyLevel::Quorum), &all);
         assert_eq!(count(&trio, node).expect("two of three are there"), 120);
     }
     trio.isolate(5);
-    let reported = scan(&trio, 1, (10, ""), ConsistencyLevel::Quorum).expect_err("arcs have lost two").to_string();
+    let reported = scan(&trio, 1, 10, "", ConsistencyLevel::Quorum).expect_err("arcs have lost two").to_string();
     assert_eq!(
         reported,
         "read needs 2 of 3 replicas, 1 is reachable (node-6, node-5 down)".replace("node-6, node-5", "node-5, node-6")
     );
-    assert_same(scan(&trio, 1, (10, ""), ConsistencyLevel::One), &all);
+    assert_same(scan(&trio, 1, 10, "", ConsistencyLevel::One), &all);
     assert_eq!(count(&trio, 1).expect("one of three is there"), 120);
     trio.isolate(4);
     let reported = count(&trio, 1).expect_err("arcs have lost all three").to_string();
@@ -229,9 +231,9 @@ fn scan_fails_over_from_silent_member() {
     let all = key_names("key", 0..30);
     fill(&trio, &all, &[]);
     trio.lossy.lock().extend([(1, 2), (3, 1)]);
-    assert_same(scan(&trio, 1, (1000, ""), ConsistencyLevel::Quorum), &all);
+    assert_same(scan(&trio, 1, 1000, "", ConsistencyLevel::Quorum), &all);
     trio.lossy.lock().insert((1, 3));
-    let reported = scan(&trio, 1, (1000, ""), ConsistencyLevel::Quorum).expect_err("nobody answers").to_string();
+    let reported = scan(&trio, 1, 1000, "", ConsistencyLevel::Quorum).expect_err("nobody answers").to_string();
     assert!(reported.starts_with("read got no answer from node-"), "{reported}");
 }
 
@@ -256,7 +258,7 @@ fn merge_cuts_at_smallest_cursor_and_flags_disputes() {
     places.sort_unstable();
     let [first, second, third, fourth] = places[..] else { unreachable!("four") };
     let check = |pages: &[MemberPage], range: Range<u64>, (agreed, disputed, next): (&[&str], &[&str], u64)| {
-        let union = merge_pages((Database(0), crate::replica::PageConsumer::Node), pages, range, &view.topology)
+        let union = merge_pages(Database(0), crate::replica::PageConsumer::Node, pages, range, &view.topology)
             .expect("few bytes");
         let list =
             |keys: &KeyList| keys.iter().map(|key| String::from_utf8_lossy(key).into_owned()).collect::<Vec<_>>();
@@ -300,7 +302,7 @@ fn window_ends_where_its_members_stop_covering() {
         let mut order = |placement: &annulus_model::ring::PartitionPlacement| {
             placement.nodes().filter(|node| up.contains(&node.0)).collect::<Vec<_>>()
         };
-        next_window(&view, (level, breadth), Slot(from), &mut order)
+        next_window(&view, level, breadth, Slot(from), &mut order)
     };
     for from in (0..SLOTS).step_by(997) {
         for breadth in [0, 4, 6] {

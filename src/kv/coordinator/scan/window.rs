@@ -25,7 +25,8 @@ pub(super) struct ScanWindow {
 /// Fails if the first partition has too few usable replicas. If a later one has too few, the window ends before it.
 pub(super) fn next_window(
     view: &ClusterView,
-    (level, max_nodes): (ConsistencyLevel, usize),
+    level: ConsistencyLevel,
+    max_nodes: usize,
     from: Slot,
     order: &mut dyn FnMut(&PartitionPlacement) -> Vec<NodeNumber>,
 ) -> Result<ScanWindow, QuorumUnavailable> {

@@ -26,7 +26,8 @@ pub(crate) const CROSS_DC_QUEUES: u8 = 8;
 /// replicas in its data centre, or else the first new replica there. Empty if that is `me`.
 pub(crate) fn local_sources(
     topology: &Topology,
-    (partition, me): (&PartitionPlacement, NodeNumber),
+    partition: &PartitionPlacement,
+    me: NodeNumber,
     down: &BTreeSet<NodeNumber>,
 ) -> SmallVec<[NodeNumber; 4]> {
     let near = |list: &[ReplicaEntry]| -> SmallVec<[NodeNumber; 4]> {
@@ -45,7 +46,9 @@ pub(crate) fn local_sources(
 /// first reachable replica in its own.
 pub(crate) fn is_preferred_pair(
     topology: &Topology,
-    (partition, one, other): (&PartitionPlacement, NodeNumber, NodeNumber),
+    partition: &PartitionPlacement,
+    one: NodeNumber,
+    other: NodeNumber,
     is_reachable: impl Fn(NodeNumber) -> bool,
 ) -> bool {
     let is_first = |node: NodeNumber| {
@@ -95,7 +98,7 @@ mod tests {
                 changed: Epoch(2),
             };
             let found: BTreeSet<_> =
-                local_sources(&topology, (&partition, NodeNumber(me)), &set(down)).into_iter().collect();
+                local_sources(&topology, &partition, NodeNumber(me), &set(down)).into_iter().collect();
             assert_eq!(found, set(expected), "{me} of {old:?} to {new:?}");
         };
         let new_dc = (&[1, 2, 3][..], &[1, 2, 3, 5, 4, 6][..]);
@@ -120,8 +123,11 @@ mod tests {
         };
         let check = |pair: (u16, u16), away: &[u16], expected| {
             let away = set(away);
-            let pair = (&partition, NodeNumber(pair.0), NodeNumber(pair.1));
-            assert_eq!(is_preferred_pair(&topology, pair, |node| !away.contains(&node)), expected, "{pair:?}");
+            let is_preferred =
+                is_preferred_pair(&topology, &partition, NodeNumber(pair.0), NodeNumber(pair.1), |node| {
+                    !away.contains(&node)
+                });
+            assert_eq!(is_preferred, expected, "{pair:?}");
         };
         check((1, 3), &[], true);
         check((2, 6), &[], true);

@@ -92,8 +92,7 @@ impl LossRepair {
         let left = self.left.get(&node).into_iter().flatten().copied();
         left.filter(move |partition| {
             let placement = topology.partition(*partition);
-            is_shared(placement, (self.me, node))
-                || self.records.is_some() && self.is_stand_in(node, placement, topology)
+            is_shared(placement, self.me, node) || self.records.is_some() && self.is_stand_in(node, placement, topology)
         })
     }
 

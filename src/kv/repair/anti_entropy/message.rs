@@ -229,7 +229,7 @@ impl DiffResponseBuilder {
     }
 
     /// Encodes the response. `unknown` has one flag per request hash, set if no local record matched it.
-    pub(crate) fn finish(mut self, (floor, fence): (Time, Time), next: Option<&[u8]>, unknown: &[bool]) -> Vec<u8> {
+    pub(crate) fn finish(mut self, floor: Time, fence: Time, next: Option<&[u8]>, unknown: &[bool]) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(64 + unknown.len() / 8);
         put_u64(&mut bytes, floor.0);
         put_u64(&mut bytes, fence.0);
@@ -321,7 +321,7 @@ mod tests {
         let mut reply = DiffResponseBuilder::new();
         entry.into_iter().for_each(|entry| reply.push(entry));
         let unknown: Vec<bool> = (0..19).map(|index| index % 3 == 0).collect();
-        let bytes = reply.finish((Time(8), Time(9)), Some(b"next"), &unknown);
+        let bytes = reply.finish(Time(8), Time(9), Some(b"next"), &unknown);
         let answer = DiffResponse::decode(&bytes, 19).expect("an answer");
         assert_eq!((answer.floor, answer.fence, answer.next), (Time(8), Time(9), Some(&b"next"[..])));
         assert_eq!((0..19).map(|index| answer.is_unknown(index)).collect::<Vec<_>>(), unknown);
@@ -349,7 +349,7 @@ mod tests {
     fn any_bytes_are_refused_or_read() {
         let mut reply = DiffResponseBuilder::new();
         reply.push(DiffRecord { database: Database(1), key: b"key", record: b"record" });
-        let samples = vec![sample_request().encode(), reply.finish((Time(1), Time(2)), None, &[true; 9])];
+        let samples = vec![sample_request().encode(), reply.finish(Time(1), Time(2), None, &[true; 9])];
         any_bytes::check(samples, |bytes| {
             if let Some(RepairRequest::Compare(question)) = RepairRequest::decode(bytes) {
                 assert!(question.hashes.len() <= bytes.len() / 8);

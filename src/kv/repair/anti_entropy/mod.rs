@@ -227,7 +227,7 @@ impl AntiEntropy {
                 false => Duration::MAX,
             };
             let first = (index * usize::from(topology.layout().partitions()) / topology.members().len()) as u16;
-            let new = || PeerQueue::new(first, (round_at, now));
+            let new = || PeerQueue::new(first, round_at, now);
             self.queues.entry(node).or_insert_with(new);
             if !topology.in_same_dc(me, node) {
                 for extra in 1..locality::CROSS_DC_QUEUES {
@@ -256,7 +256,7 @@ impl AntiEntropy {
     }
 
     fn is_shared(&self, placement: &PartitionPlacement, node: NodeNumber) -> bool {
-        is_shared(placement, (self.parts.me, node))
+        is_shared(placement, self.parts.me, node)
     }
 
     fn is_available(&self, node: NodeNumber) -> bool {
@@ -268,7 +268,8 @@ impl AntiEntropy {
         &self,
         node: NodeNumber,
         queue: &mut PeerQueue,
-        (topology, now): (&Topology, Duration),
+        topology: &Topology,
+        now: Duration,
     ) -> Option<(PartitionId, SyncReason)> {
         // Sync a moving partition with one member at a time, so that later members send only the differences.
         let is_moving = |partition: &PartitionId| self.moves_in_progress.contains(partition);
@@ -294,7 +295,7 @@ impl AntiEntropy {
         queue.deferred.retain(|_, since| now < *since + 2 * locality::CROSS_DC_DELAY);
         let is_reachable = |node| node == self.parts.me || self.parts.transport.is_reachable(node);
         let mut is_turn = |partition: PartitionId| {
-            locality::is_preferred_pair(topology, (topology.partition(partition), self.parts.me, node), is_reachable)
+            locality::is_preferred_pair(topology, topology.partition(partition), self.parts.me, node, is_reachable)
                 || now >= *queue.deferred.entry(partition).or_insert(now) + locality::CROSS_DC_DELAY
         };
         let marked = self.parts.hints.dirty_partitions(node).into_iter().find(|(partition, _)| {
@@ -369,28 +370,23 @@ impl AntiEntropy {
     }
 
     /// Runs one step of each job of a queue, and returns how long the queue will be idle.
-    fn step(&mut self, node: NodeNumber, queue: &mut PeerQueue, (topology, now): (&Topology, Duration)) -> Duration {
+    fn step(&mut self, node: NodeNumber, queue: &mut PeerQueue, topology: &Topology, now: Duration) -> Duration {
         if !self.is_available(node) {
             // Let other members supply the moving partitions.
             queue.cancel(|_, reason| matches!(reason, SyncReason::Move));
             return POLL_INTERVAL;
         }
         queue.cancel_outdated(topology);
-        let ending_pause = self.step_ending(node, queue, (topology, now));
-        ending_pause.min(self.step_current(node, queue, (topology, now)))
+        let ending_pause = self.step_ending(node, queue, topology, now);
+        ending_pause.min(self.step_current(node, queue, topology, now))
     }
 
     /// Checks the jobs that only wait for fsyncs, and returns how long they will be idle.
-    fn step_ending(
-        &mut self,
-        node: NodeNumber,
-        queue: &mut PeerQueue,
-        (topology, now): (&Topology, Duration),
-    ) -> Duration {
+    fn step_ending(&mut self, node: NodeNumber, queue: &mut PeerQueue, topology: &Topology, now: Duration) -> Duration {
         if now >= queue.ending_at {
             let mut has_worked = false;
             for mut job in std::mem::take(&mut queue.ending) {
-                let progress = self.run_job(node, queue, (&mut job, SyncReason::Move), (topology, now));
+                let progress = self.run_job(node, queue, &mut job, SyncReason::Move, topology, now);
                 match progress {
                     SyncProgress::Waiting => {}
                     SyncProgress::Later(pause) => queue.ending_at = queue.ending_at.max(now + pause),
@@ -410,12 +406,13 @@ impl AntiEntropy {
         &mut self,
         node: NodeNumber,
         queue: &mut PeerQueue,
-        (topology, now): (&Topology, Duration),
+        topology: &Topology,
+        now: Duration,
     ) -> Duration {
         if now < queue.not_before {
             return (queue.not_before - now).min(POLL_INTERVAL);
         }
-        self.start_job(node, queue, (topology, now));
+        self.start_job(node, queue, topology, now);
         let Some((mut job, reason)) = queue.job.take() else { return POLL_INTERVAL };
         let limiters = self.limiters(matches!(reason, SyncReason::Move), self.adds_to_backlog(&job));
         let pause = limiters.map(|(limiter, limit)| limiter.delay(limit, now)).max().unwrap_or_default();
@@ -425,7 +422,7 @@ impl AntiEntropy {
             queue.job = Some((job, reason));
             return pause;
         }
-        let progress = self.run_job(node, queue, (&mut job, reason), (topology, now));
+        let progress = self.run_job(node, queue, &mut job, reason, topology, now);
         if progress.is_final() {
             return Duration::ZERO;
         }
@@ -453,8 +450,10 @@ impl AntiEntropy {
         &mut self,
         node: NodeNumber,
         queue: &mut PeerQueue,
-        (job, reason): (&mut SyncJob, SyncReason),
-        (topology, now): (&Topology, Duration),
+        job: &mut SyncJob,
+        reason: SyncReason,
+        topology: &Topology,
+        now: Duration,
     ) -> SyncProgress {
         let is_move = matches!(reason, SyncReason::Move);
         let adds_to_backlog = self.adds_to_backlog(job);
@@ -484,7 +483,7 @@ impl AntiEntropy {
             SyncProgress::Waiting | SyncProgress::Later(_) => {}
             // This member supplied the initial copy, which must now be compared like that of any other member.
             SyncProgress::Done if !self.parts.replica.finish_comparison(job.partition, node) => queue.repeat(reason),
-            SyncProgress::Done => self.complete_job(node, queue, (job, reason), (topology, now)),
+            SyncProgress::Done => self.complete_job(node, queue, job, reason, topology, now),
             SyncProgress::Refused => {
                 if let (SyncReason::DataLoss, Some(repair)) = (reason, &mut self.loss_repair) {
                     repair.count_failure();
@@ -518,8 +517,10 @@ impl AntiEntropy {
         &mut self,
         node: NodeNumber,
         queue: &mut PeerQueue,
-        (job, reason): (&SyncJob, SyncReason),
-        (topology, now): (&Topology, Duration),
+        job: &SyncJob,
+        reason: SyncReason,
+        topology: &Topology,
+        now: Duration,
     ) {
         AntiEntropyStats::add(&self.stats.partitions, 1);
         if let (SyncReason::DataLoss, Some(repair)) = (reason, &mut self.loss_repair)
@@ -536,10 +537,10 @@ impl AntiEntropy {
                 queue.backed_off.insert(job.partition, now + MOVE_BACKOFF);
             }
             SyncReason::Move if job.peer().is_quarantined && !self.rebalancer.is_outgoing(job.partition) => {
-                self.rebalancer.mark_synced_quarantined((job.partition, job.changed), node, topology);
+                self.rebalancer.mark_synced_quarantined(job.partition, job.changed, node, topology);
                 queue.backed_off.insert(job.partition, now + MOVE_BACKOFF);
             }
-            SyncReason::Move => self.rebalancer.mark_synced((job.partition, job.changed), node, topology),
+            SyncReason::Move => self.rebalancer.mark_synced(job.partition, job.changed, node, topology),
             SyncReason::DroppedHints(number) => {
                 self.parts.hints.clear_mark(DirtyMark { node, partition: job.partition }, number)
             }
@@ -554,17 +555,17 @@ impl AntiEntropy {
     }
 
     /// Starts a job on a queue, unless it has one.
-    fn start_job(&mut self, node: NodeNumber, queue: &mut PeerQueue, (topology, now): (&Topology, Duration)) {
+    fn start_job(&mut self, node: NodeNumber, queue: &mut PeerQueue, topology: &Topology, now: Duration) {
         if queue.job.is_none()
-            && let Some((partition, reason)) = self.next_partition(node, queue, (topology, now))
+            && let Some((partition, reason)) = self.next_partition(node, queue, topology, now)
         {
             if let SyncReason::Move = reason {
                 self.moves_in_progress.insert(partition);
             }
             self.jobs_in_progress.insert((node, partition));
-            let target = (partition, topology.partition(partition).changed);
+            let changed = topology.partition(partition).changed;
             let push_only = self.rebalancer.is_outgoing(partition);
-            let job = SyncJob::new(&self.parts.replica, target, push_only);
+            let job = SyncJob::new(&self.parts.replica, partition, changed, push_only);
             let job = match (reason, &queue.range) {
                 (SyncReason::Move, _) if push_only => self.rebalancer.prepare(job, &self.parts.replica),
                 (SyncReason::Move, _) => self.rebalancer.prepare(job.accepting_partial(), &self.parts.replica),
@@ -642,7 +643,7 @@ impl AntiEntropy {
     }
 
     /// Drops the partitions that were handed over, and publishes the progress of rebalancing.
-    fn finish_moves(&mut self, (topology, now): (&Topology, Duration)) {
+    fn finish_moves(&mut self, topology: &Topology, now: Duration) {
         let gone = self.rebalancer.handed_over(topology);
         self.handed_over_since = (!gone.is_empty()).then(|| self.handed_over_since.unwrap_or(now));
         let is_due = |since| {
@@ -724,8 +725,7 @@ impl Worker for AntiEntropy {
         }
         let all = queues.iter_mut().map(|(node, queue)| (*node, queue));
         let all = all.chain(extra_queues.iter_mut().map(|((node, _), queue)| (*node, queue)));
-        let pause =
-            all.map(|(node, queue)| self.step(node, queue, (&topology, now))).fold(POLL_INTERVAL, Duration::min);
+        let pause = all.map(|(node, queue)| self.step(node, queue, &topology, now)).fold(POLL_INTERVAL, Duration::min);
         let mut moves: Vec<_> =
             queues.values_mut().chain(extra_queues.values_mut()).flat_map(PeerQueue::moves_mut).collect();
         let has_taken_buffers = self.ingester.step(&self.parts, &mut moves, pause.is_zero(), now);
@@ -734,7 +734,7 @@ impl Worker for AntiEntropy {
         // Progress need not be published after every step.
         if !pause.is_zero() || now.saturating_sub(self.published_at) >= PUBLISH_INTERVAL {
             self.published_at = now;
-            self.finish_moves((&topology, now));
+            self.finish_moves(&topology, now);
             self.publish_pending(&topology, now);
         }
         if pause.is_zero() { WorkState::Busy } else { WorkState::Idle(pause) }

@@ -81,7 +81,7 @@ pub(crate) enum SyncReason {
 
 impl PeerQueue {
     /// Creates an idle queue whose rounds start at the partition `first`.
-    pub(crate) fn new(first: u16, (round_at, not_before): (Duration, Duration)) -> Self {
+    pub(crate) fn new(first: u16, round_at: Duration, not_before: Duration) -> Self {
         PeerQueue {
             job: None,
             ending: Vec::new(),
@@ -103,7 +103,7 @@ impl PeerQueue {
 
     /// Creates an additional queue for a member.
     pub(crate) fn extra(first: u16, now: Duration) -> Self {
-        PeerQueue { is_extra: true, ..PeerQueue::new(first, (Duration::MAX, now)) }
+        PeerQueue { is_extra: true, ..PeerQueue::new(first, Duration::MAX, now) }
     }
 
     /// Ends the round, if one is running or due. The member with the lower number starts the next.

@@ -231,7 +231,7 @@ mod tests {
     /// Keys with numbers that stand for their records; merging two keeps the greater.
     type TestReplica = BTreeMap<Vec<u8>, u64>;
 
-    fn answer(copy: &TestReplica, diff: &RangeDiff, (most, floor): (usize, u64)) -> Vec<u8> {
+    fn answer(copy: &TestReplica, diff: &RangeDiff, most: usize, floor: u64) -> Vec<u8> {
         let request = diff.request();
         let ScanRange { from, to } = request.range;
         let mut matcher = HashMatcher::new(&request.hashes);
@@ -246,7 +246,7 @@ mod tests {
                 reply.push(DiffRecord { database: Database(0), key, record: &value.to_le_bytes() });
             }
         }
-        reply.finish((Time(floor), Time::ZERO), next, &matcher.unknown)
+        reply.finish(Time(floor), Time::ZERO, next, &matcher.unknown)
     }
 
     /// Syncs two replicas as the worker does, and returns the number of records transferred and of requests.
@@ -265,7 +265,7 @@ mod tests {
             }
             requests += 1;
             assert!(requests < 1000, "it does not end");
-            let bytes = answer(theirs, &diff, (most, 5));
+            let bytes = answer(theirs, &diff, most, 5);
             let answer = DiffResponse::decode(&bytes, diff.hashes()).expect("an answer");
             if answer.floor <= diff.common().floor {
                 let missed = diff.keys_to_send(&answer);

@@ -63,7 +63,7 @@ impl AntiEntropyService {
 
     /// Answers the payload of a cold message of [`topic::ANTI_ENTROPY`] from `node`, a member with the same topology.
     /// `is_local_dc` is whether it is in this data centre.
-    pub async fn answer(&self, (node, is_local_dc): (NodeNumber, bool), bytes: &[u8]) -> PeerMessage {
+    pub async fn answer(&self, node: NodeNumber, is_local_dc: bool, bytes: &[u8]) -> PeerMessage {
         let partitions = self.replica.layout().partitions();
         let request = match RepairRequest::decode(bytes) {
             Some(RepairRequest::Incarnation(incarnation)) => {
@@ -143,7 +143,7 @@ fn refused(reason: RefusalReason, text: &str) -> PeerMessage {
 
 /// Executes the purge step that `node` requested. Blocks on disk IO.
 fn run_purge_step(replica: &Replica, node: NodeNumber, purge: &PurgeRequest) -> Result<Vec<u8>, Failure> {
-    let done = replica.purge_step((purge.step, node, purge.time), &purge.partitions)?;
+    let done = replica.purge_step(purge.step, node, purge.time, &purge.partitions)?;
     Ok(done.into_iter().map(u8::from).collect())
 }
 
@@ -190,7 +190,8 @@ fn diff_response(
 ) -> Result<Vec<u8>, Failure> {
     let ResponseLimits { page_bytes, response_bytes } = limits;
     let partition = request.partition;
-    let bounds = (replica.gc().floor(partition), replica.advertised_fence(partition));
+    let floor = replica.gc().floor(partition);
+    let fence = replica.advertised_fence(partition);
     let mut matcher = HashMatcher::new(&request.hashes);
     let mut reply = DiffResponseBuilder::new();
     let ScanRange { from, to } = part;
@@ -199,8 +200,8 @@ fn diff_response(
     }
     // Record hashes depend on the purge floor, and only a replica that has fenced there is sure to have all records up to it.
     // The requester sees either reason in the response, and asks again.
-    if bounds.0 > request.common.floor || request.is_incremental && bounds.1 < request.common.floor {
-        return Ok(reply.finish(bounds, Some(&request.range.from), &matcher.unknown));
+    if floor > request.common.floor || request.is_incremental && fence < request.common.floor {
+        return Ok(reply.finish(floor, fence, Some(&request.range.from), &matcher.unknown));
     }
     let whole = replica.partition_range(partition);
     let mut range = ScanRange { from: from.max(&whole.from).clone(), to: to.min(&whole.to).clone() };
@@ -226,7 +227,7 @@ fn diff_response(
             }
         };
         let hashed = match corrupt {
-            [] => replica.scan_hashed(&range, (page, request.common), request.is_incremental, visit)?,
+            [] => replica.scan_hashed(&range, page, request.common, request.is_incremental, visit)?,
             _ => replica.scan_hashed_lost(corrupt, &range, page, request.common, request.is_incremental, visit)?,
         };
         scanned += page_bytes;
@@ -238,5 +239,5 @@ fn diff_response(
         }
     };
     let next = next.or_else(|| (*to < request.range.to).then(|| to.clone()));
-    Ok(reply.finish(bounds, next.as_deref(), &matcher.unknown))
+    Ok(reply.finish(floor, fence, next.as_deref(), &matcher.unknown))
 }

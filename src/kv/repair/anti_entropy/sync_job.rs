@@ -196,7 +196,7 @@ enum PeerRecord {
 }
 
 impl SyncJob {
-    pub(crate) fn new(replica: &Replica, (partition, changed): (PartitionId, Epoch), push_only: bool) -> Self {
+    pub(crate) fn new(replica: &Replica, partition: PartitionId, changed: Epoch, push_only: bool) -> Self {
         // Versions that expired earlier count as reaped.
         let until_ms = replica.clock().hlc_now().wall_ms().saturating_sub(GRACE_MS);
         let common = HashBounds { floor: replica.gc().floor(partition), reaped_until_ms: until_ms };
@@ -358,7 +358,7 @@ impl SyncJob {
         };
         let page = match copy.and_then(|copy| copy.tables_until(common.floor)) {
             Some(tables) => context.replica.scan_hashed_except(tables, &range, limit, common, visit)?,
-            None => context.replica.scan_hashed(&range, (limit, common), may_skip, visit)?,
+            None => context.replica.scan_hashed(&range, limit, common, may_skip, visit)?,
         };
         if has_uncopied {
             diff.set_incremental(false);
@@ -375,11 +375,7 @@ impl SyncJob {
         let bytes = RepairRequest::Compare(self.diff.request()).encode();
         let message = PeerMessage::cold(topic::ANTI_ENTROPY, &bytes);
         self.step = step;
-        if self
-            .requests
-            .send((context.node, context.terms.epoch), (&message, &context.terms), context.transport)
-            .is_err()
-        {
+        if self.requests.send(context.node, context.terms.epoch, &message, &context.terms, context.transport).is_err() {
             return SyncProgress::Failed;
         }
         AntiEntropyStats::add(&context.stats.sent_bytes, bytes.len());
@@ -436,9 +432,9 @@ impl SyncJob {
                 Ok(SyncProgress::Busy(if has_read_far { MAX_SCANNED_BYTES } else { 0 }))
             }
             // One of the two nodes has adopted another topology meanwhile.
-            Ok(PeerResponse::Cold { .. }) => Ok(self.on_refusal(context, (RefusalReason::Busy, &[]), closes)),
+            Ok(PeerResponse::Cold { .. }) => Ok(self.on_refusal(context, RefusalReason::Busy, &[], closes)),
             Ok(PeerResponse::Refused(refused)) => {
-                Ok(self.on_refusal(context, (refused.refusal.reason, refused.payload), closes))
+                Ok(self.on_refusal(context, refused.refusal.reason, refused.payload, closes))
             }
             _ => Ok(SyncProgress::Failed),
         }
@@ -448,7 +444,8 @@ impl SyncJob {
     fn on_refusal(
         &mut self,
         context: &SyncContext<'_>,
-        (reason, help): (RefusalReason, &[u8]),
+        reason: RefusalReason,
+        help: &[u8],
         closes: bool,
     ) -> SyncProgress {
         match reason {
@@ -564,9 +561,9 @@ impl SyncJob {
             return Ok(MergeResult::Stored(Lsn(0)));
         }
         if self.has_gaps && *fence > Time::ZERO {
-            return context.replica.defer_to(cell, (context.node, record, *fence), fetched);
+            return context.replica.defer_to(cell, context.node, record, *fence, fetched);
         }
-        context.replica.merge_record(cell, (record, RecordOrigin::of_sync(context.node, *fence)), fetched)
+        context.replica.merge_record(cell, record, RecordOrigin::of_sync(context.node, *fence), fetched)
     }
 
     /// Handles the result of merging a record, and notes whether the member needs the local one.
@@ -622,8 +619,8 @@ impl SyncJob {
             let is_absent = *theirs == PeerRecord::Missing && !sending.is_partial;
             let defers = self.has_gaps && is_absent && sending.fence > Time::ZERO;
             if defers && !self.diff.is_incremental() {
-                let nothing = (context.node, &RecordView::default(), sending.fence);
-                match context.replica.defer_to(cell_key, nothing, &fetched)? {
+                let nothing = RecordView::default();
+                match context.replica.defer_to(cell_key, context.node, &nothing, sending.fence, &fetched)? {
                     MergeResult::Cold => {
                         fetched = fetch()?;
                         continue;
@@ -680,11 +677,7 @@ impl SyncJob {
         context.replica.sync_to_disk()?;
         let count = batch.count();
         let message = batch.finish();
-        if self
-            .requests
-            .send((context.node, context.terms.epoch), (&message, &context.terms), context.transport)
-            .is_err()
-        {
+        if self.requests.send(context.node, context.terms.epoch, &message, &context.terms, context.transport).is_err() {
             return Ok(SyncProgress::Failed);
         }
         self.needs_remote_sync = true;
@@ -705,9 +698,9 @@ impl SyncJob {
                 SyncProgress::Busy(0)
             }
             // The topology has changed meanwhile, so the range is compared again.
-            Ok(PeerResponse::Write(_)) => self.on_refusal(context, (RefusalReason::Busy, &[]), false),
+            Ok(PeerResponse::Write(_)) => self.on_refusal(context, RefusalReason::Busy, &[], false),
             Ok(PeerResponse::Refused(refused)) => {
-                self.on_refusal(context, (refused.refusal.reason, refused.payload), false)
+                self.on_refusal(context, refused.refusal.reason, refused.payload, false)
             }
             _ => SyncProgress::Failed,
         }

@@ -76,7 +76,7 @@ impl HintBatch {
         for (node, (batch, pending)) in messages {
             let message = batch.finish();
             in_flight.bytes += message.body().len();
-            if in_flight.requests.send((node, pending), (&message, terms), transport).is_err() {
+            if in_flight.requests.send(node, pending, &message, terms, transport).is_err() {
                 in_flight.errors.failed += 1;
             }
         }
@@ -88,7 +88,7 @@ impl HintBatch {
     pub(crate) fn poll(&mut self, transport: &dyn RepairTransport, waker: &Arc<ResponseWaker>) -> bool {
         for (node, pending, frame) in self.requests.collect(waker) {
             match frame {
-                Some(frame) => self.receive((node, &pending), &frame, transport),
+                Some(frame) => self.receive(node, &pending, &frame, transport),
                 None => self.errors.failed += 1,
             }
         }
@@ -106,7 +106,7 @@ impl HintBatch {
         (delivered.collect(), self.errors)
     }
 
-    fn receive(&mut self, (node, pending): (NodeNumber, &[usize]), frame: &Frame, transport: &dyn RepairTransport) {
+    fn receive(&mut self, node: NodeNumber, pending: &[usize], frame: &Frame, transport: &dyn RepairTransport) {
         match PeerResponse::decode(frame) {
             Ok(PeerResponse::Write(answers)) if answers.len() == pending.len() && frame.header.epoch == self.epoch => {
                 for (index, answer) in pending.iter().zip(answers) {

@@ -207,7 +207,7 @@ impl HintedHandoff {
         });
         queue.from = page.next;
         let read: usize = page.hints.iter().map(|hint| hint.key.len() + hint.record.len()).sum();
-        let addressed = self.address((node, &relays), page.hints, &topology, queue);
+        let addressed = self.address(node, &relays, page.hints, &topology, queue);
         let in_flight = HintBatch::start(addressed, &*self.parts.transport, &self.terms(topology.epoch()));
         add(&self.stats.sent_bytes, in_flight.bytes as u64);
         self.spend(read.max(in_flight.bytes + element_bytes), now);
@@ -223,14 +223,15 @@ impl HintedHandoff {
     /// Pairs hints with their targets, skipping hints with an unreachable target.
     fn address(
         &self,
-        (node, relays): (NodeNumber, &[NodeNumber]),
+        node: NodeNumber,
+        relays: &[NodeNumber],
         hints: Vec<Hint>,
         topology: &Topology,
         queue: &mut DeliveryQueue,
     ) -> Vec<AddressedHint> {
         let mut addressed = Vec::with_capacity(hints.len());
         for hint in hints {
-            let mut nodes = recipients(topology, (self.parts.me, node), (hint.database, &hint.key));
+            let mut nodes = recipients(topology, self.parts.me, node, hint.database, &hint.key);
             let is_unreachable = |to: &NodeNumber| !self.parts.transport.is_reachable(*to);
             let mut origin = WriteOrigin::Hint;
             if nodes == [node] && !relays.is_empty() {
@@ -333,8 +334,10 @@ fn backoff(failures: u32) -> Duration {
 /// Returns the targets of a hint stored for `node`. Empty if this node, `me`, is now the partition's only replica.
 pub(super) fn recipients(
     topology: &Topology,
-    (me, node): (NodeNumber, NodeNumber),
-    (database, key): (Database, &[u8]),
+    me: NodeNumber,
+    node: NodeNumber,
+    database: Database,
+    key: &[u8],
 ) -> Vec<NodeNumber> {
     let placement = topology.placement_at(slot_of(database, key));
     if placement.includes(node) && !placement.is_moving() {

@@ -230,8 +230,8 @@ impl HashChecker {
     }
 
     /// Runs one step with a member, and returns how long it will be idle.
-    fn step(&mut self, node: NodeNumber, peer: &mut PeerState, (topology, now): (&Topology, Duration)) -> Duration {
-        peer.apply_topology(topology, (self.parts.me, node));
+    fn step(&mut self, node: NodeNumber, peer: &mut PeerState, topology: &Topology, now: Duration) -> Duration {
+        peer.apply_topology(topology, self.parts.me, node);
         for part in self.parts.suspect_ranges.compared(node) {
             peer.known_differences.entry(part.partition).or_default().extend(part.differences);
         }
@@ -243,7 +243,7 @@ impl HashChecker {
                 peer.back_off(now);
                 continue;
             };
-            if !self.handle_response(node, peer, (sent, &frame), now) {
+            if !self.handle_response(node, peer, sent, &frame, now) {
                 peer.back_off(now);
             }
         }
@@ -283,7 +283,7 @@ impl HashChecker {
         let terms = CallContext { epoch: peer.epoch, time: at, now, deadline: now + TIMEOUT };
         let message = PeerMessage::cold(topic::ANTI_ENTROPY, &request.encode());
         // A request that could not be sent is repeated in the next round.
-        let _ = peer.requests.send((node, sent), (&message, &terms), &*self.parts.transport);
+        let _ = peer.requests.send(node, sent, &message, &terms, &*self.parts.transport);
     }
 
     /// Handles a response. Returns `false` if it contains no usable information.
@@ -291,7 +291,8 @@ impl HashChecker {
         &self,
         node: NodeNumber,
         peer: &mut PeerState,
-        (sent, frame): (SentRequest, &Frame),
+        sent: SentRequest,
+        frame: &Frame,
         now: Duration,
     ) -> bool {
         let bytes = match PeerResponse::decode(frame) {
@@ -307,7 +308,7 @@ impl HashChecker {
         match sent {
             SentRequest::Partitions(hashes, at_ms) => {
                 let Some(response) = HashResponse::decode(bytes) else { return false };
-                peer.compare_partitions((&hashes, &response), at_ms.min(frame.header.time.wall_ms()), now);
+                peer.compare_partitions(&hashes, &response, at_ms.min(frame.header.time.wall_ms()), now);
             }
             SentRequest::LeafList(partition) => {
                 let Some(mine) = self.parts.replica.leaf_hashes(partition) else { return false };
@@ -337,7 +338,7 @@ impl HashChecker {
     /// Queues ranges of a partition for comparison record by record.
     fn queue_ranges(&self, node: NodeNumber, partition: PartitionId, found: &[(Leaf, u64)]) {
         self.stats.ranges_compared.fetch_add(found.len() as u64, Ordering::Relaxed);
-        let range = |leaf| self.parts.replica.leaf_key_range(partition, leaf);
+        let range = |(database, index)| self.parts.replica.leaf_key_range(partition, database, index);
         let parts = if found.len() > MAX_RANGES {
             vec![SuspectRange {
                 partition,
@@ -366,7 +367,7 @@ impl HashChecker {
 
 impl PeerState {
     /// Applies `topology`, keeping the partitions that both members replicate and that are not moving.
-    fn apply_topology(&mut self, topology: &Topology, (me, node): (NodeNumber, NodeNumber)) {
+    fn apply_topology(&mut self, topology: &Topology, me: NodeNumber, node: NodeNumber) {
         if self.epoch == topology.epoch() {
             return;
         }
@@ -374,7 +375,7 @@ impl PeerState {
         let partitions = (0..topology.layout().partitions()).map(PartitionId);
         let stays = |partition: &PartitionId| {
             let placement = topology.partition(*partition);
-            !placement.is_moving() && is_shared(placement, (me, node))
+            !placement.is_moving() && is_shared(placement, me, node)
         };
         let before = std::mem::take(&mut self.shared);
         self.shared = partitions
@@ -413,12 +414,7 @@ impl PeerState {
         self.suspects.values_mut().for_each(|suspect| suspect.next_at = now + LEAF_CHECK_INTERVAL);
     }
 
-    fn compare_partitions(
-        &mut self,
-        (mine, response): (&[(PartitionId, u64)], &HashResponse),
-        at_ms: u64,
-        now: Duration,
-    ) {
+    fn compare_partitions(&mut self, mine: &[(PartitionId, u64)], response: &HashResponse, at_ms: u64, now: Duration) {
         let theirs: BTreeMap<PartitionId, u64> = match response {
             HashResponse::Same => mine.iter().copied().collect(),
             HashResponse::Each(hashes) => hashes.iter().copied().collect(),
@@ -457,7 +453,7 @@ impl Worker for HashChecker {
         let mut peers: BTreeMap<NodeNumber, PeerState> =
             others.map(|node| (node, self.peers.remove(&node).unwrap_or_default())).collect();
         for (node, peer) in &mut peers {
-            pause = pause.min(self.step(*node, peer, (&topology, now)));
+            pause = pause.min(self.step(*node, peer, &topology, now));
         }
         self.peers = peers;
         // The scan and the suspect checks take many short steps, so publishing is rate-limited.

@@ -88,7 +88,7 @@ impl TestMember {
     pub(in crate::repair) fn put_version(&self, key: &str, payload: &[u8], dot: Dot) {
         let version = Version { dot, payload, expiry: None, ..Version::default() };
         let made = overwrite(&RecordView::default(), &Context::new(), Time::ZERO, version).expect("room").to_record();
-        let taken = self.replica.merge_record(&Replica::cell(Database(0), key.as_bytes()), (&made.view(), NOW), &[]);
+        let taken = self.replica.merge_record(&Replica::cell(Database(0), key.as_bytes()), &made.view(), NOW, &[]);
         assert!(matches!(taken, Ok(MergeResult::Stored(_))), "{key}");
     }
 
@@ -164,7 +164,7 @@ impl RepairTransport for DirectTransport {
                         let record = RecordView::decode(item.record).expect("a record");
                         let cell = Replica::cell(item.database, item.key);
                         let origin = RecordOrigin { fence: item.fence, ..NOW };
-                        answers.push(&match replica.merge_record(&cell, (&record, origin), &[]) {
+                        answers.push(&match replica.merge_record(&cell, &record, origin, &[]) {
                             Ok(MergeResult::Stored(_)) => WriteAnswer::Merged,
                             Ok(MergeResult::Fenced(_)) => WriteAnswer::Ignored,
                             other => panic!("{other:?}"),
@@ -172,7 +172,7 @@ impl RepairTransport for DirectTransport {
                     }
                     answers.finish()
                 }
-                Ok(PeerRequest::Cold { bytes, .. }) => service.answer((NodeNumber(1), true), bytes).await,
+                Ok(PeerRequest::Cold { bytes, .. }) => service.answer(NodeNumber(1), true, bytes).await,
                 _ => panic!("another question"),
             };
             Ok(framed_at(&answer, epoch, replica.clock().hlc_now()))
@@ -245,7 +245,7 @@ fn range_is_not_in_sync_while_a_fence_rejects_an_overwrite() {
         member.replica.adopt_replica_lists(&topology).expect("a sound disk");
         let partition = member.replica.partition_of(Database(0), b"k");
         for step in [PurgeStep::Close, PurgeStep::Vote, PurgeStep::Fence] {
-            let done = member.replica.purge_step((step, NodeNumber(1), Time::from_ms(10)), &[partition]);
+            let done = member.replica.purge_step(step, NodeNumber(1), Time::from_ms(10), &[partition]);
             assert_eq!(done.expect("a sound disk"), [true]);
         }
     };

@@ -31,7 +31,7 @@ fn run_job(members: &[TestMember; 2], topology: &Topology, is_interrupted: impl 
 
 fn new_job(member: &TestMember, topology: &Topology) -> SyncJob {
     let partition = member.replica.partition_of(Database(0), KEY.as_bytes());
-    SyncJob::new(&member.replica, (partition, topology.partition(partition).changed), false)
+    SyncJob::new(&member.replica, partition, topology.partition(partition).changed, false)
 }
 
 /// Like [`run_job`], for any job.
@@ -103,7 +103,7 @@ fn sync_skips_records_below_the_floor_only_if_both_sides_have_fenced_and_lost_no
             let formats = ProtocolLevel(level).formats();
             replica.ledger().update(|facts| facts.formats = formats).unwrap();
             let partition = replica.partition_of(Database(0), KEY.as_bytes());
-            replica.purge_step((PurgeStep::Floor, AWAY, Time::from_ms(10)), &[partition]).unwrap();
+            replica.purge_step(PurgeStep::Floor, AWAY, Time::from_ms(10), &[partition]).unwrap();
         }
         if has_lost {
             members[1].replica.mark_restored().unwrap();
@@ -140,7 +140,7 @@ impl CopyTest {
         let CopyTest { topology, new, source, other } = self;
         let mut first = new_job(new, topology).for_move(&new.replica, None, Time::ZERO);
         for (member, ms) in [source, other].into_iter().zip(floors_ms) {
-            member.replica.purge_step((PurgeStep::Floor, AWAY, Time::from_ms(ms)), &[first.partition]).unwrap();
+            member.replica.purge_step(PurgeStep::Floor, AWAY, Time::from_ms(ms), &[first.partition]).unwrap();
         }
         run(&mut first, [new, source], topology, || new.has(KEY));
         meanwhile();
@@ -176,7 +176,7 @@ fn replica_rejects_a_purged_value_while_it_defers_to_another() {
     test.copy_and_sync([10, 10], || {
         let origin = RecordOrigin::of_sync(AWAY, Time::ZERO);
         let cell = Replica::cell(Database(0), b"{k}purged");
-        let merged = test.new.replica.merge_record(&cell, (&purged.view(), origin), &[]);
+        let merged = test.new.replica.merge_record(&cell, &purged.view(), origin, &[]);
         assert!(matches!(merged, Ok(MergeResult::Fenced(_))));
     });
 }

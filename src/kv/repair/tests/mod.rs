@@ -337,7 +337,7 @@ fn hint_targets_follow_the_current_topology() {
     local.run_one_second();
     let sent = local.sent();
     for key in &own {
-        assert_eq!(recipients(&topology, (ME, AWAY), (Database(0), key.as_bytes())), [AWAY]);
+        assert_eq!(recipients(&topology, ME, AWAY, Database(0), key.as_bytes()), [AWAY]);
         assert!(!sent.iter().any(|(_, of)| of == *key), "{key} waits for its node");
     }
     for key in &others {
@@ -361,7 +361,7 @@ fn hint_stays_until_all_targets_acknowledge() {
     let topology = Arc::clone(&local.topology.borrow());
     let named = |number: u32| format!("key-{number}");
     let away_from = |key: &String| {
-        let nodes = recipients(&topology, (ME, AWAY), (Database(0), key.as_bytes()));
+        let nodes = recipients(&topology, ME, AWAY, Database(0), key.as_bytes());
         nodes.len() > 1 && nodes.contains(&NodeNumber(5))
     };
     let key = (0..).map(named).find(away_from).expect("some arc lies so");

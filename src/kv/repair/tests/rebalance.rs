@@ -92,7 +92,7 @@ fn floors_are_stored_together_and_before_their_partitions_count_as_filled() {
     let [one, two, new] = [1, 2, 4].map(|number| TestMember::new(number, &topology));
     for member in [&one, &two] {
         let all = Vec::from_iter(member.replica.all_partitions());
-        member.replica.purge_step((PurgeStep::Floor, NodeNumber(1), floor), &all).unwrap();
+        member.replica.purge_step(PurgeStep::Floor, NodeNumber(1), floor, &all).unwrap();
     }
     // Every test member has the first node's ledger, so this one is not pending. A loss leaves the same gaps.
     new.replica.mark_restored().unwrap();

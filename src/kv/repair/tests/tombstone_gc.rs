@@ -95,7 +95,7 @@ impl FourMembers {
         self.members[0].put(key, written);
         for node in self.placement(key).nodes().skip(1) {
             for step in [PurgeStep::Close, PurgeStep::Vote, PurgeStep::Fence] {
-                let done = self.members[usize::from(node.0) - 1].replica.purge_step((step, ME, fence), &[partition]);
+                let done = self.members[usize::from(node.0) - 1].replica.purge_step(step, ME, fence, &[partition]);
                 assert_eq!(done.expect("a sound disk"), [true]);
             }
         }

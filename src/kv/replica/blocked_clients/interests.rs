@@ -165,7 +165,7 @@ impl BlockedClients {
         if numbers.is_empty() {
             self.mark_changed(&mut queues, interest.clone());
         }
-        let tasks = queues.signal_each(numbers, (&interest.cell, None), &self.signalled);
+        let tasks = queues.signal_each(numbers, &interest.cell, None, &self.signalled);
         drop(queues);
         tasks.into_iter().for_each(Waker::wake);
     }

@@ -192,7 +192,8 @@ impl BlockedClients {
         &self,
         database: Database,
         keys: impl Iterator<Item = &'k [u8]>,
-        (kind, group): (ValueKind, Option<&[u8]>),
+        kind: ValueKind,
+        group: Option<&[u8]>,
         after: &[StreamId],
     ) -> WaitTicket<'_> {
         let encoded = keys.map(|key| {
@@ -249,7 +250,7 @@ impl BlockedClients {
         let mut queues = self.queues.lock();
         let concerned = queues.keys.get(key).into_iter().flat_map(BTreeMap::keys).filter(is_concerned);
         let numbers = concerned.flat_map(|awaited| queues.next_in_turn(key, awaited)).collect();
-        let tasks = queues.signal_each(numbers, (key, None), &self.signalled);
+        let tasks = queues.signal_each(numbers, key, None, &self.signalled);
         drop(queues);
         tasks.into_iter().for_each(Waker::wake);
     }
@@ -289,7 +290,8 @@ impl Queues {
     fn signal_each(
         &mut self,
         numbers: Vec<u64>,
-        (key, sequence): (&[u8], Option<u64>),
+        key: &[u8],
+        sequence: Option<u64>,
         called: &AtomicUsize,
     ) -> Vec<Waker> {
         self.last_signal += 1;
@@ -429,7 +431,7 @@ impl Drop for WaitTicket<'_> {
             let polled = polled.iter().map(|key| (key, None));
             for (key, sequence) in unused.chain(polled) {
                 let numbers = queues.next_in_turn(key, &waiter.awaited).collect();
-                tasks.extend(queues.signal_each(numbers, (key, sequence), &waiting.signalled));
+                tasks.extend(queues.signal_each(numbers, key, sequence, &waiting.signalled));
             }
         }
         drop(queues);
@@ -455,7 +457,7 @@ mod tests {
     use crate::replica::key::encode_key;
 
     fn enter<'a>(waiting: &'a BlockedClients, keys: &[&str]) -> WaitTicket<'a> {
-        waiting.register(Database(0), keys.iter().map(|key| key.as_bytes()), (ValueKind::List, None), &[])
+        waiting.register(Database(0), keys.iter().map(|key| key.as_bytes()), ValueKind::List, None, &[])
     }
 
     fn write(waiting: &BlockedClients, key: &str, kind: ValueKind) {

@@ -81,7 +81,7 @@ pub(crate) struct Registrations {
 
 impl Registrations {
     /// Adds or replaces a registration, and restarts its lease.
-    pub(crate) fn insert(&mut self, node: NodeNumber, (interest, demand): (&Interest, Demand), now: Instant) {
+    pub(crate) fn insert(&mut self, node: NodeNumber, interest: &Interest, demand: Demand, now: Instant) {
         let new = Registration { node, awaited: interest.awaited.clone(), demand, renewed: now, woken: None };
         if let Some(known) = self.find(node, interest) {
             *known = new;
@@ -216,9 +216,9 @@ mod tests {
     use super::{ATTEMPT_TIME, DueReason, LEASE, MAX_BYTES, Registrations};
     use crate::replica::blocked_clients::{Awaited, Demand, Interest};
 
-    fn register(table: &mut Registrations, node: u16, (interest, waited_ms): (&Interest, u64), now: Instant) {
+    fn register(table: &mut Registrations, node: u16, interest: &Interest, waited_ms: u64, now: Instant) {
         let demand = Demand { waited: Duration::from_millis(waited_ms), ..Demand::default() };
-        table.insert(NodeNumber(node), (interest, demand), now);
+        table.insert(NodeNumber(node), interest, demand, now);
     }
 
     /// Wakes the candidates of the key `k`, and returns their nodes.
@@ -235,9 +235,9 @@ mod tests {
         let start = Instant::now();
         let list = Interest { cell: b"k".to_vec(), awaited: Awaited::List };
         let now = start + Duration::from_secs(1);
-        register(&mut table, 1, (&list, 0), start);
-        register(&mut table, 2, (&list, 1500), now);
-        register(&mut table, 3, (&list, 500), now);
+        register(&mut table, 1, &list, 0, start);
+        register(&mut table, 2, &list, 1500, now);
+        register(&mut table, 3, &list, 500, now);
         assert_eq!(wake(&mut table, DueReason::Written, now), [2]);
         assert!(wake(&mut table, DueReason::Registered, now).is_empty(), "node 2 is still trying");
         assert_eq!(wake(&mut table, DueReason::Written, now), [1]);
@@ -251,7 +251,7 @@ mod tests {
         let now = Instant::now();
         let group = |name: &[u8]| Awaited::Group(name.to_vec());
         for (node, awaited) in (1..).zip([Awaited::Entries, Awaited::Entries, group(b"g"), group(b"g"), group(b"h")]) {
-            register(&mut table, node, (&Interest { cell: b"k".to_vec(), awaited }, u64::from(node)), now);
+            register(&mut table, node, &Interest { cell: b"k".to_vec(), awaited }, u64::from(node), now);
         }
         assert_eq!(wake(&mut table, DueReason::Written, now), [1, 2, 4, 5]);
     }
@@ -261,9 +261,9 @@ mod tests {
         let mut table = Registrations::default();
         let start = Instant::now();
         let long = |byte: u8| Interest { cell: vec![byte; MAX_BYTES / 4], awaited: Awaited::List };
-        (0..5).for_each(|byte| register(&mut table, 1, (&long(byte), 0), start));
+        (0..5).for_each(|byte| register(&mut table, 1, &long(byte), 0, start));
         assert_eq!(table.count, 3);
-        register(&mut table, 1, (&long(0), 0), start + LEASE / 2);
+        register(&mut table, 1, &long(0), 0, start + LEASE / 2);
         table.expire(start + LEASE);
         assert_eq!(table.count, 1, "a full table still renews");
         table.mark_due(&long(0).cell, DueReason::Written);

@@ -66,7 +66,7 @@ impl WriteTraces {
     }
 
     /// Takes over the trace of operation `index`, which another batch has executed as its operation `other_index`.
-    pub(crate) fn adopt(&mut self, index: usize, (other, other_index): (&mut WriteTraces, usize)) {
+    pub(crate) fn adopt(&mut self, index: usize, other: &mut WriteTraces, other_index: usize) {
         let Some(trace) = other.take(other_index) else { return };
         self.current = index;
         self.record(trace);

@@ -113,7 +113,7 @@ impl Gc {
 
     /// Runs [`PurgeStep::Fence`].
     fn set_fences(&self, runner: NodeNumber, time: Time, partitions: &[PartitionId]) -> Result<Vec<bool>, Failure> {
-        let fenced: Vec<bool> = partitions.iter().map(|partition| self.fence_at((*partition, runner), time)).collect();
+        let fenced: Vec<bool> = partitions.iter().map(|partition| self.fence_at(*partition, runner, time)).collect();
         let done =
             || partitions.iter().zip(&fenced).filter(|(_, is_fenced)| **is_fenced).map(|(partition, _)| *partition);
         self.ledger.update(|facts| done().for_each(|partition| facts.raise_fence(partition, time)))?;
@@ -125,7 +125,7 @@ impl Gc {
         self.ledger.update(|facts| partitions.iter().for_each(|partition| facts.raise_floor(*partition, time)))?;
         partitions.iter().for_each(|partition| self.floors.raise_floor(*partition, time));
         let mut rounds = self.purge_rounds.lock();
-        partitions.iter().for_each(|partition| self.end_round(&mut rounds, (*partition, runner)));
+        partitions.iter().for_each(|partition| self.end_round(&mut rounds, *partition, runner));
         Ok(vec![true; partitions.len()])
     }
 
@@ -161,14 +161,16 @@ impl Gc {
         self.partition(partition).map_or(Time::ZERO, |state| Time(state.watched_until.load(Ordering::Acquire)))
     }
 
-    fn fence_at(&self, round_key: (PartitionId, NodeNumber), time: Time) -> bool {
+    fn fence_at(&self, partition: PartitionId, runner: NodeNumber, time: Time) -> bool {
         let mut rounds = self.purge_rounds.lock();
-        let Some(round) = rounds.get_mut(&round_key).filter(|round| round.time == time && !round.has_new_writes) else {
+        let Some(round) =
+            rounds.get_mut(&(partition, runner)).filter(|round| round.time == time && !round.has_new_writes)
+        else {
             return false;
         };
         round.is_fenced = true;
         // Publishing before the fence is durable is safe: it only rejects more, and nothing is acknowledged yet.
-        self.floors.raise_fence(round_key.0, time);
+        self.floors.raise_fence(partition, time);
         true
     }
 
@@ -207,9 +209,9 @@ impl Gc {
         self.update_watched_time(&rounds, partition);
     }
 
-    fn end_round(&self, rounds: &mut PurgeRounds, round_key: (PartitionId, NodeNumber)) {
-        rounds.remove(&round_key);
-        self.update_watched_time(rounds, round_key.0);
+    fn end_round(&self, rounds: &mut PurgeRounds, partition: PartitionId, runner: NodeNumber) {
+        rounds.remove(&(partition, runner));
+        self.update_watched_time(rounds, partition);
     }
 
     /// Publishes the time up to which writes to `partition` affect a round.
@@ -242,7 +244,9 @@ impl Replica {
     /// Returns storage and ledger errors.
     pub(crate) fn purge_step(
         &self,
-        (step, runner, time): (PurgeStep, NodeNumber, Time),
+        step: PurgeStep,
+        runner: NodeNumber,
+        time: Time,
         partitions: &[PartitionId],
     ) -> Result<Vec<bool>, Failure> {
         match step {

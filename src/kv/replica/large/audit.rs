@@ -102,7 +102,7 @@ impl AuditedVersion {
 
     fn with_chunks<T>(&self, replica: &Replica, max_bytes: usize, read: impl FnOnce(ChunkStore<'_>) -> T) -> T {
         let mut chunks = AuditedChunks(self, &replica.engine);
-        read(ChunkStore::new((&mut chunks, &[], &mut Vec::new()), (&self.cell, self.chunk_set), max_bytes))
+        read(ChunkStore::new(&mut chunks, &[], &mut Vec::new(), &self.cell, self.chunk_set, max_bytes))
     }
 
     /// Applies the edits up to `target`, unless they are not all logged or cannot be applied.
@@ -113,7 +113,7 @@ impl AuditedVersion {
         let large = store.open_large(self.kind, &self.header).ok()?;
         let version = Version { dot: target, kind: self.kind, payload: &[], expiry: None, derivation: None };
         let limit = store.edit_log.catch_up_limit();
-        let edited = self.with_chunks(replica, limit, |chunks| finish_edits(large, (&version, &edits), chunks));
+        let edited = self.with_chunks(replica, limit, |chunks| finish_edits(large, &version, &edits, chunks));
         let (header, cells) = edited.ok().filter(|(header, _)| has_chunks(self.kind, header))?;
         self.edited = cells.into_iter().map(|(cell, _, chunk)| (cell, chunk)).collect();
         self.header = header;

@@ -54,8 +54,11 @@ pub(in crate::replica) struct ChunkWrites {
 impl<'a> ChunkStore<'a> {
     /// Opens the chunks of the collection at `key`, with a read budget of `read_budget` bytes.
     pub(super) fn new(
-        (access, fetched, missing): (&'a mut impl ChunkReads, &'a [Fetched], &'a mut Vec<Vec<u8>>),
-        (key, chunk_set): (&'a [u8], u64),
+        access: &'a mut impl ChunkReads,
+        fetched: &'a [Fetched],
+        missing: &'a mut Vec<Vec<u8>>,
+        key: &'a [u8],
+        chunk_set: u64,
         read_budget: usize,
     ) -> Self {
         let cell = chunk_key(key, chunk_set, 0);
@@ -239,7 +242,7 @@ mod tests {
         let key = Replica::cell(Database(0), b"list");
         let mut reads = ColdChunks;
         let mut missing = Vec::new();
-        let mut store = ChunkStore::new((&mut reads, &[], &mut missing), (&key, 1), usize::MAX);
+        let mut store = ChunkStore::new(&mut reads, &[], &mut missing, &key, 1, usize::MAX);
         store.short_changes = 10;
         (0..1000).for_each(|number| store.remove(number));
         let miss = store.get(1000).expect_err("it is not in memory");

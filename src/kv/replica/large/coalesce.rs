@@ -25,6 +25,7 @@ use crate::replica::large::value::{EMPTY_VALUE, ElementQuery, LargeValue, with_i
 use crate::replica::large::{InitialState, LargeOps, UpdateResult, current_value};
 use crate::replica::operation::{Action, Answer, Current, Draft, Effect, Existed, Inputs, Operation, Outcome, Reach};
 use crate::replica::read::OwnedValue;
+use crate::replica::write::NewValue;
 use crate::replica::{Moment, Replica, Wakes};
 use crate::thresholds::Threshold;
 
@@ -113,10 +114,10 @@ impl LargeOps<'_> {
             return None;
         };
         let InitialState { current, large, chunk_set, position, .. } =
-            self.load_initial_state((&mut transaction, &key), first, expiry_time).ok()?;
+            self.load_initial_state(&mut transaction, &key, first, expiry_time).ok()?;
         let before = large.as_ref().map_or(0, LargeValue::len);
         let own_ms = expiry_time.own_ms();
-        let store = ChunkStore::new((&mut transaction, work.fetched, &mut missing), (&key, chunk_set), READ_BYTES);
+        let store = ChunkStore::new(&mut transaction, work.fetched, &mut missing, &key, chunk_set, READ_BYTES);
         let effect = Effect::Keep;
         let wakes = Wakes::Nobody;
         let mut coalesced = CoalescedOps { replica: self.replica, current, large, store, now, own_ms, effect, wakes };
@@ -127,9 +128,8 @@ impl LargeOps<'_> {
         let UpdateResult { effect, kind, value, expiry, answer, has_shrunk, wakes, chunks, .. } =
             coalesced.finish(before)?;
         let op = CellOp::new(self.replica, &mut transaction, &key, now).with_traces(&mut work.scratch.traces);
-        let conclude = |op: &mut CellOp<'_, _>| {
-            op.write_large((effect, has_shrunk), (kind, &value, expiry), (answer, false, wakes))
-        };
+        let stored = NewValue { kind, payload: &value, expiry };
+        let conclude = |op: &mut CellOp<'_, _>| op.write_large(effect, has_shrunk, stored, answer, false, wakes);
         let Ok(Applied::Done { .. }) = self.large_store.write_large(op, chunks, conclude) else { return None };
         transaction.commit().ok()
     }
@@ -159,7 +159,7 @@ impl CoalescedOps<'_> {
         for Operation { action, .. } in operations {
             operand.clear();
             operand.extend_from_slice(operand_bytes(action.params().operand, work.input, work.arena));
-            outcomes.push(self.step(action, &operand, (&mut value, work.arena))?);
+            outcomes.push(self.step(action, &operand, &mut value, work.arena)?);
             // Removing the last element removes the key and its expiry.
             if self.effect == Effect::Remove
                 || work.arena.len() > arena_limit
@@ -177,12 +177,7 @@ impl CoalescedOps<'_> {
     }
 
     /// Applies one operation. An update computes its result in `value`.
-    fn step(
-        &mut self,
-        action: &Action,
-        operand: &[u8],
-        (value, arena): (&mut Vec<u8>, &mut Vec<u8>),
-    ) -> Option<Outcome> {
+    fn step(&mut self, action: &Action, operand: &[u8], value: &mut Vec<u8>, arena: &mut Vec<u8>) -> Option<Outcome> {
         let query = self.query(action, operand);
         if !can_stage(query.reach) {
             self.flush().ok()?;
@@ -210,7 +205,7 @@ impl CoalescedOps<'_> {
             _ => return None,
         };
         value.clear();
-        let mut draft = Draft::new((kind, expiry), value, arena);
+        let mut draft = Draft::new(kind, expiry, value, arena);
         let run = |inputs: &Inputs<'_>| change(current, inputs, &mut draft);
         let effect = with_inputs(self.large.as_ref(), &query, &mut self.store, run).ok()?;
         let outcome = ((draft.kind, draft.expiry) == (kind, expiry)).then_some(Outcome::Changed(draft.answer))?;
@@ -223,8 +218,8 @@ impl CoalescedOps<'_> {
             (Effect::Keep, _) => self.effect,
             (Effect::Write, None) => self.replace_whole(kind, value)?,
             (Effect::Remove, None) => Effect::Remove,
-            (Effect::Write, Some(window)) => self.replace_part(&query, &window, (kind, value))?,
-            (Effect::Remove, Some(window)) => self.replace_part(&query, &window, (kind, EMPTY_VALUE))?,
+            (Effect::Write, Some(window)) => self.replace_part(&query, &window, kind, value)?,
+            (Effect::Remove, Some(window)) => self.replace_part(&query, &window, kind, EMPTY_VALUE)?,
             (Effect::Touch | Effect::Replace, _) => return None,
         };
         Some(outcome)
@@ -247,9 +242,10 @@ impl CoalescedOps<'_> {
         &mut self,
         query: &ElementQuery<'_>,
         window: &ListWindow,
-        (kind, part): (ValueKind, &[u8]),
+        kind: ValueKind,
+        part: &[u8],
     ) -> Option<Effect> {
-        self.replica.large_store.check_element_sizes(self.store.key, (kind, part)).ok()?;
+        self.replica.large_store.check_element_sizes(self.store.key, kind, part).ok()?;
         let large = self.large.as_mut()?;
         match large {
             LargeValue::Stream(stream) => {
@@ -259,7 +255,7 @@ impl CoalescedOps<'_> {
             LargeValue::SortedSet(set) if can_stage(query.reach) => {
                 set.stage_diff(&window.value, part, &mut self.store).ok()?;
             }
-            _ => large.close(query, (window, part), &mut self.store).ok()?,
+            _ => large.close(query, window, part, &mut self.store).ok()?,
         }
         Some(if large.len() == 0 { Effect::Remove } else { Effect::Write })
     }
@@ -294,6 +290,6 @@ impl CoalescedOps<'_> {
             delta,
         };
         let Some(large) = &mut self.large else { return Some(result) };
-        self.replica.large_store.finish_update(result, (large, before), self.own_ms, &mut self.store).ok()
+        self.replica.large_store.finish_update(result, large, before, self.own_ms, &mut self.store).ok()
     }
 }

@@ -156,7 +156,7 @@ impl CopySources {
         self.all.lock().get_mut(&id).map(visit).ok_or(Failure::Changed)
     }
 
-    fn begin(&self, id: u64, (cell, chunk_set): (&[u8], u64), now: Duration) -> Result<(), Failure> {
+    fn begin(&self, id: u64, cell: &[u8], chunk_set: u64, now: Duration) -> Result<(), Failure> {
         let mut all = self.all.lock();
         if all.contains_key(&id) {
             return Ok(());
@@ -227,14 +227,16 @@ impl LargeOps<'_> {
     /// Fails if the copy has expired or the collection was replaced, and on storage errors.
     pub(crate) fn chunk_page(
         &self,
-        (cell, chunk_set): (&[u8], u64),
-        (id, number): (u64, u64),
+        cell: &[u8],
+        chunk_set: u64,
+        id: u64,
+        number: u64,
     ) -> Result<Arc<ChunkPage>, Failure> {
         let sources = &self.large_store.sources;
         let now = self.replica.clock.monotonic();
         self.large_store.damaged.check(cell, chunk_set)?;
         if number == 0 {
-            sources.begin(id, (cell, chunk_set), now)?;
+            sources.begin(id, cell, chunk_set, now)?;
         }
         let is_expected = |cursor: &mut CopyCursor| matches!(cursor.next_page.checked_sub(number), Some(0 | 1));
         let mut cursor = sources.with(id, |copy| copy.cursor.take_if(is_expected))?.ok_or(Failure::Changed)?;

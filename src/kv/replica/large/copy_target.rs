@@ -25,7 +25,8 @@ use crate::replica::large::chunk_store::ChunkStore;
 use crate::replica::large::copy_source::ChunkPage;
 use crate::replica::large::delta::{Delta, DeltaBase, is_large};
 use crate::replica::large::edit_log::EditStep;
-use crate::replica::large::merge::{finish_edits, missing_versions};
+use crate::replica::large::merge::{ChunkEdits, finish_edits, missing_versions};
+use crate::replica::large::replicate::ChunkSupply;
 use crate::replica::large::write::ChunkCell;
 use crate::replica::large::{CHUNK_TOMBSTONE, LargeError, LargeOps};
 use crate::replica::{Failure, LargeStore};
@@ -225,10 +226,11 @@ impl LargeOps<'_> {
         let DeltaBase::Full(value) = delta.base else { return None };
         let access = &mut BlockingCells(&self.replica.engine);
         let missing = &mut Vec::new();
-        let mut store = ChunkStore::new((access, &[], missing), (cell, 0), usize::MAX);
-        let times = (self.replica.clock.now(), mine.newest_time().max(version.dot.time));
-        let split = self.large_store.start_large(&mut store, (version.kind, value), times).ok()?;
-        let (header, cells) = finish_edits(split, (version, delta.edits), store).ok()?;
+        let mut store = ChunkStore::new(access, &[], missing, cell, 0, usize::MAX);
+        let now = self.replica.clock.now();
+        let newest = mine.newest_time().max(version.dot.time);
+        let split = self.large_store.start_large(&mut store, version.kind, value, now, newest).ok()?;
+        let (header, cells) = finish_edits(split, version, delta.edits, store).ok()?;
         if !has_chunks(version.kind, &header) {
             return None;
         }
@@ -267,7 +269,7 @@ impl LargeOps<'_> {
                 path.push(&step.edits[..]);
             };
             path.reverse();
-            let Some(ready) = self.prepare_version(cell, &version, (base, &path.concat())) else {
+            let Some(ready) = self.prepare_version(cell, &version, base, &path.concat()) else {
                 return Ok(Preparation::NeedsCopy(version.dot));
             };
             prepared.push(Arc::new(ready));
@@ -287,7 +289,8 @@ impl LargeOps<'_> {
         &self,
         cell: &[u8],
         version: &Version<'_>,
-        (mut base, edits): (Base, &[u8]),
+        mut base: Base,
+        edits: &[u8],
     ) -> Option<PreparedVersion> {
         let store = &self.large_store;
         let mut missing = Vec::new();
@@ -297,8 +300,14 @@ impl LargeOps<'_> {
         let limit = store.edit_log.catch_up_limit();
         let access = &mut BlockingCells(&self.replica.engine);
         let room = limit + store.max_pair_bytes;
-        let edited: Result<_, LargeError> =
-            store.edit_chunks((access, cell), version, (&base.header, edits), ((&[], &mut missing), room));
+        let edited: Result<_, LargeError> = store.edit_chunks(
+            access,
+            cell,
+            version,
+            ChunkEdits { base: &base.header, edits },
+            ChunkSupply { fetched: &[], missing: &mut missing },
+            room,
+        );
         let (header, cells) = edited.ok()?;
         let bytes = cell_bytes(&cells);
         (bytes <= room).then_some(PreparedVersion { dot: version.dot, base, header, cells, bytes })

@@ -28,16 +28,17 @@ const SMALL_READ_BYTES: usize = 4 * Threshold::WholeCollectionBytes.production()
 impl LargeStore {
     fn read_all_elements<S: CellAccess>(
         &self,
-        (access, key): (&mut S, &[u8]),
+        access: &mut S,
+        key: &[u8],
         Version { kind, payload, .. }: &Version<'_>,
-        (fetched, missing): ChunkSupply<'_>,
+        ChunkSupply { fetched, missing }: ChunkSupply<'_>,
         room: usize,
     ) -> Result<Vec<u8>, LargeError> {
         if has_external_values(*kind, payload) {
             return Err(Failure::ReadTooLarge.into());
         }
-        let mut large = LargeValue::read((*kind, payload), self.inline_limit(*kind))?;
-        let mut store = ChunkStore::new((access, fetched, missing), (key, chunk_set_id(*kind, payload)?), room);
+        let mut large = LargeValue::read(*kind, payload, self.inline_limit(*kind))?;
+        let mut store = ChunkStore::new(access, fetched, missing, key, chunk_set_id(*kind, payload)?, room);
         let query = ElementQuery { reach: Reach::All, inputs: Inputs::default(), own_ms: 0 };
         let window = large.open(&query, &mut store).map_err(|miss| store.error_for(miss))?;
         Ok(window.value)
@@ -86,8 +87,8 @@ impl LargeOps<'_> {
         let mut all = Vec::new();
         for version in large() {
             self.large_store.damaged.check(cell, chunk_set_id(version.kind, version.payload).ok()?).ok()?;
-            let supply = (&[][..], &mut Vec::new());
-            let value = self.large_store.read_all_elements((&mut *cells, cell), &version, supply, SMALL_READ_BYTES);
+            let supply = ChunkSupply { fetched: &[], missing: &mut Vec::new() };
+            let value = self.large_store.read_all_elements(&mut *cells, cell, &version, supply, SMALL_READ_BYTES);
             all.push((version.dot, value.ok().filter(|value| is_complete(&version, value))?));
         }
         // Chunks change only together with their version's dot or header, and neither ever returns.
@@ -135,7 +136,7 @@ impl LargeOps<'_> {
             Begin::Cold => return Ok(ReadResult::Cold),
             Begin::Stalled | Begin::Large => return Err(Failure::Busy { waited_ms: 0 }),
         };
-        match self.put_full_record((&mut transaction, cell), (fetched, &mut missing), out) {
+        match self.put_full_record(&mut transaction, cell, ChunkSupply { fetched, missing: &mut missing }, out) {
             Ok(position) => Ok(ReadResult::Done(position)),
             // The size of a list is only an estimate.
             Err(LargeError::Failed(Failure::ReadTooLarge)) => {
@@ -156,8 +157,9 @@ impl LargeOps<'_> {
     /// Fails if the record or a chunk is cold or cannot be read.
     pub(in crate::replica) fn put_full_record<S: CellAccess>(
         &self,
-        (access, key): (&mut S, &[u8]),
-        (fetched, missing): ChunkSupply<'_>,
+        access: &mut S,
+        key: &[u8],
+        ChunkSupply { fetched, missing }: ChunkSupply<'_>,
         out: &mut Vec<u8>,
     ) -> Result<Lsn, LargeError> {
         let mut bytes = Vec::new();
@@ -171,8 +173,8 @@ impl LargeOps<'_> {
         let mut all: Vec<(Dot, Vec<u8>)> = Vec::new();
         let room = MAX_TXN_BYTES + self.large_store.max_pair_bytes;
         for version in record.versions().filter(is_large) {
-            let supply = (fetched, &mut *missing);
-            all.push((version.dot, self.large_store.read_all_elements((&mut *access, key), &version, supply, room)?));
+            let supply = ChunkSupply { fetched, missing: &mut *missing };
+            all.push((version.dot, self.large_store.read_all_elements(&mut *access, key, &version, supply, room)?));
         }
         put_full(&record, &all, out);
         Ok(position)

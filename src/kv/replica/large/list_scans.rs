@@ -129,7 +129,7 @@ impl ListScans {
     }
 
     /// Has the next fetch run `order`. Returns `false` if there are too many scans.
-    pub(super) fn order(&self, (chunk_set, element): (u64, &[u8]), order: ScanOrder, now_ms: u64) -> bool {
+    pub(super) fn order(&self, chunk_set: u64, element: &[u8], order: ScanOrder, now_ms: u64) -> bool {
         let Some(scan) = self.find(chunk_set, element).or_else(|| self.begin(chunk_set, element, now_ms)) else {
             return false;
         };

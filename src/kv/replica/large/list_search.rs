@@ -77,7 +77,8 @@ impl LargeStore {
     /// follow.
     pub(super) fn search_list(
         &self,
-        (list, search): (&LargeList, ListSearch<'_>),
+        list: &LargeList,
+        search: ListSearch<'_>,
         own_ms: u64,
         store: &mut ChunkStore<'_>,
     ) -> Result<Vec<usize>, MissingChunk> {
@@ -111,7 +112,7 @@ impl LargeStore {
             }
             let first_cell = chunk_key(store.key, chunk_set, first);
             let order = ScanOrder { first_cell, ranges, from: search.from, limits: progress.remaining() };
-            if scans.order((chunk_set, search.element), order, now_ms) {
+            if scans.order(chunk_set, search.element, order, now_ms) {
                 store.request(std::iter::once(first));
                 return Err(MissingChunk::Missing);
             }

@@ -25,7 +25,7 @@ pub(super) type NativeResult = (Answer, Option<Vec<u8>>);
 impl LargeStore {
     /// Opens a large collection from its header, in order to change it.
     pub(super) fn open_large(&self, kind: ValueKind, header: &[u8]) -> Result<LargeValue, LargeError> {
-        let mut large = LargeValue::read((kind, header), self.inline_limit(kind))?;
+        let mut large = LargeValue::read(kind, header, self.inline_limit(kind))?;
         if let LargeValue::List(list) = &mut large {
             list.allow_index();
         }
@@ -44,13 +44,14 @@ impl LargeStore {
     pub(super) fn run_native(
         &self,
         large: &mut LargeValue,
-        (query, arena): (&ElementQuery<'_>, &mut Vec<u8>),
+        query: &ElementQuery<'_>,
+        arena: &mut Vec<u8>,
         store: &mut ChunkStore<'_>,
     ) -> Result<Option<NativeResult>, LargeError> {
         let result = match (query.reach, large) {
             (Reach::Find, LargeValue::List(list)) => {
                 let search = ListSearch::new(query.inputs.operand, query.inputs.numbers);
-                let indexes = self.search_list((list, search), query.own_ms, store);
+                let indexes = self.search_list(list, search, query.own_ms, store);
                 indexes.map(|indexes| Some((Answer::indexes(&indexes, arena), None)))
             }
             (Reach::Remove, LargeValue::List(list)) => {
@@ -76,7 +77,7 @@ impl LargeStore {
         query: &ElementQuery<'_>,
         store: &mut ChunkStore<'_>,
     ) -> Result<NativeResult, MissingChunk> {
-        let mut indexes = self.search_list((list, search), query.own_ms, store)?;
+        let mut indexes = self.search_list(list, search, query.own_ms, store)?;
         let mut edits = Vec::new();
         if indexes.is_empty() {
             return Ok((Answer::Integer(0), None));
@@ -98,7 +99,7 @@ impl LargeStore {
         let mut edits = Vec::new();
         let search = ListSearch::new(items.next_bytes(), [1, 1, 0]);
         let element = items.next_bytes();
-        let Some(pivot) = self.search_list((list, search), query.own_ms, store)?.pop() else {
+        let Some(pivot) = self.search_list(list, search, query.own_ms, store)?.pop() else {
             return Ok((Answer::Integer(-1), None));
         };
         let index = pivot + usize::from(is_after);
@@ -121,10 +122,11 @@ impl Answer {
 /// Splits the inline list `value` into a new chunk set.
 pub(super) fn split(
     value: &[u8],
-    layout: (u64, usize),
+    chunk_set: u64,
+    inline_limit: usize,
     chunks: &mut impl ChunkAccess,
 ) -> Result<LargeList, MissingChunk> {
-    let mut list = LargeList::from_inline(layout, List::default(), chunks)?;
+    let mut list = LargeList::from_inline((chunk_set, inline_limit), List::default(), chunks)?;
     list.allow_index();
     list.write_end(ListEnd::Right, value.to_vec(), chunks)?;
     Ok(list)
@@ -166,7 +168,8 @@ pub(super) fn open(
 pub(super) fn close(
     list: &mut LargeList,
     query: &ElementQuery<'_>,
-    (window, part): (&ListWindow, Vec<u8>),
+    window: &ListWindow,
+    part: Vec<u8>,
     chunks: &mut impl ChunkAccess,
 ) -> Result<(), MissingChunk> {
     match query.reach.end() {

@@ -230,7 +230,8 @@ impl LargeOps<'_> {
     #[cold]
     pub(super) fn refuse_long<S: CellAccess>(
         &self,
-        (access, key): (&mut S, &[u8]),
+        access: &mut S,
+        key: &[u8],
         operation: &Operation,
         Workspace { input, arena, scratch, now, .. }: Workspace<'_>,
     ) -> Applied {
@@ -240,12 +241,13 @@ impl LargeOps<'_> {
         (limit.is_exceeded, limit.snapshot) = (true, None);
         if !operation.action.is_write()
             && let Ok(InitialState { current: Some(current), chunk_set, position: read, .. }) =
-                self.load_initial_state((&mut *access, key), operation, now)
+                self.load_initial_state(&mut *access, key, operation, now)
             && let Some(view) = access.range_view(chunk_set_prefix(key, chunk_set))
         {
             let params = operation.action.params();
-            let query = (params.numbers, detached_operand(params.operand, input, arena).into_owned());
-            limit.snapshot = Some(Box::new(CollectionSnapshot::new((key, chunk_set), current, view, query, now)));
+            let operand = detached_operand(params.operand, input, arena).into_owned();
+            let snapshot = CollectionSnapshot::new(key, chunk_set, current, view, params.numbers, operand, now);
+            limit.snapshot = Some(Box::new(snapshot));
             position = read;
         }
         Applied::Failed { failure: Failure::Retry(Retry::Long), position }

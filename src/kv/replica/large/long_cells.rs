@@ -69,7 +69,7 @@ impl CellAccess for LongCells<'_> {
             return;
         }
         let changes: Vec<_> = chunks.changed.iter().map(|(number, (_, chunk))| (*number, chunk.as_deref())).collect();
-        match self.replica.large().rewrite((key, Some(self.cells.lock)), (chunks.kind, header), &changes) {
+        match self.replica.large().rewrite(key, Some(self.cells.lock), chunks.kind, header, &changes) {
             Rewrite::InPlace => return,
             Rewrite::Unneeded => {}
             Rewrite::Done(set) => self.txn.keep(Arc::new(set)),

@@ -19,7 +19,8 @@ use crate::replica::large::blocking::BlockingCells;
 use crate::replica::large::chunk_store::ChunkStore;
 use crate::replica::large::delta::{Delta, DeltaBase, is_delta, is_large};
 use crate::replica::large::edit_log::EditStep;
-use crate::replica::large::merge::{decode_edits, finish_edits};
+use crate::replica::large::merge::{ChunkEdits, decode_edits, finish_edits};
+use crate::replica::large::replicate::ChunkSupply;
 use crate::replica::large::rewrite::Rewrite;
 use crate::replica::large::write::ChunkCell;
 use crate::replica::large::{CellAccess, LargeOps};
@@ -80,8 +81,10 @@ impl LargeStore {
     #[inline]
     pub(super) fn put_prepared(
         &self,
-        (access, key): (&mut impl CellAccess, &[u8]),
-        (version, delta): (&Version<'_>, &Delta<'_>),
+        access: &mut impl CellAccess,
+        key: &[u8],
+        version: &Version<'_>,
+        delta: &Delta<'_>,
         mine: &RecordView<'_>,
     ) -> Option<Vec<u8>> {
         if !self.merges.has_any.load(Ordering::Acquire) {
@@ -144,11 +147,12 @@ impl LargeOps<'_> {
             // A short value needs no stored chunks, and may stay inline.
             DeltaBase::Full(_) if !is_long_delta(&delta, mine) => return None,
             DeltaBase::Full(value) => {
-                let mut store = ChunkStore::new((access, &[], missing), (key, 0), usize::MAX);
-                let times = (self.replica.clock.now(), mine.newest_time().max(version.dot.time));
+                let mut store = ChunkStore::new(access, &[], missing, key, 0, usize::MAX);
+                let now = self.replica.clock.now();
+                let newest = mine.newest_time().max(version.dot.time);
                 // Each edit of the inline value would copy all of it.
-                let split = large.start_large(&mut store, (kind, value), times).ok()?;
-                let (header, cells) = finish_edits(split, (version, delta.edits), store).ok()?;
+                let split = large.start_large(&mut store, kind, value, now, newest).ok()?;
+                let (header, cells) = finish_edits(split, version, delta.edits, store).ok()?;
                 if !has_chunks(kind, &header) {
                     return None;
                 }
@@ -158,13 +162,14 @@ impl LargeOps<'_> {
             }
             DeltaBase::Version(dot) => {
                 let base = mine.versions().find(|own| own.dot == dot && own.kind == kind && is_large(own))?;
-                let supply = ((&[][..], missing), usize::MAX);
-                let edited = large.edit_chunks((access, key), version, (base.payload, delta.edits), supply).ok()?;
+                let edits = ChunkEdits { base: base.payload, edits: delta.edits };
+                let supply = ChunkSupply { fetched: &[], missing };
+                let edited = large.edit_chunks(access, key, version, edits, supply, usize::MAX).ok()?;
                 (Some((dot, base.payload.to_vec())), None, edited)
             }
         };
         let changes = cells.iter().map(|(cell, _, chunk)| Some((chunk_number(cell)?, chunk.as_deref())));
-        match self.rewrite((key, None), (kind, &mut header), &changes.collect::<Option<Vec<_>>>()?) {
+        match self.rewrite(key, None, kind, &mut header, &changes.collect::<Option<Vec<_>>>()?) {
             Rewrite::InPlace => {}
             Rewrite::Unneeded => cells = Vec::new(),
             Rewrite::Done(new) => (set, cells) = (Some(new), Vec::new()),

@@ -61,9 +61,10 @@ impl LargeOps<'_> {
     /// Fails if chunks must be fetched first or cannot be read.
     pub(in crate::replica) fn localize_record<S: CellAccess>(
         &self,
-        (access, key): (&mut S, &[u8]),
+        access: &mut S,
+        key: &[u8],
         theirs: &RecordView<'_>,
-        (fetched, missing): ChunkSupply<'_>,
+        ChunkSupply { fetched, missing }: ChunkSupply<'_>,
         now: Moment,
         on_missing: OnMissingBase,
     ) -> Result<Localized, LargeError> {
@@ -100,8 +101,8 @@ impl LargeOps<'_> {
                 }
             } else {
                 let incoming = IncomingVersion { version, delta: delta?, mine: &mine };
-                let supply = (fetched, &mut *missing);
-                if let Some(payload) = self.large_store.localize_version((&mut *access, key), &incoming, supply, now)? {
+                let supply = ChunkSupply { fetched, missing: &mut *missing };
+                if let Some(payload) = self.large_store.localize_version(&mut *access, key, &incoming, supply, now)? {
                     made.push((version.dot, payload));
                     continue;
                 }
@@ -125,7 +126,8 @@ impl LargeOps<'_> {
     pub(in crate::replica) fn merge_large(
         &self,
         cell: &[u8],
-        (theirs, commit): (&RecordView<'_>, Option<Committed>),
+        theirs: &RecordView<'_>,
+        commit: Option<Committed>,
         fetched: &[Fetched],
         merge: impl FnOnce(&mut Transaction<'_>, &RecordView<'_>) -> Result<MergeResult, Failure>,
     ) -> Result<MergeResult, Failure> {
@@ -144,23 +146,18 @@ impl LargeOps<'_> {
             transaction.remove_size_limit();
         }
         let on_missing = if must_accept { OnMissingBase::DiscardIfHidden } else { OnMissingBase::Refuse };
-        let supply = (fetched, &mut missing);
-        let record = match self.localize_record(
-            (&mut transaction, cell),
-            theirs,
-            supply,
-            self.replica.clock.now(),
-            on_missing,
-        ) {
-            Ok(Localized::Record(record)) => record,
-            Ok(Localized::Unchanged) => RecordDraft::from_record(theirs).to_record(),
-            Ok(Localized::MissingBase) => return Ok(MergeResult::MissingBase),
-            Err(LargeError::Failed(failure)) => return Err(failure),
-            Err(LargeError::Cold) => {
-                self.large_store.missing.record(cell, missing);
-                return Ok(MergeResult::Cold);
-            }
-        };
+        let supply = ChunkSupply { fetched, missing: &mut missing };
+        let record =
+            match self.localize_record(&mut transaction, cell, theirs, supply, self.replica.clock.now(), on_missing) {
+                Ok(Localized::Record(record)) => record,
+                Ok(Localized::Unchanged) => RecordDraft::from_record(theirs).to_record(),
+                Ok(Localized::MissingBase) => return Ok(MergeResult::MissingBase),
+                Err(LargeError::Failed(failure)) => return Err(failure),
+                Err(LargeError::Cold) => {
+                    self.large_store.missing.record(cell, missing);
+                    return Ok(MergeResult::Cold);
+                }
+            };
         // The versions for which chunks were changed here.
         let has_value =
             |dot: &Dot| record.view().versions().any(|version| version.dot == *dot && !version.is_delete_marker());
@@ -193,9 +190,10 @@ impl LargeStore {
     /// Returns the local payload of a version, or `None` if its base is not stored here.
     fn localize_version<S: CellAccess>(
         &self,
-        (access, key): (&mut S, &[u8]),
+        access: &mut S,
+        key: &[u8],
         IncomingVersion { version, delta, mine }: &IncomingVersion<'_, '_>,
-        (fetched, missing): ChunkSupply<'_>,
+        ChunkSupply { fetched, missing }: ChunkSupply<'_>,
         now: Moment,
     ) -> Result<Option<Vec<u8>>, LargeError> {
         if let Some(own) = mine.versions().find(|own| own.dot == version.dot) {
@@ -208,7 +206,7 @@ impl LargeStore {
         if let Some(header) = self.staged.header(key, version.dot) {
             return Ok(Some(header));
         }
-        if let Some(header) = self.put_prepared((&mut *access, key), (version, delta), mine) {
+        if let Some(header) = self.put_prepared(&mut *access, key, version, delta, mine) {
             return Ok(Some(header));
         }
         let kind = version.kind;
@@ -222,11 +220,11 @@ impl LargeStore {
             DeltaBase::Full(value) => (value.to_vec(), self.inline_limit(kind) / 2),
             DeltaBase::Version(dot) => match bases.find(|own| own.dot == dot && own.kind == kind) {
                 Some(own) if is_large(&own) => {
-                    let change = (own.payload, delta.edits);
-                    let supply = ((fetched, missing), room);
-                    let (header, cells) = match self.edit_chunks((&mut *access, key), version, change, supply) {
+                    let edits = ChunkEdits { base: own.payload, edits: delta.edits };
+                    let supply = ChunkSupply { fetched, missing };
+                    let (header, cells) = match self.edit_chunks(&mut *access, key, version, edits, supply, room) {
                         Err(LargeError::Failed(_)) if refers_to_external(kind, delta.edits) => {
-                            return Ok(self.put_copied((access, key), version, mine));
+                            return Ok(self.put_copied(access, key, version, mine));
                         }
                         edited => edited?,
                     };
@@ -236,7 +234,7 @@ impl LargeStore {
                     return Ok(Some(header));
                 }
                 Some(own) if !refers_to_external(kind, delta.edits) => (own.payload.to_vec(), self.inline_limit(kind)),
-                _ => return Ok(self.put_copied((access, key), version, mine)),
+                _ => return Ok(self.put_copied(access, key, version, mine)),
             },
         };
         // Each edit of an inline value rewrites all of it, so the later ones are applied to its chunks.
@@ -251,9 +249,9 @@ impl LargeStore {
             return Ok(Some(value));
         }
         let newest = mine.newest_time().max(version.dot.time);
-        let mut store = ChunkStore::new((&mut *access, fetched, &mut *missing), (key, 0), room);
-        let large = self.start_large(&mut store, (kind, &value), (now, newest))?;
-        let (header, cells) = finish_edits(large, (version, edits.rest()), store)?;
+        let mut store = ChunkStore::new(&mut *access, fetched, &mut *missing, key, 0, room);
+        let large = self.start_large(&mut store, kind, &value, now, newest)?;
+        let (header, cells) = finish_edits(large, version, edits.rest(), store)?;
         self.put_chunks(access, cells);
         Ok(Some(header))
     }
@@ -261,7 +259,8 @@ impl LargeStore {
     /// Writes the remaining chunks of `version` and returns its header, if a catch-up has prepared it.
     fn put_copied<S: CellAccess>(
         &self,
-        (access, key): (&mut S, &[u8]),
+        access: &mut S,
+        key: &[u8],
         version: &Version<'_>,
         mine: &RecordView<'_>,
     ) -> Option<Vec<u8>> {
@@ -274,14 +273,24 @@ impl LargeStore {
     /// resulting `version` and the chunks to write.
     pub(super) fn edit_chunks<S: CellAccess>(
         &self,
-        (access, key): (&mut S, &[u8]),
+        access: &mut S,
+        key: &[u8],
         version: &Version<'_>,
-        (base, edits): (&[u8], &[u8]),
-        ((fetched, missing), room): (ChunkSupply<'_>, usize),
+        ChunkEdits { base, edits }: ChunkEdits<'_>,
+        ChunkSupply { fetched, missing }: ChunkSupply<'_>,
+        room: usize,
     ) -> Result<(Vec<u8>, Vec<ChunkCell>), LargeError> {
-        let store = ChunkStore::new((access, fetched, missing), (key, chunk_set_id(version.kind, base)?), room);
-        finish_edits(self.open_large(version.kind, base)?, (version, edits), store)
+        let store = ChunkStore::new(access, fetched, missing, key, chunk_set_id(version.kind, base)?, room);
+        finish_edits(self.open_large(version.kind, base)?, version, edits, store)
     }
+}
+
+/// Edits to a collection that is stored in chunks.
+#[derive(Clone, Copy)]
+pub(super) struct ChunkEdits<'a> {
+    /// The header of the collection that they apply to.
+    pub(super) base: &'a [u8],
+    pub(super) edits: &'a [u8],
 }
 
 /// Whether `edits` keep a field with an external value. A replica that has removed the field as expired lacks their base.
@@ -296,10 +305,11 @@ fn refers_to_external(kind: ValueKind, edits: &[u8]) -> bool {
 /// Applies `edits` to an open collection. Returns the payload of the resulting version and the chunks to write.
 pub(super) fn finish_edits(
     mut large: LargeValue,
-    (&Version { kind, expiry, .. }, edits): (&Version<'_>, &[u8]),
+    &Version { kind, expiry, .. }: &Version<'_>,
+    edits: &[u8],
     mut store: ChunkStore<'_>,
 ) -> Result<(Vec<u8>, Vec<ChunkCell>), LargeError> {
-    let header = apply_edits(&mut large, (kind, edits), &mut store).and_then(|()| large.encode(0, &mut store));
+    let header = apply_edits(&mut large, kind, edits, &mut store).and_then(|()| large.encode(0, &mut store));
     let mut header = header.map_err(|miss| store.error_for(miss))?;
     if kind == ValueKind::Hash
         && let Some(value) = header.as_mut()
@@ -351,7 +361,8 @@ pub(super) fn decode_edits(
 /// Applies received edits to a large collection.
 fn apply_edits(
     large: &mut LargeValue,
-    (kind, incoming): (ValueKind, &[u8]),
+    kind: ValueKind,
+    incoming: &[u8],
     chunks: &mut impl ChunkAccess,
 ) -> Result<(), MissingChunk> {
     if let LargeValue::String(string) = large {
@@ -392,7 +403,7 @@ fn apply_edits(
         if large.run_native(&query, &mut Vec::new(), chunks)?.is_none() {
             let window = large.open(&query, chunks)?;
             let part = edit.apply(kind, &window.value, window.before)?;
-            large.close(&query, (&window, &part), chunks)?;
+            large.close(&query, &window, &part, chunks)?;
         }
     }
     Ok(())

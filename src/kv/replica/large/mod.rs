@@ -76,14 +76,16 @@ use crate::replica::large::list_scans::ListScans;
 use crate::replica::large::long_merge::PreparedMerges;
 use crate::replica::large::missing::MissingChunks;
 use crate::replica::large::replaced::ReplacedValues;
+use crate::replica::large::replicate::ChunkSupply;
 use crate::replica::large::snapshot::OpenSnapshots;
 use crate::replica::large::staged::StagedVersions;
 use crate::replica::large::uploads::Uploads;
 use crate::replica::large::value::{ElementQuery, LargeValue, with_inputs};
 use crate::replica::operation::{
-    Action, Answer, Change, Current, Draft, Effect, Examine, Existed, Found, Inputs, Operation, Outcome, Params, Reach,
+    Action, Answer, Current, Draft, Effect, Examine, Existed, Found, Inputs, Operation, Outcome, Reach,
 };
 use crate::replica::read::{OwnedValue, owned_value};
+use crate::replica::write::NewValue;
 use crate::replica::{Failure, MAX_TXN_BYTES, Moment, Replica, Retry, Wakes};
 
 pub(super) use access::{CellAccess, ChunkReads};
@@ -269,11 +271,11 @@ impl LargeStore {
     ) -> Result<Answer, LargeError> {
         let InitialState { current, mut large, .. } = state;
         if let Some(large) = &mut large
-            && let Some((answer, _)) = self.run_native(large, (query, &mut *arena), store)?
+            && let Some((answer, _)) = self.run_native(large, query, &mut *arena, store)?
         {
             return Ok(answer);
         }
-        let window = open_window((current.as_ref(), large.as_mut()), query, store)?;
+        let window = open_window(current.as_ref(), large.as_mut(), query, store)?;
         let run = |inputs: &Inputs<'_>| examine(current_value(current.as_ref(), &window), inputs, arena);
         with_inputs(large.as_ref(), query, store, run).map_err(|miss| store.error_for(miss))
     }
@@ -281,16 +283,17 @@ impl LargeStore {
     /// Runs an update on the part that it needs, and replaces that part with the result.
     fn update_large(
         &self,
-        (current, mut large): (Option<&OwnedValue>, Option<LargeValue>),
-        (change, params): (Change, Params),
-        (request, arena, times): (&ElementQuery<'_>, &mut Vec<u8>, (Moment, Time)),
+        LargeUpdate { state, change, params, query: request, now, .. }: LargeUpdate<'_>,
+        mut large: Option<LargeValue>,
+        arena: &mut Vec<u8>,
         store: &mut ChunkStore<'_>,
     ) -> Result<UpdateResult, LargeError> {
+        let current = state.current.as_ref();
         let expiry = current.and_then(|current| current.expiry);
         let nothing = || (false, ChunkWrites::default(), ElementChange::Nothing);
         if let (Some(current), Some(large)) = (current, &mut large) {
             let before = large.len();
-            if let Some((answer, edits)) = self.run_native(large, (request, arena), store)? {
+            if let Some((answer, edits)) = self.run_native(large, request, arena, store)? {
                 let effect = if edits.is_some() { Effect::Write } else { Effect::Keep };
                 let kind = current.kind;
                 let value = Vec::new();
@@ -313,13 +316,13 @@ impl LargeStore {
                 if effect == Effect::Keep {
                     return Ok(result);
                 }
-                return self.finish_update(result, (large, before), request.own_ms, store);
+                return self.finish_update(result, large, before, request.own_ms, store);
             }
         }
-        let window = open_window((current, large.as_mut()), request, store)?;
+        let window = open_window(current, large.as_mut(), request, store)?;
         let mut value = Vec::new();
         let kind = params.kind.unwrap_or_default();
-        let mut draft = Draft::new((kind, expiry), &mut value, arena);
+        let mut draft = Draft::new(kind, expiry, &mut value, arena);
         let run = |inputs: &Inputs<'_>| change(current_value(current, &window), inputs, &mut draft);
         let effect = with_inputs(large.as_ref(), request, store, run).map_err(|miss| store.error_for(miss))?;
         let Draft { kind, expiry, answer, has_side_effect, wakes, .. } = draft;
@@ -335,17 +338,17 @@ impl LargeStore {
                 } else {
                     value::EMPTY_VALUE.to_vec()
                 };
-                self.check_element_sizes(store.key, (kind, &part))?;
+                self.check_element_sizes(store.key, kind, &part)?;
                 let before = large.len();
                 result.delta = self.edit_change(kind, request, &window, &part)?;
-                large.close(request, (&window, &part), store).map_err(|miss| store.error_for(miss))?;
-                return self.finish_update(result, (&mut large, before), request.own_ms, store);
+                large.close(request, &window, &part, store).map_err(|miss| store.error_for(miss))?;
+                return self.finish_update(result, &mut large, before, request.own_ms, store);
             }
             (Effect::Write | Effect::Replace, _)
                 if self.should_split_result(kind, &result.value, window.value.len()) =>
             {
                 let value = std::mem::take(&mut result.value);
-                (result.value, result.chunks) = self.split(store, (kind, &value), times)?;
+                (result.value, result.chunks) = self.split(store, kind, &value, now, state.newest)?;
                 result.delta = ElementChange::Replaced(value);
             }
             _ => {}
@@ -358,21 +361,25 @@ impl LargeStore {
     fn split(
         &self,
         store: &mut ChunkStore<'_>,
-        (kind, value): (ValueKind, &[u8]),
-        times: (Moment, Time),
+        kind: ValueKind,
+        value: &[u8],
+        now: Moment,
+        newest: Time,
     ) -> Result<(Vec<u8>, ChunkWrites), LargeError> {
-        self.check_element_sizes(store.key, (kind, value))?;
-        self.split_unchecked(store, (kind, value), times)
+        self.check_element_sizes(store.key, kind, value)?;
+        self.split_unchecked(store, kind, value, now, newest)
     }
 
     /// Splits without size limits: a value that another replica accepted must be accepted here too.
     fn split_unchecked(
         &self,
         store: &mut ChunkStore<'_>,
-        (kind, value): (ValueKind, &[u8]),
-        times: (Moment, Time),
+        kind: ValueKind,
+        value: &[u8],
+        now: Moment,
+        newest: Time,
     ) -> Result<(Vec<u8>, ChunkWrites), LargeError> {
-        let mut large = self.start_large(store, (kind, value), times)?;
+        let mut large = self.start_large(store, kind, value, now, newest)?;
         // Nothing that was visible, or is being stored, has expired yet.
         let header = large.encode(0, store).map_err(|miss| store.error_for(miss))?;
         Ok((header.unwrap_or_default(), store.finish(kind)))
@@ -382,16 +389,18 @@ impl LargeStore {
     fn start_large(
         &self,
         store: &mut ChunkStore<'_>,
-        (kind, value): (ValueKind, &[u8]),
-        (now, newest): (Moment, Time),
+        kind: ValueKind,
+        value: &[u8],
+        now: Moment,
+        newest: Time,
     ) -> Result<LargeValue, LargeError> {
-        let layout = (self.hlc.next(now.own_ms(), self.hlc.last().max(newest)).0, self.inline_limit(kind));
-        store.start_chunk_set(layout.0);
-        LargeValue::split((kind, value), layout, store).map_err(|miss| store.error_for(miss))
+        let chunk_set = self.hlc.next(now.own_ms(), self.hlc.last().max(newest)).0;
+        store.start_chunk_set(chunk_set);
+        LargeValue::split(kind, value, chunk_set, self.inline_limit(kind), store).map_err(|miss| store.error_for(miss))
     }
 
     /// Rejects a value with an element that exceeds the pair limit.
-    fn check_element_sizes(&self, key: &[u8], (kind, value): (ValueKind, &[u8])) -> Result<(), Failure> {
+    fn check_element_sizes(&self, key: &[u8], kind: ValueKind, value: &[u8]) -> Result<(), Failure> {
         let check = |bytes| check_pair_size(self.max_pair_bytes, key.len() + bytes);
         check(value.len()).or_else(|_| check(longest_element(kind, value)?))
     }
@@ -400,7 +409,8 @@ impl LargeStore {
     fn finish_update(
         &self,
         result: UpdateResult,
-        (large, before): (&mut LargeValue, usize),
+        large: &mut LargeValue,
+        before: usize,
         own_ms: u64,
         store: &mut ChunkStore<'_>,
     ) -> Result<UpdateResult, LargeError> {
@@ -429,8 +439,8 @@ impl LargeOps<'_> {
             Err(error) => return failed(error.into()),
         };
         let applied = match work.replication.is_some() {
-            true => self.apply_large_replicated((&mut transaction, key), operation, work),
-            false => self.apply_large_locked((&mut transaction, key), operation, work),
+            true => self.apply_large_replicated(&mut transaction, key, operation, work),
+            false => self.apply_large_locked(&mut transaction, key, operation, work),
         };
         match applied {
             Applied::Done { outcome, position } => match transaction.commit() {
@@ -449,7 +459,8 @@ impl LargeOps<'_> {
     /// Like `LargeOps::apply_large`, for cells that are already locked.
     pub(super) fn apply_large_locked<S: CellAccess>(
         &self,
-        (access, key): (&mut S, &[u8]),
+        access: &mut S,
+        key: &[u8],
         operation: &Operation,
         work: Workspace<'_>,
     ) -> Applied {
@@ -460,27 +471,29 @@ impl LargeOps<'_> {
         let work = Workspace { input, arena: &mut *arena, scratch: &mut *scratch, fetched, now, replication, leader };
         let applied = match operation.action {
             Action::Versions => self.read_whole_versions(&mut *access, key, work, &mut missing),
-            _ => self.try_large((&mut *access, key), operation, (work, &mut missing)),
+            _ => self.try_large(&mut *access, key, operation, work, &mut missing),
         };
         applied.unwrap_or_else(|error| {
             arena.truncate(arena_len);
             if scratch.work_limit.is_cause_of(&operation.action, &error) {
                 let work = Workspace { input, arena, scratch, fetched, now, replication: None, leader: None };
-                return self.refuse_long((access, key), operation, work);
+                return self.refuse_long(access, key, operation, work);
             }
-            scratch.abort(error, (key, missing))
+            scratch.abort(error, key, missing)
         })
     }
 
     fn try_large<S: CellAccess>(
         &self,
-        (access, key): (&mut S, &[u8]),
+        access: &mut S,
+        key: &[u8],
         operation: &Operation,
-        (work, missing): (Workspace<'_>, &mut Vec<Vec<u8>>),
+        work: Workspace<'_>,
+        missing: &mut Vec<Vec<u8>>,
     ) -> Result<Applied, LargeError> {
         let Workspace { input, arena, scratch, fetched, now, replication, leader } = work;
         let expiry_time = self.replica.clock.expiry_time(now);
-        let state = self.load_initial_state((&mut *access, key), operation, expiry_time)?;
+        let mut state = self.load_initial_state(&mut *access, key, operation, expiry_time)?;
         let InitialState { chunk_set, newest, greatest, position, .. } = state;
         scratch.base_dot = greatest;
         scratch.set_large_key(if state.large.is_some() { key } else { &[] });
@@ -492,13 +505,13 @@ impl LargeOps<'_> {
         let request = ElementQuery { reach: params.reach, inputs: Inputs::at(now, params.numbers, operand), own_ms };
         let built = match (operation.action, scratch.work_limit.may_build) {
             (Action::Change(change, _), true) => {
-                let update = LargeUpdate { key, state: &state, update: (change, params), query: &request, now };
-                self.build_update(access, update, (fetched, &mut *missing), arena)?
+                let update = LargeUpdate { key, state: &state, change, params, query: &request, now };
+                self.build_update(access, update, ChunkSupply { fetched, missing: &mut *missing }, arena)?
             }
             _ if params.has_uploads => return Err(Failure::Retry(Retry::Long).into()),
             _ => None,
         };
-        let mut store = ChunkStore::new((&mut *access, fetched, &mut *missing), (key, chunk_set), room);
+        let mut store = ChunkStore::new(&mut *access, fetched, &mut *missing, key, chunk_set, room);
         self.large_store.limit_work(&mut store, &scratch.work_limit, &operation.action, &state);
         let outcome = match operation.action {
             Action::Examine(examine, _) => {
@@ -515,7 +528,7 @@ impl LargeOps<'_> {
                 let (mut value, mut chunks) = match self.large_store.should_split(kind, value.len()) {
                     true => {
                         scratch.delta = self.large_store.full_change(value);
-                        self.large_store.split(&mut store, (kind, value), (now, newest))?
+                        self.large_store.split(&mut store, kind, value, now, newest)?
                     }
                     false => (value.to_vec(), ChunkWrites::default()),
                 };
@@ -530,9 +543,9 @@ impl LargeOps<'_> {
                 } else if params.reach == Reach::Bytes {
                     self.large_store.edit_string(state, change, &request, arena, now, &mut store)
                 } else {
-                    let start = (state.current.as_ref(), state.large);
-                    let times = (now, newest);
-                    self.large_store.update_large(start, (change, params), (&request, arena, times), &mut store)
+                    let large = state.large.take();
+                    let update = LargeUpdate { key, state: &state, change, params, query: &request, now };
+                    self.large_store.update_large(update, large, arena, &mut store)
                 };
                 let mut new = scratch.work_limit.check_changes(&operation.action, result?)?;
                 access.write_ahead(key, &mut new.value, &mut new.chunks);
@@ -553,9 +566,10 @@ impl LargeOps<'_> {
         new: UpdateResult,
     ) -> Result<Applied, LargeError> {
         let UpdateResult { effect, kind, value, expiry, answer, has_shrunk, has_side_effect, wakes, chunks, .. } = new;
+        let stored = NewValue { kind, payload: &value, expiry };
         let step = |op: &mut CellOp<'_, S>| match reach == Reach::SweepExpired && self.replica.is_clustered() {
-            true => op.sweep((effect, &value), answer),
-            false => op.write_large((effect, has_shrunk), (kind, &value, expiry), (answer, has_side_effect, wakes)),
+            true => op.sweep(effect, &value, answer),
+            false => op.write_large(effect, has_shrunk, stored, answer, has_side_effect, wakes),
         };
         self.large_store.write_large(op, chunks, step)
     }
@@ -563,7 +577,8 @@ impl LargeOps<'_> {
     /// Reads the key's state, and fails if its value has the wrong type.
     fn load_initial_state<S: CellAccess>(
         &self,
-        (access, key): (&mut S, &[u8]),
+        access: &mut S,
+        key: &[u8],
         operation: &Operation,
         expiry_time: Moment,
     ) -> Result<InitialState, LargeError> {
@@ -610,7 +625,8 @@ impl OwnedValue {
 
 /// Returns the part of the value that the operation needs.
 fn open_window(
-    (current, large): (Option<&OwnedValue>, Option<&mut LargeValue>),
+    current: Option<&OwnedValue>,
+    large: Option<&mut LargeValue>,
     request: &ElementQuery<'_>,
     store: &mut ChunkStore<'_>,
 ) -> Result<ListWindow, LargeError> {
@@ -631,7 +647,7 @@ fn read_whole(
     store: &mut ChunkStore<'_>,
     arena: &mut Vec<u8>,
 ) -> Result<Outcome, LargeError> {
-    let mut value = open_window((current.as_ref(), large.as_mut()), query, store)?.value;
+    let mut value = open_window(current.as_ref(), large.as_mut(), query, store)?.value;
     if let Some(LargeValue::Hash(hash)) = large {
         value = hash.with_values(value, store).map_err(|miss| store.error_for(miss))?;
     }

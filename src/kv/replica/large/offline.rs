@@ -46,7 +46,7 @@ fn with_chunks<T>(
 ) -> Result<Option<T>, Error> {
     let Ok(chunk_set) = chunk_set_id(version.kind, version.payload) else { return Ok(None) };
     let mut chunks = StoredChunks { contents, error: None };
-    let result = read(ChunkStore::new((&mut chunks, &[], &mut Vec::new()), (cell, chunk_set), usize::MAX));
+    let result = read(ChunkStore::new(&mut chunks, &[], &mut Vec::new(), cell, chunk_set, usize::MAX));
     chunks.error.map_or(Ok(result), Err)
 }
 
@@ -135,12 +135,12 @@ fn recount(contents: &StoreContents, cell: &[u8], version: &Version<'_>) -> Resu
         return Ok(None);
     }
     with_chunks(contents, cell, version, |mut chunks| {
-        let mut large = LargeValue::read((version.kind, version.payload), INLINE_BYTES).ok()?;
+        let mut large = LargeValue::read(version.kind, version.payload, INLINE_BYTES).ok()?;
         match &mut large {
             LargeValue::Hash(hash) => hash.recount(&mut chunks).ok()?,
             LargeValue::Set(set) => set.recount(&mut chunks).ok()?,
             _ => return None,
         }
-        finish_edits(large, (version, &[]), chunks).ok()
+        finish_edits(large, version, &[], chunks).ok()
     })
 }

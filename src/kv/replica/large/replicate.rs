@@ -29,13 +29,17 @@ use crate::replica::replication::Replication;
 use crate::replica::{Failure, LargeStore, Moment, Retry};
 
 /// The records that were fetched, and the keys that are still missing.
-pub(super) type ChunkSupply<'a> = (&'a [Fetched], &'a mut Vec<Vec<u8>>);
+pub(in crate::replica) struct ChunkSupply<'a> {
+    pub(in crate::replica) fetched: &'a [Fetched],
+    pub(in crate::replica) missing: &'a mut Vec<Vec<u8>>,
+}
 
 impl LargeStore {
     /// Appends the record of the locked `cell` in its replication encoding, and adds its delta to the edit log.
     pub(in crate::replica) fn put_logged(
         &self,
-        (cell, record): (&[u8], &RecordView<'_>),
+        cell: &[u8],
+        record: &RecordView<'_>,
         chain: Option<&DeltaChain>,
         out: &mut Vec<u8>,
     ) {
@@ -75,10 +79,10 @@ impl LargeStore {
     }
 
     /// Appends the record at `key` with the delta of `chain`.
-    fn put_changed(&self, (transaction, key): (&mut Transaction<'_>, &[u8]), chain: &DeltaChain, out: &mut Vec<u8>) {
+    fn put_changed(&self, transaction: &mut Transaction<'_>, key: &[u8], chain: &DeltaChain, out: &mut Vec<u8>) {
         transaction.read(key, &mut |bytes| {
             if let Ok(found) = raw_view(bytes) {
-                self.put_logged((key, &found), Some(chain), out);
+                self.put_logged(key, &found, Some(chain), out);
             }
         });
     }
@@ -90,7 +94,8 @@ impl LargeOps<'_> {
     pub(crate) fn apply_at_version(
         &self,
         operation: &Operation,
-        (cell, version): (&[u8], Option<Dot>),
+        cell: &[u8],
+        version: Option<Dot>,
         work: Workspace<'_>,
     ) -> Option<Applied> {
         let fetched = work.fetched;
@@ -118,7 +123,8 @@ impl LargeOps<'_> {
     /// Like [`LargeOps::apply_large_locked`], for a write that is replicated.
     pub(super) fn apply_large_replicated(
         &self,
-        (transaction, key): (&mut Transaction<'_>, &[u8]),
+        transaction: &mut Transaction<'_>,
+        key: &[u8],
         operation: &Operation,
         work: Workspace<'_>,
     ) -> Applied {
@@ -135,10 +141,17 @@ impl LargeOps<'_> {
         let mut before = initial.clone();
         if let Some(leader) = leader.filter(|leader| leader.quorum.is_some()) {
             let others = Replication { record: &mut own, expected: replication.expected.take(), ..replication };
-            match self.merge_quorum_large((transaction, key), (leader, Some(others)), (fetched, &mut missing), now) {
+            match self.merge_quorum_large(
+                transaction,
+                key,
+                leader,
+                Some(others),
+                ChunkSupply { fetched, missing: &mut missing },
+                now,
+            ) {
                 Ok(Applied::Done { position, .. }) => joined_lsn = position,
                 Ok(applied) => return applied,
-                Err(error) => return scratch.abort(error, (key, missing)),
+                Err(error) => return scratch.abort(error, key, missing),
             }
             before = key_state(transaction, key);
             match DeltaChain::from_written(&own) {
@@ -149,14 +162,14 @@ impl LargeOps<'_> {
             chain.add_rewritten(&own);
         }
         if leader.is_some_and(|leader| leader.repropose != Repropose::IfNeeded) {
-            self.large_store.put_changed((transaction, key), &chain, replication.record);
+            self.large_store.put_changed(transaction, key, &chain, replication.record);
             return Applied::Done { outcome: Outcome::Changed(Answer::Nil), position: joined_lsn };
         }
         scratch.delta = ElementChange::Nothing;
         let leader = leader.map(|leader| LeaderContext { quorum: None, repropose: Repropose::IfNeeded, ..leader });
-        let others = (Replication { record: &mut own, ..replication }, leader);
+        let others = Replication { record: &mut own, ..replication };
         let work = Workspace { input, arena, scratch: &mut *scratch, fetched, now, replication: None, leader: None };
-        let applied = match self.apply_with_fallback((transaction, key), operation, (work, others)) {
+        let applied = match self.apply_with_fallback(transaction, key, operation, work, others, leader) {
             Applied::Done { outcome, position } => Applied::Done { outcome, position: position.max(joined_lsn) },
             Applied::Failed { failure: Failure::WrongKind, position } => {
                 Applied::Failed { failure: Failure::WrongKind, position: position.max(joined_lsn) }
@@ -166,7 +179,7 @@ impl LargeOps<'_> {
         let ended = key_state(transaction, key);
         chain.extend(&before, &ended, std::mem::take(&mut scratch.delta));
         if ended.newest != initial.newest {
-            self.large_store.put_changed((transaction, key), &chain, replication.record);
+            self.large_store.put_changed(transaction, key, &chain, replication.record);
         }
         applied
     }
@@ -174,26 +187,31 @@ impl LargeOps<'_> {
     /// Applies an operation to the key's cell, and falls back on its chunks if necessary.
     fn apply_with_fallback(
         &self,
-        (transaction, key): (&mut Transaction<'_>, &[u8]),
+        transaction: &mut Transaction<'_>,
+        key: &[u8],
         operation: &Operation,
-        (work, (mut others, leader)): (Workspace<'_>, (Replication<'_>, Option<LeaderContext<'_>>)),
+        work: Workspace<'_>,
+        mut others: Replication<'_>,
+        leader: Option<LeaderContext<'_>>,
     ) -> Applied {
         let Workspace { input, arena, scratch, fetched, now, .. } = work;
         let replication = Some(others.reborrow());
         let first = Workspace { input, arena: &mut *arena, scratch: &mut *scratch, fetched, now, replication, leader };
-        let applied = self.replica.apply_at_key((&mut *transaction, key), operation, first);
+        let applied = self.replica.apply_at_key(&mut *transaction, key, operation, first);
         if !needs_chunks(&applied) {
             return applied;
         }
         let work = Workspace { input, arena, scratch, fetched, now, replication: Some(others), leader };
-        self.apply_large_locked((transaction, key), operation, work)
+        self.apply_large_locked(transaction, key, operation, work)
     }
 
     /// Like [`CellOp::merge_quorum`], including large collections.
     pub(in crate::replica) fn merge_quorum_large<S: CellAccess>(
         &self,
-        (access, key): (&mut S, &[u8]),
-        (leader, others): (LeaderContext<'_>, Option<Replication<'_>>),
+        access: &mut S,
+        key: &[u8],
+        leader: LeaderContext<'_>,
+        others: Option<Replication<'_>>,
         supply: ChunkSupply<'_>,
         now: Moment,
     ) -> Result<Applied, LargeError> {
@@ -212,12 +230,11 @@ impl LargeOps<'_> {
                 return Err(Failure::Moved.into());
             }
         }
-        let local =
-            match self.localize_record((&mut *access, key), &record.view(), supply, now, OnMissingBase::Refuse)? {
-                Localized::Unchanged => None,
-                Localized::Record(record) => Some(record),
-                Localized::MissingBase => return Err(Failure::Moved.into()),
-            };
+        let local = match self.localize_record(&mut *access, key, &record.view(), supply, now, OnMissingBase::Refuse)? {
+            Localized::Unchanged => None,
+            Localized::Record(record) => Some(record),
+            Localized::MissingBase => return Err(Failure::Moved.into()),
+        };
         let found = MajorityRead { record: local.as_ref().unwrap_or(record), fence, is_in_sync: is_equal };
         let leader = LeaderContext { quorum: Some(found), ..leader };
         Ok(CellOp::new(self.replica, access, key, now)

@@ -35,8 +35,10 @@ impl LargeOps<'_> {
     /// worth it. `staged` has earlier changes that are not committed yet.
     pub(super) fn rewrite(
         &self,
-        (key, staged): (&[u8], Option<&ExclusiveLock>),
-        (kind, header): (ValueKind, &mut [u8]),
+        key: &[u8],
+        staged: Option<&ExclusiveLock>,
+        kind: ValueKind,
+        header: &mut [u8],
         changes: &[ChangedChunk<'_>],
     ) -> Rewrite {
         let sizes = || changes.iter().map(|(_, chunk)| chunk.map_or(0, <[u8]>::len));

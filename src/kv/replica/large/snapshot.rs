@@ -49,10 +49,12 @@ pub(super) struct OpenSnapshots {
 
 impl CollectionSnapshot {
     pub(super) fn new(
-        (key, chunk_set): (&[u8], u64),
+        key: &[u8],
+        chunk_set: u64,
         OwnedValue { kind, value: header, .. }: OwnedValue,
         view: RangeView,
-        (numbers, operand): ([i64; 3], Vec<u8>),
+        numbers: [i64; 3],
+        operand: Vec<u8>,
         now: Moment,
     ) -> CollectionSnapshot {
         let cell = chunk_key(key, chunk_set, 0);

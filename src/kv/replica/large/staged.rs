@@ -160,7 +160,7 @@ impl LargeOps<'_> {
                 Err(Failure::Changed)
             };
         }
-        let position = self.write_new_chunks((&id.cell, &version.set), chunks)?;
+        let position = self.write_new_chunks(&id.cell, &version.set, chunks)?;
         if position.is_some() {
             *received = Received { pages: number + 1, chunks: received.chunks + count };
         }
@@ -174,7 +174,8 @@ impl LargeOps<'_> {
     pub(crate) fn complete_staged(
         &self,
         id: &StagedId,
-        (kind, mut end): (ValueKind, StagedEnd),
+        kind: ValueKind,
+        mut end: StagedEnd,
         own: Option<&Arc<SparedSet>>,
     ) -> Result<(), Failure> {
         let new = || own.map_or_else(|| Arc::new(self.new_chunk_set(&id.cell, id.dot.time)), Arc::clone);

@@ -168,7 +168,7 @@ impl LargeStore {
 
     /// Whether an edit that changes the length of a whole string from `old` to `new` splits it.
     #[inline]
-    pub(in crate::replica) fn should_split_string(&self, (old, new): (usize, usize)) -> bool {
+    pub(in crate::replica) fn should_split_string(&self, old: usize, new: usize) -> bool {
         let inline_limit = match self.max_string_bytes() {
             Some(_) => (STRING_FACTOR * self.chunk_limits.other).min(self.max_pair_bytes / 2),
             None => STRING_FACTOR * self.chunk_limits.other,
@@ -206,12 +206,12 @@ impl LargeStore {
         store: &mut ChunkStore<'_>,
     ) -> Result<UpdateResult, LargeError> {
         let InitialState { current, mut large, newest, .. } = state;
-        let window = open_window((current.as_ref(), large.as_mut()), query, store)?;
+        let window = open_window(current.as_ref(), large.as_mut(), query, store)?;
         let current = current_value(current.as_ref(), &window);
         let expiry = current.and_then(|current| current.expiry);
         let mut unused = Vec::new();
         let mut patches = Vec::new();
-        let mut draft = Draft::new((ValueKind::String, expiry), &mut unused, arena);
+        let mut draft = Draft::new(ValueKind::String, expiry, &mut unused, arena);
         draft.patches = Some(&mut patches);
         let run = |inputs: &Inputs<'_>| change(current, inputs, &mut draft);
         let effect = with_inputs(large.as_ref(), query, store, run).map_err(|miss| store.error_for(miss))?;
@@ -235,10 +235,10 @@ impl LargeStore {
         let key_bytes = decode_key(store.key).map_or(0, |cell| cell.key.len());
         self.check_string_size(key_bytes, len)?;
         let mut whole = window.value;
-        if large.is_none() && self.should_split_string((whole.len(), len)) {
+        if large.is_none() && self.should_split_string(whole.len(), len) {
             // Other replicas would take an empty base for a whole string.
             whole.resize(whole.len().max(1), 0);
-            large = Some(self.start_large(store, (result.kind, &whole), (now, newest))?);
+            large = Some(self.start_large(store, result.kind, &whole, now, newest)?);
         }
         if let Some(LargeValue::String(mut string)) = large {
             if self.fits_chunks(len) {

@@ -115,7 +115,8 @@ impl LargeOps<'_> {
     pub(crate) fn begin_upload(
         &self,
         node: NodeNumber,
-        (database, key): (Database, &[u8]),
+        database: Database,
+        key: &[u8],
         bytes: usize,
     ) -> (Arc<Upload>, Vec<u8>) {
         let mut cell = Replica::cell(database, key);

@@ -38,7 +38,7 @@ pub(super) enum LargeValue {
 
 impl LargeValue {
     /// Opens a large collection from its header. `inline_limit` is the size above which values are split.
-    pub(super) fn read((kind, value): (ValueKind, &[u8]), inline_limit: usize) -> Result<LargeValue, Unreadable> {
+    pub(super) fn read(kind: ValueKind, value: &[u8], inline_limit: usize) -> Result<LargeValue, Unreadable> {
         Ok(match kind {
             ValueKind::List => LargeValue::List(LargeList::read(value, inline_limit)?),
             ValueKind::Set => LargeValue::Set(LargeMap::read(value, inline_limit)?),
@@ -52,17 +52,20 @@ impl LargeValue {
 
     /// Splits `value` into a new chunk set.
     pub(super) fn split(
-        (kind, value): (ValueKind, &[u8]),
-        layout: (u64, usize),
+        kind: ValueKind,
+        value: &[u8],
+        chunk_set: u64,
+        inline_limit: usize,
         chunks: &mut impl ChunkAccess,
     ) -> Result<LargeValue, MissingChunk> {
+        let layout = (chunk_set, inline_limit);
         Ok(match kind {
-            ValueKind::List => LargeValue::List(lists::split(value, layout, chunks)?),
+            ValueKind::List => LargeValue::List(lists::split(value, chunk_set, inline_limit, chunks)?),
             ValueKind::Set => LargeValue::Set(LargeMap::from_inline(layout, value, chunks)?),
             ValueKind::SortedSet => LargeValue::SortedSet(LargeSortedSet::from_inline(layout, value, chunks)?),
             ValueKind::Stream => LargeValue::Stream(LargeStream::from_inline(layout, value, chunks)?),
             ValueKind::Hash => LargeValue::Hash(LargeMap::from_inline(layout, value, chunks)?),
-            ValueKind::ChunkedString => LargeValue::String(ChunkedString::split(layout.0, value, chunks)?),
+            ValueKind::ChunkedString => LargeValue::String(ChunkedString::split(chunk_set, value, chunks)?),
             ValueKind::String => return Err(Unreadable.into()),
         })
     }
@@ -145,11 +148,12 @@ impl LargeValue {
     pub(super) fn close(
         &mut self,
         query: &ElementQuery<'_>,
-        (window, part): (&ListWindow, &[u8]),
+        window: &ListWindow,
+        part: &[u8],
         chunks: &mut impl ChunkAccess,
     ) -> Result<(), MissingChunk> {
         match self {
-            LargeValue::List(list) => lists::close(list, query, (window, part.to_vec()), chunks),
+            LargeValue::List(list) => lists::close(list, query, window, part.to_vec(), chunks),
             LargeValue::Set(set) => set.apply_diff(&window.value, part, chunks),
             LargeValue::Hash(hash) => hash.apply_diff(&window.value, part, chunks),
             LargeValue::SortedSet(set) => set.apply_diff(&window.value, part, chunks),

@@ -45,7 +45,7 @@ impl LargeOps<'_> {
             let header = Contents::of(version).stored()?;
             let chunk_set = chunk_set_id(version.kind, header)?;
             self.large_store.damaged.check(key, chunk_set)?;
-            let mut store = ChunkStore::new((&mut *access, fetched, &mut *missing), (key, chunk_set), room);
+            let mut store = ChunkStore::new(&mut *access, fetched, &mut *missing, key, chunk_set, room);
             let value = read_all(self.large_store.open_large(version.kind, header)?, &mut store);
             values.push((version.dot, version.kind.visible(), value.map_err(|miss| store.error_for(miss))?));
             room = store.read_budget();

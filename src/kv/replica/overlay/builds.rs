@@ -70,7 +70,7 @@ impl Overlay {
     }
 
     /// The chunks that lie in the local set `stored`, with the changes that the overlay has for `chunk_set`.
-    fn chunks_with_changes(&self, (cell, chunk_set): (&[u8], u64), stored: u64) -> ChunkSource {
+    fn chunks_with_changes(&self, cell: &[u8], chunk_set: u64, stored: u64) -> ChunkSource {
         let mut source = ChunkSource::new(cell, stored);
         let range = chunk_range(cell, chunk_set, i64::MIN..=i64::MAX);
         for layer in [&self.batch, &self.attempt.layer] {
@@ -92,7 +92,7 @@ impl Overlay {
                     kind: version.kind,
                     header: version.payload.to_vec(),
                     set: Arc::clone(set),
-                    chunks: self.chunks_with_changes((cell, set.id()), set.id()),
+                    chunks: self.chunks_with_changes(cell, set.id(), set.id()),
                     holders: key.holders.clone(),
                 }));
             }
@@ -149,7 +149,7 @@ impl BuildScope for OverlayCells<'_> {
         }
         // The result would be discarded.
         let is_valid = !overlay.attempt.is_speculative && !overlay.attempt.has_missing_data();
-        is_valid.then(|| overlay.chunks_with_changes((cell, chunk_set), stored))
+        is_valid.then(|| overlay.chunks_with_changes(cell, chunk_set, stored))
     }
 
     fn confirm_source(&mut self, cell: &[u8], chunk_set: u64) -> Result<bool, Failure> {

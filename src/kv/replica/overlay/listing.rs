@@ -107,8 +107,10 @@ impl Overlay {
     /// Returns a page of keys, or `None` if the attempt has to run again.
     pub(crate) fn page(
         &mut self,
-        (database, pattern): (Database, Option<&[u8]>),
-        (cursor, limit): (u64, PageLimit),
+        database: Database,
+        pattern: Option<&[u8]>,
+        cursor: u64,
+        limit: PageLimit,
         at_ms: u64,
     ) -> Option<Result<Page, Failure>> {
         self.use_databases(DatabaseSet::of([database])).then_some(())?;
@@ -164,7 +166,7 @@ impl Overlay {
     pub(crate) fn random_key(&mut self, database: Database, random: u64, at_ms: u64) -> Option<Result<Page, Failure>> {
         let mut cursor = 0;
         loop {
-            let mut page = match self.page((database, None), (cursor, PageLimit::Examine(4096)), at_ms)? {
+            let mut page = match self.page(database, None, cursor, PageLimit::Examine(4096), at_ms)? {
                 Ok(page) if page.keys.is_empty() && page.cursor > 0 => {
                     cursor = page.cursor;
                     continue;

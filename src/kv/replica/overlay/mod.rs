@@ -49,7 +49,7 @@ use crate::replica::key::key_head;
 use crate::replica::large::LargeError;
 use crate::replica::large::delta::{DeltaChain, ElementChange, put_replicated, put_written};
 use crate::replica::large::omitted::OmittedString;
-use crate::replica::large::replicate::key_state;
+use crate::replica::large::replicate::{ChunkSupply, key_state};
 use crate::replica::leader::has_unconfirmed_expiry;
 use crate::replica::overlay::cells::OverlayCells;
 use crate::replica::overlay::micros::BatchMicros;
@@ -369,7 +369,7 @@ impl Replica {
             "an attempt has one time, taken after its locks"
         );
         let mut cell = std::mem::take(&mut overlay.cell);
-        Replica::encode_cell((operation.database, operand_bytes(operation.key, input, arena)), &mut cell);
+        Replica::encode_cell(operation.database, operand_bytes(operation.key, input, arena), &mut cell);
         let limit = &mut scratch.work_limit;
         if !limit.may_build && overlay.attempt.built.contains_key(&cell) {
             // Its chunks may be on disk, and another attempt would build them again.
@@ -383,7 +383,9 @@ impl Replica {
             let work = Workspace { input, arena, scratch, fetched: &[], now, replication: None, leader: None };
             return self.large().apply_build(
                 &mut OverlayCells { overlay, replica: self },
-                (operation, recipe, params),
+                operation,
+                recipe,
+                params,
                 work,
             );
         }
@@ -401,11 +403,11 @@ impl Replica {
         let fetched = &[][..];
         let replication = None;
         let work = Workspace { input, arena: &mut *arena, scratch: &mut *scratch, fetched, now, replication, leader };
-        let mut applied = self.apply_at_key((&mut *cells, &cell), operation, work);
+        let mut applied = self.apply_at_key(&mut *cells, &cell, operation, work);
         if needs_chunks(&applied) {
             self.supply_value(cells.overlay, &cell);
             let work = Workspace { input, arena, scratch: &mut *scratch, fetched, now, replication: None, leader };
-            applied = self.large().apply_large_locked((&mut *cells, &cell), operation, work);
+            applied = self.large().apply_large_locked(&mut *cells, &cell, operation, work);
         }
         if let Some(base) = former_base
             && matches!(applied, Applied::Done { outcome: Outcome::Deleted(Existed::Yes), .. })
@@ -524,7 +526,12 @@ impl Replica {
         }
         record.clear();
         let cells = &mut OverlayCells { overlay, replica: self };
-        match self.large().put_full_record((cells, cell), (&[], &mut missing), &mut record) {
+        match self.large().put_full_record(
+            cells,
+            cell,
+            ChunkSupply { fetched: &[], missing: &mut missing },
+            &mut record,
+        ) {
             Ok(_) => Ok(Some(record)),
             Err(LargeError::Failed(failure)) => Err(failure),
             Err(LargeError::Cold) => {

@@ -41,10 +41,10 @@ fn updates_compute_from_the_current_value() {
     let node = TestReplica::fresh(1);
     let expiry = Some(node.now_ms() + 1000);
     for (operand, length) in [("ab", 2), ("c", 3)] {
-        assert_eq!(node.change(0, "k", (APPEND, operand.as_bytes())), Answer::Integer(length));
+        assert_eq!(node.change(0, "k", APPEND, operand.as_bytes()), Answer::Integer(length));
     }
-    node.set_until(0, "k", (b"v", expiry));
-    node.change(0, "k", (APPEND, b"w"));
+    node.set_until(0, "k", b"v", expiry);
+    node.change(0, "k", APPEND, b"w");
     assert_eq!(node.get(0, "k"), Some((b"vw".into(), expiry)), "a change keeps the expiry unless it says otherwise");
     let persist: Change = |_, _, draft| {
         draft.expiry = None;
@@ -55,17 +55,17 @@ fn updates_compute_from_the_current_value() {
         Effect::Keep
     };
     let remove: Change = |_, _, _| Effect::Remove;
-    node.change(0, "k", (persist, b""));
+    node.change(0, "k", persist, b"");
     assert_eq!(node.get(0, "k"), Some((b"vw".into(), None)));
     let before = node.replica.visible_lsn();
-    node.change(0, "none", (persist, b""));
-    node.change(0, "none", (remove, b""));
+    node.change(0, "none", persist, b"");
+    node.change(0, "none", remove, b"");
     let (outcome, position, arena) =
         node.try_apply(0, "k", Action::Change(keep, Params::default()), b"").expect("read");
     assert!(matches!(outcome, Outcome::Changed(Answer::Bytes(span)) if span.of(&arena) == b"vw"));
     assert_eq!(node.replica.visible_lsn(), before, "nothing was written");
     assert!(position > Lsn(0) && position <= before, "what is shown has to be durable, though nothing was written");
-    node.change(0, "k", (remove, b""));
+    node.change(0, "k", remove, b"");
     assert_eq!((node.get(0, "k"), node.count(0)), (None, 0));
 }
 
@@ -100,8 +100,8 @@ fn check_full_disk(mut node: TestReplica) {
     for key in ["kept", "gone", "taken"] {
         node.set(0, key, b"v");
     }
-    node.set_until(0, "due", (b"v", Some(expiry)));
-    node.set_until(0, "timed", (b"v", Some(expiry)));
+    node.set_until(0, "due", b"v", Some(expiry));
+    node.set_until(0, "timed", b"v", Some(expiry));
     node.machine.disk.set_capacity(Some(node.machine.disk.used_bytes() + (90 << 10)));
     node.replica.engine().freeze().expect("the reserve is for flushes too");
     let write = Action::Write { value: Operand::default(), expiry: None };
@@ -112,7 +112,7 @@ fn check_full_disk(mut node: TestReplica) {
         assert!(matches!(node.try_apply(0, key, action, b"w"), Err(Failure::Storage(_))), "{key} {action:?}");
     }
     assert!(node.delete(0, "gone"));
-    node.change(0, "taken", (remove, b""));
+    node.change(0, "taken", remove, b"");
     node.advance(11_001);
     node.reap();
     assert_eq!((node.count(0), node.replica.expiry().reaped()), (1, 2));
@@ -128,13 +128,13 @@ fn check_full_disk(mut node: TestReplica) {
 fn expired_key_is_hidden_but_counted_until_reaped() {
     let mut node = TestReplica::fresh(1);
     let expiry = node.now_ms() + 5;
-    node.set_until(0, "k", (b"v", Some(expiry)));
+    node.set_until(0, "k", b"v", Some(expiry));
     node.advance(4);
     assert!(node.get(0, "k").is_some());
     node.advance(1);
     assert_eq!((node.get(0, "k"), node.count(0)), (None, 1));
-    assert_eq!(node.change(0, "k", (APPEND, b"w")), Answer::Integer(1), "an expired value is no value");
-    node.set_until(0, "k", (b"v", Some(expiry + 1)));
+    assert_eq!(node.change(0, "k", APPEND, b"w"), Answer::Integer(1), "an expired value is no value");
+    node.set_until(0, "k", b"v", Some(expiry + 1));
     node.advance(10_000);
     node.reap();
     assert_eq!(node.count(0), 1, "not before the grace is over");
@@ -148,14 +148,14 @@ fn expired_key_is_hidden_but_counted_until_reaped() {
 fn a_wall_clock_that_is_set_back_neither_revives_nor_expires() {
     let node = TestReplica::fresh(1);
     let now_ms = node.now_ms();
-    node.set_until(0, "gone", (b"v", Some(now_ms + 1)));
-    node.set_until(0, "there", (b"v", Some(now_ms + 10_000)));
+    node.set_until(0, "gone", b"v", Some(now_ms + 1));
+    node.set_until(0, "there", b"v", Some(now_ms + 10_000));
     node.advance(1);
     node.set(0, "other", b"v");
     node.machine.clock.set_wall_ms(now_ms - 3_600_000);
     assert_eq!((node.get(0, "gone"), node.get(0, "there").is_some()), (None, true));
     let in_five_seconds = node.now_ms() + 5000;
-    node.set_until(0, "new", (b"v", Some(in_five_seconds)));
+    node.set_until(0, "new", b"v", Some(in_five_seconds));
     assert!(node.get(0, "new").is_some(), "an expiry counts from the time it is judged at");
 }
 
@@ -180,8 +180,8 @@ fn a_watched_key_changes_with_every_write_and_with_nothing_else() {
     node.set(0, "there", b"v");
     node.set(0, "deleted", b"v");
     node.delete(0, "deleted");
-    node.set_until(0, "expiring", (b"v", Some(expiry)));
-    node.set_until(0, "expired", (b"v", Some(expiry - 999)));
+    node.set_until(0, "expiring", b"v", Some(expiry));
+    node.set_until(0, "expired", b"v", Some(expiry - 999));
     node.advance(1);
     let keys = ["there", "deleted", "expiring", "expired", "none"];
     let seen = keys.map(|key| (key, fingerprint(&node, key)));
@@ -213,7 +213,7 @@ fn absent_watched_key_detects_valueless_writes_and_flushes() {
     let node = TestReplica::fresh(1);
     let past = node.now_ms() - 1;
     let seen = fingerprint(&node, "k");
-    node.set_until(0, "k", (b"v", Some(past)));
+    node.set_until(0, "k", b"v", Some(past));
     assert!(has_changed(&node, "k", seen) && node.get(0, "k").is_none());
     assert_eq!(node.replica.count(Database(0)), 0, "it never was a key");
     let seen = fingerprint(&node, "k");
@@ -236,7 +236,7 @@ fn changed_watched_key_reports_its_lsn() {
 
 fn write(node: &TestReplica, locked: &mut LockedKeys<'_>, key: &str, value: &[u8]) {
     let write = Action::Write { value: Operand::default(), expiry: None };
-    assert!(matches!(node.apply_locked(locked, (key, write), value), Outcome::Written));
+    assert!(matches!(node.apply_locked(locked, key, write, value), Outcome::Written));
 }
 
 #[test]
@@ -248,8 +248,8 @@ fn locked_group_commits_atomically() {
         let mut locked = node.lock(&keys);
         write(&node, &mut locked, "a", b"1");
         write(&node, &mut locked, "b", b"2");
-        let action = ("a", Action::Change(APPEND, Params::default()));
-        let outcome = node.apply_locked(&mut locked, action, b"x");
+        let action = Action::Change(APPEND, Params::default());
+        let outcome = node.apply_locked(&mut locked, "a", action, b"x");
         assert!(matches!(outcome, Outcome::Changed(Answer::Integer(2))), "a group sees its own writes: {outcome:?}");
         if commits {
             assert_eq!(locked.commit().expect("a sound store"), node.replica.visible_lsn());
@@ -264,7 +264,7 @@ fn locked_group_commits_atomically() {
     let keys = key_set(&["a", "b", "c"]);
     let mut locked = node.lock(&keys);
     write(&node, &mut locked, "c", b"3");
-    assert!(matches!(node.apply_locked(&mut locked, ("b", Action::Delete), b""), Outcome::Deleted(_)));
+    assert!(matches!(node.apply_locked(&mut locked, "b", Action::Delete, b""), Outcome::Deleted(_)));
     locked.commit().expect("a sound store");
     assert_eq!((node.get(0, "b"), node.get(0, "c"), node.count(0)), (None, Some((b"3".into(), None)), 2));
 }
@@ -276,7 +276,7 @@ fn locked_deletes_write_only_keys_that_exist() {
     node.set(0, "gone", b"v");
     assert!(node.delete(0, "gone"));
     let deletes = |locked: &mut LockedKeys<'_>, key: &str| {
-        let outcome = node.apply_locked(locked, (key, Action::Delete), b"");
+        let outcome = node.apply_locked(locked, key, Action::Delete, b"");
         matches!(outcome, Outcome::Deleted(Existed::Yes))
     };
     let before = node.replica.visible_lsn();

@@ -46,7 +46,7 @@ struct World {
 }
 
 impl Node {
-    fn start(clock: Arc<ManualClock>, (slew, seen_ms): (ClockSlew, u64), since_ms: u64) -> Node {
+    fn start(clock: Arc<ManualClock>, slew: ClockSlew, seen_ms: u64, since_ms: u64) -> Node {
         let time = TimeSource::new(Arc::<ManualClock>::clone(&clock), slew, seen_ms);
         let hlc = Hlc::new(Time::ZERO);
         hlc.set_max_skew(SKEW);
@@ -74,7 +74,7 @@ impl Node {
 
 impl World {
     fn new(seed: u64) -> World {
-        let node = |_| Node::start(Arc::new(ManualClock::new(START_MS)), (ClockSlew::default(), 0), 0);
+        let node = |_| Node::start(Arc::new(ManualClock::new(START_MS)), ClockSlew::default(), 0, 0);
         World { nodes: [0, 1, 2].map(node), passed_ms: 0, random: SeededRandom::new(seed), keys: Vec::new() }
     }
 
@@ -88,9 +88,9 @@ impl World {
     }
 
     fn restart(&mut self, node: usize) {
-        let Node { clock, saved, .. } = &self.nodes[node];
+        let Node { clock, saved: (slew, seen_ms), .. } = &self.nodes[node];
         let is_cut_off = self.nodes[node].is_cut_off;
-        self.nodes[node] = Node { is_cut_off, ..Node::start(Arc::clone(clock), *saved, self.passed_ms) };
+        self.nodes[node] = Node { is_cut_off, ..Node::start(Arc::clone(clock), *slew, *seen_ms, self.passed_ms) };
     }
 
     /// Applies a random clock step, restart or partition, and describes it.

@@ -12,7 +12,7 @@ const HOUR: u64 = 3_600_000;
 impl TestReplica {
     /// Sets `key` with a TTL of `lifetime_ms`.
     fn set_for(&self, key: &str, lifetime_ms: u64) {
-        self.set_until(0, key, (b"v", Some(self.now_ms() + lifetime_ms)));
+        self.set_until(0, key, b"v", Some(self.now_ms() + lifetime_ms));
     }
 
     /// Returns the expiry of `key` as a client sees it.
@@ -36,7 +36,7 @@ fn ttls_survive_a_one_hour_clock_step() {
         node.set_for("session", 10 * HOUR);
         node.step_clock(by_ms);
         let half_past = node.now_ms() + HOUR / 2;
-        node.set_until(0, "named", (b"v", Some(half_past)));
+        node.set_until(0, "named", b"v", Some(half_past));
         node.set_for("new lock", 2_000);
         let shown = node.expiry("named").expect("it lies ahead");
         assert!((half_past - 1..=half_past).contains(&shown) && node.get(0, "lock").is_some(), "{by_ms}");
@@ -107,7 +107,7 @@ fn repeated_updates_keep_the_expiry() {
     node.advance(12_345);
     let expiry = node.expiry("counter");
     for _ in 0..200 {
-        node.change(0, "counter", (APPEND, b"x"));
+        node.change(0, "counter", APPEND, b"x");
     }
     assert_eq!(node.expiry("counter"), expiry);
 }

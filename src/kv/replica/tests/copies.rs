@@ -29,17 +29,17 @@ fn source_and_empty_target() -> (TestReplica, TestReplica) {
 }
 
 /// Copies the page `number` and returns whether it was the last.
-fn copy_page(source: &TestReplica, (target, copy): (&TestReplica, &IncomingCopy), number: u64) -> bool {
+fn copy_page(source: &TestReplica, target: &TestReplica, copy: &IncomingCopy, number: u64) -> bool {
     let (offer, _) = source.replica.large().edit_page(&cell(), &[]).expect("readable");
-    let page = source.replica.large().chunk_page((&cell(), offer.chunk_sets[0].1), (1, number)).expect("the next page");
+    let page = source.replica.large().chunk_page(&cell(), offer.chunk_sets[0].1, 1, number).expect("the next page");
     while target.replica.large().write_chunk_page(copy, &page).expect("room").is_none() {
         target.compact();
     }
     page.end.is_some()
 }
 
-fn copy_from_page(source: &TestReplica, target: (&TestReplica, &IncomingCopy), first: u64) {
-    assert!((first..10).any(|number| copy_page(source, target, number)));
+fn copy_from_page(source: &TestReplica, target: &TestReplica, copy: &IncomingCopy, first: u64) {
+    assert!((first..10).any(|number| copy_page(source, target, copy, number)));
 }
 
 /// Prepares the source's version from the steps that it offers, and returns its record.
@@ -61,7 +61,7 @@ fn prepare(source: &TestReplica, target: &TestReplica) -> (Preparation, Record) 
 fn copy_includes_the_changes_made_between_its_pages() {
     let (source, target) = source_and_empty_target();
     let copy = target.replica.large().begin_copy(&cell());
-    assert!(!copy_page(&source, (&target, &copy), 0));
+    assert!(!copy_page(&source, &target, &copy, 0));
     drop(pop(&source, 30));
     for number in 0..40 {
         source.apply(
@@ -72,7 +72,7 @@ fn copy_includes_the_changes_made_between_its_pages() {
         );
     }
     source.compact();
-    copy_from_page(&source, (&target, &copy), 1);
+    copy_from_page(&source, &target, &copy, 1);
     drop(push(&source, 1));
     let (prepared, record) = prepare(&source, &target);
     assert_eq!((prepared, list(&target).len()), (Preparation::Done(1), 0), "nothing shows before the merge");
@@ -85,7 +85,7 @@ fn copy_includes_the_changes_made_between_its_pages() {
 fn last_page_can_be_requested_again() {
     let (source, _) = source_and_empty_target();
     let chunk_set = source.replica.large().edit_page(&cell(), &[]).expect("readable").0.chunk_sets[0].1;
-    let page = |id, number| source.replica.large().chunk_page((&cell(), chunk_set), (id, number)).expect("a page");
+    let page = |id, number| source.replica.large().chunk_page(&cell(), chunk_set, id, number).expect("a page");
     // More copies than a node sends at a time.
     for id in 0..70 {
         let (number, last) = (0..10).map(|it| (it, page(id, it))).find(|(_, it)| it.end.is_some()).expect("an end");
@@ -100,7 +100,7 @@ fn compaction_spares_a_copy_until_it_is_stored_or_abandoned() {
     for is_stored in [true, false] {
         let (source, target) = source_and_empty_target();
         let copy = target.replica.large().begin_copy(&cell());
-        copy_from_page(&source, (&target, &copy), 0);
+        copy_from_page(&source, &target, &copy, 0);
         target.compact_all();
         if is_stored {
             assert_stored(&target, &prepare(&source, &target).1);
@@ -118,7 +118,7 @@ fn compaction_spares_a_copy_until_it_is_stored_or_abandoned() {
 fn copy_is_not_used_after_data_was_lost() {
     let (source, target) = source_and_empty_target();
     let copy = target.replica.large().begin_copy(&cell());
-    copy_from_page(&source, (&target, &copy), 0);
+    copy_from_page(&source, &target, &copy, 0);
     let (_, record) = prepare(&source, &target);
     assert!(target.replica.salvage(&crate::replica::Damage::unknown(target.replica.layout())).expect("a sound disk"));
     assert_eq!(merge_record(&target, "list", &record.view(), REPAIR), MergeResult::MissingBase);
@@ -145,9 +145,11 @@ fn prepared_version_is_not_used_after_its_base_has_changed() {
 fn anti_entropy_skips_chunks() {
     let (source, _) = source_and_empty_target();
     let mut range = source.replica.partition_range(source.replica.partition_of_cell(&cell()));
-    let limits = (ScanLimit { entries: 10, bytes: 1 << 20 }, HashBounds::default());
+    let limit = ScanLimit { entries: 10, bytes: 1 << 20 };
+    let common = HashBounds::default();
     let mut pages = 1;
-    while let Some(next) = source.replica.scan_hashed(&range, limits, false, &mut |_, _, _| ()).expect("readable").next
+    while let Some(next) =
+        source.replica.scan_hashed(&range, limit, common, false, &mut |_, _, _| ()).expect("readable").next
     {
         (range.from, pages) = (next, pages + 1);
     }

@@ -17,7 +17,7 @@ fn cluster_member(number: u64) -> TestReplica {
 }
 
 fn delete(node: &TestReplica, key: &str, seen: &Context) -> Vec<u8> {
-    node.replicate(key, (Action::Delete, b""), seen)
+    node.replicate(key, Action::Delete, b"", seen)
 }
 
 fn keys(node: &TestReplica) -> usize {
@@ -56,7 +56,7 @@ fn delete_marker_is_uncounted_and_hides_late_writes() {
     assert!(!node.delete(0, "k"));
     assert_eq!(node.replica.visible_lsn(), before, "it is gone already");
     // An update neither builds on the hidden version nor discards it.
-    node.change(0, "k", (APPEND, b"new"));
+    node.change(0, "k", APPEND, b"new");
     assert_eq!((node.get(0, "k"), node.count(0)), (Some((b"new".into(), None)), 1));
     assert_eq!(read_record(&node, "k").view().values().count(), 2);
     assert!(node.delete(0, "k"));
@@ -74,7 +74,7 @@ fn update_does_not_hide_a_concurrent_write() {
     other.advance(1_000);
     let beside = set(&other, "k", b"beside", &none);
     node.advance(20_000);
-    node.replicate_since(begun, "k", (Action::Change(APPEND, Params::default()), b"+"), &none);
+    node.replicate_since(begun, "k", Action::Change(APPEND, Params::default()), b"+", &none);
     assert_eq!(node.get(0, "k"), Some((b"old+".into(), None)));
     assert!(matches!(merge_record(&node, "k", &beside.view(), REPAIR), MergeResult::Stored(_)));
     assert_eq!(node.get(0, "k"), Some((b"beside".into(), None)));
@@ -95,8 +95,8 @@ fn only_cluster_members_write_delete_markers() {
 #[test]
 fn reaped_value_leaves_one_delete_marker() {
     let mut node = cluster_member(3);
-    node.set_until(0, "k", (b"v", Some(node.now_ms() + 1000)));
-    node.set_until(0, "past", (b"v", Some(1)));
+    node.set_until(0, "k", b"v", Some(node.now_ms() + 1000));
+    node.set_until(0, "past", b"v", Some(1));
     assert_eq!((node.count(0), versions(&node)), (1, 2), "what is written with an expiry in the past is a delete");
     node.advance(12_000);
     node.reap();

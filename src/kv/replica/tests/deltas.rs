@@ -27,12 +27,12 @@ pub(super) fn pair() -> (TestReplica, TestReplica) {
 
 pub(super) fn push(node: &TestReplica, number: usize) -> Record {
     let action = Action::Change(PUSH, params([1, 0, 0], Reach::Edge { end: ListEnd::Right }));
-    Record::decode(node.replicate("list", (action, &element(number)), &Context::new())).expect("a record")
+    Record::decode(node.replicate("list", action, &element(number), &Context::new())).expect("a record")
 }
 
 pub(super) fn pop(node: &TestReplica, count: i64) -> Record {
     let action = Action::Change(POP, params([0, count, 0], Reach::End { end: ListEnd::Left }));
-    Record::decode(node.replicate("list", (action, b""), &Context::new())).expect("a record")
+    Record::decode(node.replicate("list", action, b"", &Context::new())).expect("a record")
 }
 
 pub(super) fn list(node: &TestReplica) -> Vec<Vec<u8>> {
@@ -164,7 +164,7 @@ fn late_edit_of_a_reaped_external_value_has_no_base() {
         let (one, other) = pair();
         let params = Params { kind: Some(ValueKind::Hash), reach: Reach::Name, ..Params::default() };
         let add = |number| {
-            let record = one.replicate("list", (Action::Change(ADD, params), &element(number)), &Context::new());
+            let record = one.replicate("list", Action::Change(ADD, params), &element(number), &Context::new());
             Record::decode(record).expect("a record")
         };
         let records = Vec::from_iter((0..=count).map(add));
@@ -199,7 +199,7 @@ fn full_replica_accepts_deltas_that_shrink_a_collection() {
     let change = |change, number| {
         let action =
             Action::Change(change, Params { kind: Some(ValueKind::Set), reach: Reach::Name, ..Params::default() });
-        Record::decode(one.replicate("list", (action, &element(number)), &Context::new())).expect("a record")
+        Record::decode(one.replicate("list", action, &element(number), &Context::new())).expect("a record")
     };
     (0..600).for_each(|number| assert_stored(&other, &change(ADD, number)));
     assert!(other.replica.large().chunk_count() > 0);
@@ -212,5 +212,5 @@ fn full_replica_accepts_deltas_that_shrink_a_collection() {
     (0..9).for_each(|number| assert_stored(&other, &change(REMOVE, number)));
     let cell = Replica::cell(Database(0), b"list");
     let longer = change(ADD, 8);
-    assert!(other.replica.merge_record(&cell, (&longer.view(), REPAIR), &[]).is_err(), "the disk is not full");
+    assert!(other.replica.merge_record(&cell, &longer.view(), REPAIR, &[]).is_err(), "the disk is not full");
 }

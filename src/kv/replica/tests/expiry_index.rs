@@ -29,7 +29,7 @@ pub(super) fn at_level(level: ProtocolLevel) -> TestReplica {
 
 pub(super) fn set_keys(node: &TestReplica, prefix: &str, indexes: Range<u64>, ttl_ms: Option<u64>) {
     for index in indexes {
-        node.set_until(0, &format!("{prefix}{index}"), (b"value", ttl_ms.map(|ttl_ms| node.now_ms() + ttl_ms)));
+        node.set_until(0, &format!("{prefix}{index}"), b"value", ttl_ms.map(|ttl_ms| node.now_ms() + ttl_ms));
     }
 }
 
@@ -126,13 +126,13 @@ fn transactions_and_merges_add_entries() {
         node.apply(0, &name("plain"), write, b"v");
         let keys = key_set(&[&name("locked")]);
         let mut locked = node.lock(&keys);
-        node.apply_locked(&mut locked, (&name("locked"), write), b"v");
+        node.apply_locked(&mut locked, &name("locked"), write, b"v");
         locked.commit().expect("a sound disk");
         let txn = node.replica.lock_exclusive().expect("nobody else holds it");
         node.apply_exclusive(&txn, &name("exclusive"), write);
         node.replica.commit_exclusive(&txn).expect("a sound disk");
         drop(txn);
-        sender.replicate(&name("merged"), (write, b"v"), &Context::new());
+        sender.replicate(&name("merged"), write, b"v", &Context::new());
         let record = read_record(&sender, &name("merged"));
         merge_record(&node, &name("merged"), &record.view(), REPAIR);
     }
@@ -157,7 +157,7 @@ fn ttl_of_a_string_that_is_edited_in_place_adds_an_entry() {
     let keys = key_set(&["locked"]);
     let mut locked = node.lock(&keys);
     for action in actions {
-        node.apply_locked(&mut locked, ("locked", action), b"v");
+        node.apply_locked(&mut locked, "locked", action, b"v");
     }
     locked.commit().expect("a sound disk");
     let txn = node.replica.lock_exclusive().expect("nobody else holds it");

@@ -133,14 +133,14 @@ fn flush_stored_with_its_topology_is_not_finished_before_it_is_applied() {
 }
 
 /// Increments keys until `ends` is set, and checks that each counts up by one or restarts at one after a flush.
-fn count_up(node: &TestReplica, (writer, database): (usize, u8), flushes: &AtomicU64, ends: &AtomicBool) -> u64 {
+fn count_up(node: &TestReplica, writer: usize, database: u8, flushes: &AtomicU64, ends: &AtomicBool) -> u64 {
     let keys: Vec<String> = (0..7).map(|index| format!("{writer}:{index}")).collect();
     let mut last = vec![(0, 0); keys.len()];
     let mut resets = 0;
     for turn in 0.. {
         let index = turn % keys.len();
         let flushed = flushes.load(Ordering::SeqCst);
-        let Answer::Integer(count) = node.change(database, &keys[index], (INCREMENT, b"")) else { panic!("no number") };
+        let Answer::Integer(count) = node.change(database, &keys[index], INCREMENT, b"") else { panic!("no number") };
         let (before, since) = last[index];
         if count != before + 1 {
             assert_eq!(count, 1, "{} went from {before}", keys[index]);
@@ -167,9 +167,8 @@ fn concurrent_writes_are_ordered_around_a_flush() {
         let node = &node;
         let flushes = &flushes;
         let ends = &ends;
-        let writers: Vec<_> = (0..3)
-            .map(|writer| scope.spawn(move || count_up(node, (writer, writer as u8 / 2), flushes, ends)))
-            .collect();
+        let writers: Vec<_> =
+            (0..3).map(|writer| scope.spawn(move || count_up(node, writer, writer as u8 / 2, flushes, ends))).collect();
         for _ in 0..200 {
             node.machine.pool.run_until_idle();
             // Each writer has seven keys, so eight means that both writers of the database have run.

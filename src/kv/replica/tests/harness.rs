@@ -128,8 +128,8 @@ impl TestReplica {
 
     /// Applies a replicated action to database 0 that supersedes the majority's context `seen`, and returns the record
     /// to replicate.
-    pub(super) fn replicate(&self, key: &str, change: (Action, &[u8]), seen: &Context) -> Vec<u8> {
-        self.replicate_since(self.replica.clock().now(), key, change, seen)
+    pub(super) fn replicate(&self, key: &str, action: Action, operand: &[u8], seen: &Context) -> Vec<u8> {
+        self.replicate_since(self.replica.clock().now(), key, action, operand, seen)
     }
 
     /// Like `replicate`, for an action that started at `begun`.
@@ -137,10 +137,11 @@ impl TestReplica {
         &self,
         begun: Moment,
         key: &str,
-        (action, operand): (Action, &[u8]),
+        action: Action,
+        operand: &[u8],
         seen: &Context,
     ) -> Vec<u8> {
-        let (applied, record) = self.apply_replicated(begun, key, (action, operand), (seen, None));
+        let (applied, record) = self.apply_replicated(begun, key, action, operand, seen, None);
         assert!(matches!(applied, Applied::Done { .. }), "{key}: {applied:?}");
         record
     }
@@ -148,21 +149,23 @@ impl TestReplica {
     /// Runs a SET that was planned in the first topology.
     pub(super) fn try_replicate(&self, key: &str, value: &[u8]) -> Applied {
         let write = Action::Write { value: Operand::default(), expiry: None };
-        self.apply_replicated(self.replica.clock().now(), key, (write, value), (&Context::new(), None)).0
+        self.apply_replicated(self.replica.clock().now(), key, write, value, &Context::new(), None).0
     }
 
     /// Runs a SET as a leader's computed write.
     pub(super) fn compute(&self, key: &str, value: &[u8], leader: LeaderContext<'_>) -> Applied {
         let write = Action::Write { value: Operand::default(), expiry: None };
-        self.apply_replicated(self.replica.clock().now(), key, (write, value), (&Context::new(), Some(leader))).0
+        self.apply_replicated(self.replica.clock().now(), key, write, value, &Context::new(), Some(leader)).0
     }
 
     fn apply_replicated(
         &self,
         begun: Moment,
         key: &str,
-        (action, operand): (Action, &[u8]),
-        (seen, leader): (&Context, Option<LeaderContext<'_>>),
+        action: Action,
+        operand: &[u8],
+        seen: &Context,
+        leader: Option<LeaderContext<'_>>,
     ) -> (Applied, Vec<u8>) {
         let (operation, input) = operation(0, key, action, operand);
         let mut arena = Vec::new();
@@ -265,10 +268,10 @@ impl TestReplica {
     }
 
     pub(super) fn set(&self, database: u8, key: &str, value: &[u8]) {
-        self.set_until(database, key, (value, None));
+        self.set_until(database, key, value, None);
     }
 
-    pub(super) fn set_until(&self, database: u8, key: &str, (value, expiry): (&[u8], Option<u64>)) {
+    pub(super) fn set_until(&self, database: u8, key: &str, value: &[u8], expiry: Option<u64>) {
         let action = Action::Write { value: Operand::default(), expiry };
         assert!(matches!(self.apply(database, key, action, value).0, Outcome::Written));
     }
@@ -289,7 +292,7 @@ impl TestReplica {
         }
     }
 
-    pub(super) fn change(&self, database: u8, key: &str, (change, operand): (Change, &[u8])) -> Answer {
+    pub(super) fn change(&self, database: u8, key: &str, change: Change, operand: &[u8]) -> Answer {
         let action = Action::Change(change, Params::default());
         match self.apply(database, key, action, operand).0 {
             Outcome::Changed(answer) => answer,
@@ -445,7 +448,8 @@ impl TestReplica {
     pub(super) fn apply_locked(
         &self,
         locked: &mut LockedKeys<'_>,
-        (key, action): (&str, Action),
+        key: &str,
+        action: Action,
         operand: &[u8],
     ) -> Outcome {
         let (operation, input) = operation(0, key, action, operand);

@@ -58,8 +58,11 @@ fn hint_from_before_the_close_is_obsolete_whatever_its_ballot() {
     let result = computed(&a, &old.view(), ballot(1));
     a.advance(60_000);
     let partition = a.replica.partition_of(Database(0), b"k");
-    let close = (PurgeStep::Close, NodeNumber(0), Time::from_ms(a.now_ms() - 10_000));
-    assert_eq!(a.replica.purge_step(close, &[partition]).expect("a sound disk"), [true]);
+    let time = Time::from_ms(a.now_ms() - 10_000);
+    assert_eq!(
+        a.replica.purge_step(PurgeStep::Close, NodeNumber(0), time, &[partition]).expect("a sound disk"),
+        [true]
+    );
     a.replica.leadership().promise(&[(partition, ballot(2))]).expect("a sound disk");
     let hint = RecordOrigin { may_be_late: true, ..REPAIR };
     assert!(matches!(merge_record(&a, "k", &result.view(), hint), MergeResult::Fenced(_)));
@@ -137,7 +140,7 @@ fn update_fails_on_a_fenced_version() {
     let partition = a.replica.partition_of(Database(0), b"k");
     let time = Time::from_ms(a.now_ms() - 10_000);
     for step in [PurgeStep::Close, PurgeStep::Vote, PurgeStep::Fence] {
-        assert_eq!(a.replica.purge_step((step, NodeNumber(0), time), &[partition]).expect("a sound disk"), [true]);
+        assert_eq!(a.replica.purge_step(step, NodeNumber(0), time, &[partition]).expect("a sound disk"), [true]);
     }
     a.replica.leadership().promise(&[(partition, ballot(2))]).expect("a sound disk");
     let computed = compute(&a, &found);

@@ -88,14 +88,14 @@ fn run(seed: u64, acts: &[Act]) {
                 let pair = pair(*key);
                 let value = vec![turn as u8; turn % 90];
                 let expiry = lifetime_ms.map(|lifetime_ms| now_ms + lifetime_ms);
-                node.set_until(pair.0, &pair.1, (&value, expiry));
+                node.set_until(pair.0, &pair.1, &value, expiry);
                 model.values.insert(pair, (value, expiry));
             }
             Act::Append { key } => {
                 let pair = pair(*key);
                 let (mut value, expiry) = model.get(&pair, now_ms).unwrap_or_default();
                 value.push(turn as u8);
-                let answer = node.change(pair.0, &pair.1, (APPEND, &[turn as u8]));
+                let answer = node.change(pair.0, &pair.1, APPEND, &[turn as u8]);
                 assert_eq!(answer, Answer::Integer(value.len() as i64));
                 model.values.insert(pair, (value, expiry));
             }

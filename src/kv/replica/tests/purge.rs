@@ -39,7 +39,7 @@ fn old_tombstones_are_purged_and_keys_stay_deleted() {
 #[test]
 fn reaped_keys_are_purged_like_deleted_ones() {
     let mut node = TestReplica::fresh(3);
-    node.set_until(0, "k", (b"v", Some(node.now_ms() + 1)));
+    node.set_until(0, "k", b"v", Some(node.now_ms() + 1));
     node.compact();
     node.advance(20_000);
     node.purge();

@@ -34,7 +34,7 @@ fn run_steps(node: &TestReplica, steps: &[PurgeStep]) -> Vec<bool> {
     let partition = node.replica.partition_of(Database(0), b"k");
     let time = Time::from_ms(node.now_ms() - 50_000);
     let step =
-        |step: &PurgeStep| node.replica.purge_step((*step, NodeNumber(0), time), &[partition]).expect("a sound disk");
+        |step: &PurgeStep| node.replica.purge_step(*step, NodeNumber(0), time, &[partition]).expect("a sound disk");
     steps.iter().flat_map(step).collect()
 }
 
@@ -86,7 +86,7 @@ fn round_does_not_close_past_the_txn_log() {
         let value = TxnLogCell::encode(&TxnHistory::default(), &changes);
         let cell = node.replica.txn_log().txn_log_cell(partition);
         let leader = LeaderContext::without_quorum(ballot);
-        drop(node.replica.write_txn_log((&cell, leader), &value, &[], &mut Vec::new()).expect("a sound disk"));
+        drop(node.replica.write_txn_log(&cell, leader, &value, &[], &mut Vec::new()).expect("a sound disk"));
         assert_eq!(run_steps(&node, &[PurgeStep::Close]), [may_close]);
     }
 }

@@ -18,8 +18,8 @@ fn key_is_reaped_after_its_ttl_was_extended() {
         let mut node = TestReplica::fresh(1);
         node.advance(10_000);
         node.reap();
-        node.set_until(0, "k", (b"v", Some(node.now_ms() + 1000)));
-        node.set_until(0, "k", (b"v", Some(node.now_ms() + ttl_ms)));
+        node.set_until(0, "k", b"v", Some(node.now_ms() + 1000));
+        node.set_until(0, "k", b"v", Some(node.now_ms() + ttl_ms));
         for (ms, stored) in [(20_000, 1), (ttl_ms - 11_000, 1), (1000, 0)] {
             node.advance(ms);
             node.reap();
@@ -64,7 +64,7 @@ fn expired_fields_are_reaped_from_an_idle_hash() {
 fn other_databases_of_the_partition_are_not_scanned() {
     let mut node = TestReplica::fresh(1);
     (0..50).for_each(|index| node.set(3, &format!("{{k}}{index}"), b"v"));
-    node.set_until(5, "{k}", (b"v", Some(node.now_ms() + 1)));
+    node.set_until(5, "{k}", b"v", Some(node.now_ms() + 1));
     node.advance(10_001);
     node.run_reaper();
     assert_eq!((node.count(5), node.count(3), node.scanned()), (0, 50, 1));
@@ -76,7 +76,7 @@ fn reaps_many_keys_from_sstables_after_restart() {
     let keys: Vec<String> = (0..1500).map(|index| format!("k{index}")).collect();
     for (index, key) in keys.iter().enumerate() {
         let expiry = (index % 3 > 0).then(|| node.now_ms() + index as u64);
-        node.set_until(index as u8 % 2, key, (b"some value", expiry));
+        node.set_until(index as u8 % 2, key, b"some value", expiry);
     }
     node.compact();
     node.advance(12_000);
@@ -93,7 +93,7 @@ fn reaps_many_keys_from_sstables_after_restart() {
 fn step_is_one_page_and_resumes_after_backpressure() {
     let mut node = TestReplica::fresh(7);
     let expiry = Some(node.now_ms() + 1);
-    (0..1000).for_each(|index| node.set_until(0, &format!("{{k}}{index}"), (&[7; 40], expiry)));
+    (0..1000).for_each(|index| node.set_until(0, &format!("{{k}}{index}"), &[7; 40], expiry));
     node.advance(10_001);
     let mut longest = 0;
     while node.count(0) > 0 {
@@ -112,7 +112,7 @@ fn step_is_one_page_and_resumes_after_backpressure() {
 fn member_reaps_nothing_until_time_is_confirmed() {
     let mut node = TestReplica::fresh(3);
     node.replica.join_cluster();
-    node.set_until(0, "k", (b"v", Some(node.now_ms() + 1_800_000)));
+    node.set_until(0, "k", b"v", Some(node.now_ms() + 1_800_000));
     node.advance(3_600_000);
     node.reap();
     assert_eq!((node.get(0, "k"), node.count(0)), (None, 1), "it has expired, and is kept");

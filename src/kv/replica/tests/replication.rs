@@ -30,7 +30,7 @@ pub(super) fn member(number: u64) -> TestReplica {
 
 pub(super) fn set(node: &TestReplica, key: &str, value: &[u8], seen: &Context) -> Record {
     let action = Action::Write { value: Operand::default(), expiry: None };
-    Record::decode(node.replicate(key, (action, value), seen)).expect("a record")
+    Record::decode(node.replicate(key, action, value, seen)).expect("a record")
 }
 
 pub(super) fn read_record(node: &TestReplica, key: &str) -> Record {
@@ -50,7 +50,7 @@ pub(super) fn merge_record(
     let cell = Replica::cell(Database(0), key.as_bytes());
     let mut fetched = Vec::new();
     loop {
-        match node.replica.merge_record(&cell, (record, origin), &fetched).expect("room") {
+        match node.replica.merge_record(&cell, record, origin, &fetched).expect("room") {
             MergeResult::Cold => {
                 let cold = node.replica.cold_cells(&cell, std::iter::empty());
                 fetched = node.replica.fetch_batch(&cold).expect("a sound disk");
@@ -95,11 +95,11 @@ fn concurrent_writes_stay_until_a_quorum_context_covers_them() {
     assert_eq!(read_record(&a, "k").view().versions().count(), 2, "neither knew of the other");
     // a and others have acknowledged `SET k 1`. Then `DEL k` is sent to c, which has not received it.
     let c = member(3);
-    let tombstone = c.replicate("k", (Action::Delete, b""), &read_record(&a, "k").view().context());
+    let tombstone = c.replicate("k", Action::Delete, b"", &read_record(&a, "k").view().context());
     let tombstone = Record::decode(tombstone).expect("a record");
     merge_record(&a, "k", &tombstone.view(), REPAIR);
     assert_eq!((a.get(0, "k"), a.count(0)), (None, 0));
-    assert!(c.replicate("none", (Action::Delete, b""), &none).is_empty(), "nobody has anything: nothing is stored");
+    assert!(c.replicate("none", Action::Delete, b"", &none).is_empty(), "nobody has anything: nothing is stored");
     let next = set(&c, "k", b"next", &read_record(&b, "k").view().context());
     merge_record(&b, "k", &next.view(), REPAIR);
     assert_eq!((b.get(0, "k"), b.count(0)), (Some((b"next".into(), None)), 1));
@@ -147,14 +147,14 @@ fn purged_delete_is_acknowledged_without_a_write() {
     let a = member(1);
     let b = member(2);
     merge_record(&b, "k", &set(&a, "k", b"v", &Context::new()).view(), REPAIR);
-    let deleted = Record::decode(a.replicate("k", (Action::Delete, b""), &Context::new())).expect("a record");
+    let deleted = Record::decode(a.replicate("k", Action::Delete, b"", &Context::new())).expect("a record");
     merge_record(&b, "k", &deleted.view(), REPAIR);
     b.replica.adopt_replica_lists(&Topology::uniform_with_layout(b.replica.layout(), 2, 2)).expect("nothing has to go");
     b.advance(60_000);
     let partition = b.replica.partition_of(Database(0), b"k");
     let time = Time::from_ms(b.now_ms() - 10_000);
     for step in [PurgeStep::Close, PurgeStep::Vote, PurgeStep::Fence, PurgeStep::Floor] {
-        let done = b.replica.purge_step((step, NodeNumber(0), time), &[partition]).expect("a sound disk");
+        let done = b.replica.purge_step(step, NodeNumber(0), time, &[partition]).expect("a sound disk");
         assert_eq!(done, [true], "{step:?}");
     }
     b.compact_all();
@@ -183,7 +183,7 @@ fn restored_replica_drops_versions_purged_elsewhere() {
     b.compact_all();
     let fence = b.replica.gc().fence(b.replica.partition_of(Database(0), b"k"));
     let give_up = |theirs: &RecordView<'_>, fence| {
-        let result = a.replica.defer_to(&Replica::cell(Database(0), b"k"), (NodeNumber(2), theirs, fence), &[]);
+        let result = a.replica.defer_to(&Replica::cell(Database(0), b"k"), NodeNumber(2), theirs, fence, &[]);
         assert!(matches!(result, Ok(MergeResult::Stored(_))));
     };
     give_up(&RecordView::default(), Time::ZERO);
@@ -209,8 +209,7 @@ fn restored_replica_takes_back_a_value_whose_replacement_is_fenced() {
     merge_record(&restored, "k", &value.view(), REPAIR);
     restored.advance(1000);
     let fence = set(&restored, "k", b"never replicated", &Context::new()).view().newest_time();
-    let result =
-        restored.replica.defer_to(&Replica::cell(Database(0), b"k"), (NodeNumber(2), &value.view(), fence), &[]);
+    let result = restored.replica.defer_to(&Replica::cell(Database(0), b"k"), NodeNumber(2), &value.view(), fence, &[]);
     assert!(matches!(result, Ok(MergeResult::Stored(_))));
     merge_record(&complete, "k", &read_record(&restored, "k").view(), REPAIR);
     for replica in [restored, complete] {

@@ -33,7 +33,8 @@ fn replace(
     node: &TestReplica,
     key: &str,
     token: &[u8],
-    (value, expiry): (&str, Option<u64>),
+    value: &str,
+    expiry: Option<u64>,
 ) -> Result<(usize, Option<Vec<u8>>), Failure> {
     let action = Action::ReplaceCovered { token: Operand::default(), value: Operand::default(), expiry };
     let operand = [&[token.len() as u8], token, value.as_bytes()].concat();
@@ -43,7 +44,7 @@ fn replace(
 }
 
 fn set(node: &TestReplica, key: &str, token: &[u8], value: &str) -> (usize, Option<Vec<u8>>) {
-    replace(node, key, token, (value, None)).expect("few siblings")
+    replace(node, key, token, value, None).expect("few siblings")
 }
 
 fn remove(node: &TestReplica, key: &str, token: &[u8]) -> Existed {
@@ -100,7 +101,7 @@ fn a_key_has_at_most_sixteen_siblings() {
         assert_eq!(set(&node, "k", EMPTY_TOKEN, &format!("v{count}")).0, count);
     }
     let before = node.replica.visible_lsn();
-    assert!(matches!(replace(&node, "k", EMPTY_TOKEN, ("more", None)), Err(Failure::Siblings { count: MAX_SIBLINGS })));
+    assert!(matches!(replace(&node, "k", EMPTY_TOKEN, "more", None), Err(Failure::Siblings { count: MAX_SIBLINGS })));
     assert_eq!(node.replica.visible_lsn(), before);
     let all = token(&record(&node, "k").view());
     assert_eq!(set(&node, "k", &all, "one").0, 1);
@@ -110,13 +111,13 @@ fn a_key_has_at_most_sixteen_siblings() {
 fn expired_sibling_is_not_counted() {
     let node = TestReplica::fresh(1);
     let soon = Some(node.now_ms() + 10);
-    assert_eq!(replace(&node, "k", EMPTY_TOKEN, ("a", soon)).expect("room").0, 1);
-    assert_eq!(replace(&node, "k", EMPTY_TOKEN, ("b", None)).expect("room").0, 2);
-    let late = replace(&node, "k", EMPTY_TOKEN, ("late", Some(1))).expect("nothing is added");
+    assert_eq!(replace(&node, "k", EMPTY_TOKEN, "a", soon).expect("room").0, 1);
+    assert_eq!(replace(&node, "k", EMPTY_TOKEN, "b", None).expect("room").0, 2);
+    let late = replace(&node, "k", EMPTY_TOKEN, "late", Some(1)).expect("nothing is added");
     assert_eq!(late, (2, None), "it has expired already");
     node.advance(10);
     assert_eq!(values(&node, "k"), ["b"]);
-    let late = replace(&node, "k", EMPTY_TOKEN, ("late", Some(1))).expect("nothing is added");
+    let late = replace(&node, "k", EMPTY_TOKEN, "late", Some(1)).expect("nothing is added");
     assert_eq!(late, (1, None), "no token for a version that the client has not seen");
     assert_eq!(remove(&node, "none", EMPTY_TOKEN), Existed::No);
 }
@@ -142,7 +143,7 @@ fn siblings_survive_a_restart_and_a_pair_too_large_is_refused() {
     set(&node, "k", EMPTY_TOKEN, "a");
     set(&node, "k", EMPTY_TOKEN, "b");
     let long = "x".repeat(PAIR_BYTES);
-    assert!(matches!(replace(&node, "k", EMPTY_TOKEN, (&long, None)), Err(Failure::PairTooLarge { .. })));
+    assert!(matches!(replace(&node, "k", EMPTY_TOKEN, &long, None), Err(Failure::PairTooLarge { .. })));
     node.compact_all();
     let node = node.restart();
     assert_eq!((values(&node, "k"), node.count(0)), (vec!["a".to_owned(), "b".to_owned()], 1));

@@ -26,7 +26,7 @@ fn disk_space_is_reclaimed_after_deletes_and_expiry() {
         let mut node = TestReplica::fresh(3);
         let keys: Vec<String> = (0..3000).map(|index| format!("k{index}")).collect();
         let expiry = expires.then(|| node.now_ms() + 60_000);
-        keys.iter().for_each(|key| node.set_until(0, key, (key.repeat(30).as_bytes(), expiry)));
+        keys.iter().for_each(|key| node.set_until(0, key, key.repeat(30).as_bytes(), expiry));
         node.machine.pool.run_until_idle();
         let full = node.machine.disk.used_bytes();
         if !expires {
@@ -51,7 +51,7 @@ fn idle_flush_is_for_overwritten_values_and_not_for_new_keys_with_a_ttl() {
         let mut node = TestReplica::fresh(3);
         let set_keys = |prefix: &str| {
             let expiry = Some(node.now_ms() + 3_600_000);
-            (0..8).for_each(|index| node.set_until(0, &format!("{prefix}{index}"), (&noise(index), expiry)));
+            (0..8).for_each(|index| node.set_until(0, &format!("{prefix}{index}"), &noise(index), expiry));
         };
         set_keys("old");
         node.compact();
@@ -101,7 +101,7 @@ fn space_of_expired_keys_returns_while_writes_go_on() {
     check_space_returns(
         |node, index| {
             let expiry = (index % 10 > 0).then(|| node.now_ms() + 10_000);
-            node.set_until(0, &format!("k{index}"), (&noise(index), expiry));
+            node.set_until(0, &format!("k{index}"), &noise(index), expiry);
         },
         |_, _| {},
     );

@@ -12,6 +12,7 @@ use crate::replica::key::key_head;
 use crate::replica::large::LargeError;
 use crate::replica::large::delta::{Delta, DeltaBase};
 use crate::replica::large::merge::{Localized, OnMissingBase};
+use crate::replica::large::replicate::ChunkSupply;
 use crate::replica::replication::merge_result;
 use crate::replica::{Failure, LeaderContext, LockedKeys, MergeResult, Outcome, Replica, Repropose, Retry, TxnRecords};
 
@@ -24,18 +25,19 @@ impl Replica {
     pub(crate) fn roll_forward(
         &self,
         locked: &mut LockedKeys<'_>,
-        (cell, records): (&[u8], &[Vec<u8>]),
+        cell: &[u8],
+        records: &[Vec<u8>],
         leader: LeaderContext<'_>,
         fetched: &[Fetched],
     ) -> Result<Vec<u8>, Failure> {
         let found = leader.quorum.ok_or(Failure::Moved)?;
-        let MergeResult::Stored(_) = self.merge_locked(locked, cell, (&found.record.view(), found.fence), fetched)?
+        let MergeResult::Stored(_) = self.merge_locked(locked, cell, &found.record.view(), found.fence, fetched)?
         else {
             return Err(Failure::Moved);
         };
         for record in records {
             // A delta whose base is missing has been applied or superseded already.
-            self.merge_locked(locked, cell, (&raw_view(Some(record))?, Time::ZERO), fetched)?;
+            self.merge_locked(locked, cell, &raw_view(Some(record))?, Time::ZERO, fetched)?;
         }
         self.merge_quorum_locked(locked, cell, LeaderContext { repropose: Repropose::ForTxnLog, ..leader })?;
         let mut record = Vec::new();
@@ -48,7 +50,8 @@ impl Replica {
         &self,
         locked: &mut LockedKeys<'_>,
         cell: &[u8],
-        (theirs, fence): (&RecordView<'_>, Time),
+        theirs: &RecordView<'_>,
+        fence: Time,
         fetched: &[Fetched],
     ) -> Result<MergeResult, Failure> {
         let LockedKeys { transaction, missing, .. } = locked;
@@ -57,7 +60,7 @@ impl Replica {
         let theirs = theirs.after_flush(self.flush_time(database));
         let local = self
             .large()
-            .localize_record((transaction, cell), &theirs, (fetched, missing), now, OnMissingBase::Refuse)
+            .localize_record(transaction, cell, &theirs, ChunkSupply { fetched, missing }, now, OnMissingBase::Refuse)
             .map_err(to_failure)?;
         // The list also contains chunks that were available.
         missing.clear();

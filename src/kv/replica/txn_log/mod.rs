@@ -71,7 +71,8 @@ impl Replica {
     /// Returns storage errors.
     pub(crate) fn write_txn_log(
         &self,
-        (cell, leader): (&[u8], LeaderContext<'_>),
+        cell: &[u8],
+        leader: LeaderContext<'_>,
         value: &[u8],
         fetched: &[Fetched],
         record: &mut Vec<u8>,

@@ -105,7 +105,7 @@ impl Backups {
                 self.changes(snapshot, since, ScanRange::from(&range)).await.map(|it| (it, 0))
             }
             Piece { cell, version, position, .. } => {
-                self.in_background(move || snapshot.piece((&cell.0, version), &position.0, (slew, encode_piece))).await
+                self.in_background(move || snapshot.piece(&cell.0, version, &position.0, slew, encode_piece)).await
             }
         };
         match read {
@@ -145,9 +145,11 @@ impl Snapshot {
 
     fn piece(
         &self,
-        (cell, version): (&[u8], usize),
+        cell: &[u8],
+        version: usize,
         position: &[u8],
-        (slew, encode_piece): (ClockSlew, EncodePiece),
+        slew: ClockSlew,
+        encode_piece: EncodePiece,
     ) -> Result<(BackupResponse, usize), Failure> {
         let record = self.view.record(cell)?;
         let record = RecordView::decode(&record).map_err(|_| Unreadable)?;

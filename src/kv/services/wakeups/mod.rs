@@ -249,7 +249,7 @@ impl Wakeups<'_> {
             Purpose::Register | Purpose::Renew => self.clients.with_registrations(|registrations| {
                 for (interest, demand) in items {
                     match demand {
-                        Some(demand) => registrations.insert(from, (interest, *demand), now),
+                        Some(demand) => registrations.insert(from, interest, *demand, now),
                         None => registrations.remove(from, interest),
                     }
                     // The answer to a renewal already says whether the key has something.

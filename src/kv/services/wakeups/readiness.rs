@@ -16,7 +16,7 @@ pub async fn are_untouched(coordinator: &Coordinator, database: Database, keys: 
     for &key in keys {
         // The locks come first, because a transaction's records are stored before it is unlocked.
         let is_locked = coordinator.replica().locks().blockers(&Replica::cell(database, key), true).is_some();
-        if is_locked || !coordinator.coordinates_key((database, key)) {
+        if is_locked || !coordinator.coordinates_key(database, key) {
             return false;
         }
         let key = batch.store(key);

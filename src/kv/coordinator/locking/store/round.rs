@@ -214,7 +214,7 @@ impl<'a> LogAccess<'a> {
             let response = if node == self.cluster.me() {
                 self.ask_locally(&call.request, begun).await?.ok()
             } else if self.cluster.is_reachable(node) {
-                let answer = self.txns.call_txn((node, self.cluster.epoch(), limit), &call.message).await;
+                let answer = self.txns.call_txn(node, self.cluster.epoch(), limit, &call.message).await;
                 match answer.and_then(|bytes| postcard::from_bytes(&bytes).map_err(|_| NoAnswer::Unknown)) {
                     // Its connection is open, so it has timed out, whatever else is being transferred.
                     Err(NoAnswer::Unknown) if self.cluster.is_reachable(node) => return None,

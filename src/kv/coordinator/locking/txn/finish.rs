@@ -138,10 +138,11 @@ impl Transactions {
     pub async fn end_turn(
         &self,
         txn: &mut LockingTxn,
-        turn: (TxnTurn, bool),
+        turn: TxnTurn,
+        commits: bool,
         batch: &Batch,
     ) -> Result<TurnResult, LockError> {
-        match self.finish_turn(txn, turn, batch).await {
+        match self.finish_turn(txn, turn, commits, batch).await {
             // Other transactions of the batch may have used up the room.
             Err(LockError::Failed(failure)) if failure.is_txn_too_large() && !txn.runs_alone => {
                 txn.run_alone();
@@ -154,7 +155,8 @@ impl Transactions {
     async fn finish_turn(
         &self,
         txn: &mut LockingTxn,
-        (TxnTurn { mut overlay, ticket, .. }, commits): (TxnTurn, bool),
+        TxnTurn { mut overlay, ticket, .. }: TxnTurn,
+        commits: bool,
         batch: &Batch,
     ) -> Result<TurnResult, LockError> {
         let Position::Admitted(mut admission) = std::mem::replace(&mut txn.position, Position::Outside) else {
@@ -188,14 +190,14 @@ impl Transactions {
             let finished;
             (overlay, finished) = self.finish_attempt(overlay, &ticket.0, result).await?;
             if let Some(attempt) = finished {
-                self.fill_receipt(batch, (&overlay, &attempt), txn.level);
+                self.fill_receipt(batch, &overlay, &attempt, txn.level);
                 let open = Arc::clone(&ticket.0);
                 let unconfirmed = txn.unconfirmed(&attempt);
                 drop((overlay, ticket, attempt, permit));
                 return self.await_commit(&open, txn, &unconfirmed).await;
             }
         } else if is_valid {
-            self.fill_receipt(batch, (&overlay, &overlay.attempt), txn.level);
+            self.fill_receipt(batch, &overlay, &overlay.attempt, txn.level);
             txn.position = Position::Admitted(Admission::unordered(ticket));
             // A watched key may expire only at the attempt's time, which can lie ahead.
             let now_ms = self.replica.clock().txn_time().own_ms().max(overlay.time.chosen_ms());

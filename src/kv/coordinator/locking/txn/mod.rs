@@ -140,8 +140,8 @@ impl LockingTxn {
         keys: impl IntoIterator<Item = (Database, &'a [u8])>,
     ) -> LockingTxn {
         let mut cell = Vec::new();
-        let mut declared = Vec::from_iter(keys.into_iter().map(|key| {
-            Replica::encode_cell(key, &mut cell);
+        let mut declared = Vec::from_iter(keys.into_iter().map(|(database, key)| {
+            Replica::encode_cell(database, key, &mut cell);
             Blob::from(&cell[..])
         }));
         declared.sort_unstable();
@@ -275,7 +275,7 @@ impl LockingTxn {
         }
         if self.level != ConsistencyLevel::Quorum {
             let view = cluster.view();
-            cells.iter().try_for_each(|(partition, _)| check_reachable(cluster, &view, (self.level, *partition)))?;
+            cells.iter().try_for_each(|(partition, _)| check_reachable(cluster, &view, self.level, *partition))?;
         }
         let (reply, receiver) = oneshot::channel();
         self.position = Position::Queued(receiver);

@@ -212,7 +212,7 @@ impl ReadRound<'_, '_> {
     fn next_hedge_check(&self, flight: &InFlight<'_>) -> Option<Instant> {
         let now = Instant::now();
         let waiting = flight.sent().iter().filter(|sent| sent.hedged < sent.requests.len());
-        let looks = waiting.map(|sent| self.cluster.next_hedge_check(sent.node, (sent.sent_at, now)));
+        let looks = waiting.map(|sent| self.cluster.next_hedge_check(sent.node, sent.sent_at, now));
         looks.min().filter(|look| *look < self.terms.deadline)
     }
 
@@ -400,7 +400,8 @@ impl ReadRound<'_, '_> {
                     return self.reads[job].on_outline(self.cluster.me(), self.terms.epoch, reading, outlined_bytes);
                 }
                 self.reads[job].on_record(
-                    (self.cluster.me(), Some(replica.advertised_fence(partition))),
+                    self.cluster.me(),
+                    Some(replica.advertised_fence(partition)),
                     self.terms.epoch,
                     reading,
                 )
@@ -459,17 +460,15 @@ impl ReadRound<'_, '_> {
             .merge(
                 cell,
                 &Vec::new,
-                (
-                    &merged.view(),
-                    RecordOrigin {
-                        fence,
-                        latest: None,
-                        may_be_late: false,
-                        counts_for_quorum: true,
-                        bootstrap_source: None,
-                        commit: None,
-                    },
-                ),
+                &merged.view(),
+                RecordOrigin {
+                    fence,
+                    latest: None,
+                    may_be_late: false,
+                    counts_for_quorum: true,
+                    bootstrap_source: None,
+                    commit: None,
+                },
             )
             .await?
         {
@@ -494,7 +493,7 @@ impl ReadRound<'_, '_> {
 
     fn put_cell(&mut self, job: usize) {
         let read = &self.reads[job];
-        Replica::encode_cell((read.database, self.batch.operand(read.key, self.input)), &mut self.cell);
+        Replica::encode_cell(read.database, self.batch.operand(read.key, self.input), &mut self.cell);
     }
 
     fn send(&mut self, flight: &mut InFlight<'_>) {
@@ -568,7 +567,7 @@ impl ReadRound<'_, '_> {
                 let caps = is_ahead && self.cluster.trusts_clock();
                 let time = if caps { Time::ZERO } else { time };
                 for (job, item) in jobs.zip(items) {
-                    let action = self.read_answer(job, node, (time, item));
+                    let action = self.read_answer(job, node, time, item);
                     self.perform(job, action).await;
                 }
             }
@@ -604,7 +603,7 @@ impl ReadRound<'_, '_> {
         }
     }
 
-    fn read_answer(&mut self, job: usize, node: NodeNumber, (hlc, answer): (Time, ReadAnswer<'_>)) -> QuorumAction {
+    fn read_answer(&mut self, job: usize, node: NodeNumber, hlc: Time, answer: ReadAnswer<'_>) -> QuorumAction {
         if let ReadAnswer::Record { record, .. } = answer
             && !self.reserve(job, record.len())
         {
@@ -641,7 +640,7 @@ impl ReadRound<'_, '_> {
         };
         let read = &mut self.reads[job];
         match reading {
-            Ok((record, (floor, fence))) => read.on_record((node, fence), epoch, RecordResponse { record, floor, hlc }),
+            Ok((record, (floor, fence))) => read.on_record(node, fence, epoch, RecordResponse { record, floor, hlc }),
             Err(_) => read.on_failure(node),
         }
     }

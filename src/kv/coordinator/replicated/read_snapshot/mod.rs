@@ -317,7 +317,7 @@ impl<'a> ReadSnapshot<'a> {
             self.error = Some(ReadSnapshotError::TooLarge);
             return None;
         }
-        Replica::encode_cell((database, name), &mut self.scratch);
+        Replica::encode_cell(database, name, &mut self.scratch);
         let cell = Span::new(self.cells.len(), self.scratch.len());
         self.cells.extend_from_slice(&self.scratch);
         let partition = self.coordinator.replica.partition_of_cell(&self.scratch);

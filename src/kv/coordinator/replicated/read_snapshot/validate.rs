@@ -151,7 +151,7 @@ impl ReadSnapshot<'_> {
         });
         loop {
             let now = Instant::now();
-            let checks = flight.sent().iter().map(|sent| cluster.next_hedge_check(sent.node, (sent.sent_at, now)));
+            let checks = flight.sent().iter().map(|sent| cluster.next_hedge_check(sent.node, sent.sent_at, now));
             let Some(until) = checks.min() else { return };
             match flight.next_completed(Some(until)).await {
                 Some(completed) => self.receive(&completed),

@@ -64,13 +64,13 @@ impl ReadSnapshot<'_> {
         }
         // The local replica may have other siblings than the snapshot.
         if matches!(operation.action, Action::Versions)
-            || !self.coordinator.coordinates_key((key.database, key.name.of(&self.cells)))
+            || !self.coordinator.coordinates_key(key.database, key.name.of(&self.cells))
         {
             return None;
         }
         let dot = record.greatest().map(|version| version.dot);
         let applied =
-            replica.large().apply_at_version(operation, (key.cell.of(&self.cells), dot), batch.workspace(input));
+            replica.large().apply_at_version(operation, key.cell.of(&self.cells), dot, batch.workspace(input));
         // A flush hides the local version without replacing it.
         let applied = applied?;
         record.after_flush(replica.flush_time(key.database)).greatest().is_some().then_some(applied)

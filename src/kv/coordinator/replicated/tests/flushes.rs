@@ -44,7 +44,7 @@ fn flushed_replica_forms_no_quorum_with_a_stale_one() {
 fn flushed_replica_piggybacks_no_read() {
     let (trio, _) = half_flushed();
     let member = &trio.members[1];
-    assert!(member.coordinator.write_piggyback((Database(0), b"k"), &member.queue, &mut Vec::new()).is_none());
+    assert!(member.coordinator.write_piggyback(Database(0), b"k", &member.queue, &mut Vec::new()).is_none());
 }
 
 #[test]

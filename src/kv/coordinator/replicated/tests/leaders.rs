@@ -13,7 +13,7 @@ use crate::replica::{Action, Params};
 fn append_unreplicated(trio: &TestCluster, text: &str) {
     trio.members[0].machine.clock.advance(Duration::from_millis(300));
     let append = Action::Change(APPEND, Params::default());
-    let (mut batch, input) = trio.batch(1, ("k", append, text.as_bytes()), ConsistencyLevel::One);
+    let (mut batch, input) = trio.batch(1, "k", append, text.as_bytes(), ConsistencyLevel::One);
     *trio.links[0].delay.lock() = Duration::from_millis(10);
     trio.run(async {
         tokio::join!(trio.members[0].coordinator.execute_until(&mut batch, &input, 1), async {
@@ -71,7 +71,7 @@ fn refused_read_repair_is_reproposed_before_reply() {
     append_unreplicated(&trio, "a");
     trio.isolate(1);
     // Another node now leads and has found no value.
-    trio.execute(2, ("k", Action::Change(NOOP_UPDATE, Params::default()), b""), ConsistencyLevel::Quorum)
+    trio.execute(2, "k", Action::Change(NOOP_UPDATE, Params::default()), b"", ConsistencyLevel::Quorum)
         .0
         .expect("two of three");
     trio.heal();
@@ -96,8 +96,8 @@ fn leader_deposed_mid_write_learns_the_outcome() {
     let trio = TestCluster::new();
     trio.append(1, "k", "a").expect("all are there");
     let append = Action::Change(APPEND, Params::default());
-    let (mut one, of_one) = trio.batch(1, ("k", append, b"b"), ConsistencyLevel::Quorum);
-    let (mut two, of_two) = trio.batch(2, ("k", append, b"c"), ConsistencyLevel::Quorum);
+    let (mut one, of_one) = trio.batch(1, "k", append, b"b", ConsistencyLevel::Quorum);
+    let (mut two, of_two) = trio.batch(2, "k", append, b"c", ConsistencyLevel::Quorum);
     trio.run(async {
         tokio::join!(
             trio.members[0].coordinator.execute_until(&mut one, &of_one, 1),

@@ -16,7 +16,7 @@ fn no_write_after_pause_past_the_deadline() {
     let before = trio.local_record(1, "k");
     *trio.links[0].delay.lock() = TIMEOUT / 5;
     for action in [WRITE, Action::Delete, Action::Change(APPEND, Params::default())] {
-        let (mut batch, input) = trio.batch(1, ("k", action, b"new"), ConsistencyLevel::Quorum);
+        let (mut batch, input) = trio.batch(1, "k", action, b"new", ConsistencyLevel::Quorum);
         trio.run(async {
             tokio::join!(trio.members[0].coordinator.execute_until(&mut batch, &input, 1), async {
                 tokio::time::sleep(Duration::from_millis(1)).await;

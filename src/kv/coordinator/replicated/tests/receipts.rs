@@ -13,11 +13,13 @@ use crate::replica::{Action, Params};
 fn receipt_summary(
     trio: &TestCluster,
     node: u16,
-    (key, action, operand): (&str, Action, &str),
+    key: &str,
+    action: Action,
+    operand: &str,
     level: ConsistencyLevel,
 ) -> (bool, String) {
     let member = &trio.members[usize::from(node) - 1];
-    let (mut batch, input) = trio.batch(node, (key, action, operand.as_bytes()), level);
+    let (mut batch, input) = trio.batch(node, key, action, operand.as_bytes(), level);
     let receipt = Receipt::new(b"test", NodeNumber(node));
     batch.set_receipt(0, receipt.clone());
     trio.run(async {
@@ -44,26 +46,26 @@ fn write_receipt_shows_stored_and_hinted_replicas() {
     let trio = TestCluster::new();
     let all = (true, "1:stored 2:stored 3:stored".to_owned());
     assert_eq!(
-        receipt_summary(&trio, 1, ("k", WRITE, "v"), ConsistencyLevel::Quorum),
+        receipt_summary(&trio, 1, "k", WRITE, "v", ConsistencyLevel::Quorum),
         all,
         "the last one too, though nobody waited for it"
     );
     trio.isolate(3);
     let hinted = (true, "1:stored 2:stored 3:hint".to_owned());
-    assert_eq!(receipt_summary(&trio, 2, ("k", WRITE, "w"), ConsistencyLevel::Quorum), hinted);
+    assert_eq!(receipt_summary(&trio, 2, "k", WRITE, "w", ConsistencyLevel::Quorum), hinted);
     assert_eq!(
-        receipt_summary(&trio, 2, ("k", Action::Change(APPEND, Params::default()), "x"), ConsistencyLevel::One),
+        receipt_summary(&trio, 2, "k", Action::Change(APPEND, Params::default()), "x", ConsistencyLevel::One),
         hinted
     );
     assert_eq!(
-        receipt_summary(&trio, 3, ("k", WRITE, "x"), ConsistencyLevel::Quorum),
+        receipt_summary(&trio, 3, "k", WRITE, "x", ConsistencyLevel::Quorum),
         (false, "1:unreachable 2:unreachable".to_owned())
     );
     trio.heal();
     trio.lossy.lock().extend([(1, 2), (1, 3)]);
     let asked = (false, "1:context 3:late".to_owned());
     assert_eq!(
-        receipt_summary(&trio, 1, ("k", Action::Delete, ""), ConsistencyLevel::Quorum),
+        receipt_summary(&trio, 1, "k", Action::Delete, "", ConsistencyLevel::Quorum),
         asked,
         "nothing was written"
     );
@@ -72,7 +74,7 @@ fn write_receipt_shows_stored_and_hinted_replicas() {
 #[test]
 fn read_receipt_shows_stale_and_repaired_replicas() {
     let trio = TestCluster::new();
-    let read = |node, key| receipt_summary(&trio, node, (key, Action::Read, ""), ConsistencyLevel::All);
+    let read = |node, key| receipt_summary(&trio, node, key, Action::Read, "", ConsistencyLevel::All);
     assert_eq!(read(1, "k"), (false, "1:nothing 2:nothing 3:nothing".to_owned()));
     trio.isolate(3);
     trio.set(1, "k", "v", ConsistencyLevel::Quorum).expect("two are enough");
@@ -83,6 +85,6 @@ fn read_receipt_shows_stale_and_repaired_replicas() {
     trio.delete(2, "k");
     trio.heal();
     assert_eq!(read(3, "k"), (true, "1:nothing 2:nothing 3:stale+done".to_owned()), "the version is the delete");
-    let again = receipt_summary(&trio, 1, ("k", Action::Delete, ""), ConsistencyLevel::All).1;
+    let again = receipt_summary(&trio, 1, "k", Action::Delete, "", ConsistencyLevel::All).1;
     assert_eq!(again, "1:stored 2:stored 3:stored", "all have to have the delete");
 }

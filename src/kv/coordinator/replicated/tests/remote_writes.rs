@@ -31,7 +31,7 @@ fn remote_writes_are_batched_and_concurrent() {
 #[test]
 fn write_forwarded_to_self_is_handed_back() {
     let trio = TestCluster::new();
-    let (mut batch, input) = trio.batch(1, ("k", WRITE, b"v"), ConsistencyLevel::Quorum);
+    let (mut batch, input) = trio.batch(1, "k", WRITE, b"v", ConsistencyLevel::Quorum);
     // This node was no replica when the write was planned, but is the first one when it is sent.
     let members = NodeOrder::from_slice(&[NodeNumber(1), NodeNumber(2)]);
     let coordinator = &*trio.members[0].coordinator;
@@ -48,7 +48,7 @@ fn write_forwarded_to_self_is_handed_back() {
 fn foreign_keys(trio: &TestCluster, node: usize, count: usize) -> Vec<String> {
     let coordinator = &trio.members[node - 1].coordinator;
     let keys = (0..count).map(|number| format!("key-{number}"));
-    keys.filter(|key| !coordinator.coordinates_key((Database(0), key.as_bytes()))).collect()
+    keys.filter(|key| !coordinator.coordinates_key(Database(0), key.as_bytes())).collect()
 }
 
 /// All nodes but the coordinator use the new topology until it learns of it too. Each key has one replica.
@@ -83,7 +83,7 @@ fn verdict_decides_outcome_and_errors_pass_through() {
     let key = &foreign_keys(&trio, 4, 100)[0];
     let act = |action, verdict, reply| {
         *trio.links[3].replies.lock() = (verdict, reply);
-        trio.execute(4, (key, action, b"v"), ConsistencyLevel::Quorum).0
+        trio.execute(4, key, action, b"v", ConsistencyLevel::Quorum).0
     };
     let words = &b"words for people"[..];
     assert!(matches!(act(WRITE, CommandVerdict::Done, words), Ok(Outcome::Written)));
@@ -100,7 +100,7 @@ fn verdict_decides_outcome_and_errors_pass_through() {
 fn moved_watched_write_returns_to_sender() {
     let trio = TestCluster::with_size(4, 3);
     let key = &foreign_keys(&trio, 4, 100)[0];
-    let (mut batch, input) = trio.batch(4, (key, WRITE, b"v"), ConsistencyLevel::Quorum);
+    let (mut batch, input) = trio.batch(4, key, WRITE, b"v", ConsistencyLevel::Quorum);
     batch.is_routed = true;
     batch.expected = Some(Fingerprint { hash: 7, newest: Time(7) });
     trio.run(trio.members[3].coordinator.execute_until(&mut batch, &input, 1));

@@ -41,11 +41,11 @@ fn check_retried_delete(
     let (delete, input) = delete(&trio);
     trio.lossy.lock().extend([(2, 1), (2, 3)]);
     for _ in 0..2 {
-        let error = trio.execute(2, ("k", delete, &input), level).0.expect_err("the others are silent").to_string();
+        let error = trio.execute(2, "k", delete, &input, level).0.expect_err("the others are silent").to_string();
         assert!(error.ends_with("it may still take effect"), "{error}");
     }
     trio.heal();
-    let repeated = trio.execute(2, ("k", delete, &input), level).0.expect("all are there");
+    let repeated = trio.execute(2, "k", delete, &input, level).0.expect("all are there");
     assert!(matches!(repeated, Outcome::Deleted(Existed::No)), "{repeated:?}");
     trio.isolate(2);
     assert_eq!(trio.get(1, "k", reads).expect("enough are there"), None, "{delete:?} at {level}");
@@ -63,11 +63,11 @@ fn noop_update_replicates_the_delete_it_saw() {
     trio.set(1, "k", "v", ConsistencyLevel::All).expect("all are there");
     trio.quiesce();
     trio.isolate(2);
-    trio.execute(2, ("k", Action::Delete, b""), ConsistencyLevel::One).0.expect("held here");
+    trio.execute(2, "k", Action::Delete, b"", ConsistencyLevel::One).0.expect("held here");
     trio.quiesce();
     trio.heal();
     let take = |level| {
-        let taken = trio.execute(2, ("k", Action::Change(TAKE, Params::default()), b""), level).0;
+        let taken = trio.execute(2, "k", Action::Change(TAKE, Params::default()), b"", level).0;
         assert!(matches!(taken, Ok(Outcome::Changed(Answer::Nil))), "{taken:?}");
         trio.links[1].records.load(Ordering::Relaxed)
     };
@@ -99,7 +99,7 @@ fn unread_sibling_survives_update() {
     let shown = trio.get(1, "k", ConsistencyLevel::All).expect("all are there").expect("two values");
     let other = if shown == "a" { "b" } else { "a" };
     let check = |change, expected: [(&str, Option<u64>); 2]| {
-        trio.execute(1, ("k", Action::Change(change, Params::default()), b"+"), ConsistencyLevel::All)
+        trio.execute(1, "k", Action::Change(change, Params::default()), b"+", ConsistencyLevel::All)
             .0
             .expect("all are there");
         let mut expected = expected.map(|(value, expiry)| (value.to_owned(), expiry));

@@ -198,7 +198,7 @@ impl TxnLogWriter<'_> {
                 continue;
             }
             let roll = |locked: &mut LockedKeys<'_>, fetched: &[Fetched]| {
-                replica.roll_forward(locked, (cell, records), leader_read.leadership(), fetched)
+                replica.roll_forward(locked, cell, records, leader_read.leadership(), fetched)
             };
             let record;
             (record, position) =

@@ -51,7 +51,7 @@ fn read_part(engine: &Engine, input: &Input, range: Range<usize>) -> Result<Vec<
     };
     let reads = &mut SourceReads(engine, chunks);
     let missing = &mut Vec::new();
-    let store = &mut ChunkStore::new((reads, &[], missing), (&input.cell, 0), usize::MAX);
+    let store = &mut ChunkStore::new(reads, &[], missing, &input.cell, 0, usize::MAX);
     ChunkedString::read(&input.value)?.slice(range, store).map_err(|miss| store.error_for(miss))
 }
 

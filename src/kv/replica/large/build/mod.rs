@@ -101,7 +101,8 @@ pub(in crate::replica) trait BuildScope {
 pub(super) struct LargeUpdate<'a> {
     pub(super) key: &'a [u8],
     pub(super) state: &'a InitialState,
-    pub(super) update: (Change, Params),
+    pub(super) change: Change,
+    pub(super) params: Params,
     pub(super) query: &'a ElementQuery<'a>,
     pub(super) now: Moment,
 }
@@ -139,12 +140,12 @@ impl Input {
 }
 
 /// The approximate size of `count` of `total` elements that have `bytes` together.
-fn share(count: usize, (total, bytes): (usize, usize)) -> usize {
+fn share(count: usize, total: usize, bytes: usize) -> usize {
     (bytes as u128 * count as u128 / total.max(1) as u128) as usize
 }
 
 /// Whether to build a result that depends on `count` members of `bytes`, although that reads `total_bytes`.
-fn is_worth_building((count, bytes): (usize, usize), total_bytes: usize) -> bool {
+fn is_worth_building(count: usize, bytes: usize, total_bytes: usize) -> bool {
     bytes > Threshold::ShortValueBytes.get()
         && (bytes >= total_bytes / BUILT_FRACTION || count * BUCKET_BYTES + 2 * bytes > MAX_IN_MEMORY_BYTES)
 }
@@ -179,7 +180,7 @@ impl LargeOps<'_> {
         supply: ChunkSupply<'_>,
         arena: &mut Vec<u8>,
     ) -> Result<Option<UpdateResult>, LargeError> {
-        match update.update.1.has_uploads {
+        match update.params.has_uploads {
             true => self.store_uploads(access, update, supply, arena),
             false => self.delete_range(access, update, supply, arena),
         }
@@ -189,7 +190,9 @@ impl LargeOps<'_> {
     pub(in crate::replica) fn apply_build(
         &self,
         scope: &mut dyn BuildScope,
-        (operation, recipe, params): (&Operation, Recipe, Params),
+        operation: &Operation,
+        recipe: Recipe,
+        params: Params,
         Workspace { input, arena, now, .. }: Workspace<'_>,
     ) -> Applied {
         let key = Replica::cell(operation.database, operand_bytes(operation.key, input, arena));
@@ -209,7 +212,7 @@ impl LargeOps<'_> {
         };
         let inputs = items.flatten().map(read).collect::<Result<Vec<_>, LargeError>>();
         let query = ElementQuery { reach: params.reach, inputs: Inputs::at(now, params.numbers, argument), own_ms: 0 };
-        match inputs.and_then(|inputs| self.follow_recipe(scope, &key, (recipe, &query), inputs)) {
+        match inputs.and_then(|inputs| self.follow_recipe(scope, &key, recipe, &query, inputs)) {
             Ok(None) => Applied::Done { outcome: Outcome::Absent, position },
             Ok(Some(OwnedValue { kind, value, expiry, written })) => {
                 let span = Span::new(arena.len(), value.len());
@@ -226,7 +229,8 @@ impl LargeOps<'_> {
         &self,
         scope: &mut dyn BuildScope,
         key: &[u8],
-        (recipe, query): (Recipe, &ElementQuery<'_>),
+        recipe: Recipe,
+        query: &ElementQuery<'_>,
         mut inputs: Vec<Input>,
     ) -> Result<Option<OwnedValue>, LargeError> {
         let total_bytes = inputs.iter().map(|input| input.size().1).sum();
@@ -256,13 +260,13 @@ impl LargeOps<'_> {
                 })?
             }
             Recipe::Combine { kind: wanted, combination, aggregate } => {
-                let needed = match combination {
+                let (count, bytes) = match combination {
                     Combination::Union => (0, total_bytes),
                     Combination::Intersection => inputs.iter().map(Input::size).min().unwrap_or_default(),
                     Combination::Difference => first.size(),
                 };
                 let are_accepted = inputs.iter().all(|input| input.kind == wanted || input.kind == ValueKind::Set);
-                if !are_accepted || !is_worth_building(needed, total_bytes) {
+                if !are_accepted || !is_worth_building(count, bytes, total_bytes) {
                     return Ok(None);
                 }
                 let weights = query.inputs.operand.as_chunks().0.iter().map(|it| f64::from_le_bytes(*it)).collect();
@@ -297,10 +301,10 @@ impl LargeOps<'_> {
             let missing = &mut Vec::new();
             let set = LargeSortedSet::read(&input.value, self.large_store.inline_limit(input.kind))?;
             let reads = &mut SourceReads(&self.replica.engine, input.chunks.as_ref().ok_or(Unreadable)?);
-            let store = &mut ChunkStore::new((reads, &[], missing), (&input.cell, 0), usize::MAX);
+            let store = &mut ChunkStore::new(reads, &[], missing, &input.cell, 0, usize::MAX);
             let ranks = selected_ranks(&set, query, store).map_err(|miss| store.error_for(miss))?;
-            let is_large =
-                |it: &Range<usize>| is_worth_building((it.len(), share(it.len(), input.size())), input.size().1);
+            let (total, bytes) = input.size();
+            let is_large = |it: &Range<usize>| is_worth_building(it.len(), share(it.len(), total, bytes), bytes);
             let Some(ranks) = ranks.filter(is_large) else { return Ok(None) };
             let ends = ends_of(&set, &ranks, store).map_err(|miss| store.error_for(miss))?;
             let selection = Selection::Between { ends, is_inside: true };

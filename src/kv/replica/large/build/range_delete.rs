@@ -39,7 +39,7 @@ impl LargeOps<'_> {
         &self,
         access: &mut S,
         delete: LargeUpdate<'_>,
-        (fetched, missing): ChunkSupply<'_>,
+        ChunkSupply { fetched, missing }: ChunkSupply<'_>,
         arena: &mut Vec<u8>,
     ) -> Result<Option<UpdateResult>, LargeError> {
         let LargeUpdate { key, state, query, .. } = delete;
@@ -57,7 +57,7 @@ impl LargeOps<'_> {
             return Ok(None);
         }
         let room = MAX_TXN_BYTES + self.replica.options.max_pair_bytes;
-        let mut store = ChunkStore::new((&mut *access, fetched, missing), (key, state.chunk_set), room);
+        let mut store = ChunkStore::new(&mut *access, fetched, missing, key, state.chunk_set, room);
         let plan = self.plan_delete(delete, &inputs[0], &mut store)?;
         let Some((plan, scope)) = plan.zip(access.build_scope()) else { return Ok(None) };
         Ok(Some(match plan {
@@ -84,7 +84,7 @@ impl LargeOps<'_> {
         let removed = match (&large, query.reach) {
             (LargeValue::SortedSet(set), Reach::Range { .. }) => {
                 let ranks = selected_ranks(set, query, store).map_err(|miss| store.error_for(miss))?;
-                return ranks.map_or(Ok(None), |ranks| self.plan_sorted_delete(delete, input, (set, ranks), store));
+                return ranks.map_or(Ok(None), |ranks| self.plan_sorted_delete(delete, input, set, ranks, store));
             }
             (LargeValue::List(list), Reach::Trim) => {
                 let [start, stop, _] = query.inputs.numbers;
@@ -94,17 +94,18 @@ impl LargeOps<'_> {
             }
             (LargeValue::Stream(_), Reach::StreamSeek) => {
                 let current = delete.state.current.as_ref();
-                let window = open_window((current, Some(&mut large)), query, store)?;
+                let window = open_window(current, Some(&mut large), query, store)?;
                 let mut changes = Vec::new();
                 let mut unused = Vec::new();
-                let mut draft = Draft::new((input.kind, input.expiry), &mut changes, &mut unused);
-                let run = |inputs: &Inputs<'_>| delete.update.0(current_value(current, &window), inputs, &mut draft);
+                let mut draft = Draft::new(input.kind, input.expiry, &mut changes, &mut unused);
+                let run = |inputs: &Inputs<'_>| (delete.change)(current_value(current, &window), inputs, &mut draft);
                 let effect = with_inputs(Some(&large), query, store, run).map_err(|miss| store.error_for(miss))?;
                 if effect == Effect::Write { StreamChanges::read(&changes)?.trimmed } else { 0 }
             }
             _ => 0,
         };
-        let chunks = removed.min(share(removed, input.size()).div_ceil(CHUNK_BYTES));
+        let (total, bytes) = input.size();
+        let chunks = removed.min(share(removed, total, bytes).div_ceil(CHUNK_BYTES));
         Ok((chunks > Threshold::RemovedChunks.get()).then_some(Plan::Copy))
     }
 
@@ -112,15 +113,16 @@ impl LargeOps<'_> {
         &self,
         LargeUpdate { state, now, .. }: LargeUpdate<'_>,
         input: &Input,
-        (set, ranks): (&LargeSortedSet, Range<usize>),
+        set: &LargeSortedSet,
+        ranks: Range<usize>,
         store: &mut ChunkStore<'_>,
     ) -> Result<Option<Plan>, LargeError> {
-        let size = input.size();
+        let (total, bytes) = input.size();
         let removed = ranks.len();
-        if !is_worth_building((removed, share(removed, size)), size.1) {
+        if !is_worth_building(removed, share(removed, total, bytes), bytes) {
             return Ok(None);
         }
-        if share(set.len() - removed, size) > Threshold::ShortValueBytes.get() {
+        if share(set.len() - removed, total, bytes) > Threshold::ShortValueBytes.get() {
             return Ok(Some(Plan::Filter(ends_of(set, &ranks, store).map_err(|miss| store.error_for(miss))?, removed)));
         }
         let kept = concat_slices(set, [0..ranks.start, ranks.end..set.len()], store);
@@ -128,7 +130,7 @@ impl LargeOps<'_> {
         if self.large_store.should_split(input.kind, result.value.len()) {
             let value = std::mem::take(&mut result.value);
             (result.value, result.chunks) =
-                self.large_store.split_unchecked(store, (input.kind, &value), (now, state.newest))?;
+                self.large_store.split_unchecked(store, input.kind, &value, now, state.newest)?;
             result.delta = ElementChange::Replaced(value);
         }
         Ok(Some(Plan::Done(Box::new(result))))
@@ -137,19 +139,19 @@ impl LargeOps<'_> {
     /// Runs the update without deleting chunks, and copies the others.
     fn copy_remaining(
         &self,
-        LargeUpdate { key, state, update, query, now }: LargeUpdate<'_>,
+        update: LargeUpdate<'_>,
         input: &Input,
         writer: &mut SetWriter<'_>,
         arena: &mut Vec<u8>,
     ) -> Result<UpdateResult, LargeError> {
+        let LargeUpdate { key, state, .. } = update;
         let source = input.chunks.as_ref().ok_or(Unreadable)?;
         let missing = &mut Vec::new();
         let reads = &mut SourceReads(&self.replica.engine, source);
-        let mut store = ChunkStore::new((reads, &[], missing), (key, state.chunk_set), usize::MAX);
+        let mut store = ChunkStore::new(reads, &[], missing, key, state.chunk_set, usize::MAX);
         store.removed = Some(Box::default());
-        let start = (state.current.as_ref(), Some(self.large_store.open_large(input.kind, &input.value)?));
-        let mut result =
-            self.large_store.update_large(start, update, (query, arena, (now, state.newest)), &mut store)?;
+        let large = self.large_store.open_large(input.kind, &input.value)?;
+        let mut result = self.large_store.update_large(update, Some(large), arena, &mut store)?;
         if matches!(result.delta, ElementChange::Replaced(_)) {
             return Ok(result);
         }

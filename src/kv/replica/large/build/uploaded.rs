@@ -29,13 +29,13 @@ impl LargeOps<'_> {
         &self,
         access: &mut S,
         update: LargeUpdate<'_>,
-        (fetched, missing): ChunkSupply<'_>,
+        ChunkSupply { fetched, missing }: ChunkSupply<'_>,
         arena: &mut Vec<u8>,
     ) -> Result<Option<UpdateResult>, LargeError> {
         let LargeUpdate { key, state, .. } = update;
         let arena_len = arena.len();
         let room = MAX_TXN_BYTES + self.replica.options.max_pair_bytes;
-        let mut store = ChunkStore::new((&mut *access, fetched, missing), (key, state.chunk_set), room);
+        let mut store = ChunkStore::new(&mut *access, fetched, missing, key, state.chunk_set, room);
         let (before, result) = self.run_with_handles(update, &mut store, arena)?;
         let values = match (result.effect, result.kind) {
             (Effect::Replace, ValueKind::String) => vec![&result.value[..]],
@@ -56,11 +56,11 @@ impl LargeOps<'_> {
             let value = self.adopt(scope, key, &uploads[0], ids[0].bytes)?;
             return Ok(Some(UpdateResult { kind: ValueKind::ChunkedString, value, ..result }));
         }
-        self.large_store.check_element_sizes(key, (result.kind, &result.value))?;
+        self.large_store.check_element_sizes(key, result.kind, &result.value)?;
         let value = state.current.as_ref().map_or(EMPTY_VALUE, |current| &current.value).to_vec();
         let mut inputs = [Input { cell: key.to_vec(), kind: result.kind, value, expiry: None, chunks: None }];
         let value = self.build(scope, key, &mut inputs, |inputs, writer| {
-            let (header, added) = self.copy_hash(&inputs[0], (&before, &result.value), writer)?;
+            let (header, added) = self.copy_hash(&inputs[0], &before, &result.value, writer)?;
             uploads.iter().zip(added).try_for_each(|(upload, value)| self.copy_external(upload, value, writer))?;
             Ok(header)
         })?;
@@ -70,7 +70,7 @@ impl LargeOps<'_> {
     /// Returns the part of the value that the function has received, and its result as it is.
     fn run_with_handles(
         &self,
-        LargeUpdate { state, update: (change, params), query, .. }: LargeUpdate<'_>,
+        LargeUpdate { state, change, params, query, .. }: LargeUpdate<'_>,
         store: &mut ChunkStore<'_>,
         arena: &mut Vec<u8>,
     ) -> Result<(Vec<u8>, UpdateResult), LargeError> {
@@ -78,9 +78,9 @@ impl LargeOps<'_> {
         let large = current.filter(|it| it.is_large()).map(|it| self.large_store.open_large(it.kind, &it.value));
         let mut large = large.transpose()?;
         let mut value = Vec::new();
-        let window = open_window((current, large.as_mut()), query, store)?;
+        let window = open_window(current, large.as_mut(), query, store)?;
         let mut draft =
-            Draft::new((params.kind.unwrap_or_default(), current.and_then(|it| it.expiry)), &mut value, arena);
+            Draft::new(params.kind.unwrap_or_default(), current.and_then(|it| it.expiry), &mut value, arena);
         let run = |inputs: &Inputs<'_>| change(current_value(current, &window), inputs, &mut draft);
         let effect = with_inputs(large.as_ref(), query, store, run).map_err(|miss| store.error_for(miss))?;
         let Draft { kind, expiry, answer, has_side_effect, wakes, .. } = draft;
@@ -130,7 +130,8 @@ impl LargeOps<'_> {
     fn copy_hash(
         &self,
         input: &Input,
-        (before, after): (&[u8], &[u8]),
+        before: &[u8],
+        after: &[u8],
         writer: &mut SetWriter<'_>,
     ) -> Result<(Vec<u8>, Vec<ExternalValue>), LargeError> {
         let layout = writer.layout(input.kind);
@@ -138,7 +139,7 @@ impl LargeOps<'_> {
         let source = input.chunks.as_ref().unwrap_or(&no_chunks);
         let missing = &mut Vec::new();
         let reads = &mut SourceReads(&self.replica.engine, source);
-        let store = &mut ChunkStore::new((reads, &[], missing), (&input.cell, 0), usize::MAX);
+        let store = &mut ChunkStore::new(reads, &[], missing, &input.cell, 0, usize::MAX);
         store.removed = Some(Box::default());
         let mut hash = match input.chunks {
             Some(_) => LargeMap::<HashCodec>::read(&input.value, layout.1)?,

@@ -69,16 +69,18 @@ impl LargeOps<'_> {
     /// Fails if the disk is full, if the partition's data was dropped meanwhile, and on storage errors.
     pub(crate) fn write_new_chunks<'c>(
         &self,
-        (key, set): (&[u8], &SparedSet),
+        key: &[u8],
+        set: &SparedSet,
         chunks: impl Iterator<Item = (i64, &'c [u8])>,
     ) -> Result<Option<Lsn>, Failure> {
         let cells = chunks.map(|(number, chunk)| (chunk_key(key, set.id(), number), 1, chunk));
-        self.write_spared((key, set), None, cells)
+        self.write_spared(key, set, None, cells)
     }
 
     fn write_spared<'c>(
         &self,
-        (key, set): (&[u8], &SparedSet),
+        key: &[u8],
+        set: &SparedSet,
         lock: Option<&ExclusiveLock>,
         cells: impl Iterator<Item = (Vec<u8>, i8, &'c [u8])>,
     ) -> Result<Option<Lsn>, Failure> {
@@ -144,7 +146,7 @@ impl<'a> SetWriter<'a> {
         self.write_page()?;
         let access = &mut BlockingCells(&self.replica.engine);
         let missing = &mut Vec::new();
-        let mut store = ChunkStore::new((access, &[], missing), (self.key, self.set.id()), usize::MAX);
+        let mut store = ChunkStore::new(access, &[], missing, self.key, self.set.id(), usize::MAX);
         let result = edit(&mut store).map_err(|miss| store.error_for(miss))?;
         chunk_cells(self.key, store.finish(ValueKind::default()))
             .into_iter()
@@ -173,7 +175,7 @@ impl<'a> SetWriter<'a> {
         let is_written = self.wait_until(&mut || {
             let cells =
                 page.iter().map(|(cell, keys, it)| (cell.clone(), *keys, it.as_deref().unwrap_or(CHUNK_TOMBSTONE)));
-            written = self.replica.large().write_spared((self.key, &self.set), self.lock, cells)?;
+            written = self.replica.large().write_spared(self.key, &self.set, self.lock, cells)?;
             // Otherwise a reactor would write all pages, as part of its next commit.
             engine.write_out()?;
             Ok(written.is_some())
