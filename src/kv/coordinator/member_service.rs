@@ -267,7 +267,7 @@ impl MemberService {
         Box::pin(self.coordinator.roles().leader.promise(fresh)).await.map(|_| ())
     }
 
-    async fn read(&self, items: MessageItems<'_, ReadItem<'_>>, frame: &Frame) -> PeerMessage {
+    async fn read(&self, mut items: MessageItems<'_, ReadItem<'_>>, frame: &Frame) -> PeerMessage {
         let replica = self.coordinator.replica();
         let txns = &self.coordinator.roles().txns;
         let mut loader = CellLoader::new(&self.coordinator.io, &self.cluster);
@@ -275,7 +275,6 @@ impl MemberService {
         let mut shown = Lsn(0);
         let mut has_promised = false;
         let mut cell = Vec::with_capacity(CELL_BYTES);
-        let mut items = items;
         loop {
             let rest = items.clone();
             let Some(item) = items.next() else { break };
@@ -306,9 +305,8 @@ impl MemberService {
             }
             let upcoming = || items.clone().map(|item| Replica::cell(item.database, item.key)).collect();
             let partition = replica.partition_of_cell(&cell);
-            if let Some(promised) =
-                replica.leadership().promised(partition).filter(|own| item.ballot.is_some_and(|asked| *own > asked))
-            {
+            let promised = replica.leadership().promised(partition);
+            if let Some(promised) = promised.filter(|own| item.ballot.is_some_and(|asked| *own > asked)) {
                 batch.push(&ReadAnswer::Deposed(promised));
                 continue;
             }
@@ -354,7 +352,7 @@ impl MemberService {
         }
     }
 
-    async fn write(&self, items: MessageItems<'_, WriteItem<'_>>, frame: &Frame) -> PeerMessage {
+    async fn write(&self, mut items: MessageItems<'_, WriteItem<'_>>, frame: &Frame) -> PeerMessage {
         let latest = self.coordinator.replica().clock().max_accepted_time(self.cluster.options().max_skew);
         let mut loader = CellLoader::new(&self.coordinator.io, &self.cluster);
         let mut batch = MessageBuilder::new(MessageKind::WriteAnswer);
@@ -362,10 +360,8 @@ impl MemberService {
         let mut resolves = ResolveBudget::default();
         let mut relayed = RelayedWrites::default();
         let mut cell = Vec::with_capacity(CELL_BYTES);
-        let mut items = items;
         let mut blockers = Blockers::new();
         let mut stalled_message = None;
-        let refused = |reason| WriteAnswer::Refused(Refusal::bare(reason));
         while let Some(item) = items.next() {
             self.coordinator.io.track_if_stalled(&mut stalled_message);
             let origin = self.origin_of(&item, latest);
@@ -390,8 +386,7 @@ impl MemberService {
                     Box::pin(self.coordinator.resolve_refused(&self.cluster, &rest, until)).await;
                 },
                 Err(error) => {
-                    let text = error.to_string();
-                    batch.push(&WriteAnswer::Refused(Refusal { reason: RefusalReason::Malformed, text: &text }));
+                    batch.push(&malformed(&error.to_string()));
                     continue;
                 }
             };
@@ -500,9 +495,17 @@ impl ResolveBudget {
 fn acknowledgement(counts: bool, is_locked: bool) -> WriteAnswer<'static> {
     match (counts, is_locked) {
         (true, false) => WriteAnswer::Merged,
-        (true, true) => WriteAnswer::Refused(Refusal::bare(RefusalReason::Locked)),
-        (false, _) => WriteAnswer::Refused(Refusal::bare(RefusalReason::NotMember)),
+        (true, true) => refused(RefusalReason::Locked),
+        (false, _) => refused(RefusalReason::NotMember),
     }
+}
+
+fn refused(reason: RefusalReason) -> WriteAnswer<'static> {
+    WriteAnswer::Refused(Refusal::bare(reason))
+}
+
+fn malformed(text: &str) -> WriteAnswer<'_> {
+    WriteAnswer::Refused(Refusal { reason: RefusalReason::Malformed, text })
 }
 
 /// When the sender of a request that has just arrived stops waiting.

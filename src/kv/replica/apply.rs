@@ -256,15 +256,8 @@ impl Replica {
         operation: &Operation,
         work: Workspace<'_>,
     ) -> Applied {
-        let Workspace {
-            input,
-            arena,
-            scratch: Scratch { value: scratch, traces, work_limit, .. },
-            now,
-            replication,
-            leader,
-            ..
-        } = work;
+        let Workspace { input, arena, scratch, now, replication, leader, .. } = work;
+        let Scratch { value: scratch, traces, work_limit, .. } = scratch;
         if C::IS_STAGED
             && let Err(failure) = work_limit.check_total()
         {

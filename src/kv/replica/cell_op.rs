@@ -296,17 +296,14 @@ impl<'a, C: Cells> CellOp<'a, C> {
             let arena_len = arena.len();
             let inputs = Inputs::at(now, params.numbers, operand);
             let expiry = current.and_then(|current| current.expiry);
-            let kind = params.kind.unwrap_or_default();
-            let mut next = Draft::new(kind, expiry, value, arena);
+            let mut next = Draft::new(params.kind.unwrap_or_default(), expiry, value, arena);
             if let (Some(current), Some(string)) = (&mut current, &mut detached) {
                 current.value = string.bytes;
                 next.patches = Some(&mut string.patches);
             }
             let effect = change(current, &inputs, &mut next);
             (has_side_effect, wakes) = (next.has_side_effect, next.wakes);
-            let has_gap = next.has_gap;
-            let kind = next.kind;
-            let answer = next.answer;
+            let Draft { kind, answer, has_gap, .. } = next;
             let expiry = next.expiry.map(|expiry| slew.to_node_ms(expiry));
             let is_rebuilt = start.as_ref().is_some_and(BaseValue::is_rebuilt);
             let is_trimmed = is_rebuilt && params.reach == Reach::ExpiredFields;
@@ -451,10 +448,7 @@ impl<'a, C: Cells> CellOp<'a, C> {
     ) -> OpResult {
         let CellOp { replica, partition, now, database, .. } = *self;
         let at_ms = if REPLICATED { self.at_ms() } else { 0 };
-        let before = match &self.replication {
-            Some(replication) if REPLICATED => replication.record.len(),
-            _ => 0,
-        };
+        let before = if REPLICATED { self.replication.as_ref().map_or(0, |it| it.record.len()) } else { 0 };
         let args = &UpdateArgs { replica, partition, now, database, at_ms, before };
         let nothing = &Context::new();
         let mut decided = Ok(Outcome::Pending);

@@ -15,7 +15,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_base::types::NodeNumber;
+use annulus_base::types::{NodeNumber, PartitionId};
 use annulus_env::yield_to_ready;
 use annulus_model::causality::{Dot, RecordView};
 use annulus_model::quorum::LiveDot;
@@ -247,10 +247,8 @@ impl<'a> SegmentRun<'a> {
         let replica = &self.coordinator.replica;
         let held = merged.greatest().as_ref().map(LiveDot::from_version);
         let reads_siblings = matches!(turn.operation.action, Action::Versions);
-        if let Some(tentative) = self.tentative_read.take().filter(|tentative| tentative.index == turn.index)
-            && descends_from(held, Some(tentative.version))
-        {
-            return tentative.outcome;
+        if let Some(outcome) = self.take_confirmed_read(turn.index, held) {
+            return outcome;
         }
         let cell = Replica::cell(turn.operation.database, self.batch.operand(turn.operation.key, self.input));
         let mut least_bytes = 0;
@@ -278,9 +276,7 @@ impl<'a> SegmentRun<'a> {
             let kept = self.batch.arena_bytes();
             let is_held = dot == held.map(|held| held.dot);
             if !is_held && !descends_from(own, held) {
-                // Reading again helps only if this node's own replica is catching up.
-                let is_replica = self.cluster.coordinates(self.cluster.view().placement(turn.local.partition));
-                return Err(if is_replica { Failure::Moved } else { Failure::NotFirst });
+                return Err(self.outdated_error(turn.local.partition));
             }
             let limit = READ_LIMIT_FACTOR * reserved_bytes.max(Threshold::FreeReadBytes.get());
             self.batch.begin_limited_read(limit);
@@ -292,8 +288,8 @@ impl<'a> SegmentRun<'a> {
                 continue;
             }
             let now_ms = replica.clock().expiry_time(self.batch.now()).own_ms();
-            let applied = if reads_siblings || !own.is_some_and(|own| own.is_expired(now_ms)) { applied } else { None };
-            match applied {
+            let has_expired = !reads_siblings && own.is_some_and(|own| own.is_expired(now_ms));
+            match if has_expired { None } else { applied } {
                 Some(Applied::Done { outcome, position }) => {
                     self.batch.raise_position(position);
                     return self.answer_if_held(turn.index, Ok(outcome), own, is_held);
@@ -312,6 +308,18 @@ impl<'a> SegmentRun<'a> {
             }
         }
         Err(self.deadline_error())
+    }
+
+    /// Takes the tentative outcome of operation `index`, if `held`, which a majority stores, descends from its version.
+    fn take_confirmed_read(&mut self, index: usize, held: Option<LiveDot>) -> Option<Result<Outcome, Failure>> {
+        let tentative = self.tentative_read.take()?;
+        (tentative.index == index && descends_from(held, Some(tentative.version))).then_some(tentative.outcome)
+    }
+
+    /// The error of a read whose version this node lacks. Reading again helps only if its own replica is catching up.
+    fn outdated_error(&self, partition: PartitionId) -> Failure {
+        let is_replica = self.cluster.coordinates(self.cluster.view().placement(partition));
+        if is_replica { Failure::Moved } else { Failure::NotFirst }
     }
 
     /// Returns `outcome` if a majority stores the version that was read. Otherwise keeps it until the replicas are read again.

@@ -354,14 +354,7 @@ impl<'a> SegmentRun<'a> {
         let mut expiry_time = None;
         let mut confirm_until = None;
         loop {
-            let mut segment = self.new_segment();
-            segment.was_deposed = deposed > 0;
-            // A refusal does not name the promised ballot, so after repeated refusals all replicas are asked for
-            // theirs.
-            segment.reads_all_replicas =
-                (self.batch.repropose == Repropose::Always || self.batch.refusals > 1) && !has_failed;
-            segment.is_replan = is_replan;
-            segment.plan(self.coordinator, self.batch, self.input, operations.clone());
+            let mut segment = self.plan_segment(operations.clone(), deposed > 0, has_failed, is_replan);
             if segment.has_updates && self.cluster.handover().is_pending() {
                 drop(segment);
                 Box::pin(self.cluster.await_handover()).await;
@@ -419,6 +412,24 @@ impl<'a> SegmentRun<'a> {
                 return segment;
             }
         }
+    }
+
+    /// Plans one attempt at `operations`. `has_failed` indicates that a read of an earlier one has timed out.
+    fn plan_segment(
+        &mut self,
+        operations: impl ExactSizeIterator<Item = usize>,
+        was_deposed: bool,
+        has_failed: bool,
+        is_replan: bool,
+    ) -> BatchSegment<'a> {
+        let mut segment = self.new_segment();
+        segment.was_deposed = was_deposed;
+        // A refusal does not name the promised ballot, so after repeated refusals all replicas are asked for theirs.
+        segment.reads_all_replicas =
+            (self.batch.repropose == Repropose::Always || self.batch.refusals > 1) && !has_failed;
+        segment.is_replan = is_replan;
+        segment.plan(self.coordinator, self.batch, self.input, operations);
+        segment
     }
 
     /// Runs the read round, unless the segment has to be planned again with other replicas.
@@ -582,7 +593,7 @@ impl<'a> SegmentRun<'a> {
         turn: CurrentOp,
         writes: &mut WriteRound<'_>,
     ) -> Result<Outcome, Failure> {
-        let CurrentOp { index, operation, local: LocalOp { cell, partition, read } } = turn;
+        let CurrentOp { index, operation, local: LocalOp { read, .. } } = turn;
         let replica = &self.coordinator.replica;
         let learned = read.map(|read| segment.reads[read].result()).transpose();
         let is_update = self.batch.is_routed && matches!(operation.action, Action::Change(..));
@@ -636,20 +647,34 @@ impl<'a> SegmentRun<'a> {
             drop_redundant_delete(learned, level, writes.records(), offset);
         }
         if writes.records().len() > offset {
-            ClusterStats::add(&self.cluster.stats().writes, 1);
-            let key = self.batch.operand(operation.key, self.input);
-            let fence = replica.gc().fence(partition);
-            let has_queried = read.is_some();
-            let record = writes.records().get(offset..).unwrap_or_default();
-            let origin = replica.origin_of(record, self.cluster.options().max_skew);
-            let database = operation.database;
-            let written = LocalWrite { index, cell, database, key, offset, level, fence, origin, has_queried };
-            writes.add(&written, || segment.view.requirement(level, partition));
-            if let Some(receipt) = self.batch.receipt_of(index) {
-                writes.track_in_receipt(receipt, index);
-            }
+            self.add_write(segment, turn, level, offset, writes);
         }
         outcome
+    }
+
+    /// Adds the record that an operation has appended at `offset` to the write round.
+    fn add_write(
+        &self,
+        segment: &BatchSegment<'_>,
+        turn: CurrentOp,
+        level: ConsistencyLevel,
+        offset: usize,
+        writes: &mut WriteRound<'_>,
+    ) {
+        let CurrentOp { index, operation, local: LocalOp { cell, partition, read } } = turn;
+        let replica = &self.coordinator.replica;
+        ClusterStats::add(&self.cluster.stats().writes, 1);
+        let key = self.batch.operand(operation.key, self.input);
+        let fence = replica.gc().fence(partition);
+        let has_queried = read.is_some();
+        let record = writes.records().get(offset..).unwrap_or_default();
+        let origin = replica.origin_of(record, self.cluster.options().max_skew);
+        let database = operation.database;
+        let written = LocalWrite { index, cell, database, key, offset, level, fence, origin, has_queried };
+        writes.add(&written, || segment.view.requirement(level, partition));
+        if let Some(receipt) = self.batch.receipt_of(index) {
+            writes.track_in_receipt(receipt, index);
+        }
     }
 
     /// Applies one operation to the local replica, and appends the record to replicate.

@@ -149,6 +149,24 @@ struct UpdateResult {
     delta: ElementChange,
 }
 
+impl UpdateResult {
+    /// A result that has no value and no chunks yet.
+    fn new(effect: Effect, kind: ValueKind, expiry: Option<u64>, answer: Answer) -> Self {
+        UpdateResult {
+            effect,
+            kind,
+            value: Vec::new(),
+            expiry,
+            answer,
+            has_shrunk: false,
+            has_side_effect: false,
+            wakes: Wakes::All,
+            chunks: ChunkWrites::default(),
+            delta: ElementChange::Nothing,
+        }
+    }
+}
+
 /// Splits large collections into chunks and updates these. It works on cells that [`Replica`] has locked.
 pub struct LargeStore {
     // Chunk sets are numbered by this clock.
@@ -290,29 +308,12 @@ impl LargeStore {
     ) -> Result<UpdateResult, LargeError> {
         let current = state.current.as_ref();
         let expiry = current.and_then(|current| current.expiry);
-        let nothing = || (false, ChunkWrites::default(), ElementChange::Nothing);
         if let (Some(current), Some(large)) = (current, &mut large) {
             let before = large.len();
             if let Some((answer, edits)) = self.run_native(large, request, arena, store)? {
                 let effect = if edits.is_some() { Effect::Write } else { Effect::Keep };
-                let kind = current.kind;
-                let value = Vec::new();
-                let (has_shrunk, chunks, _) = nothing();
                 let delta = edits.map_or(ElementChange::Nothing, ElementChange::Edits);
-                let has_side_effect = false;
-                let wakes = Wakes::All;
-                let result = UpdateResult {
-                    effect,
-                    kind,
-                    value,
-                    expiry,
-                    answer,
-                    has_shrunk,
-                    has_side_effect,
-                    wakes,
-                    chunks,
-                    delta,
-                };
+                let result = UpdateResult { delta, ..UpdateResult::new(effect, current.kind, expiry, answer) };
                 if effect == Effect::Keep {
                     return Ok(result);
                 }
@@ -326,9 +327,8 @@ impl LargeStore {
         let run = |inputs: &Inputs<'_>| change(current_value(current, &window), inputs, &mut draft);
         let effect = with_inputs(large.as_ref(), request, store, run).map_err(|miss| store.error_for(miss))?;
         let Draft { kind, expiry, answer, has_side_effect, wakes, .. } = draft;
-        let (has_shrunk, chunks, delta) = nothing();
         let mut result =
-            UpdateResult { effect, kind, value, expiry, answer, has_shrunk, has_side_effect, wakes, chunks, delta };
+            UpdateResult { value, has_side_effect, wakes, ..UpdateResult::new(effect, kind, expiry, answer) };
         match (effect, large) {
             (Effect::Keep | Effect::Touch, _) => {}
             // The update received a part and returns its replacement.
@@ -368,6 +368,23 @@ impl LargeStore {
     ) -> Result<(Vec<u8>, ChunkWrites), LargeError> {
         self.check_element_sizes(store.key, kind, value)?;
         self.split_unchecked(store, kind, value, now, newest)
+    }
+
+    /// Like [`LargeStore::split`], and sets `delta` to the whole value. Returns a small value as it is.
+    fn split_if_large(
+        &self,
+        store: &mut ChunkStore<'_>,
+        kind: ValueKind,
+        value: &[u8],
+        now: Moment,
+        newest: Time,
+        delta: &mut ElementChange,
+    ) -> Result<(Vec<u8>, ChunkWrites), LargeError> {
+        if !self.should_split(kind, value.len()) {
+            return Ok((value.to_vec(), ChunkWrites::default()));
+        }
+        *delta = self.full_change(value);
+        self.split(store, kind, value, now, newest)
     }
 
     /// Splits without size limits: a value that another replica accepted must be accepted here too.
@@ -525,13 +542,8 @@ impl LargeOps<'_> {
             Action::Read | Action::ReadAny => read_whole(state, &request, &mut store, arena)?,
             Action::Store { kind, value, expiry } => {
                 let value = operand_bytes(value, input, arena);
-                let (mut value, mut chunks) = match self.large_store.should_split(kind, value.len()) {
-                    true => {
-                        scratch.delta = self.large_store.full_change(value);
-                        self.large_store.split(&mut store, kind, value, now, newest)?
-                    }
-                    false => (value.to_vec(), ChunkWrites::default()),
-                };
+                let (mut value, mut chunks) =
+                    self.large_store.split_if_large(&mut store, kind, value, now, newest, &mut scratch.delta)?;
                 access.write_ahead(key, &mut value, &mut chunks);
                 let step = |op: &mut CellOp<'_, S>| op.store_kind(kind, &value, expiry);
                 let op = CellOp::new(self.replica, access, key, now).with_replication(replication).with_leader(leader);
