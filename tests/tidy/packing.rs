@@ -4,19 +4,7 @@ use crate::rules::expect;
 use crate::source::{Source, Token};
 
 /// The directories in which the rule holds.
-const DIRECTORIES: &[&str] = &[
-    "src/frontend/server/",
-    "src/kv/clock/",
-    "src/kv/gossip/",
-    "src/kv/hints/",
-    "src/kv/ledger/",
-    "src/kv/peer/",
-    "src/kv/topology/",
-    "src/kv/wire/",
-];
-
-/// Functions that still take a tuple, each with its file.
-const EXEMPT_FUNCTIONS: &[(&str, &str)] = &[("src/kv/ledger/mod.rs", "write_copy")];
+const DIRECTORIES: &[&str] = &["src/frontend/server/", "src/kv/"];
 
 pub(crate) fn check(source: &Source) -> Vec<String> {
     if !DIRECTORIES.iter().any(|directory| source.path.starts_with(directory)) {
@@ -25,9 +13,8 @@ pub(crate) fn check(source: &Source) -> Vec<String> {
     let mut found = Vec::new();
     for (index, token) in source.tokens.iter().enumerate() {
         let rest = &source.tokens[index + 1..];
-        let is_exempt = |name: &Token| EXEMPT_FUNCTIONS.contains(&(source.path.as_str(), name.text.as_str()));
         let advice = match token.text.as_str() {
-            "fn" if takes_tuple(rest) && !is_exempt(&rest[0]) => "a tuple as a parameter; pass its parts, or a struct",
+            "fn" if takes_tuple(rest) => "a tuple as a parameter; pass its parts, or a struct",
             "let" if binds_tuple(rest) => "`let (a, b) = (x, y)`; write one `let` for each value",
             "filter" if ignores_argument(rest) => "`.filter(|_| …)`; write the condition with `if`",
             _ => continue,
