@@ -27,12 +27,16 @@ fn tables_in(disk: &SimDisk, dir: &str) -> Vec<PathBuf> {
 }
 
 impl Cluster {
-    /// Writes a hash of 200 fields, of which `damaged` cannot read one chunk, and stops another node.
-    fn damage_hash(&mut self, key: &str, damaged: usize, stopped: usize) {
+    fn write_flushed_hash(&mut self, key: &str, flushed: usize) {
         let fields = Vec::from_iter((0..200).map(|index| format!("f{index} {}", element("hash", 0, index))));
         assert_eq!(self.ask_at(0, "ALL", &format!("HSET {key} {}", fields.join(" "))), ":200\r\n");
-        self.flush_memtable(damaged);
+        self.flush_memtable(flushed);
         assert_eq!(self.ask_at(0, "ALL", &format!("EXPIREAT {key} 2100000000")), ":1\r\n");
+    }
+
+    /// Writes a hash of 200 fields, of which `damaged` cannot read one chunk, and stops another node.
+    fn damage_hash(&mut self, key: &str, damaged: usize, stopped: usize) {
+        self.write_flushed_hash(key, damaged);
         self.stop_for_damage(stopped);
         damage_element(&self.stop_for_damage(damaged), ".table", "hash", 0);
         self.inject(Fault::Start(damaged));
@@ -148,4 +152,29 @@ fn flipped_bit_among_the_hints_loses_only_those_of_its_block() {
     trio.world.advance(20 * SECOND);
     assert_eq!(trio.cluster_field(0, "hints_delivered"), KEYS - 1);
     assert!((0..KEYS).all(|key| trio.ask_at(2, "ONE", &format!("STRLEN key{key}")) == ":30000\r\n"));
+}
+
+/// The command is the first to meet the damage, on the node that leads the key and its log.
+#[test]
+fn command_that_finds_damage_runs_on_another_replica() {
+    let script = "EVAL \"return redis.call('HSTRLEN', KEYS[1], 'f100') + redis.call('INCR', KEYS[2])\" 2 # #count";
+    let cases = [
+        ("HSET # f100 new added 1", ":1\r\n"),
+        ("HSTRLEN # f100", ":32\r\n"),
+        (script, ":33\r\n"),
+        (&change_hash("#"), CHANGED_HASH),
+    ];
+    for ((command, expected), rank) in cases.into_iter().zip([1, 0, 0, 2]) {
+        let mut trio = Cluster::with_nodes(3, 9255, ONE_REACTOR);
+        let [executor, ..] = preference_list(&mut trio, KEY_IN_FIRST_SLOT);
+        let key = find_key(&mut trio, |replicas| replicas[0] == executor) + "hash";
+        let nodes = preference_list(&mut trio, &key);
+        trio.write_flushed_hash(&key, nodes[0]);
+        damage_element(&trio.stop_for_damage(nodes[0]), ".table", "hash", 0);
+        trio.inject(Fault::Start(nodes[0]));
+        trio.world.advance(5 * SECOND);
+        assert_eq!(trio.persistence_field(nodes[0], "tables_damaged"), "0");
+        assert_eq!(trio.ask(nodes[rank], &command.replace('#', &key)), expected, "{command}");
+        assert_eq!(trio.persistence_field(nodes[0], "tables_damaged"), "1", "{command}");
+    }
 }

@@ -92,6 +92,16 @@ impl Host {
     }
 }
 
+/// `ANNULUS_CLUSTER_LOG=debug` prints what the nodes log, with the simulated time.
+fn print_logs_if_asked() {
+    if let Ok(level) = std::env::var("ANNULUS_CLUSTER_LOG") {
+        let level: tracing::Level = level.parse().expect("ANNULUS_CLUSTER_LOG is a log level");
+        let logger = tracing_subscriber::fmt().with_max_level(level).without_time().with_ansi(false);
+        // Only the first world sets it.
+        drop(logger.with_test_writer().try_init());
+    }
+}
+
 /// A machine and the process that runs on it.
 struct HostState {
     /// Dropped before the machine, which drops the jobs that the process leaves behind.
@@ -138,6 +148,7 @@ pub(crate) struct World {
 impl World {
     /// A world without hosts, in which messages take 0.1 to 2 ms.
     pub(crate) fn new(seed: u64) -> World {
+        print_logs_if_asked();
         // Its time is simulated, so it can yield to tests of real processes. A failure only makes those slower.
         let _ = rustix::process::setpriority_process(None, 19);
         let network = Arc::new(Network::new(seed ^ 0x6e65_7477));
@@ -215,6 +226,7 @@ impl World {
         while !hosts.is_empty() {
             let next = self.order.below(hosts.len() as u64) as usize;
             let (name, host) = hosts.swap_remove(next);
+            let _span = tracing::error_span!("at", ms = now.as_millis(), host = %name).entered();
             if let Err(panic) = host.step(&self.network) {
                 panic!("seed {}: after {now:?}, {name} {panic}", self.seed);
             }

@@ -25,7 +25,7 @@ pub enum DiskState {
     Full,
     /// Writes wait for a second or more.
     Slow,
-    /// Errors keep the store from writing.
+    /// Errors keep the store from writing, or commands meet damage.
     Failing,
 }
 
@@ -49,6 +49,12 @@ pub(super) fn write_refusal(replica: &Replica) -> Option<DiskState> {
         Err(Error::Full { .. }) => Some(DiskState::Full),
         Err(_) => Some(DiskState::Failing),
     }
+}
+
+/// [`DiskState::Failing`] if an SSTable or a large collection is known to be damaged.
+pub(super) fn damage(replica: &Replica) -> Option<DiskState> {
+    let is_damaged = !replica.engine().damage().is_empty() || replica.large_store().damaged_collections().count() > 0;
+    is_damaged.then_some(DiskState::Failing)
 }
 
 #[derive(Default)]

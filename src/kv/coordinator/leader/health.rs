@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::coordinator::cluster::{Cluster, NodeOrder};
 use crate::coordinator::encode;
-use crate::coordinator::leader::disk_check::{DiskCheck, DiskState, write_refusal};
+use crate::coordinator::leader::disk_check::{DiskCheck, DiskState, damage, write_refusal};
 use crate::coordinator::leader::link_check::{LinkCheck, PROBE_INTERVAL};
 use crate::coordinator::leader::{Leader, other_members};
 
@@ -280,9 +280,10 @@ impl Leader {
         })
     }
 
-    /// Reports at once if the store refuses writes, so that no command fails until the next periodic check.
-    pub(in crate::coordinator) fn report_write_refusal(&self) {
-        if let Some(disk) = write_refusal(&self.replica) {
+    /// Call it when the store has failed a command. Reports at once if it refuses writes, so that no command fails until the
+    /// next periodic check, or if it is damaged, which takes a salvage a few seconds to find.
+    pub(in crate::coordinator) fn report_store_failure(&self) {
+        if let Some(disk) = write_refusal(&self.replica).or_else(|| damage(&self.replica)) {
             self.update_own_report(|report| {
                 *self.health.refusal.lock() = Some(disk);
                 report.disk = disk;

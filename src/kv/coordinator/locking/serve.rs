@@ -146,7 +146,7 @@ impl Transactions {
         append(&mut response, &(false, ballot, key_count));
         if let Some(acquired) = acquired {
             if self.replica.engine().check_space().is_err() {
-                self.leader.report_write_refusal();
+                self.leader.report_store_failure();
             }
             self.prepare_ballots(&request.keys, queue, deadline).await?;
             self.read_locked_keys(request, &acquired.cells, &quarantined, &unmerged, &mut response).await;

@@ -270,8 +270,11 @@ impl<'a> SegmentRun<'a> {
                     elsewhere.push((index, members));
                     Ok(Outcome::Pending)
                 }
-                Ok(OpPlan::Local(here)) => {
-                    self.execute_op(&segment, CurrentOp { index, operation, local: here }, &mut writes).await
+                Ok(OpPlan::Local(local)) => {
+                    match self.execute_op(&segment, CurrentOp { index, operation, local }, &mut writes).await {
+                        Err(Failure::Storage(_)) if self.leaves_to_others(local.partition) => Err(Failure::Moved),
+                        outcome => outcome,
+                    }
                 }
                 Err(failure) => Err(failure),
             };
@@ -710,9 +713,6 @@ impl<'a> SegmentRun<'a> {
                     self.update_guard = None;
                     Box::pin(self.await_unlock(&turn.operation, replication.is_quorum)).await?;
                 }
-                Applied::Failed { failure: Failure::Storage(_), .. } if self.leaves_to_healthy_replicas(&turn) => {
-                    return Err(Failure::Moved);
-                }
                 Applied::Failed { failure, position } => {
                     self.batch.raise_position(position);
                     return Err(failure);
@@ -727,13 +727,11 @@ impl<'a> SegmentRun<'a> {
         }
     }
 
-    /// Whether a write that the store has just refused goes to another replica if it is planned again.
+    /// Whether an operation that the store has just failed goes to another replica if it is planned again.
     #[cold]
-    fn leaves_to_healthy_replicas(&self, turn: &CurrentOp) -> bool {
-        self.coordinator.roles().leader.report_write_refusal();
-        self.batch.is_routed
-            && turn.operation.action.is_write()
-            && self.cluster.avoids_own_disk(self.cluster.view().placement(turn.local.partition))
+    fn leaves_to_others(&self, partition: PartitionId) -> bool {
+        self.coordinator.roles().leader.report_store_failure();
+        self.batch.is_routed && self.cluster.avoids_own_disk(self.cluster.view().placement(partition))
     }
 
     /// Waits for the transaction that has locked the key of `operation`.

@@ -13,6 +13,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
+use annulus_kv::thresholds::Threshold;
 use tokio::task::JoinHandle;
 
 use crate::oracle::clients::Round;
@@ -354,11 +355,13 @@ impl Run {
             self.spawn(Rc::clone(round).retry_all(node, requests));
             self.await_clients(round, deadline);
         }
+        // Beyond a frame, the messages of a transaction on other keys may come between.
+        let splits_messages = Threshold::FrameBytes.get() < 8 << 10;
         let tolerance = Tolerance {
             clock_ms: if self.is_healthy { HEALTHY_SKEW_MS } else { MAX_SKEW_MS },
             slot_order: self.mix.has(Feature::SlotOrdering),
             subscriber_count: !self.is_healthy,
-            message_order: !self.is_healthy || !self.mix.has(Feature::MessageOrder),
+            message_order: !self.is_healthy || !self.mix.has(Feature::MessageOrder) || splits_messages,
             time_order: !self.is_healthy && self.mix.has(Feature::ClockSteps),
             evictable: self.mix.evictable(),
         };

@@ -148,6 +148,10 @@ impl Transactions {
                 txn.run_alone();
                 Ok(TurnResult::Retry)
             }
+            Err(LockError::Failed(failure @ Failure::Storage(_))) => {
+                self.leader.report_store_failure();
+                Err(LockError::Failed(if self.may_lead_log(txn.log) { failure } else { Failure::NotFirst }))
+            }
             result => result,
         }
     }
