@@ -139,6 +139,11 @@ impl CellRead {
         matches!(self.end, Some(Err(Failure::TimedOut(_))))
     }
 
+    /// Whether a replica has refused its read repair, and it still tries the others.
+    pub(super) fn awaits_reproposal(&self) -> bool {
+        self.needs_reproposal && !self.has_ended()
+    }
+
     /// Ends the read. Only the first call has an effect.
     pub(super) fn end(&mut self, result: Result<(), Failure>) {
         self.end.get_or_insert(result);

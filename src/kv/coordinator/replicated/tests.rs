@@ -100,6 +100,8 @@ struct TestLinks {
     delay: Mutex<Duration>,
     /// How long they are reported as overdue.
     overdue: Mutex<Duration>,
+    /// The member that answers no pings.
+    hung: Mutex<Option<NodeNumber>>,
     /// Whether members answer a page request with one empty slot, as after many deletes.
     returns_empty_pages: AtomicBool,
 }
@@ -174,12 +176,10 @@ impl Members for TestLinks {
         }))
     }
 
-    fn pace(&self, _: NodeNumber) -> Responsiveness {
-        Responsiveness {
-            p99: Some(Duration::from_millis(20)),
-            overdue: *self.overdue.lock(),
-            ..Responsiveness::default()
-        }
+    fn pace(&self, node: NodeNumber) -> Responsiveness {
+        let ping_overdue = if *self.hung.lock() == Some(node) { TIMEOUT } else { Duration::ZERO };
+        let overdue = ping_overdue.max(*self.overdue.lock());
+        Responsiveness { p99: Some(Duration::from_millis(20)), overdue, ping_overdue, ..Responsiveness::default() }
     }
 
     fn flush(
@@ -284,6 +284,7 @@ impl TestCluster {
                     replies,
                     failing: Mutex::default(),
                     overdue: Mutex::default(),
+                    hung: Mutex::default(),
                     accepted: taken,
                     returns_empty_pages: finds_little,
                 })

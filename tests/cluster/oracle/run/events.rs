@@ -192,7 +192,7 @@ impl Run {
         let limit = BACKGROUND_LIMIT * events.len() as u32;
         while let Some(problem) = self.remaining_work(events) {
             if self.now() > begun + limit {
-                self.fail(&format!("not ended within {limit:?}: {problem}"));
+                self.fail_with_hints(&format!("not ended within {limit:?}: {problem}"));
             }
             if self.now() > begun + OPERATOR_DELAY {
                 self.follow_advice(events);
@@ -203,6 +203,16 @@ impl Run {
         let round = self.begin_round();
         self.start_clients(&round);
         self.end_round(&round, &self.cluster.nodes());
+    }
+
+    fn fail_with_hints(&mut self, problem: &str) -> ! {
+        let mut report = problem.to_owned();
+        for node in self.cluster.nodes() {
+            let info = self.cluster.try_ask(node, "INFO cluster").unwrap_or_default();
+            let hints = Vec::from_iter(info.lines().filter(|line| line.contains("hints")));
+            report += &format!("\n{}: {}", node_name(node), hints.join(" "));
+        }
+        self.fail(&report)
     }
 
     fn remaining_work(&mut self, events: &mut [Event]) -> Option<String> {

@@ -167,7 +167,8 @@ impl ReadRound<'_, '_> {
                 return RoundEnd::Answered;
             }
             self.loader.drop_large_fetch();
-            let hang_check = || (self.is_shared && !flight.sent().is_empty()).then(|| Instant::now() + RETRY_PAUSE);
+            let has_other_way = || self.is_shared || self.reads.iter().any(CellRead::awaits_reproposal);
+            let hang_check = || (!flight.sent().is_empty() && has_other_way()).then(|| Instant::now() + RETRY_PAUSE);
             let until = self.next_hedge_check(&flight).or_else(hang_check).into_iter().chain(self.retry_at).min();
             let completed = flight.next_completed(until).await;
             let deadline = self.terms.deadline;
@@ -216,7 +217,8 @@ impl ReadRound<'_, '_> {
         looks.min().filter(|look| *look < self.terms.deadline)
     }
 
-    /// Hedges slow requests, within the hedging budget. A shared round does not wait for replicas that hang.
+    /// Hedges slow requests, within the hedging budget. A shared round does not wait for replicas that hang, nor does a
+    /// read repair that a reproposal can replace.
     async fn hedge(&mut self, flight: &mut InFlight<'_>) {
         for sent in flight.sent_mut() {
             while let Some(ReplicaRequest { job, .. }) = sent.requests.get(sent.hedged).copied() {
@@ -232,6 +234,8 @@ impl ReadRound<'_, '_> {
         let is_stuck = || self.due.is_empty() && flight.sent().iter().all(|sent| self.cluster.is_hung(sent.node));
         if self.is_shared && self.retry_at.is_none() && is_stuck() {
             self.reads[..self.active].iter_mut().for_each(|read| read.end(Err(ALONE)));
+        } else if self.reads.iter().any(CellRead::awaits_reproposal) && self.retry_at.is_none() && is_stuck() {
+            self.time_out();
         }
     }
 

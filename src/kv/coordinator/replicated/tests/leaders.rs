@@ -66,6 +66,22 @@ fn deposed_leaders_write_does_not_hide_successors() {
 }
 
 #[test]
+fn refused_read_repair_does_not_wait_for_a_replica_that_hangs() {
+    let trio = TestCluster::new();
+    append_unreplicated(&trio, "a");
+    trio.isolate(1);
+    let (updated, _) =
+        trio.execute(2, "k", Action::Change(NOOP_UPDATE, Params::default()), b"", ConsistencyLevel::Quorum);
+    updated.expect("two of three");
+    trio.heal();
+    for node in [1, 2] {
+        trio.lossy.lock().insert((node, 3));
+        *trio.links[usize::from(node) - 1].hung.lock() = Some(annulus_base::types::NodeNumber(3));
+    }
+    assert_eq!(trio.get(2, "k", ConsistencyLevel::Quorum).expect("two of three").as_deref(), Some("a"));
+}
+
+#[test]
 fn refused_read_repair_is_reproposed_before_reply() {
     let trio = TestCluster::new();
     append_unreplicated(&trio, "a");
