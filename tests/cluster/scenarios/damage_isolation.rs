@@ -170,9 +170,9 @@ fn command_that_finds_damage_runs_on_another_replica() {
         let key = find_key(&mut trio, |replicas| replicas[0] == executor) + "hash";
         let nodes = preference_list(&mut trio, &key);
         trio.write_flushed_hash(&key, nodes[0]);
-        damage_element(&trio.stop_for_damage(nodes[0]), ".table", "hash", 0);
-        trio.inject(Fault::Start(nodes[0]));
-        trio.world.advance(5 * SECOND);
+        // A node keeps its last memtable for reads.
+        trio.flush_memtable(nodes[0]);
+        damage_element(&trio.world.machine(node_name(nodes[0])).disk(), ".table", "hash", 0);
         assert_eq!(trio.persistence_field(nodes[0], "tables_damaged"), "0");
         assert_eq!(trio.ask(nodes[rank], &command.replace('#', &key)), expected, "{command}");
         assert_eq!(trio.persistence_field(nodes[0], "tables_damaged"), "1", "{command}");
