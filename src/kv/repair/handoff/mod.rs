@@ -99,7 +99,7 @@ struct DeliveryQueue {
     /// Where the next page starts; `None` at the start of a scan.
     from: Option<Vec<u8>>,
     not_before: Duration,
-    /// Number of consecutive scans with failures.
+    /// Number of consecutive scans with failures, since the last delivery.
     failures: u32,
     has_failed: bool,
     was_reachable: bool,
@@ -163,6 +163,9 @@ impl HintedHandoff {
                 queue.has_failed = true;
                 break;
             }
+        }
+        if !delivered.is_empty() {
+            queue.failures = 0;
         }
         if errors.refused > 0 || errors.failed > 0 {
             (queue.has_failed, queue.scanned_epoch) = (true, None);

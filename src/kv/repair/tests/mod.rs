@@ -291,6 +291,26 @@ fn reconnect_resets_the_backoff() {
 }
 
 #[test]
+fn delivery_resets_the_backoff() {
+    let mut local = TestNode::new(3);
+    (0..3000).for_each(|key| local.store_hint(AWAY, &key.to_string(), 10));
+    local.set_reachable(&[AWAY]);
+    local.set_behaviour(PeerBehaviour::RefusesRecords);
+    local.run_for(Duration::from_secs(200));
+    local.set_behaviour(PeerBehaviour::Accepts);
+    while local.delivered() == 0 {
+        local.machine.clock.advance(Duration::from_millis(100));
+        local.handoff.work();
+    }
+    local.set_behaviour(PeerBehaviour::RefusesRecords);
+    local.run_one_second();
+    assert!(local.count() > 0);
+    local.set_behaviour(PeerBehaviour::Accepts);
+    local.run_for(Duration::from_secs(10));
+    assert_eq!(local.count(), 0);
+}
+
+#[test]
 fn crash_before_removal_delivers_again() {
     let mut local = TestNode::new(3);
     local.store_hint(AWAY, "k", 10);
