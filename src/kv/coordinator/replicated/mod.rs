@@ -272,7 +272,10 @@ impl<'a> SegmentRun<'a> {
                 }
                 Ok(OpPlan::Local(local)) => {
                     match self.execute_op(&segment, CurrentOp { index, operation, local }, &mut writes).await {
-                        Err(Failure::Storage(_)) if self.leaves_to_others(local.partition) => Err(Failure::Moved),
+                        Err(Failure::Storage(_)) if self.leaves_to_others(local.partition) => {
+                            // A read would be planned for this node again.
+                            Err(if operation.action.is_write() { Failure::Moved } else { Failure::NotFirst })
+                        }
                         outcome => outcome,
                     }
                 }

@@ -34,6 +34,17 @@ const SHORT_TXNS_PER_BATCH: usize = 4;
 const READ_AHEAD_GROWTH: usize = 4;
 
 impl LockingTxn {
+    /// Leaves the transaction to another executor if this node's store has failed it, and others lead in its place.
+    pub(super) fn reroute_or_fail(&self, txns: &Transactions, failure: Failure) -> LockError {
+        if matches!(failure, Failure::Storage(_)) {
+            txns.leader.report_store_failure();
+            if !txns.may_lead_log(self.log) {
+                return LockError::Failed(Failure::NotFirst);
+            }
+        }
+        LockError::Failed(failure)
+    }
+
     /// Retries an aborted attempt here, or returns the transaction to its client's node. A retry takes the log back, so
     /// two executors with a slow script each would depose each other for ever.
     fn after_abort(&mut self, txns: &Transactions) -> Result<TurnResult, LockError> {
@@ -148,10 +159,7 @@ impl Transactions {
                 txn.run_alone();
                 Ok(TurnResult::Retry)
             }
-            Err(LockError::Failed(failure @ Failure::Storage(_))) => {
-                self.leader.report_store_failure();
-                Err(LockError::Failed(if self.may_lead_log(txn.log) { failure } else { Failure::NotFirst }))
-            }
+            Err(LockError::Failed(failure)) => Err(txn.reroute_or_fail(self, failure)),
             result => result,
         }
     }

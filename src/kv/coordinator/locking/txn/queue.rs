@@ -169,7 +169,7 @@ impl Transactions {
             }
             // Only the next recovery of the log has failed, which is no reason to say that this transaction may have run.
             Refusal::Failed(Failure::TimedOut(_) | Failure::Deposed | Failure::Moved) | Refusal::Later => LOCK_TIMEOUT,
-            Refusal::Failed(failure) => return Err(failure.into()),
+            Refusal::Failed(failure) => return Err(txn.reroute_or_fail(self, failure)),
             Refusal::Lagging(keys) => {
                 timeout_at(txn.deadline, self.repair_lagging(&keys)).await.unwrap_or(());
                 IN_TRANSFER
