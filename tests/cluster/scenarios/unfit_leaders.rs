@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use annulus_kv::ledger::Ledger;
 
-use crate::scenarios::key_locks_cluster::replicas_first;
+use crate::scenarios::key_locks_cluster::{KEY_IN_FIRST_SLOT, replicas_first};
 use crate::scenarios::schedules::preference_list;
 use crate::sim::application::{Application, assert_served};
 use crate::sim::cluster::Cluster;
@@ -140,6 +140,15 @@ fn replica_that_reaches_both_ends_of_a_cut_link_leads() {
         takes_over(&mut cluster, first);
         assert_ne!(info(&mut cluster, first, "coordinated_takeovers"), takeovers[first]);
     }
+}
+
+#[test]
+fn transaction_leaves_an_executor_that_reaches_only_its_origin() {
+    let (mut five, _) = found(5, 5349);
+    let [executor, origin, others @ ..]: [usize; 5] = replicas_first(&mut five, KEY_IN_FIRST_SLOT);
+    assert_eq!(five.ask(origin, "MSETNX a 1 b 2 c 3"), ":1\r\n");
+    others.into_iter().for_each(|other| five.inject(Fault::Cut(executor, other)));
+    assert_eq!(five.ask(origin, "MSETNX d 1 e 2 f 3"), ":1\r\n");
 }
 
 #[test]

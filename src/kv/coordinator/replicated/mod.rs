@@ -271,13 +271,8 @@ impl<'a> SegmentRun<'a> {
                     Ok(Outcome::Pending)
                 }
                 Ok(OpPlan::Local(local)) => {
-                    match self.execute_op(&segment, CurrentOp { index, operation, local }, &mut writes).await {
-                        Err(Failure::Storage(_)) if self.leaves_to_others(local.partition) => {
-                            // A read would be planned for this node again.
-                            Err(if operation.action.is_write() { Failure::Moved } else { Failure::NotFirst })
-                        }
-                        outcome => outcome,
-                    }
+                    let outcome = self.execute_op(&segment, CurrentOp { index, operation, local }, &mut writes).await;
+                    outcome.map_err(|failure| self.reroute_or_fail(&operation, local.partition, failure))
                 }
                 Err(failure) => Err(failure),
             };
@@ -730,11 +725,18 @@ impl<'a> SegmentRun<'a> {
         }
     }
 
-    /// Whether an operation that the store has just failed goes to another replica if it is planned again.
+    /// Leaves an operation to another replica if this node's store has failed it, and others coordinate in its place.
     #[cold]
-    fn leaves_to_others(&self, partition: PartitionId) -> bool {
+    fn reroute_or_fail(&self, operation: &Operation, partition: PartitionId, failure: Failure) -> Failure {
+        if !matches!(failure, Failure::Storage(_)) {
+            return failure;
+        }
         self.coordinator.roles().leader.report_store_failure();
-        self.batch.is_routed && self.cluster.avoids_own_disk(self.cluster.view().placement(partition))
+        if !self.batch.is_routed || !self.cluster.avoids_own_disk(self.cluster.view().placement(partition)) {
+            return failure;
+        }
+        // A read would be planned for this node again.
+        if operation.action.is_write() { Failure::Moved } else { Failure::NotFirst }
     }
 
     /// Waits for the transaction that has locked the key of `operation`.

@@ -34,15 +34,23 @@ const SHORT_TXNS_PER_BATCH: usize = 4;
 const READ_AHEAD_GROWTH: usize = 4;
 
 impl LockingTxn {
-    /// Leaves the transaction to another executor if this node's store has failed it, and others lead in its place.
+    /// Leaves the transaction to another executor if this node's store or links may be the cause of `failure`.
     pub(super) fn reroute_or_fail(&self, txns: &Transactions, failure: Failure) -> LockError {
-        if matches!(failure, Failure::Storage(_)) {
-            txns.leader.report_store_failure();
-            if !txns.may_lead_log(self.log) {
-                return LockError::Failed(Failure::NotFirst);
+        let cluster = &txns.cluster;
+        let has_substitute = match failure {
+            Failure::Storage(_) => {
+                txns.leader.report_store_failure();
+                !txns.may_lead_log(self.log)
             }
-        }
-        LockError::Failed(failure)
+            Failure::Unavailable(_) => !txns.is_log_leader(self.log),
+            _ if failure.is_timeout() => {
+                // Cut links are reported only a little later, and the origin of a forwarded attempt then finds another leader.
+                let has_hung_peer = || cluster.view().topology.members().iter().any(|it| cluster.is_hung(it.number));
+                !txns.is_log_leader(self.log) || self.id.is_some() && has_hung_peer()
+            }
+            _ => false,
+        };
+        LockError::Failed(if has_substitute { Failure::NotFirst } else { failure })
     }
 
     /// Retries an aborted attempt here, or returns the transaction to its client's node. A retry takes the log back, so

@@ -137,6 +137,7 @@ impl Transactions {
     /// Fails, or prepares the next request for the locks.
     async fn on_refusal(&self, txn: &mut LockingTxn, refusal: Refusal) -> Result<(), LockError> {
         let cluster = &self.cluster;
+        tracing::debug!(log = txn.log.0, ?refusal, "a transaction has not got its locks");
         txn.position = Position::Outside;
         // Slow replicas may still be sending the strings.
         txn.reads_values &= matches!(refusal, Refusal::Deferred);
@@ -187,7 +188,8 @@ impl Transactions {
     async fn on_timeout(&self, txn: &mut LockingTxn, text: &str) -> Result<(), LockError> {
         // A ticket would hold up its batch meanwhile.
         txn.position = Position::Outside;
-        let progress = self.check_progress(txn.holder_query(), txn.begun, Failure::not_executed(text)).await?;
+        let progress = self.check_progress(txn.holder_query(), txn.begun, Failure::not_executed(text)).await;
+        let progress = progress.map_err(|failure| txn.reroute_or_fail(self, failure))?;
         txn.deadline = progress + self.cluster.options().timeout;
         txn.first_refusal = None;
         Ok(())
