@@ -163,7 +163,9 @@ impl Transactions {
             }
             Refusal::Conflict => return Err(LockError::NeedsGlobalLog),
             Refusal::TooLarge => return Err(LockError::TooLarge),
-            Refusal::Failed(Failure::TimedOut(_) | Failure::Deposed | Failure::Moved) | Refusal::Later
+            // It may still have a ballot, under which it cannot recover the log.
+            Refusal::Failed(Failure::Moved) if !self.is_log_leader(txn.log) => return Err(Failure::NotFirst.into()),
+            Refusal::Failed(Failure::TimedOut(_) | Failure::Deposed) | Refusal::Later
                 if self.log_ballot(txn.log).is_none() && !self.is_log_leader(txn.log) =>
             {
                 return Err(Failure::NotFirst.into());
