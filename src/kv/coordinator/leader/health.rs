@@ -143,6 +143,11 @@ impl Cluster {
         self.unfit_nodes().is_some_and(|unfit| unfit.has_bad_disk(node))
     }
 
+    /// Whether this node is at either end of a cut link.
+    pub(in crate::coordinator) fn has_cut_links(&self) -> bool {
+        self.unfit_nodes().is_some_and(|unfit| unfit.health(self.me()).cut_links > 0)
+    }
+
     /// Whether the disk of `node`, which may be this one, is not worth waiting for. It is while a majority needs it.
     pub(in crate::coordinator) fn has_slow_disk(&self, node: NodeNumber) -> bool {
         self.unfit_nodes().is_some_and(|unfit| unfit.dispensable.contains(&node))

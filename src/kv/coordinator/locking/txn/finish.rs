@@ -42,12 +42,11 @@ impl LockingTxn {
                 txns.leader.report_store_failure();
                 !txns.may_lead_log(self.log)
             }
-            Failure::Unavailable(_) => !txns.is_log_leader(self.log),
-            _ if failure.is_timeout() => {
-                // Cut links are reported only a little later, and the origin of a forwarded attempt then finds another leader.
-                let has_hung_peer = || cluster.view().topology.members().iter().any(|it| cluster.is_hung(it.number));
-                !txns.is_log_leader(self.log) || self.id.is_some() && has_hung_peer()
-            }
+            // Only the origin of a forwarded attempt has other links.
+            _ if self.id.is_none() => false,
+            Failure::Unavailable(_) => cluster.has_cut_links() && !txns.is_log_leader(self.log),
+            // Cut links are reported only a little later.
+            _ if failure.is_timeout() => cluster.view().topology.members().iter().any(|it| cluster.is_hung(it.number)),
             _ => false,
         };
         LockError::Failed(if has_substitute { Failure::NotFirst } else { failure })
