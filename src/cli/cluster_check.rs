@@ -19,7 +19,7 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The errors of a node that serves, but cannot complete the check now.
-const TRANSIENT_ERRORS: [&str; 5] = ["BUSY ", "TIMEOUT ", "TRYAGAIN ", "UNAVAILABLE ", "ERR max number of clients"];
+const TRANSIENT_ERRORS: [&str; 4] = ["BUSY ", "TIMEOUT ", "TRYAGAIN ", "UNAVAILABLE "];
 /// The exit code if the user may not reserve. It is also that of release 0.3.0, which lacks the flag.
 const CANNOT_RESERVE: u8 = 2;
 
@@ -84,6 +84,10 @@ pub fn run_cluster_check(address: &str, flags: &ArgMatches) -> Result<ExitCode, 
             drop(writeln!(io::stderr(), "annulus: --reserve needs a user with +ring|reserve"));
             return Ok(ExitCode::from(CANNOT_RESERVE));
         }
+        Err(error) if may_be_full(&error) => {
+            let hint = "A node at max-clients cannot run it: ask another node with --at, or use this one's /health";
+            return Err(failed(io::Error::new(error.kind(), format!("{error}. {hint}"))));
+        }
         verdict => verdict.map_err(failed)?,
     };
     let output = if flags.get_flag("json") { format!("{verdict:#}") } else { describe(&verdict, is_stop) };
@@ -114,12 +118,18 @@ fn fail_on_advisories(mut verdict: Value) -> io::Result<Value> {
     Ok(verdict)
 }
 
-/// Whether the node may be serving quorums, and may answer the next time. A reset can overtake the reply at `max-clients`.
+/// Whether the node may be serving quorums, and may answer the next time.
 fn is_transient(error: &io::Error) -> bool {
-    use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, TimedOut, UnexpectedEof};
+    let is_listed = |reply: &str| TRANSIENT_ERRORS.iter().any(|start| reply.starts_with(start));
+    may_be_full(error) || error.kind() == io::ErrorKind::TimedOut || ErrorReply::text_of(error).is_some_and(is_listed)
+}
+
+/// Whether the node may be at `max-clients`. A reset can overtake its reply.
+fn may_be_full(error: &io::Error) -> bool {
+    use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
     match ErrorReply::text_of(error) {
-        Some(reply) => TRANSIENT_ERRORS.iter().any(|start| reply.starts_with(start)),
-        None => matches!(error.kind(), BrokenPipe | ConnectionAborted | ConnectionReset | TimedOut | UnexpectedEof),
+        Some(reply) => reply.starts_with("ERR max number of clients"),
+        None => matches!(error.kind(), BrokenPipe | ConnectionAborted | ConnectionReset | UnexpectedEof),
     }
 }
 

@@ -205,6 +205,15 @@ async fn call_unless(client: &mut NodeClient, words: &[&str], errors: &[&str]) -
     }
 }
 
+/// Describes the failure of an `action` at `address`, and names that only once.
+pub(crate) fn failure_at(action: &str, address: &str, why: &str) -> String {
+    if why.contains(address) {
+        format!("cannot {action}: {why}")
+    } else {
+        format!("cannot {action} at {address}: {why}")
+    }
+}
+
 fn wrong_target(why: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, why)
 }

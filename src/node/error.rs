@@ -228,7 +228,7 @@ impl Error {
     #[must_use]
     pub fn exit_code(&self) -> ExitCode {
         match self {
-            Error::Asked | Error::Left { .. } | Error::Removed { .. } => ExitCode::SUCCESS,
+            Error::Asked | Error::Left { .. } => ExitCode::SUCCESS,
             Error::Config(_)
             | Error::Empty { .. }
             | Error::NoData { .. }

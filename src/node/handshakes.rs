@@ -43,7 +43,8 @@ pub(super) async fn test_for_check(admin: &NodeAdmin, stopping: &BTreeSet<NodeNu
     } else {
         nodes.extend(stopping.iter().filter_map(|node| topology.member(*node)).map(|member| member.id));
     }
-    let restart = async { if is_stopping { test_restart(admin, &topology, &nodes).await } else { None } };
+    let tests_restart = is_stopping || stopping.is_empty();
+    let restart = async { if tests_restart { test_restart(admin, &topology, &nodes).await } else { None } };
     let (failures, restart_problems) = tokio::join!(admin.peers.probe(&nodes), restart);
     HandshakeReport { failures: describe(&topology, failures), restart_problems }
 }

@@ -9,6 +9,7 @@ use std::{io, thread};
 use crate::bootstrap::{all_are_connected, start_cluster, wait_until};
 use crate::client_memory::metric;
 use crate::command_line::annulus;
+use crate::restore_live::run;
 use crate::server::Server;
 
 pub(crate) fn run_at(server: &Server, words: &[&str]) -> String {
@@ -279,4 +280,35 @@ fn near_miss_of_a_url_gets_a_warning() {
     }
     let (code, output) = annulus(&["backups", "--from", "s3:/bucket"]);
     assert!(code == Some(2) && output.contains("write s3://BUCKET/PATH"), "{output}");
+}
+
+#[test]
+fn keep_does_not_count_backups_of_an_unfinished_restore() {
+    let node = Server::start();
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let backups = directory.path().to_str().expect("a short path");
+    let back_up = |changes: &str| {
+        run(&node, changes);
+        run_at(&node, &["backup", "--to", backups, "--keep", "2"]);
+        let (_, listing) = annulus(&["backups", "--from", backups]);
+        Vec::from_iter(listing.lines().skip(1).filter_map(|row| row.split_whitespace().nth(1))).join(" ")
+    };
+    back_up("MSET a 1 b 1 c 1");
+    back_up("SET d 1");
+    assert_eq!(back_up("FLUSHALL; SET annulus:unfinished-restore {}"), "3 4 1");
+    assert_eq!(back_up("SET a 1"), "3 4 1 2");
+    assert_eq!(back_up("FLUSHALL"), "4 1 2 0");
+    // The partial backup may have writes that no other has.
+    assert_eq!(back_up("PING"), "4 2 0 0");
+    assert_eq!(back_up("SET a 1"), "0 1");
+}
+
+#[test]
+fn export_refuses_what_is_not_a_file() {
+    let node = Server::start();
+    let at = format!("127.0.0.1:{}", node.port());
+    for (to, hint) in [("-", "standard output"), ("s3://bucket/dump.rdb", "only a local file")] {
+        let (code, output) = annulus(&["export", to, "--at", &at]);
+        assert!(code == Some(2) && output.contains(hint), "{output}");
+    }
 }

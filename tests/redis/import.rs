@@ -333,9 +333,9 @@ fn output_of_redis_cli_is_imported_from_a_file_or_a_pipe() {
     assert_eq!(import_bytes(server.port(), &dump), (Some(0), "2 keys imported\n".to_owned()));
     client.check(&[("GET text", "$5\r\nhello\r\n"), ("FLUSHALL", "+OK\r\n")]);
 
-    let pipe = |bytes: &[u8]| {
+    let pipe = |name: &str, bytes: &[u8]| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_annulus"));
-        command.args(["import", "-", "--at", &format!("127.0.0.1:{}", server.port())]);
+        command.args(["import", name, "--at", &format!("127.0.0.1:{}", server.port())]);
         let mut process =
             command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("it starts");
         process.stdin.take().expect("a pipe").write_all(bytes).expect("it reads its input");
@@ -346,12 +346,15 @@ fn output_of_redis_cli_is_imported_from_a_file_or_a_pipe() {
         (&dump[..dump.len() - 50], "standard input is truncated"),
         (&dump.repeat(2)[..], "bytes of unknown data after the end marker"),
     ] {
-        let (code, text) = pipe(bytes);
+        let (code, text) = pipe("-", bytes);
         assert!(code == Some(2) && text.contains(expected), "{text}");
     }
     client.check(&[("DBSIZE", ":0\r\n")]);
-    assert_eq!(pipe(&dump), (Some(0), String::new()));
-    client.check(&[("GET text", "$5\r\nhello\r\n")]);
+    assert!(pipe("/dev/null", &[]).1.contains("annulus import - < PIPE"));
+    for name in ["-", "/dev/stdin"] {
+        assert_eq!(pipe(name, &dump), (Some(0), String::new()));
+        client.check(&[("GETDEL text", "$5\r\nhello\r\n")]);
+    }
 }
 
 #[test]

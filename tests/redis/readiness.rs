@@ -201,6 +201,7 @@ fn node_at_max_clients_fails_only_a_strict_check() {
     client.check(&[("CONFIG SET max-clients 1", "+OK\r\n")]);
     expect_advisory(&nodes[0], &nodes[1], PROBLEM);
     expect_shown(&nodes[0], &nodes[1], PROBLEM, "annulus_connections_at_limit 1");
+    expect_status(&nodes[1], "--check", 1, "ask another node");
     client.check(&[("CONFIG SET max-clients 10", "+OK\r\n")]);
     expect_status(&nodes[0], "--check --strict --wait 60", 0, "report no problem");
     expect_status(&nodes[0], "--can-stop --strict", 2, "--strict");
@@ -219,6 +220,14 @@ fn too_few_replicas_fail_only_a_strict_check() {
         node.connect().check(&[(&format!("RING REPLICAS {}", nodes.len()), "+OK\r\n")]);
         expect_status(node, "--check --strict --wait 60", 0, "report no problem");
     }
+}
+
+#[test]
+fn single_replica_on_several_nodes_fails_only_a_strict_check() {
+    let nodes = start_cluster(&[]);
+    expect_status(&nodes[0], "--check --wait 60", 0, "report no problem");
+    nodes[0].connect().check(&[("RING REPLICAS 1", "+OK\r\n")]);
+    expect_advisory(&nodes[0], &nodes[0], "keys in dc1 have only 1 replica");
 }
 
 #[test]

@@ -190,10 +190,31 @@ fn changed_default_user_is_restored() {
         run(&node, "ACL SETUSER default -get >new");
         restore(&node, path(&backup), "--pass new --existing keep --parts users", 0, "is restored");
         assert!(node.connect().line("PING").starts_with("-NOAUTH"));
-        restore(&node, path(&backup), "--pass new --existing replace --parts users", 0, "is restored");
-        run(&node, "GET a; CONFIG SET requirepass own");
+        let advice = "ACL SETUSER default on requirepass";
+        restore(&node, path(&backup), "--pass new --existing replace --parts users", 0, advice);
+        assert!(node.connect().line("PING").starts_with("-NOAUTH"));
+        run(&node, &format!("AUTH new; GET a; {advice}"));
+        run(&node, "GET a; CONFIG SET requirepass own; ACL SETUSER default -get");
+        let output = restore(&node, path(&backup), "--pass own --existing replace --parts users", 0, "is restored");
+        assert!(!output.contains(advice), "{output}");
         run(&node, "AUTH own; GET a");
     }
+}
+
+#[test]
+fn restore_never_opens_the_default_user() {
+    let node = Server::start();
+    run(&node, "ACL SETUSER admin on >word ~* +@all; ACL SETUSER default nopass resetkeys ~a -set");
+    let (backup, _) = back_up(&node, &["--user", "admin", "--pass", "word"]);
+    let flags = "--user admin --pass word --existing replace --parts users";
+    for change in ["off", "on >new ~b (+set ~*)"] {
+        run(&node, &format!("AUTH admin word; ACL SETUSER default {change}"));
+        restore(&node, path(&backup), flags, 0, "ACL SETUSER default on nopass");
+        assert!(node.connect().line("PING").starts_with("-NOAUTH"), "{change}");
+    }
+    let mut client = node.connect();
+    client.check(&[("AUTH new", "+OK\r\n"), ("GET a", "$-1\r\n")]);
+    assert!(["GET b", "SET a 1"].iter().all(|line| client.line(line).starts_with("-NOPERM")));
 }
 
 #[test]

@@ -10,7 +10,7 @@ use std::time::Duration;
 use annulus::cli::Decommission;
 use rustix::process::Signal;
 
-use crate::bootstrap::{all_are_connected, cluster_info, start_cluster_of, wait_until};
+use crate::bootstrap::{all_are_connected, cluster_info, start_cluster, start_cluster_of, wait_until};
 use crate::command_line::annulus;
 use crate::restore_live::{back_up, path, run};
 use crate::server::Server;
@@ -96,6 +96,7 @@ fn no_tool_acts_on_a_redis() {
         let sent: Vec<String> = commands.try_iter().collect();
         assert_eq!(sent, ["HELLO", "RING"], "{line}: {output}");
         assert!(code == Some(1) && output.contains(&format!("{redis} is not an Annulus node")), "{line}: {output}");
+        assert_eq!(output.matches(&redis).count(), 1, "{line}: {output}");
     }
 }
 
@@ -232,7 +233,8 @@ fn last_words(node: &mut Server) -> [String; 4] {
     let (code, at_start) = node.wait_until_it_ends();
     assert_eq!(code, Some(0), "{at_start}");
     let data = node.data().display().to_string();
-    let (_, leave) = tool(&format!("leave --data {data}"));
+    let (code, leave) = tool(&format!("leave --data {data}"));
+    assert_eq!(code, Some(i32::from(leave.contains("Keep"))), "{leave}");
     let (_, recover) = tool(&format!("recover --lost other --data {data}"));
     [at_removal, at_start, leave, recover]
 }
@@ -255,7 +257,7 @@ fn data_can_be_deleted_only_after_a_handover() {
         Decommission { place: address(&nodes[3]), password: String::new(), nodes: vec![name], is_forced: false };
     let mut progress = String::new();
     removal.run(&mut |line| progress += line).expect("three nodes remain");
-    assert!(progress.contains("was down, so it may have writes"), "{progress}");
+    assert!(progress.contains("no handover is recorded"), "{progress}");
     nodes[0].start_again_without_waiting(&[]);
     for words in last_words(&mut nodes[0]) {
         assert!(!words.contains("can be deleted") && words.contains("without a recorded handover"), "{words}");
@@ -266,4 +268,33 @@ fn data_can_be_deleted_only_after_a_handover() {
     for words in last_words(&mut nodes[1]) {
         assert!(words.contains("can be deleted") && !words.contains("without a recorded handover"), "{words}");
     }
+}
+
+#[test]
+fn leave_fails_if_the_node_is_removed_without_a_handover() {
+    let nodes = start_cluster_of(4, &[]);
+    wait_until("that all are connected", || all_are_connected(&nodes));
+    let mut tools = [["--data", &nodes[0].data().display().to_string()], ["--at", &address(&nodes[0])]].map(|flags| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_annulus"));
+        command.arg("leave").args(flags).stdout(Stdio::piped()).stderr(Stdio::piped());
+        command.spawn().expect("the program was built")
+    });
+    for tool in &mut tools {
+        tool.stdout.as_mut().expect("it is piped").read_exact(&mut [0]).expect("it reports progress");
+    }
+    nodes[0].stand_still();
+    for tool in tools {
+        let output = tool.wait_with_output().expect("it ends");
+        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        assert!(output.status.code() == Some(1) && text.contains("handover") && text.contains("Keep"), "{text}");
+        assert!(!text.contains("has left the cluster"), "{text}");
+    }
+}
+
+#[test]
+fn leave_by_address_succeeds_after_a_handover() {
+    let nodes = start_cluster(&[]);
+    wait_until("that all are connected", || all_are_connected(&nodes));
+    let (code, output) = tool(&format!("leave --force --at {}", address(&nodes[0])));
+    assert!(code == Some(0) && output.ends_with("has left the cluster\n"), "{output}");
 }

@@ -200,10 +200,13 @@ async fn run_backup(flags: &ArgMatches) -> Result<()> {
         for id in expired.deleted {
             print(&format!("deleted backup {id}"));
         }
-        if let Some(id) = expired.spared {
+        if manifest.is_partial {
+            warn("--keep deletes no backup while a restore is unfinished");
+        }
+        for id in expired.spared {
             warn(&format!(
-                "backup {id} is kept in spite of --keep, because no later one has keys. If the cluster is meant to be \
-                 empty, delete it with `annulus backups --delete`"
+                "backup {id} is kept in spite of --keep, because later ones are empty or were taken during a restore. If \
+                 the cluster is meant to be empty, delete it with `annulus backups --delete`"
             ));
         }
         free_space(&location).await

@@ -120,6 +120,7 @@ async fn write_objects(
         users,
         settings,
         has_default_settings,
+        is_partial: snapshot.has_unfinished_restore(),
     })
 }
 

@@ -46,6 +46,14 @@ impl From<WriteError> for BackupError {
 
 /// Starts the file of an export.
 pub(super) fn create_dump(path: &Path, field_ttls: Option<FieldTtls>) -> Result<RdbWriter<StagedFile>> {
+    let name = path.to_string_lossy();
+    if name == "-" {
+        return Err(BackupError::Refused("export cannot write to standard output; name a file".to_owned()));
+    }
+    if name.contains("://") {
+        let why = format!("cannot write {name}: export writes only a local file. For S3, use `annulus backup --to`");
+        return Err(BackupError::Refused(why));
+    }
     let file = StagedFile::create(path);
     let file = file.map_err(|error| BackupError::Refused(format!("cannot write {}: {error}", path.display())))?;
     Ok(RdbWriter::new(file, field_ttls))

@@ -45,6 +45,9 @@ pub(super) struct Manifest {
     /// Whether `settings` is empty because the cluster had none. Releases up to 0.3.0 do not record that.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) has_default_settings: bool,
+    /// Whether it was taken during a restore, and so may lack keys. Releases up to 0.4.0 do not record that.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_partial: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -33,6 +33,7 @@ use crate::backup::restore_options::{Part, RestoreOptions};
 use crate::backup::verify::verify;
 use crate::client::unexpected_reply;
 use crate::import::{KeySender, RdbPair, ReadAt as _, display_key, key_id};
+use crate::target::failure_at;
 
 /// How often progress is recorded in the cluster.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(500);
@@ -142,7 +143,7 @@ async fn restore_under_claim(
 }
 
 fn unusable(place: &str, error: &std::io::Error) -> BackupError {
-    BackupError::Failed(format!("cannot use the node at {place}: {error}"))
+    BackupError::Failed(failure_at("use the node", place, &error.to_string()))
 }
 
 /// Refuses to choose among the backups of several clusters, where the latest one might be that of a test cluster.

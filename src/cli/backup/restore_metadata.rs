@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::io;
 
 use annulus_base::types::plain;
+use annulus_frontend::command::BUILT_IN_DEFAULT;
 use annulus_frontend::session::DEFAULT_USER;
 use annulus_script::LibrarySource;
 use redis_protocol::resp2::types::OwnedFrame;
@@ -13,8 +14,11 @@ use crate::backup::error::{BackupError, Result};
 use crate::backup::manifest::{Base64, Manifest};
 use crate::backup::progress::{print, warn};
 use crate::backup::restore_options::{Part, RestoreOptions};
-use crate::client::unexpected_reply;
+use crate::client::{pairs, unexpected_reply};
 use crate::import::{KeySender, WriteMode, display_key};
+
+/// Like the rule `reset`, but they leave the passwords and `off`.
+const RESET_PERMISSIONS: [&[u8]; 4] = [b"resetkeys", b"resetchannels", b"clearselectors", b"-@all"];
 
 /// Each method does nothing unless its part is selected, and returns how many refused changes it has skipped.
 #[derive(Clone, Copy)]
@@ -115,8 +119,20 @@ impl MetadataRestore<'_> {
         users.sort_by_key(|user| user.name.0 == own);
         let mut skipped = 0;
         for user in users {
-            let mut words: Vec<&[u8]> = vec![b"ACL", b"SETUSER", &user.name.0, b"reset"];
-            words.extend(user.rules.0.split(|byte| *byte == b' '));
+            let mut rules = Vec::from_iter(user.rules.0.split(|byte| *byte == b' '));
+            let mut words: Vec<&[u8]> = vec![b"ACL", b"SETUSER", &user.name.0];
+            let opening = if user.name.0 == DEFAULT_USER { opening_rule(target, &rules).await } else { None };
+            if let Some(rule) = opening {
+                warn(&format!(
+                    "the user `default` keeps its password, and stays off if it is off, because the backup could let \
+                     anyone log in. To remove that password, run: ACL SETUSER default on {rule}"
+                ));
+                rules.retain(|it| *it != b"on" && *it != rule.as_bytes());
+                words.extend(RESET_PERMISSIONS);
+            } else {
+                words.push(b"reset");
+            }
+            words.extend(rules);
             skipped += self.change(target, &format!("set the user `{}`", display_key(&user.name.0)), &words).await?;
         }
         Ok(skipped)
@@ -169,6 +185,22 @@ impl MetadataRestore<'_> {
         let skipping = if is_refused { "\nWith --skip-refused it goes on without that." } else { "" };
         Err(BackupError::Failed(format!("{problem}{skipping}")))
     }
+}
+
+/// Returns the one of `rules` that may let anyone log in as the default user, unless the user is open or has that rule already.
+/// `requirepass` counts, because no node reveals whether it has one. What the tool may not read counts as the unsafe case.
+async fn opening_rule(target: &mut KeySender, rules: &[&[u8]]) -> Option<&'static str> {
+    let has = |rule: &str| rules.contains(&rule.as_bytes());
+    let rule = ["nopass", "requirepass"].into_iter().find(|rule| has("on") && has(rule))?;
+    let user = target.call_with_retry(&[b"ACL", b"GETUSER", DEFAULT_USER]).await.map(pairs).unwrap_or_default();
+    let has_flag = |flag: &str| user["flags"].as_array().is_some_and(|flags| flags.iter().any(|it| it == flag));
+    if has_flag("on") && has_flag("nopass") {
+        return None;
+    }
+    let Ok(stored) = target.call_with_retry(&[b"BACKUP", b"USERS"]).await.map(pairs) else { return Some(rule) };
+    let current = stored["default"].as_str().map_or(BUILT_IN_DEFAULT, str::as_bytes);
+    let has_already = |rule: &str| current.split(|byte| *byte == b' ').any(|it| it == rule.as_bytes());
+    if has_already("on") && has_already(rule) { None } else { Some(rule) }
 }
 
 fn quoted(names: &[&[u8]]) -> String {

@@ -36,37 +36,56 @@ pub(super) async fn renew_lease(location: &Location, id: &str) -> Infallible {
 }
 
 /// The outcome of [`expire`], as ids of backups.
+#[derive(Default)]
 pub(super) struct Expired {
     pub(super) deleted: Vec<String>,
-    /// The latest backup with keys, if only that has saved it.
-    pub(super) spared: Option<String>,
+    /// Those that stay only because they are the latest with keys.
+    pub(super) spared: Vec<String>,
 }
 
-/// Deletes the manifests of all but the `keep` latest backups of the cluster of `own`, which always stays. The latest backup
+/// Deletes the manifests of the backups of the cluster of `own` that are older than its `keep` latest ones. The latest backup
 /// with keys stays too: scheduled backups go on after a FLUSHALL.
+///
+/// They also go on during the restore that follows. So a partial backup deletes nothing, and takes the place of no other.
 pub(super) async fn expire(location: &Location, own: &Manifest, keep: usize) -> Result<Expired> {
-    let mut ids = Vec::new();
-    let mut latest_with_keys = (own.keys() > 0).then(|| own.id.clone());
+    if own.is_partial {
+        return Ok(Expired::default());
+    }
+    let mut backups = vec![Summary::of(own)];
     for id in Manifest::list(location).await? {
         match Manifest::load(location, &id).await {
-            Ok(manifest) if manifest.cluster == own.cluster && id != own.id => {
-                if manifest.keys() > 0 {
-                    latest_with_keys = latest_with_keys.max(Some(id.clone()));
-                }
-                ids.push(id);
-            }
+            Ok(manifest) if manifest.cluster == own.cluster && id != own.id => backups.push(Summary::of(&manifest)),
             Ok(_) | Err(BackupError::Damaged { .. }) => {}
             Err(error) => return Err(error),
         }
     }
-    ids.truncate((ids.len() + 1).saturating_sub(keep));
+    backups.sort_by(|one, other| one.id.cmp(&other.id));
+    let complete = || backups.iter().rev().filter(|backup| !backup.is_partial);
+    let Some(oldest_kept) = complete().nth(keep.saturating_sub(1)) else { return Ok(Expired::default()) };
+    // A partial backup may have the only copy of later writes.
+    let with_keys = [complete().find(|backup| backup.has_keys), backups.iter().rfind(|backup| backup.has_keys)];
     // A later backup can have finished first.
-    ids.retain(|id| *id < own.id);
-    let spared = ids.iter().position(|id| Some(id) == latest_with_keys.as_ref()).map(|index| ids.remove(index));
-    for id in &ids {
+    let old = backups.iter().map(|backup| backup.id.clone()).filter(|id| *id < oldest_kept.id && *id < own.id);
+    let (spared, deleted): (Vec<_>, Vec<_>) = old.partition(|id| with_keys.iter().flatten().any(|it| it.id == *id));
+    for id in &deleted {
         location.delete(MANIFESTS, id).await?;
     }
-    Ok(Expired { deleted: ids, spared })
+    Ok(Expired { deleted, spared })
+}
+
+/// What [`expire`] needs of a manifest.
+struct Summary {
+    id: String,
+    is_partial: bool,
+    has_keys: bool,
+}
+
+impl Summary {
+    fn of(manifest: &Manifest) -> Summary {
+        // The marker of the restore does not count.
+        let has_keys = manifest.keys() > u64::from(manifest.is_partial);
+        Summary { id: manifest.id.clone(), is_partial: manifest.is_partial, has_keys }
+    }
 }
 
 /// The outcome of [`collect_garbage`].

@@ -19,7 +19,7 @@ use crate::backup::progress::warn;
 use crate::backup::restore_marker::MARKER_KEY;
 use crate::client::{ErrorReply, NodeClient, pairs, unexpected_reply};
 use crate::import::encode_request;
-use crate::target::Target;
+use crate::target::{Target, failure_at};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -51,13 +51,14 @@ pub(super) struct Snapshot {
     /// The keys read so far whose further concurrent values were left out.
     pub(super) keys_with_siblings: AtomicU64,
     has_unfinished_import: AtomicBool,
+    has_unfinished_restore: AtomicBool,
 }
 
 impl Snapshot {
     /// Takes a snapshot of the cluster of the node at `place`. A request that was sent is awaited in spite of
     /// `interrupt`, because only its reply allows the snapshot to be released.
     pub(super) async fn start(place: &str, access: &Access, interrupt: &CancellationToken) -> Result<Arc<Snapshot>> {
-        let failed = |why: &str| BackupError::Failed(format!("cannot start a snapshot at {place}: {}", plain(why)));
+        let failed = |why: &str| BackupError::Failed(failure_at("start a snapshot", place, &plain(why)));
         let target = Target::first_cluster(access);
         let begun = Instant::now();
         let (libraries, reply) = loop {
@@ -90,6 +91,7 @@ impl Snapshot {
                 target: target.clone(),
                 keys_with_siblings: AtomicU64::new(0),
                 has_unfinished_import: AtomicBool::new(false),
+                has_unfinished_restore: AtomicBool::new(false),
             })
         };
         parse().map(Arc::new).ok_or_else(|| failed(&unexpected_reply().to_string()))
@@ -106,7 +108,14 @@ impl Snapshot {
     pub(super) async fn detect_restore(&self) -> Result<bool> {
         let is_marker = |piece: &Piece| piece.database == 0 && piece.key == MARKER_KEY;
         let decide = |pieces: &[Piece]| pieces.iter().find(|it| is_marker(it) || it.database > 0).map(is_marker);
-        self.search_slot(hash_slot(MARKER_KEY).0, decide).await
+        let is_found = self.search_slot(hash_slot(MARKER_KEY).0, decide).await?;
+        self.has_unfinished_restore.store(is_found, Ordering::Relaxed);
+        Ok(is_found)
+    }
+
+    /// Returns what [`Snapshot::detect_restore`] has found.
+    pub(super) fn has_unfinished_restore(&self) -> bool {
+        self.has_unfinished_restore.load(Ordering::Relaxed)
     }
 
     /// Reads the pages of `slot` until `decide` has an answer.

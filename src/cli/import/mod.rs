@@ -33,7 +33,7 @@ use std::time::Duration;
 
 use annulus_base::types::plain;
 use annulus_env::Clock as _;
-use annulus_env::os::{OsClock, OsDisk};
+use annulus_env::os::{OsClock, OsDisk, is_special_file};
 use annulus_node::Error;
 use tokio::runtime::Builder;
 use tokio::time::Instant;
@@ -114,7 +114,11 @@ impl Import {
     /// # Errors
     /// As for [`Import::run`].
     pub fn run_with(&self, access: &Access, print: &mut dyn FnMut(&str)) -> Result<Imported, Error> {
-        let is_piped = self.dump.as_os_str() == "-";
+        let is_piped = ["-", "/dev/stdin", "/dev/fd/0"].iter().any(|name| self.dump.as_os_str() == *name);
+        if !is_piped && is_special_file(&self.dump) {
+            let what = "is not a regular file; pass a pipe as standard input, with `annulus import - < PIPE`";
+            return Err(Error::Dump { path: self.dump.clone(), what: what.to_owned() });
+        }
         let path = if is_piped { PathBuf::from("standard input") } else { self.dump.clone() };
         let bad_dump = |error: RdbError| Error::Dump { path: path.clone(), what: error.to_string() };
         let file = if is_piped { RdbReader::spool(&mut io::stdin()) } else { RdbReader::open(&OsDisk, &self.dump) };

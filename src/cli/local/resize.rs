@@ -32,7 +32,7 @@ impl LocalCluster {
         let target = Target::node_of(&self.node_data(asked), access)?;
         // An explicit node count overrides the replication factor, so force the removal.
         let decommission = Decommission { place: address, password: String::new(), nodes: names, is_forced: true };
-        decommission.run_async(&target, &mut |line| print_flushed(&format!("  {line}\n"))).await?;
+        decommission.run_async(&target, None, &mut |line| print_flushed(&format!("  {line}\n"))).await?;
         while running.iter_mut().any(|node| plan.leave.contains(&node.number) && matches!(node.child.ended(), Ok(None)))
         {
             sleep(POLL_INTERVAL).await;

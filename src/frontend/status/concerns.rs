@@ -30,6 +30,7 @@ pub enum Remedy {
     Unpause,
     RaiseClientLimit,
     AddReplicas,
+    RaiseFactor,
 }
 
 impl Remedy {
@@ -73,6 +74,7 @@ impl Remedy {
             Remedy::AddReplicas => {
                 "wait for a rebalancing to end; otherwise add nodes, or lower the factor with `RING REPLICAS`"
             }
+            Remedy::RaiseFactor => "raise the replication factor with `RING REPLICAS`",
         }
     }
 }

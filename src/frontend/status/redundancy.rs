@@ -11,6 +11,8 @@ pub struct Redundancy {
     factor: usize,
     /// The fewest replicas that any partition has there.
     replicas: usize,
+    /// Whether some keys have no second replica anywhere, although the cluster has a node for it.
+    has_single_copies: bool,
 }
 
 impl Redundancy {
@@ -28,17 +30,23 @@ impl Redundancy {
             members.filter(|member| member.dc == dc).count()
         };
         let replicas = topology.partitions().iter().map(count).min().unwrap_or(0);
-        Redundancy { dc: dc.to_owned(), factor: usize::from(topology.replicas_in(dc)), replicas }
+        let has_single_copies = topology.members().iter().filter(|it| it.weight > 0 && !it.is_leaving).count() > 1
+            && topology.partitions().iter().any(|partition| partition.replicas.len() == 1);
+        Redundancy { dc: dc.to_owned(), factor: usize::from(topology.replicas_in(dc)), replicas, has_single_copies }
     }
 
     pub(super) fn missing(&self) -> usize {
         self.factor.saturating_sub(self.replicas)
     }
 
-    /// Returns an advisory if replicas are missing.
+    /// Returns an advisory if replicas are missing, or if the factor leaves no redundancy.
     #[must_use]
     pub fn advisory(&self) -> Option<Warning> {
-        let Redundancy { dc, factor, replicas } = self;
+        let Redundancy { dc, factor, replicas, has_single_copies } = self;
+        if (*factor, *replicas) == (1, 1) && *has_single_copies {
+            let text = format!("keys in {dc} have only 1 replica, so the loss of a node loses data");
+            return Some(Warning { text, remedy: Remedy::RaiseFactor });
+        }
         (self.missing() > 0).then(|| Warning {
             text: format!("keys in {dc} have only {replicas} of {factor} replicas"),
             remedy: Remedy::AddReplicas,

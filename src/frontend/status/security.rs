@@ -39,8 +39,8 @@ pub struct ReloadStatus {
 pub struct HandshakeReport {
     /// Why a new connection would fail, by member.
     pub failures: BTreeMap<NodeNumber, String>,
-    /// Set if the node is to stop, and its files of secrets or certificates differ from those in use: what would go wrong
-    /// after a restart.
+    /// Set if its files of secrets or certificates differ from those in use, unless only other nodes are to stop: what would
+    /// go wrong after a restart.
     pub restart_problems: Option<Vec<String>>,
 }
 

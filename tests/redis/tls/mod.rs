@@ -329,6 +329,7 @@ fn secrets_that_differ_are_found_while_the_connections_last() {
         expect_status(node, "--can-stop n2 --reserve 60", 1, OTHER_SECRET);
     }
     expect_shown(&nodes[1], &nodes[0], OTHER_SECRET, "annulus_peer_handshake_failing{node=\"n2\"} 1");
+    has(&nodes[0].http("/metrics"), "\nannulus_healthy 1\n");
     expect_whole(&nodes);
     assert_eq!(closed(), closed_before, "a test of the handshake disturbs no connection");
 
@@ -346,11 +347,13 @@ fn stop_check_uses_the_secret_that_a_restart_would_read() {
         files.write("secret-2", "a secret that is not in use yet");
         expect_status(&nodes[2], "--can-stop", 1, OTHER_SECRET);
         expect_status(&nodes[0], "--can-stop n2", 1, OTHER_SECRET);
+        expect_status(&nodes[0], "--check", 1, OTHER_SECRET);
         expect_status(&nodes[2], "--can-stop n0 --wait 60", 0, "safe to stop");
         files.write("secret-2", "");
         expect_status(&nodes[0], "--can-stop n2", 1, "n2: the node would not start");
         files.write("secret-2", OLD_SECRET);
         expect_status(&nodes[0], "--can-stop n2 --wait 60", 0, "safe to stop");
+        expect_status(&nodes[0], "--check --wait 60", 0, "report no problem");
     }
 }
 

@@ -50,6 +50,7 @@ use crate::import::live::spool::{Spool, spool_error};
 use crate::import::reader::temporary_file;
 use crate::import::source::{Primary, Source, info_field};
 use crate::import::verify::verify;
+use crate::target::failure_at;
 
 /// How often an idle import looks at its state.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -102,7 +103,8 @@ impl LiveImport {
 
     async fn run_job(&self, console: &Console) -> Result<ExitCode, LiveError> {
         let connected = Connections::open_target_at_quorum(&self.place, &self.access).await;
-        let node = connected.map_err(|error| LiveError::Failed(format!("cannot use {}: {error}", self.place)))?;
+        let node = connected
+            .map_err(|error| LiveError::Failed(failure_at("use the node", &self.place, &error.to_string())))?;
         let source = match &self.job {
             Job::Verify(source) => return verify(source, node, console).await,
             Job::Follow(source) => Some(source),

@@ -229,10 +229,11 @@ impl Check {
             }
         }
         let topology = self.current.topology();
-        if self.stop.is_none() {
-            return Verdict { advisories: probes.advisories(), ..check_cluster(&topology, &reports, &links) };
-        }
-        let mut verdict = check_stop(&topology, &reports, &links, &self.levels, &stopping);
+        let mut verdict = if self.stop.is_none() {
+            Verdict { advisories: probes.advisories(), ..check_cluster(&topology, &reports, &links) }
+        } else {
+            check_stop(&topology, &reports, &links, &self.levels, &stopping)
+        };
         verdict.problems.extend(probes.restart_problems(&topology, &stopping));
         verdict
     }

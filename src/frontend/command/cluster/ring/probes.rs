@@ -84,7 +84,7 @@ impl Probes {
         advisories.into_iter().collect()
     }
 
-    /// Describes why members of `stopping` could not connect again after a restart.
+    /// Describes why members of `stopping`, or without any, members whose files have changed, could not connect again after a restart.
     pub(super) fn restart_problems(&self, topology: &Topology, stopping: &BTreeSet<NodeNumber>) -> Vec<String> {
         // What is in use says nothing about a node that restarts with other files.
         let has_new_files =
