@@ -37,7 +37,11 @@ impl Transactions {
         }
         let waiter = LockWaiter::new(&locks);
         self.request_pause_if_starved(&locks, cell, deadline);
-        self.await_batch(&locks, deadline, || blockers().is_none()).await?;
+        self.await_batch(&locks, deadline, || blockers().is_none() || self.cluster.is_stopping()).await?;
+        // The executor sends no release to a node that has announced its stop.
+        if self.cluster.is_stopping() && !locks.released.is_cancelled() && blockers().is_some() {
+            return Err(Failure::NotFirst);
+        }
         Ok(Some(waiter))
     }
 
