@@ -143,7 +143,11 @@ impl Transactions {
                     append(out, &KeyResponse::Granted(if counts { grant } else { Grant::uncounted(record) }));
                 }
                 Ok(false) => append(out, &KeyResponse::Deferred),
-                Err(failure) => append(out, &KeyResponse::Failed(&failure.to_string())),
+                Err(failure) => {
+                    // Otherwise this node would keep its ballot, and compete with the key's next leader.
+                    self.leader.report_store_failure();
+                    append(out, &KeyResponse::Failed(&failure.to_string()));
+                }
             }
         }
     }
