@@ -442,3 +442,30 @@ fn quarantine_waits_for_a_replica_that_a_move_has_added() {
     fixture.cut_only(&[]);
     fixture.check(&[0, 1, 3], "ONE");
 }
+
+#[test]
+fn damaged_node_serves_its_other_keys_while_another_is_quarantined() {
+    let mut fixture = Fixture::new(3, 9219, ONE_REACTOR, Data::Strings);
+    let [damaged, restored, sound] = preference_list(&mut fixture.cluster, TAGS[0]);
+    let disk = snapshot(&mut fixture.cluster, restored);
+    fixture.restore(restored, disk);
+    // Each partition takes a round trip, so the quarantine lasts.
+    fixture.cluster.inject(Fault::Delay(restored, damaged, 40));
+    fixture.cluster.inject(Fault::Delay(sound, damaged, 10));
+    fixture.cluster.inject(Fault::Start(restored));
+    fixture.cluster.world.advance(2 * SECOND);
+    fixture.damage(damaged, TAGS[0], &[50]);
+    fixture.restart(damaged);
+    fixture.cluster.world.advance(5 * SECOND);
+    let refused =
+        (0..STRINGS).find(|index| fixture.cluster.ask(sound, &format!("APPEND {{p}}{index} x")).starts_with('-'));
+    assert!(refused.is_some());
+    for node in [damaged, restored, sound].repeat(10) {
+        for counter in 0..5 {
+            let reply = fixture.cluster.ask(node, &format!("INCR counter{counter}"));
+            assert!(reply.starts_with(':'), "{reply}");
+        }
+        fixture.cluster.world.advance(SECOND / 10);
+    }
+    fixture.assert_quarantined(restored);
+}

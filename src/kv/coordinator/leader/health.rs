@@ -166,7 +166,12 @@ impl Cluster {
 
     /// Like [`Cluster::avoids_own_disk`], for any set of replicas.
     pub(in crate::coordinator) fn avoids_own_disk_among(&self, nodes: &[NodeNumber]) -> bool {
-        self.has_bad_disk(self.me()) && is_majority(nodes, |node| !self.has_bad_disk(node) && self.is_responsive(node))
+        self.has_bad_disk(self.me()) && is_majority(nodes, |node| !self.has_bad_disk(node) && self.can_stand_in(node))
+    }
+
+    /// Whether `node` answers and, as far as this node knows, counts towards all its quorums.
+    fn can_stand_in(&self, node: NodeNumber) -> bool {
+        self.is_responsive(node) && !self.quarantine().suspects.contains_key(&node)
     }
 }
 
@@ -267,7 +272,8 @@ impl Leader {
             return slow;
         }
         let live = self.cluster.responsive_peers().into_iter().chain([self.cluster.me()]);
-        let healthy: BTreeSet<_> = live.filter(|node| !unfit.has_bad_disk(*node)).collect();
+        let healthy: BTreeSet<_> =
+            live.filter(|node| !unfit.has_bad_disk(*node) && self.cluster.can_stand_in(*node)).collect();
         let view = self.cluster.view();
         let lists = view.topology.partitions().iter().flat_map(|it| std::iter::once(&it.replicas).chain(&it.next));
         for nodes in lists.map(nodes_of).chain([NodeOrder::from_slice(view.topology.voters())]) {
