@@ -130,6 +130,17 @@ impl<'a> RecordDraft<'a> {
         }
     }
 
+    /// Covers and removes the version `dot`, which another version is known to have replaced.
+    ///
+    /// # Errors
+    /// [`DraftError`] if the context would have too many actors.
+    pub fn supersede(&mut self, dot: Dot) -> Result<(), DraftError> {
+        self.context.insert(dot)?;
+        self.versions.retain(|version| version.dot != dot);
+        self.retain_prunable();
+        Ok(())
+    }
+
     /// Returns whether this draft has a write or a deletion that `record` is missing, so that the replica storing
     /// `record` needs an update. Context entries removed by purging do not count.
     #[must_use]

@@ -7,6 +7,8 @@
 //! Invariant: all edits of a catch-up are stored at once. *Breaks otherwise:* an intermediate version of an old ballot
 //! reaches a majority, is read, and is then replaced by a version that never included it.
 //! Invariant: a prepared version is used only while its base is unchanged. Its chunks would be wrong otherwise.
+//! Invariant: storing a prepared version supersedes its base, even if the sender's context no longer covers that. *Breaks
+//! otherwise:* the base stays as a sibling, whose header refers to the changed chunks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -53,7 +55,11 @@ impl Base {
         match &self.copy {
             // Removing expired fields changes the header, but not the dot.
             None => mine.versions().any(|own| own.dot == self.dot && own.payload == self.header),
-            Some(copy) => copy.is_intact() && !mine.covers(self.dot),
+            Some(copy) => {
+                // Trimming may have removed the dot from the context since the copy was stored.
+                let is_in_copy = |own: Version<'_>| chunk_set_id(own.kind, own.payload) == Ok(copy.id());
+                copy.is_intact() && !mine.covers(self.dot) && !mine.versions().filter(is_large).any(is_in_copy)
+            }
         }
     }
 }
@@ -65,6 +71,13 @@ pub(super) struct PreparedVersion {
     pub(super) header: Vec<u8>,
     pub(super) cells: Vec<ChunkCell>,
     bytes: usize,
+}
+
+impl PreparedVersion {
+    /// The earlier version whose chunks it takes over, if there is one.
+    pub(super) fn replaced_base(&self) -> Option<Dot> {
+        (self.base.dot != self.dot).then_some(self.base.dot)
+    }
 }
 
 fn cell_bytes(cells: &[ChunkCell]) -> usize {

@@ -106,6 +106,15 @@ impl LargeOps<'_> {
                     made.push((version.dot, payload));
                     continue;
                 }
+                if let Some(prepared) = self.large_store.targets.prepared(key, version.dot, &mine) {
+                    // A trimmed context does not cover the base, whose chunks change here.
+                    if let Some(base) = prepared.replaced_base() {
+                        plan.supersede(base).map_err(Failure::from)?;
+                    }
+                    self.large_store.put_chunks(&mut *access, prepared.cells.clone());
+                    made.push((version.dot, prepared.header.clone()));
+                    continue;
+                }
             }
             let is_hidden = theirs.greatest().is_some_and(|greatest| greatest.dot != version.dot);
             let is_discarded = is_hidden && on_missing == OnMissingBase::DiscardIfHidden;
@@ -223,9 +232,7 @@ impl LargeStore {
                     let edits = ChunkEdits { base: own.payload, edits: delta.edits };
                     let supply = ChunkSupply { fetched, missing };
                     let (header, cells) = match self.edit_chunks(&mut *access, key, version, edits, supply, room) {
-                        Err(LargeError::Failed(_)) if refers_to_external(kind, delta.edits) => {
-                            return Ok(self.put_copied(access, key, version, mine));
-                        }
+                        Err(LargeError::Failed(_)) if refers_to_external(kind, delta.edits) => return Ok(None),
                         edited => edited?,
                     };
                     replaced.iter().for_each(|base| base.mark_reused());
@@ -234,7 +241,7 @@ impl LargeStore {
                     return Ok(Some(header));
                 }
                 Some(own) if !refers_to_external(kind, delta.edits) => (own.payload.to_vec(), self.inline_limit(kind)),
-                _ => return Ok(self.put_copied(access, key, version, mine)),
+                _ => return Ok(None),
             },
         };
         // Each edit of an inline value rewrites all of it, so the later ones are applied to its chunks.
@@ -254,19 +261,6 @@ impl LargeStore {
         let (header, cells) = finish_edits(large, version, edits.rest(), store)?;
         self.put_chunks(access, cells);
         Ok(Some(header))
-    }
-
-    /// Writes the remaining chunks of `version` and returns its header, if a catch-up has prepared it.
-    fn put_copied<S: CellAccess>(
-        &self,
-        access: &mut S,
-        key: &[u8],
-        version: &Version<'_>,
-        mine: &RecordView<'_>,
-    ) -> Option<Vec<u8>> {
-        let prepared = self.targets.prepared(key, version.dot, mine)?;
-        self.put_chunks(access, prepared.cells.clone());
-        Some(prepared.header.clone())
     }
 
     /// Applies `edits` to the collection with the header `base`, reading up to `room` bytes. Returns the payload of the

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use annulus_base::types::Database;
-use annulus_model::causality::{HashBounds, Record};
+use annulus_model::causality::{HashBounds, PurgeBounds, Record, merge};
 use annulus_model::collection::list::ListEnd;
 use annulus_storage::ScanLimit;
 
@@ -11,8 +11,8 @@ use crate::replica::large::copy_target::IncomingCopy;
 use crate::replica::tests::deltas::{assert_stored, list, pair, pop, push};
 use crate::replica::tests::harness::TestReplica;
 use crate::replica::tests::large_lists::{PUSH, params};
-use crate::replica::tests::replication::{REPAIR, merge_record, read_record};
-use crate::replica::{Action, MergeResult, Preparation, Reach, Replica};
+use crate::replica::tests::replication::{REPAIR, member, merge_record, read_record};
+use crate::replica::{Action, MergeResult, Preparation, Reach, RecordOrigin, Replica};
 
 fn cell() -> Vec<u8> {
     Replica::cell(Database(0), b"list")
@@ -139,6 +139,68 @@ fn prepared_version_is_not_used_after_its_base_has_changed() {
         (list(&target), read_record(&target, "list").view().context()),
         (list(&source), record.view().context())
     );
+}
+
+/// Returns two replicas of one list. The second has edited it since, as another actor.
+fn outdated_and_current() -> (TestReplica, TestReplica) {
+    let (outdated, current) = pair();
+    (0..400).for_each(|number| assert_stored(&current, &push(&outdated, number)));
+    drop(pop(&current, 3));
+    drop(push(&current, 400));
+    (outdated, current)
+}
+
+/// Returns a new replica that has copied the chunks of `source`, and has not stored a record yet.
+fn with_copy_of(source: &TestReplica) -> TestReplica {
+    let target = member(3);
+    target.join_cluster();
+    copy_from_page(source, &target, &target.replica.large().begin_copy(&cell()), 0);
+    target
+}
+
+/// Returns `record` as it is once the purge floor has passed it, without the context entries of earlier writers.
+fn trimmed(record: &Record) -> Record {
+    let floor = record.view().newest_time();
+    merge(&record.view(), &record.view(), PurgeBounds { fence: floor, floor }).expect("room").plan.to_record()
+}
+
+#[test]
+fn stored_base_is_superseded_although_the_context_was_trimmed() {
+    let (restored, current) = outdated_and_current();
+    assert_stored(&restored, &trimmed(&prepare(&current, &restored).1));
+    let new = with_copy_of(&restored);
+    assert_stored(&new, &prepare(&current, &new).1);
+    assert!(list(&new) == list(&current), "the edits were applied twice");
+    assert_eq!(read_record(&restored, "list").view().versions().count(), 1);
+}
+
+#[test]
+fn base_is_superseded_although_the_record_has_it_as_a_sibling() {
+    let (restored, current) = outdated_and_current();
+    let old = read_record(&restored, "list");
+    let new = trimmed(&prepare(&current, &restored).1);
+    let both = merge(&old.view(), &new.view(), PurgeBounds::default()).expect("room").plan.to_record();
+    assert_eq!(both.view().versions().count(), 2);
+    assert_stored(&restored, &both);
+    assert_eq!(read_record(&restored, "list").view().versions().count(), 1);
+    assert!(list(&restored) == list(&current));
+}
+
+#[test]
+fn copy_is_no_base_once_a_record_refers_to_it() {
+    for has_purged in [false, true] {
+        let (restored, current) = outdated_and_current();
+        let new = with_copy_of(&restored);
+        let record = trimmed(&prepare(&current, &new).1);
+        let fence = record.view().newest_time();
+        if has_purged {
+            new.replica.gc().floors.raise_floor(new.replica.partition_of_cell(&cell()), fence);
+        }
+        let merged = merge_record(&new, "list", &record.view(), RecordOrigin { fence, ..REPAIR });
+        assert!(matches!(merged, MergeResult::Stored(_)), "{merged:?}");
+        assert_ne!(prepare(&restored, &new).0, Preparation::Done(1), "the old header would get the new chunks");
+        assert!(list(&new) == list(&current));
+    }
 }
 
 #[test]
