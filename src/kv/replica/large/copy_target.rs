@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_base::types::{Lsn, NodeNumber};
-use annulus_model::causality::{Dot, Record, RecordView, Time, Version};
+use annulus_model::causality::{Context, Dot, Record, RecordView, Time, Version};
 use annulus_model::collection::{chunk_set_id, has_chunks, set_chunk_set_id};
 use annulus_storage::Access;
 use parking_lot::Mutex;
@@ -68,6 +68,8 @@ impl Base {
 pub(super) struct PreparedVersion {
     dot: Dot,
     base: Base,
+    /// That of the record with which it came.
+    context: Context,
     pub(super) header: Vec<u8>,
     pub(super) cells: Vec<ChunkCell>,
     bytes: usize,
@@ -119,6 +121,14 @@ impl CopyTargets {
         let stored = mine.versions().filter(is_large);
         bases.extend(stored.map(|own| Base { dot: own.dot, header: own.payload.to_vec(), copy: None }));
         bases
+    }
+
+    /// The bases whose chunks go to prepared siblings of the version `dot` in `theirs`.
+    fn bases_of_siblings(&self, cell: &[u8], dot: Dot, theirs: &RecordView<'_>) -> Vec<Dot> {
+        let all = self.0.lock();
+        let prepared = all.get(cell).into_iter().flat_map(|target| &target.prepared);
+        let siblings = prepared.filter(|other| !theirs.covers(other.dot) && !other.context.covers(dot));
+        siblings.map(|other| other.base.dot).collect()
     }
 
     fn update(&self, cell: &[u8], now: Duration, change: impl FnOnce(&mut CopyTarget)) {
@@ -250,7 +260,8 @@ impl LargeOps<'_> {
         let chunk_set = chunk_set_id(version.kind, &header).ok()?;
         let set = self.replica.gc.floors.chunk_gc.spare(self.replica.partition_of_cell(cell), chunk_set);
         let base = Base { dot: version.dot, header: header.clone(), copy: Some(Arc::new(set)) };
-        Some(PreparedVersion { dot: version.dot, base, header, bytes: cell_bytes(&cells), cells })
+        let context = Context::new();
+        Some(PreparedVersion { dot: version.dot, base, context, header, bytes: cell_bytes(&cells), cells })
     }
 
     /// Prepares the versions of `theirs` that are missing at `cell`, from `steps` by their dots. Blocks on disk.
@@ -269,11 +280,12 @@ impl LargeOps<'_> {
         let mut bases = store.targets.bases(cell, &mine);
         let mut prepared = Vec::new();
         for version in missing_versions(&mine, theirs) {
+            let taken = store.targets.bases_of_siblings(cell, version.dot, theirs);
             let mut dot = version.dot;
             let mut path = Vec::new();
             let base = loop {
                 // Two versions must not share a chunk set.
-                if let Some(index) = bases.iter().position(|base| base.dot == dot) {
+                if let Some(index) = bases.iter().position(|base| base.dot == dot && !taken.contains(&dot)) {
                     break bases.swap_remove(index);
                 }
                 let step = steps.get(&dot).filter(|step| step.base.time < dot.time);
@@ -282,7 +294,7 @@ impl LargeOps<'_> {
                 path.push(&step.edits[..]);
             };
             path.reverse();
-            let Some(ready) = self.prepare_version(cell, &version, base, &path.concat()) else {
+            let Some(ready) = self.prepare_version(cell, &version, theirs.context(), base, &path.concat()) else {
                 return Ok(Preparation::NeedsCopy(version.dot));
             };
             prepared.push(Arc::new(ready));
@@ -302,6 +314,7 @@ impl LargeOps<'_> {
         &self,
         cell: &[u8],
         version: &Version<'_>,
+        context: Context,
         mut base: Base,
         edits: &[u8],
     ) -> Option<PreparedVersion> {
@@ -323,7 +336,7 @@ impl LargeOps<'_> {
         );
         let (header, cells) = edited.ok()?;
         let bytes = cell_bytes(&cells);
-        (bytes <= room).then_some(PreparedVersion { dot: version.dot, base, header, cells, bytes })
+        (bytes <= room).then_some(PreparedVersion { dot: version.dot, base, context, header, cells, bytes })
     }
 
     /// Begins to receive a copy of the collection at `cell`, into a new chunk set.

@@ -1,6 +1,7 @@
 //! Merges received records that contain large collections, by applying their deltas to the local chunks or storing all
 //! their elements.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use annulus_base::codec::{Reader, put_item};
@@ -9,7 +10,7 @@ use annulus_model::causality::{Dot, PurgeBounds, Record, RecordDraft, RecordView
 use annulus_model::collection::chunks::{ChunkAccess, MissingChunk};
 use annulus_model::collection::edits::{CollectionEdit, removed_indexes};
 use annulus_model::collection::stream::StreamChanges;
-use annulus_model::collection::{Hash, chunk_set_id, update_ttl_header};
+use annulus_model::collection::{Hash, chunk_set_id, has_chunks, update_ttl_header};
 use annulus_storage::{Access, Begin, Fetched, Read, Transaction};
 
 use crate::replica::cell_op::{raw_view, view};
@@ -123,6 +124,9 @@ impl LargeOps<'_> {
             }
             plan.mark_deleted(version.dot);
         }
+        if have_common_chunks(theirs, &mine, &made) {
+            return Ok(Localized::MissingBase);
+        }
         made.iter().for_each(|(dot, payload)| plan.replace_payload(*dot, payload));
         strings.iter().for_each(|(dot, replaced)| plan.replace_with_string(*dot, replaced.version().payload));
         Ok(Localized::Record(plan.to_record()))
@@ -193,6 +197,18 @@ impl LargeOps<'_> {
             MergeResult::Fenced(position)
         })
     }
+}
+
+/// Whether two new versions in `made` have edited the chunks of one base. One of them needs a copy.
+fn have_common_chunks(theirs: &RecordView<'_>, mine: &RecordView<'_>, made: &[(Dot, Vec<u8>)]) -> bool {
+    if made.len() < 2 {
+        return false;
+    }
+    let mut chunk_sets = BTreeSet::new();
+    theirs.versions().filter(|version| !mine.covers(version.dot)).any(|version| {
+        let header = made.iter().find(|(dot, header)| *dot == version.dot && has_chunks(version.kind, header));
+        header.and_then(|(_, header)| chunk_set_id(version.kind, header).ok()).is_some_and(|id| !chunk_sets.insert(id))
+    })
 }
 
 impl LargeStore {

@@ -186,6 +186,37 @@ fn base_is_superseded_although_the_record_has_it_as_a_sibling() {
     assert!(list(&restored) == list(&current));
 }
 
+/// Returns a replica of a list, and two that have each edited that version, with the records that they have sent.
+fn base_and_siblings() -> (TestReplica, [(TestReplica, Record); 2]) {
+    let (base, first) = pair();
+    let second = member(3);
+    second.join_cluster();
+    for record in (0..400).map(|number| push(&base, number)) {
+        assert_stored(&first, &record);
+        assert_stored(&second, &record);
+    }
+    let popped = pop(&first, 3);
+    let pushed = push(&second, 400);
+    (base, [(first, popped), (second, pushed)])
+}
+
+#[test]
+fn siblings_from_separate_catch_ups_do_not_share_a_base() {
+    let (base, [(first, _), (second, _)]) = base_and_siblings();
+    assert_eq!(prepare(&first, &base).0, Preparation::Done(1));
+    assert!(matches!(prepare(&second, &base).0, Preparation::NoPath(_)), "it needs a copy");
+}
+
+#[test]
+fn sibling_deltas_are_not_applied_to_one_base() {
+    let (base, [(_, popped), (_, pushed)]) = base_and_siblings();
+    let before = list(&base);
+    let both = merge(&popped.view(), &pushed.view(), PurgeBounds::default()).expect("room").plan.to_record();
+    assert_eq!(both.view().versions().count(), 2);
+    assert!(matches!(merge_record(&base, "list", &both.view(), REPAIR), MergeResult::MissingBase));
+    assert!(list(&base) == before);
+}
+
 #[test]
 fn copy_is_no_base_once_a_record_refers_to_it() {
     for has_purged in [false, true] {
