@@ -170,7 +170,7 @@ impl Cluster {
     }
 
     /// Whether `node` answers and, as far as this node knows, counts towards all its quorums.
-    fn can_stand_in(&self, node: NodeNumber) -> bool {
+    pub(in crate::coordinator) fn can_stand_in(&self, node: NodeNumber) -> bool {
         self.is_responsive(node) && !self.quarantine().suspects.contains_key(&node)
     }
 }

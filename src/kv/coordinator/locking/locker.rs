@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use annulus_base::types::{NodeNumber, PartitionId};
 use annulus_model::causality::{Ballot, Time};
-use annulus_model::quorum::{ConsistencyLevel, QuorumOp};
+use annulus_model::quorum::{ConsistencyLevel, QuorumOp, QuorumRequirement};
 use foldhash::fast::RandomState;
 use smallvec::SmallVec;
 use tokio::time::Instant;
@@ -279,6 +279,7 @@ impl BatchKeys {
                 Vote { node: *node, response: grants.keys[index as usize], disk_full: grants.disk_full }
             }));
             let requirement = view.read_requirement(ConsistencyLevel::Quorum, key.partition);
+            drop_dispensable_failures(&task.cluster, &requirement, &mut votes);
             let complete = view.complete_replicas(&requirement, key.partition);
             let is_current = |locked: &LockedKey| locked.ballot.epoch() == view.placement(key.partition).changed;
             let count = |votes: &[Vote<'_>]| count_votes(&requirement, complete, task.cluster.me(), votes);
@@ -346,6 +347,19 @@ impl BatchKeys {
             };
             self.refusals.insert(key.cell, refusal);
         }
+    }
+}
+
+/// Removes the votes of other replicas that have failed, if the rest can lock the key. That may take a change of leader.
+fn drop_dispensable_failures(cluster: &Cluster, requirement: &QuorumRequirement, votes: &mut Vec<Vote<'_>>) {
+    let has_failed = |vote: &Vote<'_>| matches!(vote.response, KeyResponse::Failed(_));
+    let failed: Nodes = votes.iter().filter(|vote| has_failed(vote)).map(|vote| vote.node).collect();
+    if failed.is_empty() || failed.contains(&cluster.me()) {
+        return;
+    }
+    let rest = requirement.nodes().iter().copied().filter(|node| !failed.contains(node) && cluster.can_stand_in(*node));
+    if requirement.shortfall(QuorumOp::Write, requirement.set_of(rest)).is_none() {
+        votes.retain(|vote| !has_failed(vote));
     }
 }
 

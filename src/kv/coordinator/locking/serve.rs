@@ -102,6 +102,7 @@ impl Transactions {
                 PeerMessage::cold_answer(topic::TXN, &bytes)
             }
             Err(failure) => {
+                tracing::debug!(%failure, "cannot serve a request for a transaction");
                 let text = failure.to_string();
                 refusal_message(refusal_for(&failure, &text).reason, &text)
             }

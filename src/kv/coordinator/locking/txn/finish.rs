@@ -37,6 +37,7 @@ impl LockingTxn {
     /// Leaves the transaction to another executor if this node's store or links may be the cause of `failure`.
     pub(super) fn reroute_or_fail(&self, txns: &Transactions, failure: Failure) -> LockError {
         let cluster = &txns.cluster;
+        let is_cut_off = || cluster.has_cut_links() && !txns.is_log_leader(self.log);
         let has_substitute = match failure {
             Failure::Storage(_) => {
                 txns.leader.report_store_failure();
@@ -44,9 +45,11 @@ impl LockingTxn {
             }
             // Only the origin of a forwarded attempt has other links.
             _ if self.id.is_none() => false,
-            Failure::Unavailable(_) => cluster.has_cut_links() && !txns.is_log_leader(self.log),
+            Failure::Unavailable(_) => is_cut_off(),
             // Cut links are reported only a little later.
-            _ if failure.is_timeout() => cluster.view().topology.members().iter().any(|it| cluster.is_hung(it.number)),
+            _ if failure.is_timeout() => {
+                is_cut_off() || cluster.view().topology.members().iter().any(|it| cluster.is_hung(it.number))
+            }
             _ => false,
         };
         LockError::Failed(if has_substitute { Failure::NotFirst } else { failure })
@@ -63,11 +66,11 @@ impl LockingTxn {
     }
 
     /// Retries in another batch, which may have other lock holders, after a source or a result could not be copied.
-    fn after_failed_copy(&mut self, cluster: &Cluster) -> Result<TurnResult, LockError> {
+    fn after_failed_copy(&mut self, cluster: &Cluster, cause: Option<Failure>) -> Result<TurnResult, LockError> {
         self.failed_copies += 1;
         self.deadline = Instant::now() + cluster.options().timeout;
         if self.failed_copies > MAX_FAILED_COPIES {
-            return Err(Failure::Unavailable(NOT_COPIED.into()).into());
+            return Err(cause.unwrap_or_else(|| Failure::Unavailable(NOT_COPIED.into())).into());
         }
         Ok(TurnResult::Retry)
     }
@@ -202,7 +205,10 @@ impl Transactions {
                 let staged = Box::pin(self.stage(&ticket.0, version)).await;
                 if !matches!(staged, Ok(true)) {
                     overlay.attempt = Attempt::default();
-                    return staged.map_err(LockError::from).and_then(|_| txn.after_failed_copy(&self.cluster));
+                    return match staged {
+                        Ok(_) | Err(Failure::Storage(_)) => txn.after_failed_copy(&self.cluster, staged.err()),
+                        Err(failure) => Err(failure.into()),
+                    };
                 }
             }
             let result = txn.take_result(&overlay.attempt, used_us);
@@ -278,7 +284,7 @@ impl Transactions {
         }
         let needs_sources = !attempt.missing_sources.is_empty() && !attempt.is_speculative;
         if needs_sources && !Box::pin(self.copy_sources(&ticket.0, attempt.missing_sources)).await? {
-            return txn.after_failed_copy(cluster).map(drop);
+            return txn.after_failed_copy(cluster, None).map(drop);
         }
         if let Some(listing) = attempt.missing_listing {
             // Not before its chunks have arrived, for which the holder of the permit may be waiting.
