@@ -81,6 +81,11 @@ impl Moment {
         self.is_fixed
     }
 
+    /// Returns this moment as one that stands still.
+    pub(crate) fn fixed(self) -> Moment {
+        Moment { is_fixed: true, ..self }
+    }
+
     /// Returns the moment that lies `lead_ms` after this one, which is the present.
     pub(crate) fn ahead_by(self, lead_ms: u32) -> Moment {
         Moment { lead_ms, ..self.at_own(self.own_ms() + u64::from(lead_ms)) }
@@ -486,7 +491,7 @@ impl NodeClock {
     /// them at a later time.
     #[must_use]
     pub fn txn_time(&self) -> Moment {
-        Moment { is_fixed: true, ..self.expiry_time(self.now()) }
+        self.expiry_time(self.now()).fixed()
     }
 
     /// Returns the time for the commands that follow an attempt which ran at `time`.

@@ -16,7 +16,8 @@ use annulus_model::ring::{PartitionPlacement, PreferenceList, Topology, Topology
 use arc_swap::{ArcSwap, Guard};
 use parking_lot::Mutex;
 use smallvec::SmallVec;
-use tokio::time::Instant;
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout};
 use tokio_util::task::TaskTracker;
 
 use crate::coordinator::Coordinator;
@@ -145,6 +146,8 @@ impl RepairTransport for Arc<dyn Members> {
     }
 }
 
+/// How long a node waits before it asks again a member that had another epoch. No event tells when that member has caught up.
+pub(super) const EPOCH_PAUSE: Duration = Duration::from_millis(3);
 /// How far past its usual response time a member counts as slow.
 const TIMER_RESOLUTION: Duration = Duration::from_millis(1);
 
@@ -218,6 +221,7 @@ pub struct Cluster {
     me: NodeNumber,
     dc: String,
     view: ArcSwap<ClusterView>,
+    view_changed: Notify,
     handover: LeaderHandover,
     pub(super) health: ClusterHealth,
     transfers: Transfers,
@@ -258,6 +262,7 @@ impl Cluster {
             me,
             dc,
             view: ArcSwap::from_pointee(ClusterView::new(me, topology, quorum_topology, Arc::clone(&quarantine))),
+            view_changed: Notify::new(),
             handover: LeaderHandover::default(),
             health: ClusterHealth::default(),
             transfers: Transfers::default(),
@@ -294,6 +299,15 @@ impl Cluster {
             ..ClusterView::new(self.me, topology, quorum_topology, Arc::clone(&self.quarantine))
         }));
         self.has_recent_topology.store(true, Ordering::Relaxed);
+        self.view_changed.notify_waiters();
+    }
+
+    /// Waits until this node has left `epoch`, or for [`EPOCH_PAUSE`]: the other member may be the one that is behind.
+    pub(super) async fn await_view_after(&self, epoch: Epoch) {
+        let changed = self.view_changed.notified();
+        if self.epoch() == epoch {
+            _ = timeout(EPOCH_PAUSE, changed).await;
+        }
     }
 
     pub(super) fn attach(&self, coordinator: &Arc<Coordinator>) {

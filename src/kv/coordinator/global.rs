@@ -14,13 +14,11 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
+use crate::coordinator::cluster::EPOCH_PAUSE;
 use crate::coordinator::{Batch, Cluster, ClusterView, CommitQueue, Coordinator, GlobalRequest, TxnMessages};
 use crate::peer::CallContext;
 use crate::replica::{Answer, Failure, Operand, Outcome, PageConsumer, PageQuery, PageRequest};
 use crate::wire::{BODY_LIMIT, MessageBuilder as Items, MessageKind, PeerMessage};
-
-/// Pause before asking again whether a member has adopted a topology.
-const ADOPTION_PAUSE: Duration = Duration::from_millis(3);
 
 /// How long to wait for the remaining members once a quorum has answered.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(100);
@@ -256,7 +254,7 @@ impl Coordinator {
             if frame.header.epoch >= epoch {
                 return Some(node);
             }
-            tokio::time::sleep(ADOPTION_PAUSE).await;
+            tokio::time::sleep(EPOCH_PAUSE).await;
         }
     }
 }

@@ -43,6 +43,8 @@ pub(crate) struct Scratch {
     pub(super) delta: ElementChange,
     /// The greatest version that such an operation found under its lock.
     pub(super) base_dot: Option<Dot>,
+    /// If set, a read of a large hash must not hide a field that has expired after this time.
+    pub(super) confirmed_ms: Option<u64>,
     pub(crate) traces: WriteTraces,
     pub(crate) work_limit: WorkLimit,
 }

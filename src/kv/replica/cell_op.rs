@@ -14,7 +14,7 @@ use crate::planted::Bug;
 use crate::replica::apply::{Applied, UpdateCall};
 use crate::replica::cells::Cells;
 use crate::replica::changes::{CellWrite, WriteTraces};
-use crate::replica::expiry::fields::{needs_sweep, trimmed_hashes};
+use crate::replica::expiry::fields::{field_expiry, needs_sweep, trimmed_hashes};
 use crate::replica::in_place::{DetachedString, edit_string};
 use crate::replica::key::{decode_key, key_head};
 use crate::replica::large::CELL_OVERHEAD_BYTES;
@@ -648,7 +648,7 @@ pub(super) fn applied(decided: Result<Outcome, Failure>, position: Lsn) -> Appli
 /// Whether the record `new` only removes values from `old` or shrinks its collections. Such writes are deletes or their
 /// replicated copies, and are admitted on a full disk, as Redis admits them beyond `maxmemory`. A new expiry does not
 /// qualify: it rewrites the value, and many of those would exhaust the reserve for deletes. Txn log writes always
-/// qualify, because they may contain deletes.
+/// qualify, because they may contain deletes. So does the confirmation of a field's expiry, for which reads wait.
 #[cold]
 fn frees_space(database: Database, old: &RecordView<'_>, new: &[u8]) -> bool {
     if database == Database::TXN_LOGS {
@@ -666,7 +666,7 @@ fn frees_space(database: Database, old: &RecordView<'_>, new: &[u8]) -> bool {
         || left < before && new.values().all(is_old)
         || left <= before
             && new.values().all(|version| is_old(version) || is_shorter(version))
-            && new.values().any(is_shorter)
+            && new.values().any(|version| is_shorter(version) || field_expiry(&version).is_some())
 }
 
 /// Decodes a record from the engine, hiding flushed versions.

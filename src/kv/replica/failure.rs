@@ -24,6 +24,8 @@ pub enum Retry {
     Long,
     /// The operation would make those of other clients wait for a lock or a replica. It has to run without them.
     Alone,
+    /// The read would show that a hash field has expired, which the key's leader has to confirm first.
+    Confirm,
 }
 
 /// The details of [`Failure::TimedOut`]. One that is converted from a text promises nothing about the operation's effect.

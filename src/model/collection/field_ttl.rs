@@ -68,6 +68,17 @@ pub fn without_expired(value: &[u8], now_ms: u64) -> Option<Vec<u8>> {
     Some(remaining)
 }
 
+/// Returns whether a field of the inline hash `value` expires after `since_ms`, and by `now_ms`.
+#[must_use]
+pub fn has_field_expired(value: &[u8], since_ms: u64, now_ms: u64) -> bool {
+    if ttl_header(value).is_none_or(|(.., first)| first > now_ms) {
+        return false;
+    }
+    let Ok(hash) = Hash::decode_or_empty(Some(value)) else { return false };
+    let mut expiries = hash.elements().map_while(Result::ok).filter_map(|field| field.expiry);
+    expiries.any(|expiry| since_ms < expiry && expiry <= now_ms)
+}
+
 /// Stores the key's `expiry` in the hash `value`, and returns the time at which nothing of the hash is left.
 pub fn update_ttl_header(value: &mut Vec<u8>, expiry: Option<u64>) -> Option<u64> {
     let Some((start, ..)) = ttl_header(value) else { return expiry };

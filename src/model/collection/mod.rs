@@ -37,7 +37,7 @@ pub use bits::BitOperator;
 pub use digest::ElementDigest;
 pub use element_set::ElementSet;
 pub use external::{EXTERNAL_CHUNK_BYTES, ExternalValue};
-pub use field_ttl::{first_expiry, has_field_ttls, key_expiry, update_ttl_header, without_expired};
+pub use field_ttl::{first_expiry, has_field_expired, has_field_ttls, key_expiry, update_ttl_header, without_expired};
 pub use hash::{Hash, HashCodec};
 pub use large::{
     chunk_set_id, element_bytes, has_chunks, has_external_values, is_smaller, large_bytes, large_count,

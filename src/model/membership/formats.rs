@@ -111,6 +111,9 @@ impl ProtocolLevel {
     /// A replica answers a sync with what it can read of a damaged range, and marks that response.
     pub const PARTIAL_SYNCS: ProtocolLevel = ProtocolLevel(4);
 
+    /// A leader confirms the expiry of hash fields.
+    pub const CONFIRMED_FIELDS: ProtocolLevel = ProtocolLevel(4);
+
     /// A check has the other members make new handshakes, and report their advisories.
     pub const HANDSHAKE_CHECKS: ProtocolLevel = ProtocolLevel(4);
 

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_base::types::{Epoch, NodeId, NodeNumber};
+use annulus_base::types::{NodeId, NodeNumber};
 use annulus_kv::gossip::Gossip;
 use annulus_kv::peer::Peers;
 use annulus_kv::topology::{Agreement, Controller, ControllerView};
@@ -36,24 +36,33 @@ pub(crate) struct ControllerTask {
 impl ControllerTask {
     /// Runs forever.
     pub(crate) async fn run(self) {
+        tokio::join!(self.follow_topologies(), self.control());
+    }
+
+    /// A new topology may assign partitions that this node must fetch.
+    async fn follow_topologies(&self) {
+        let mut topologies = self.agreement.current().watch();
+        topologies.mark_changed();
+        while topologies.changed().await.is_ok() {
+            self.admin.deliver_hints();
+        }
+    }
+
+    async fn control(&self) {
         let mut controller = Controller::new(&self.agreement.current().topology());
         let (mut scale, begun) = (AutoscaleTask::default(), Instant::now());
-        let (mut published, mut known) = (None, Epoch(0));
+        let mut published = None;
         for poll in 1_u32.. {
             sleep(POLL_INTERVAL).await;
             let topology = self.agreement.current().topology();
             let Some(me) = topology.member_by_id(self.me).map(|member| member.number) else { continue };
-            if std::mem::replace(&mut known, topology.epoch()) != known {
-                // The new topology may assign partitions that this node must fetch.
-                self.admin.deliver_hints();
-            }
             self.publish_progress(&topology, &mut published);
             if poll.is_multiple_of(POLLS_PER_CONTROLLER_RUN) {
                 let observation = self.observe(me, &topology, begun.elapsed());
                 if let Some(change) = controller.next_change(me, &topology, &observation) {
                     self.propose(&change).await;
                 }
-                scale.poll(&self, me, (&topology, &observation)).await;
+                scale.poll(self, me, (&topology, &observation)).await;
             }
         }
     }

@@ -165,11 +165,8 @@ fn relative_ttl_counts_from_the_end_of_a_wait_for_a_lock() {
     }
 }
 
-#[test]
-fn expired_key_is_read_while_all_disks_are_full() {
-    let (mut trio, leader) = found(5216, Level::Latest);
-    trio.ask(leader, &format!("SET live v\nSET small v EX 20\nSET other v EX 20\n{}\nEXPIRE k 20", large_push()));
-    let expiry = trio.world.elapsed() + 20 * SECOND;
+/// Returns a write that all nodes now refuse.
+fn fill_disks(trio: &mut Trio) -> String {
     for node in 0..3 {
         let disk = trio.world.machine(node_name(node)).disk();
         disk.set_capacity(Some(disk.used_bytes()));
@@ -179,6 +176,15 @@ fn expired_key_is_read_while_all_disks_are_full() {
     for node in 0..3 {
         assert!((0..300).any(|_| trio.ask_at(node, "ONE", &fill).starts_with("-MISCONF")));
     }
+    fill
+}
+
+#[test]
+fn expired_key_is_read_while_all_disks_are_full() {
+    let (mut trio, leader) = found(5216, Level::Latest);
+    trio.ask(leader, &format!("SET live v\nSET small v EX 20\nSET other v EX 20\n{}\nEXPIRE k 20", large_push()));
+    let expiry = trio.world.elapsed() + 20 * SECOND;
+    let fill = fill_disks(&mut trio);
     trio.world.advance(expiry + 100 * MS - trio.world.elapsed());
     assert_eq!(trio.ask(others(leader)[0], "GET small\nLLEN k\nEXISTS live"), "$-1\r\n:0\r\n:1\r\n");
     assert_eq!(trio.ask(leader, "MULTI\nEXISTS other\nEXEC"), "+OK\r\n+QUEUED\r\n*1\r\n:0\r\n");
@@ -205,4 +211,52 @@ fn live_key_is_read_while_no_successor_can_confirm_an_expiry() {
     trio.world.advance(SECOND);
     let replies = trio.ask(others(leader)[0], "GET k\nEXISTS live");
     assert!(replies.starts_with("-TIMEOUT the key's leader") && replies.ends_with("\n:1\r\n"), "{replies}");
+}
+
+/// Returns commands that create the hash `k` with the field `f`: one that is stored inline, and one in chunks.
+fn hashes() -> [String; 2] {
+    let fields: String = (0..200).map(|field| format!(" {field} {:0>100}", 0)).collect();
+    ["HSET k f v g v".to_owned(), format!("HSET k f v{fields}")]
+}
+
+/// Returns once the TTL of the field `f` has passed. The leader has removed it before that, and the result needs another 60 ms.
+fn expire_field_during_persist(trio: &mut Trio, leader: usize, create: &str) -> PendingReply {
+    trio.ask(leader, &format!("DEL k\n{create}"));
+    trio.world.advance(100 * MS);
+    assert_eq!(trio.ask(leader, "HPEXPIRE k 250 FIELDS 1 f"), "*1\r\n:1\r\n");
+    trio.world.advance(10 * MS);
+    others(leader).into_iter().for_each(|node| trio.inject(Fault::Delay(leader, node, 100)));
+    let pending = trio.send(leader, "HPERSIST k FIELDS 1 f");
+    trio.world.advance(240 * MS);
+    pending
+}
+
+#[test]
+fn read_does_not_miss_a_field_that_an_update_in_flight_keeps() {
+    let (mut trio, leader) = found(5220, Level::Latest);
+    for create in hashes() {
+        for read in ["HGET k f", "HGETALL k", "MULTI\nGET other\nHGET k f\nEXEC"] {
+            let pending = expire_field_during_persist(&mut trio, leader, &create);
+            let reply = trio.ask(others(leader)[0], read);
+            trio.await_reply(&pending);
+            trio.inject(Fault::Heal);
+            trio.world.advance(SECOND);
+            assert_eq!(trio.ask(leader, "HEXISTS k f"), ":1\r\n");
+            assert!(reply.contains("f\r\n$1\r\nv") || reply.ends_with("$1\r\nv\r\n") && read != "HGETALL k", "{read}");
+        }
+    }
+}
+
+#[test]
+fn hash_with_an_expired_field_is_read_while_all_disks_are_full() {
+    for create in hashes() {
+        let (mut trio, leader) = found(5222, Level::Latest);
+        trio.ask(leader, &format!("{create}\nHEXPIRE k 20 FIELDS 1 f"));
+        let expiry = trio.world.elapsed() + 20 * SECOND;
+        fill_disks(&mut trio);
+        trio.world.advance(expiry + 20 * MS - trio.world.elapsed());
+        let begun = trio.world.elapsed();
+        assert_eq!(trio.ask(others(leader)[0], "HEXISTS k f"), ":0\r\n");
+        assert!(trio.world.elapsed() - begun < 60 * MS);
+    }
 }

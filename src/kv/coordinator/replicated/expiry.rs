@@ -1,6 +1,7 @@
 //! Confirms an expiry with the key's leader, which may have extended the TTL just before it ended.
 //!
-//! The leader runs an update that changes nothing. That replicates its result in flight, or else a delete marker.
+//! The leader runs an update that changes nothing. That replicates its result in flight, or else a delete marker. If only hash
+//! fields have expired, it replicates the hash under a later dot.
 //!
 //! Invariant: a majority read reports a recent expiry only from a delete marker, or from a version that was written after it.
 
@@ -20,7 +21,7 @@ use crate::coordinator::replicated::segment::BatchSegment;
 use crate::coordinator::replicated::{RETRY_PAUSE, SegmentRun};
 use crate::coordinator::{Batch, ConsistencyLevels, Coordinator};
 use crate::grace::GRACE_MS;
-use crate::replica::{Action, Failure, Params, Reach, has_unconfirmed_expiry};
+use crate::replica::{Action, Failure, Params, Reach, has_unconfirmed_expiry, has_unconfirmed_field};
 
 impl SegmentRun<'_> {
     /// Returns the keys that the reads may not report as expired yet.
@@ -48,10 +49,16 @@ impl SegmentRun<'_> {
         let Some(Ok(QuorumResult::Record(record, time))) = read.has_ended().then(|| read.result()) else {
             return false;
         };
-        record.view().greatest().filter(|version| version.expiry.is_some()).is_some_and(|version| {
-            let now = self.coordinator.replica.clock().expiry_time_at(self.batch.now(), time);
-            has_unconfirmed_expiry(&version, now.own_ms(), GRACE_MS)
-        })
+        let Some(version) = record.view().greatest() else { return false };
+        let now_ms = self.coordinator.replica.clock().expiry_time_at(self.batch.now(), time).own_ms();
+        if version.is_expired(now_ms) {
+            return has_unconfirmed_expiry(&version, now_ms, GRACE_MS);
+        }
+        has_unconfirmed_field(&version, now_ms, GRACE_MS) && self.leaders_confirm_fields()
+    }
+
+    pub(super) fn leaders_confirm_fields(&self) -> bool {
+        self.cluster.level() >= ProtocolLevel::CONFIRMED_FIELDS
     }
 
     /// Returns the time until which leaders are asked, unless it has passed. The first call sets `until`, and leaves time for a last
@@ -65,7 +72,9 @@ impl SegmentRun<'_> {
     #[cold]
     pub(super) fn fail_unconfirmed(&self, segment: &mut BatchSegment<'_>) {
         for read in segment.reads.iter_mut().filter(|read| read.confirms_expiry && self.is_unconfirmed(read)) {
-            read.reject(Failure::TimedOut("the key's leader could not confirm that the key has expired".into()));
+            read.reject(Failure::TimedOut(
+                "the key's leader could not confirm that the key or one of its fields has expired".into(),
+            ));
         }
     }
 

@@ -240,7 +240,27 @@ impl<'a> SegmentRun<'a> {
 
     /// Answers a read from the chunks, given the `merged` record of a majority. Returns [`Failure::Moved`] if the replicas
     /// have to be read again, and [`Failure::NotFirst`] if another node has to answer.
-    pub(super) async fn read_large(&mut self, turn: CurrentOp, merged: &RecordView<'_>) -> Result<Outcome, Failure> {
+    pub(super) async fn read_large(
+        &mut self,
+        turn: CurrentOp,
+        merged: &RecordView<'_>,
+        confirms_expiry: bool,
+    ) -> Result<Outcome, Failure> {
+        let outcome = self.read_chunks(turn, merged, confirms_expiry && self.leaders_confirm_fields()).await;
+        if !matches!(outcome, Err(Failure::Retry(Retry::Confirm))) {
+            return outcome;
+        }
+        let key = (turn.operation.database, self.batch.operand(turn.operation.key, self.input).to_vec());
+        Box::pin(self.confirm_expiries(vec![key], self.deadline())).await;
+        Err(Failure::Moved)
+    }
+
+    async fn read_chunks(
+        &mut self,
+        turn: CurrentOp,
+        merged: &RecordView<'_>,
+        confirms_fields: bool,
+    ) -> Result<Outcome, Failure> {
         if self.needs_remote_string(&turn, merged) {
             return self.read_remote_string(turn, merged).await;
         }
@@ -280,8 +300,8 @@ impl<'a> SegmentRun<'a> {
             }
             let limit = READ_LIMIT_FACTOR * reserved_bytes.max(Threshold::FreeReadBytes.get());
             self.batch.begin_limited_read(limit);
-            let applied =
-                replica.large().apply_at_version(&turn.operation, &cell, dot, self.batch.workspace(self.input));
+            let work = self.batch.workspace(self.input);
+            let applied = replica.large().apply_at_version(&turn.operation, &cell, dot, confirms_fields, work);
             let is_long = matches!(&applied, Some(Applied::Failed { failure, .. }) if failure.is_long());
             if self.batch.end_limited_read(is_long) {
                 least_bytes = limit;

@@ -84,9 +84,6 @@ pub(super) use segment::add_majority_hint;
 pub(super) use shared::SharedRounds;
 pub(super) use txn_log::TxnLogStates;
 
-/// Pause after an epoch mismatch, to let the other member or this node catch up.
-const EPOCH_PAUSE: Duration = Duration::from_millis(3);
-
 /// Error text for a write that other replicas may or may not have stored.
 const DEPOSED_MESSAGE: &str = "the key's leader changed during the write; it may still take effect";
 
@@ -216,7 +213,7 @@ impl<'a> SegmentRun<'a> {
                 break;
             }
             if self.tentative_read.is_none() {
-                self.await_view_after(epoch).await;
+                self.cluster.await_view_after(epoch).await;
             }
         }
         self.finish(first).await;
@@ -229,13 +226,6 @@ impl<'a> SegmentRun<'a> {
         }
         if self.batch.failure(first, self.batch.done()).is_some() && !self.batch.is_recovery {
             Box::pin(self.coordinator.roles().txns.explain_timeouts(self.batch, self.input, first)).await;
-        }
-    }
-
-    /// Waits briefly if this node is still at `epoch`, although a partition's placement is known to have changed.
-    async fn await_view_after(&self, epoch: Epoch) {
-        if self.cluster.view().topology.epoch() == epoch {
-            sleep(EPOCH_PAUSE).await;
         }
     }
 
@@ -436,7 +426,7 @@ impl<'a> SegmentRun<'a> {
     /// Runs the read round, unless the segment has to be planned again with other replicas.
     async fn read_replicas(&mut self, segment: &mut BatchSegment<'a>) -> RoundEnd {
         if segment.awaits_connection {
-            sleep(EPOCH_PAUSE).await;
+            self.cluster.await_view_after(segment.terms.epoch).await;
             return RoundEnd::Outdated;
         }
         if !segment.reads_all_replicas {
@@ -611,7 +601,8 @@ impl<'a> SegmentRun<'a> {
                 Some(Err(Failure::Retry(Retry::Large))) if self.is_shared => return Err(ALONE),
                 // The elements are stored in separate cells.
                 Some(Err(Failure::Retry(Retry::Large))) => {
-                    return Box::pin(self.read_large(turn, &record.view())).await;
+                    let confirms_expiry = read.is_some_and(|read| segment.reads[read].confirms_expiry);
+                    return Box::pin(self.read_large(turn, &record.view(), confirms_expiry)).await;
                 }
                 Some(outcome) => return outcome,
                 None => {}

@@ -15,7 +15,7 @@ impl SegmentRun<'_> {
     /// Retries operations that were planned in `epoch`.
     pub(super) async fn replan_writes(&mut self, mut epoch: Epoch, mut operations: Vec<usize>) {
         while !operations.is_empty() {
-            self.await_view_after(epoch).await;
+            self.cluster.await_view_after(epoch).await;
             // Preserves the order of operations on one key.
             operations.sort_unstable();
             (epoch, operations) = self.replan_once(operations).await;

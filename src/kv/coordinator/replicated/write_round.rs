@@ -20,8 +20,10 @@ use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
+use crate::coordinator::cluster::EPOCH_PAUSE;
 use crate::coordinator::cluster::{Cluster, ClusterStats, ClusterView, NodeOrder, UNSEEN_WRITE_WAIT};
 use crate::coordinator::receipt::{Receipt, ReplicaAnswer};
+use crate::coordinator::replicated::RETRY_PAUSE;
 use crate::coordinator::replicated::in_flight::{
     CompletedMessage, InFlight, ReplicaOp, ReplicaRequest, ReplicaRequests, ReplicaResponse, SentMessage,
     next_completed_of,
@@ -30,7 +32,6 @@ use crate::coordinator::replicated::read_round::is_ballot_refusal;
 use crate::coordinator::replicated::receipt_recorder::ReceiptRecorder;
 use crate::coordinator::replicated::relay::{Relays, keep_one_per_data_centre};
 use crate::coordinator::replicated::shared::LockedWrites;
-use crate::coordinator::replicated::{EPOCH_PAUSE, RETRY_PAUSE};
 use crate::grace::MAX_REQUEST_TIMEOUT;
 use crate::peer::CallContext;
 use crate::planted::Bug;

@@ -8,14 +8,11 @@ use annulus_model::quorum::QuorumUnavailable;
 use annulus_model::ring::PartitionPlacement;
 use tokio::time::{Instant, timeout};
 
-use crate::coordinator::cluster::{ClusterStats, ReachabilityCache};
+use crate::coordinator::cluster::{ClusterStats, EPOCH_PAUSE, ReachabilityCache};
 use crate::coordinator::{Cluster, ClusterView, Coordinator, PendingResponse};
 use crate::peer::CallContext;
 use crate::replica::{Failure, Page};
 use crate::wire::{Frame, KeyPageResponse, PeerMessage, PeerResponse, RefusalReason};
-
-/// Pause before retrying members that use another topology.
-const EPOCH_PAUSE: Duration = Duration::from_millis(3);
 
 /// Interval between liveness checks of a member that has not answered yet.
 const LIVENESS_INTERVAL: Duration = Duration::from_millis(50);
@@ -163,7 +160,7 @@ impl<'a> ScanRound<'a> {
             if self.begun.elapsed() + EPOCH_PAUSE >= self.cluster.options().timeout {
                 return Err(self.timeout_error());
             }
-            tokio::time::sleep(EPOCH_PAUSE).await;
+            self.cluster.await_view_after(epoch).await;
         }
         Ok(Some(answers).filter(|answers| answers.len() == asked))
     }

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use annulus_base::types::{Database, ValueKind};
 use annulus_model::causality::{Dot, RecordView, Version};
-use annulus_model::collection::{first_expiry, large_bytes, large_count, without_expired};
+use annulus_model::collection::{first_expiry, has_field_expired, large_bytes, large_count, without_expired};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -63,6 +63,23 @@ impl DueHashes {
 #[inline]
 pub(in crate::replica) fn field_expiry(version: &Version<'_>) -> Option<u64> {
     if version.kind == ValueKind::Hash { first_expiry(version.payload) } else { None }
+}
+
+/// Whether a field of `version` has expired within `window_ms` before `now_ms`, and an update may have found it alive. The header of a
+/// large hash shows only that one may have, and a delta shows nothing.
+#[inline]
+pub(crate) fn has_unconfirmed_field(version: &Version<'_>, now_ms: u64, window_ms: u64) -> bool {
+    if field_expiry(version).is_none_or(|first_ms| first_ms > now_ms) {
+        return false;
+    }
+    let since_ms = confirmed_until(version.dot, now_ms, window_ms);
+    let is_large = large_count(version.kind, version.payload).is_some();
+    since_ms < now_ms && (is_large || has_field_expired(version.payload, since_ms, now_ms))
+}
+
+/// The time up to which an expiry in the version `dot` is final: updates of that version run at its time, or later.
+pub(in crate::replica) fn confirmed_until(dot: Dot, now_ms: u64, window_ms: u64) -> u64 {
+    dot.time.wall_ms().max(now_ms.saturating_sub(window_ms))
 }
 
 /// Returns the dot and remaining fields of each hash version in which fields had expired by `until_ms`.

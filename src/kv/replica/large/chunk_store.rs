@@ -39,6 +39,8 @@ pub(super) struct ChunkStore<'a> {
     pub(super) short_bytes: usize,
     /// With more changed chunks the operation is long, and will be refused. It then buffers no removal, and reads nothing.
     pub(super) short_changes: usize,
+    /// A read fails if it would hide a hash field that has expired after this time.
+    pub(super) confirmed_ms: Option<u64>,
     failure: Option<Failure>,
 }
 
@@ -77,6 +79,7 @@ impl<'a> ChunkStore<'a> {
             read_budget,
             short_bytes: usize::MAX,
             short_changes: usize::MAX,
+            confirmed_ms: None,
             failure: None,
         }
     }

@@ -56,7 +56,7 @@ use annulus_base::types::{Database, Lsn, Span, ValueKind};
 use annulus_model::causality::{Dot, Hlc, Time};
 use annulus_model::collection::chunks::CHUNK_TAG;
 use annulus_model::collection::list::large::ListWindow;
-use annulus_model::collection::{chunk_set_id, has_chunks, longest_element};
+use annulus_model::collection::{chunk_set_id, has_chunks, has_field_expired, longest_element};
 use annulus_storage::{Access, Begin, Read};
 
 use crate::ledger::Secret;
@@ -493,6 +493,10 @@ impl LargeOps<'_> {
         applied.unwrap_or_else(|error| {
             arena.truncate(arena_len);
             if scratch.work_limit.is_cause_of(&operation.action, &error) {
+                // A streamed reply cannot wait for a confirmation once it has begun.
+                if scratch.confirmed_ms.is_some() {
+                    return scratch.abort(Failure::Retry(Retry::Confirm).into(), key, missing);
+                }
                 let work = Workspace { input, arena, scratch, fetched, now, replication: None, leader: None };
                 return self.refuse_long(access, key, operation, work);
             }
@@ -530,6 +534,7 @@ impl LargeOps<'_> {
         };
         let mut store = ChunkStore::new(&mut *access, fetched, &mut *missing, key, chunk_set, room);
         self.large_store.limit_work(&mut store, &scratch.work_limit, &operation.action, &state);
+        store.confirmed_ms = scratch.confirmed_ms;
         let outcome = match operation.action {
             Action::Examine(examine, _) => {
                 let existed = if state.current.is_some() { Existed::Yes } else { Existed::No };
@@ -643,7 +648,15 @@ fn open_window(
     store: &mut ChunkStore<'_>,
 ) -> Result<ListWindow, LargeError> {
     match large {
-        Some(large) => large.open(request, store).map_err(|miss| store.error_for(miss)),
+        Some(large) => {
+            let own_ms = store.confirmed_ms.unwrap_or(request.own_ms);
+            let window = large.open(&ElementQuery { own_ms, ..*request }, store);
+            let window = window.map_err(|miss| store.error_for(miss))?;
+            if own_ms < request.own_ms && has_field_expired(&window.value, own_ms, request.own_ms) {
+                return Err(Failure::Retry(Retry::Confirm).into());
+            }
+            Ok(window)
+        }
         None => Ok(ListWindow {
             value: current.map(|current| current.value.clone()).unwrap_or_default(),
             before: 0,

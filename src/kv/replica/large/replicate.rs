@@ -7,6 +7,8 @@
 //! send     the delta; on a reproposal, only the header
 //! ```
 
+use std::cell::Cell;
+
 use annulus_base::types::{Lsn, ValueKind};
 use annulus_model::causality::{Dot, RecordView, Version};
 use annulus_model::collection::edits::{self, CollectionEdit};
@@ -15,9 +17,11 @@ use annulus_model::collection::list::{List, ListEnd, push};
 use annulus_storage::{Fetched, Read, Transaction};
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::grace::GRACE_MS;
 use crate::replica::apply::{Applied, Workspace, needs_chunks};
 use crate::replica::cell_op::{CellOp, raw_view};
 use crate::replica::cells::{Cells, SingleKeyCells};
+use crate::replica::expiry::fields::{confirmed_until, field_expiry};
 use crate::replica::key::key_head;
 use crate::replica::large::delta::{DeltaChain, ElementChange, KeyState, has_delta, is_large, put_replicated};
 use crate::replica::large::merge::{Localized, OnMissingBase, missing_versions};
@@ -90,21 +94,24 @@ impl LargeStore {
 
 impl LargeOps<'_> {
     /// Like `Replica::apply` for a read-only operation, but returns `None` unless `version` is the greatest version
-    /// at `cell`.
+    /// at `cell`. With `confirms_fields`, it fails with [`Retry::Confirm`] rather than show an unconfirmed expiry of a hash field.
     pub(crate) fn apply_at_version(
         &self,
         operation: &Operation,
         cell: &[u8],
         version: Option<Dot>,
+        confirms_fields: bool,
         work: Workspace<'_>,
     ) -> Option<Applied> {
         let fetched = work.fetched;
+        let first_expiry = Cell::new(None);
         let is_greatest = || {
             let mut cells = SingleKeyCells { engine: &self.replica.engine, fetched };
             let mut is_match = false;
             let visit = &mut |bytes: Option<&[u8]>| {
                 let greatest = raw_view(bytes).ok().and_then(|record| record.greatest());
                 is_match = greatest.map(|greatest| greatest.dot) == version;
+                first_expiry.set(greatest.as_ref().and_then(field_expiry));
             };
             cells.read(cell, visit).is_ok_and(|read| read != Read::Cold).then_some(is_match)
         };
@@ -114,7 +121,15 @@ impl LargeOps<'_> {
         }
         let scratch = work.scratch;
         scratch.base_dot = None;
-        let applied = self.replica.apply(operation, Workspace { scratch: &mut *scratch, ..work });
+        let mut now = work.now;
+        if confirms_fields && let Some((dot, first_ms)) = version.zip(first_expiry.get()) {
+            // If time went on, each confirmation could be followed by another expiry.
+            now = self.replica.clock.expiry_time_at(now, dot.time).fixed();
+            let confirmed_ms = confirmed_until(dot, now.own_ms(), GRACE_MS);
+            scratch.confirmed_ms = (first_ms <= now.own_ms() && confirmed_ms < now.own_ms()).then_some(confirmed_ms);
+        }
+        let applied = self.replica.apply(operation, Workspace { scratch: &mut *scratch, now, ..work });
+        scratch.confirmed_ms = None;
         // A superseded version never returns. A long read may have delayed a write that has completed by now.
         let still_matches = || scratch.base_dot.is_some_and(|dot| Some(dot) == version) || is_greatest() == Some(true);
         (matches!(applied, Applied::Cold | Applied::Busy) || still_matches()).then_some(applied)

@@ -40,6 +40,7 @@ use parking_lot::Mutex;
 use crate::grace::GRACE_MS;
 use crate::ledger::Ledger;
 use crate::planted::Bug;
+use crate::replica::expiry::fields::{confirmed_until, has_unconfirmed_field};
 use crate::replica::large::delta::is_delta;
 use crate::replica::leader::lineage::Lineage;
 use crate::replica::operation::Outcome;
@@ -339,9 +340,16 @@ impl Replica {
 
 const MAX_PENDING_REPROPOSALS: usize = 4096;
 
+/// What has an expiry that the leader has yet to confirm.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Expired {
+    Key,
+    Field,
+}
+
 /// Whether `version` has expired within `window_ms` before `now_ms`, and an update may have found it alive.
 pub(crate) fn has_unconfirmed_expiry(version: &Version<'_>, now_ms: u64, window_ms: u64) -> bool {
-    let since_ms = version.dot.time.wall_ms().max(now_ms.saturating_sub(window_ms));
+    let since_ms = confirmed_until(version.dot, now_ms, window_ms);
     version.is_expired(now_ms) && !version.is_expired(since_ms) && !version.is_delete_marker()
 }
 
@@ -448,36 +456,41 @@ impl WriteContext<'_> {
         // After a mere merge, a write may follow that has to report the expiry before its own event.
         let is_last_step = matches!(decided, Ok(Outcome::Changed(_))) || leader.repropose == Repropose::Always;
         let ends_batch = self.is_overlay && leader.repropose == Repropose::ForTxnLog;
-        let confirms_expiry = (is_last_step && leader.quorum.is_some() || ends_batch) && self.has_just_expired(old);
-        let Some(plan) = self.reproposal(leader, old, confirms_expiry)? else { return Ok((decided, Verdict::Keep)) };
+        let expired = if is_last_step && leader.quorum.is_some() || ends_batch { self.just_expired(old) } else { None };
+        let Some(plan) = self.reproposal(leader, old, expired)? else { return Ok((decided, Verdict::Keep)) };
         self.store_written(plan, draft);
         Ok((decided, if leader.repropose == Repropose::ForTxnLog { Verdict::Relieve } else { Verdict::Put }))
     }
 
     /// The window is wider than that of a read, which asks until the expiry is confirmed.
-    fn has_just_expired(&self, old: &RecordView<'_>) -> bool {
+    fn just_expired(&self, old: &RecordView<'_>) -> Option<Expired> {
         let now_ms = self.replica.clock.expiry_time(self.now).own_ms();
-        old.greatest().is_some_and(|version| has_unconfirmed_expiry(&version, now_ms, 2 * GRACE_MS))
+        let version = old.greatest()?;
+        if version.is_expired(now_ms) {
+            return has_unconfirmed_expiry(&version, now_ms, 2 * GRACE_MS).then_some(Expired::Key);
+        }
+        has_unconfirmed_field(&version, now_ms, 2 * GRACE_MS).then_some(Expired::Field)
     }
 
     /// Plans a record with the same visible value as `old` that every member accepts. Returns `None` if a majority
-    /// already stores the value. An expiry is confirmed by a delete marker, which hides the results of earlier leaders.
+    /// already stores the value. A key's expiry is confirmed by a delete marker, and a field's by a later dot. Both hide
+    /// the results of earlier leaders.
     fn reproposal<'a>(
         &self,
         leader: &LeaderContext<'_>,
         old: &RecordView<'a>,
-        confirms_expiry: bool,
+        expired: Option<Expired>,
     ) -> Result<Option<RecordDraft<'a>>, Failure> {
         let is_on_majority = |found: MajorityRead<'_>| {
             let theirs = found.record.view();
             found.is_in_sync && old.entries().all(|entry| entry.time <= leader.floor || theirs.covers(entry))
         };
-        if leader.repropose == Repropose::IfNeeded && leader.quorum.is_none_or(is_on_majority) && !confirms_expiry {
+        if leader.repropose == Repropose::IfNeeded && leader.quorum.is_none_or(is_on_majority) && expired.is_none() {
             return Ok(None);
         }
         let dot = self.next_dot(old);
         let source = Some(self.source_under(leader, old, dot));
-        let greatest = if confirms_expiry { None } else { old.greatest() };
+        let greatest = if expired == Some(Expired::Key) { None } else { old.greatest() };
         let version = match greatest {
             Some(greatest) => Version { dot, derivation: source, ..greatest },
             None => Version { derivation: source, ..Version::delete_marker(dot) },

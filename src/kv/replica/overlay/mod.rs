@@ -45,6 +45,7 @@ use crate::grace::GRACE_MS;
 use crate::planted::Bug;
 use crate::replica::apply::{Applied, Workspace, needs_chunks, operand_bytes};
 use crate::replica::cell_op::{CellOp, raw_view};
+use crate::replica::expiry::fields::has_unconfirmed_field;
 use crate::replica::key::key_head;
 use crate::replica::large::LargeError;
 use crate::replica::large::delta::{DeltaChain, ElementChange, put_replicated, put_written};
@@ -544,7 +545,7 @@ impl Replica {
     /// Ends the batch and returns the flushes that it commits with [`Overlay::records`].
     ///
     /// A key that was only read is written again unless its lock holders are in sync. *Breaks otherwise:* a transaction
-    /// sees a value that only one replica has, and that value later disappears. One that has just expired gets a delete marker.
+    /// sees a value that only one replica has, and that value later disappears. So is one with a recent expiry, to confirm it.
     ///
     /// # Errors
     /// Fails if such a key cannot be written.
@@ -558,7 +559,14 @@ impl Replica {
         };
         for index in 0..overlay.keys.rows.len() {
             let row = &overlay.keys.rows[index];
-            if !row.was_read || !row.records.is_empty() || row.key.as_ref().is_none_or(is_settled) {
+            if !row.was_read || !row.records.is_empty() {
+                continue;
+            }
+            let has_expired_field = || {
+                let greatest = raw_view(overlay.finished_record(&row.cell)).unwrap_or_default().greatest();
+                greatest.is_some_and(|version| has_unconfirmed_field(&version, now.own_ms(), GRACE_MS))
+            };
+            if row.key.as_ref().is_none_or(|key| is_settled(key) && !has_expired_field()) {
                 continue;
             }
             let cell = Arc::clone(&row.cell);

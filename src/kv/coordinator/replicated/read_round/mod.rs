@@ -18,6 +18,7 @@ use smallvec::{SmallVec, smallvec};
 use tokio::time::Instant;
 
 use crate::coordinator::cell_loader::{CellLoader, POLLS_PER_KEY};
+use crate::coordinator::cluster::EPOCH_PAUSE;
 use crate::coordinator::cluster::{Cluster, ClusterStats, ClusterView};
 use crate::coordinator::receipt::{ReadRepairStatus, ReplicaAnswer};
 use crate::coordinator::replicated::in_flight::{
@@ -28,7 +29,7 @@ use crate::coordinator::replicated::read_round::memory::RoundMemory;
 use crate::coordinator::replicated::receipt_recorder::ReceiptRecorder;
 use crate::coordinator::replicated::segment::{BatchSegment, LocalOp, OpPlan};
 use crate::coordinator::replicated::shared::ALONE;
-use crate::coordinator::replicated::{EPOCH_PAUSE, RETRY_PAUSE, SegmentRun};
+use crate::coordinator::replicated::{RETRY_PAUSE, SegmentRun};
 use crate::coordinator::{Batch, Coordinator};
 use crate::peer::CallContext;
 use crate::replica::{
@@ -150,7 +151,7 @@ impl SegmentRun<'_> {
             segment.reads.iter_mut().for_each(|read| read.reject(failure.clone()));
             return RoundEnd::Answered;
         }
-        self.await_view_after(segment.terms.epoch).await;
+        self.cluster.await_view_after(segment.terms.epoch).await;
         RoundEnd::Outdated
     }
 }

@@ -9,9 +9,10 @@ use crate::coordinator::replicated::read_snapshot::{
     ReadSnapshot, ReadSnapshotError, SnapshotKey, key_hash, record_at,
 };
 use crate::coordinator::{Batch, Coordinator, TxnView};
+use crate::grace::GRACE_MS;
 use crate::replica::{
     Action, Applied, Failure, Fingerprint, Moment, Operation, Reach, Replica, Retry, WatchState, WatchedKey,
-    chunked_string_len, has_delta,
+    chunked_string_len, has_delta, has_unconfirmed_field,
 };
 
 /// The bytes that one command or script may copy or scan on the reactor.
@@ -56,6 +57,10 @@ impl ReadSnapshot<'_> {
         {
             self.work_bytes += key.record.len as usize + chunked_string_len(&record);
         }
+        // An executor confirms it.
+        if record.greatest().is_some_and(|version| has_unconfirmed_field(&version, self.time.own_ms(), GRACE_MS)) {
+            return None;
+        }
         let replica = &self.coordinator.replica;
         match replica.read_outcome(operation, &record, batch.workspace(input))? {
             Ok(outcome) => return Some(Applied::Done { outcome, position: Lsn(0) }),
@@ -69,10 +74,12 @@ impl ReadSnapshot<'_> {
             return None;
         }
         let dot = record.greatest().map(|version| version.dot);
-        let applied =
-            replica.large().apply_at_version(operation, key.cell.of(&self.cells), dot, batch.workspace(input));
+        let cell = key.cell.of(&self.cells);
+        let applied = replica.large().apply_at_version(operation, cell, dot, true, batch.workspace(input))?;
+        if matches!(applied, Applied::Failed { failure: Failure::Retry(Retry::Confirm), .. }) {
+            return None;
+        }
         // A flush hides the local version without replacing it.
-        let applied = applied?;
         record.after_flush(replica.flush_time(key.database)).greatest().is_some().then_some(applied)
     }
 
