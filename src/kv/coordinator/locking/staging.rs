@@ -27,7 +27,7 @@ use crate::replica::{
 use crate::thresholds::Threshold;
 use crate::wire::Blob;
 
-/// A page of a source, and the number at which the next begins. `None` if the collection has changed.
+/// A page of a source, and the number at which the next begins. `None` if the collection has changed or is damaged.
 pub(super) type SourceResponse = Option<(Vec<(i64, Blob)>, Option<i64>)>;
 
 /// A part of a version that a batch is going to commit. It may be repeated.
@@ -106,9 +106,16 @@ impl Transactions {
 
     pub(super) async fn serve_source_page(&self, request: SourceRequest) -> Result<SourceResponse, Failure> {
         let replica = Arc::clone(&self.replica);
+        let cell = request.cell.clone();
         let read =
             move || Ok(replica.read_source(&request)?.map(|SourcePage { chunks, next }| (to_blobs(chunks), next)));
-        self.io.on_pool(read).await
+        let page = self.io.on_pool(read).await;
+        // A refused request would be repeated, while its batch keeps all its locks.
+        if matches!(page, Err(Failure::Storage(_))) {
+            self.unreadable.add(cell);
+            return Ok(None);
+        }
+        page
     }
 
     /// Repeats `request` until `node` answers or is away, for one page's timeout at most.

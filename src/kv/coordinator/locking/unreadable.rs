@@ -17,17 +17,23 @@ const MAX_COLLECTIONS: usize = 1024;
 #[derive(Default)]
 pub(super) struct UnreadableCollections(Mutex<BTreeSet<Vec<u8>>>);
 
+impl UnreadableCollections {
+    pub(super) fn add(&self, cell: Vec<u8>) {
+        let mut cells = self.0.lock();
+        if cells.len() >= MAX_COLLECTIONS {
+            cells.clear();
+        }
+        cells.insert(cell);
+    }
+}
+
 impl Transactions {
     /// Like [`Transactions::local_chunks`], for an executor on another node.
     pub(super) async fn serve_chunks(&self, request: ChunkRequest) -> Result<Option<Vec<Blob>>, Failure> {
         let cell = request.cell.clone();
         let chunks = self.local_chunks(request).await;
         if matches!(chunks, Err(Failure::Storage(_))) {
-            let mut cells = self.unreadable.0.lock();
-            if cells.len() >= MAX_COLLECTIONS {
-                cells.clear();
-            }
-            cells.insert(cell);
+            self.unreadable.add(cell);
         }
         chunks
     }
