@@ -560,9 +560,9 @@ pub static SPECS: &[Spec] = &[
         "connection-buffers-max",
         Kind::Bytes(2 * MB, 64 * GB),
         "64MB",
-        "Memory for the requests and replies of all connections. Open MULTI blocks get as much again, and the limits \
-         for running commands follow from it. The first 32 KB of each \
-         connection do not count. At the limit, connections that use this memory and make no progress are closed.",
+        "Memory for the requests and replies of all connections. With open MULTI blocks and running commands, clients \
+         can take 9.25 times as much. The first 32 KB of each connection do not count. At the limit, connections that \
+         use this memory and make no progress are closed.",
     ),
     Spec::new(
         "connection-spill-max",

@@ -4,6 +4,9 @@
 //! stay, with a warning if they do not fit. Components without a setting (transactions, the WAL buffer, hints) have
 //! fixed limits, which count towards the total.
 //!
+//! Budgets are sized for the buffers of clients, but not for the rest of [`ClientMemory`]: the largest value follows from
+//! the memtables, and must not shrink for a peak that few nodes meet. The warning counts all.
+//!
 //! If even the smallest budgets exceed the limit, the worst case cannot be made to fit. The memtables and the cache then
 //! overlap with the budget for large transactions, which is rarely used, up to sizes at which they are efficient.
 
@@ -12,6 +15,7 @@ use std::path::Path;
 use annulus_config::{Config, Origin, SMALL_PAIR_BYTES, Settings};
 use annulus_env::Disk;
 use annulus_env::os::MemoryLimit;
+use annulus_kv::coordinator::ClientMemory;
 use annulus_kv::peer;
 use annulus_kv::replica::MAX_EDIT_LOG_BYTES;
 use annulus_storage::STAGED_BYTES;
@@ -60,27 +64,34 @@ pub(super) fn fit(config: &Config, role: Role, limit: Option<MemoryLimit>) -> Co
     let Some(limit) = limit else { return fitted };
     // Leave room for kernel memory charged to the process, and for allocator fragmentation.
     let bytes = limit.bytes() / 10 * 9;
-    if total_bytes(&config.settings, role) > bytes {
+    if sized_bytes(&config.settings, role) > bytes {
         shrink(&mut fitted.settings, role, bytes);
     } else {
         grow_cache(&mut fitted.settings, role, limit.bytes());
     }
-    if total_bytes(&fitted.settings, role) > limit.bytes() {
+    if sized_bytes(&fitted.settings, role) > limit.bytes() {
         overlap_transactions(&mut fitted.settings, role, bytes);
     }
-    let (needed_mb, limit_mb) = (total_bytes(&fitted.settings, role) / MB, limit.bytes() / MB);
+    let total = total_bytes(&fitted.settings, role);
+    let limit_mb = limit.bytes() / MB;
     let of = if matches!(limit, MemoryLimit::Group(_)) { "the container's limit is" } else { "the machine has" };
     let [memtable, cache, pair] =
         ["memtable-bytes", "cache-bytes", "max-pair-bytes"].map(|name| fitted.settings.value(name).to_string());
-    if total_bytes(&fitted.settings, role) > bytes {
-        tracing::warn!(
-            "memory budgets total {needed_mb} MB and {of} {limit_mb} MB: this node may be OOM-killed under load; add \
-             memory, or lower memtable-bytes ({memtable}), cache-bytes ({cache}) and connection-buffers-max"
-        );
-    } else if total_bytes(&config.settings, role) > bytes {
+    let sizes = ["memtable-bytes", "cache-bytes"];
+    let is_reduced = sizes.iter().any(|name| fitted.settings.bytes(name) < config.settings.bytes(name));
+    if is_reduced {
         tracing::info!(
             "reduced memtable-bytes to {memtable} and cache-bytes to {cache}, because {of} {limit_mb} MB; \
              max-pair-bytes is {pair}"
+        );
+    }
+    if total > bytes {
+        tracing::warn!(
+            "memory budgets total {} MB, of which clients may take {} MB, and {of} {limit_mb} MB: this node may be \
+             OOM-killed under load; add memory, or lower connection-buffers-max, memtable-bytes ({memtable}) and \
+             cache-bytes ({cache})",
+            total / MB,
+            client_bytes(&fitted.settings) / MB
         );
     }
     fitted
@@ -88,6 +99,15 @@ pub(super) fn fit(config: &Config, role: Role, limit: Option<MemoryLimit>) -> Co
 
 /// Returns the sum of all budgets.
 fn total_bytes(settings: &Settings, role: Role) -> u64 {
+    sized_bytes(settings, role) - settings.bytes("connection-buffers-max") + client_bytes(settings)
+}
+
+fn client_bytes(settings: &Settings) -> u64 {
+    ClientMemory::new(settings.bytes("connection-buffers-max") as usize).total_limit() as u64
+}
+
+/// Returns the sum of the budgets for which the defaults make room.
+fn sized_bytes(settings: &Settings, role: Role) -> u64 {
     fixed_bytes(settings, role) + memtable_budgets(settings, role) + cache_budgets(settings)
 }
 
@@ -125,7 +145,7 @@ fn fixed_bytes(settings: &Settings, role: Role) -> u64 {
 
 /// Raises the default cache to its part of what the other budgets leave of this node's share of `bytes`.
 fn grow_cache(settings: &mut Settings, role: Role, bytes: u64) {
-    let others = total_bytes(settings, role) - cache_budgets(settings);
+    let others = sized_bytes(settings, role) - cache_budgets(settings);
     let spare = (bytes / settings.count("nodes-per-machine")).saturating_sub(others);
     let megabytes = (spare / SPARE_DIVISOR / MB).min(MAX_CACHE / MB);
     if *settings.place("cache-bytes") == Origin::Default && megabytes * MB > settings.bytes("cache-bytes") {
@@ -170,7 +190,7 @@ fn overlap_transactions(settings: &mut Settings, role: Role, bytes: u64) {
             // Cannot fail: the value lies between the minimum and the default.
             let _ = raised.set(name, &format!("{megabytes}MB"), Origin::Default);
         }
-        if total_bytes(&raised, role) > bytes + 2 * STAGED_BYTES as u64 {
+        if sized_bytes(&raised, role) > bytes + 2 * STAGED_BYTES as u64 {
             return;
         }
         *settings = raised;
@@ -192,9 +212,9 @@ mod tests {
     use annulus_env::os::MemoryLimit;
     use annulus_env::sim::SimDisk;
 
-    use super::{HINTS_FOLDER, MB, Role, fit, total_bytes};
+    use super::{HINTS_FOLDER, MB, Role, fit, sized_bytes, total_bytes};
 
-    /// Returns the resulting memtable and cache sizes in megabytes, and whether everything fits.
+    /// Returns the resulting memtable and cache sizes in megabytes, and whether the sized budgets fit.
     fn fitted(limit: u64, set: &[(&str, &str)]) -> (u64, u64, bool) {
         let mut settings = Settings::new();
         set.iter().for_each(|(name, text)| settings.set(name, text, Origin::Flag((*name).to_owned())).unwrap());
@@ -203,7 +223,7 @@ mod tests {
         let fitted = fit(&config, role, Some(MemoryLimit::Group(limit * MB))).settings;
         fitted.check().unwrap();
         let bytes = |name| fitted.bytes(name) / MB;
-        (bytes("memtable-bytes"), bytes("cache-bytes"), total_bytes(&fitted, role) <= limit * MB)
+        (bytes("memtable-bytes"), bytes("cache-bytes"), sized_bytes(&fitted, role) <= limit * MB)
     }
 
     #[test]
@@ -238,6 +258,73 @@ mod tests {
                 assert!(is_monotonic || limit == smallest_total, "{limit} MB with {set:?}");
                 previous = (memtable, cache);
             }
+        }
+    }
+
+    /// What 0.4.0 has derived, in megabytes: the machine's memory, and then `memtable-bytes` and `cache-bytes` of a single node and
+    /// of a member.
+    const RELEASED: &[(u64, [(u64, u64); 2])] = &[
+        (64, [(4, 8), (4, 8)]),
+        (128, [(4, 8), (4, 8)]),
+        (160, [(4, 20), (4, 8)]),
+        (192, [(6, 30), (4, 8)]),
+        (224, [(9, 45), (4, 20)]),
+        (256, [(12, 60), (6, 30)]),
+        (260, [(4, 8), (7, 35)]),
+        (288, [(4, 8), (9, 45)]),
+        (316, [(7, 14), (4, 8)]),
+        (384, [(15, 30), (5, 11)]),
+        (448, [(23, 46), (10, 21)]),
+        (512, [(31, 62), (16, 32)]),
+        (640, [(46, 93), (26, 53)]),
+        (768, [(62, 124), (37, 74)]),
+        (896, [(64, 128), (48, 96)]),
+        (1024, [(64, 128), (58, 117)]),
+        (1280, [(64, 176), (64, 128)]),
+        (1536, [(64, 240), (64, 171)]),
+        (2048, [(64, 368), (64, 299)]),
+        (3072, [(64, 624), (64, 555)]),
+        (4096, [(64, 880), (64, 811)]),
+        (8192, [(64, 1904), (64, 1835)]),
+        (16384, [(64, 3952), (64, 3883)]),
+        (32768, [(64, 8048), (64, 7979)]),
+        (65536, [(64, 16240), (64, 16171)]),
+    ];
+
+    #[test]
+    fn no_limit_is_below_that_of_the_last_release() {
+        for limit in (64..4096).chain((4096..=65_536).step_by(61)) {
+            // Sizes grew with the memory, except where the overlap with transactions ends.
+            let (_, released) = RELEASED.iter().rfind(|(from, _)| *from <= limit).unwrap();
+            for (role, (memtable, cache)) in [Role::Standalone, Role::Member].into_iter().zip(*released) {
+                let config = Config { settings: Settings::new(), file: None };
+                let fitted = fit(&config, role, Some(MemoryLimit::Group(limit * MB))).settings;
+                let least = [
+                    ("memtable-bytes", memtable * MB),
+                    ("cache-bytes", cache * MB),
+                    ("max-pair-bytes", memtable * MB / 4),
+                    ("max-string-bytes", 512 * MB),
+                    ("query-buffer-max", 32 * MB),
+                    ("connection-buffers-max", 64 * MB),
+                ];
+                for (name, bytes) in least {
+                    assert!(fitted.bytes(name) >= bytes, "{name} of a {role:?} with {limit} MB");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn total_counts_all_memory_for_clients() {
+        let settings = Settings::new();
+        assert_eq!((total_bytes(&settings, Role::Member) - sized_bytes(&settings, Role::Member)) / MB, 592 - 64);
+        for (role, least) in [(Role::Standalone, 1477), (Role::Member, 1795)] {
+            let fits = |limit: &u64| {
+                let config = Config { settings: Settings::new(), file: None };
+                total_bytes(&fit(&config, role, Some(MemoryLimit::Group(limit * MB))).settings, role)
+                    <= limit * MB / 10 * 9
+            };
+            assert_eq!((64..4096).find(fits), Some(least), "{role:?}");
         }
     }
 

@@ -38,7 +38,7 @@ const COORDINATOR: Layers = &[
 /// The parts that still use later ones. Remove entries; add none.
 const BACKWARD_IMPORTS: &[(&str, &[&str])] = &[
     // These two hold the state of later parts.
-    ("cluster", &["catch_up", "epochs", "large_transfer", "leader", "quarantine", "scan", "stats"]),
+    ("cluster", &["catch_up", "epochs", "large_transfer", "leader", "quarantine", "stats"]),
     ("commit_queue", &["replicated"]),
     ("txn_view", &["batch"]),
     ("leader", &["catch_up", "replicated"]),

@@ -461,6 +461,8 @@ class Case:
     run: Callable[[Job], None]
     data: Callable[[Job], None] | None = None
     has_node_down: bool = False
+    # It uses up the cores, so the bystander's longest call is only reported.
+    saturates: bool = False
 
     @property
     def name(self) -> str:
@@ -491,17 +493,17 @@ CASES = [
     Case(crowd_get, store_large_values),
     Case(crowd_mget, store_large_values),
     Case(crowd_hmget, store_large_values),
-    Case(crowd_multi, store_large_values),
+    Case(crowd_multi, store_large_values, saturates=True),
     Case(repeated_field, store_large_values),
     Case(publish_small),
     Case(publish_large),
     Case(client_names),
     Case(lua_memory),
-    Case(crowd_set),
+    Case(crowd_set, saturates=True),
     Case(slow_uploads),
     Case(open_blocks),
     Case(pipeline_rows),
-    Case(pipeline_gigabyte),
+    Case(pipeline_gigabyte, saturates=True),
     Case(large_rename, store_catalogue),
     Case(large_union, store_events),
     Case(large_range_delete, store_events),

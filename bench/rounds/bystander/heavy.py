@@ -6,9 +6,9 @@ from harness.servers import ServerFailed
 from rounds.bystander.cases import Case
 from rounds.bystander.cluster import Cluster
 from rounds.bystander.job import Failed, Job
-from rounds.bystander.traffic import SLOW_SECONDS
 
 MAX_GROWTH = 15
+MAX_CALL_SECONDS = 0.5
 # Less CPU time than this cannot be told from the background.
 CPU_RESOLUTION_SECONDS = 0.02
 HEAD = (
@@ -65,7 +65,7 @@ def measure(case: Case, cluster: Cluster, is_cold: bool, scale: float, timeout: 
         "result": not any(one.result.startswith("failed") for one in (tenth, full)),
         "growth": growth <= MAX_GROWTH,
         "errors": not errors,
-        "longest call": longest <= SLOW_SECONDS,
+        "longest call": longest <= MAX_CALL_SECONDS or case.saturates,
         "dead node": not cluster.dead(),
     }
     longest_ms = {kind: round(1000 * seconds) for kind, seconds in full.bystander.longest_seconds.items()}

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use annulus_kv::coordinator::{Batch, Coordinator, Leader, Reservation};
+use annulus_kv::coordinator::{Batch, Coordinator, Leader};
 use tokio::time::{Instant, sleep};
 
 /// The longest that a batch of a client's writes waits for eviction or a replica, or for a store that makes no progress.
@@ -11,20 +11,19 @@ const MAX_CLIENT_DELAY: Duration = Duration::from_secs(1);
 const MAX_FORWARDED_DELAY: Duration = Duration::from_millis(200);
 const PACE_POLL: Duration = Duration::from_millis(2);
 
-/// A bulk write whose reply waits for flushes and compaction. It keeps its turn, so that a crowd of such writes waits too.
+/// A bulk write whose reply waits for flushes and compaction. It keeps the memory of its commands, so that a crowd of such writes waits too.
 pub(super) struct PacedWrite {
     goal: u64,
-    _turn: Option<Reservation>,
 }
 
 impl PacedWrite {
     /// Returns `None` if the `batch`, which has written `bytes`, need not wait.
     #[cold]
-    pub(super) fn begin(coordinator: &Coordinator, batch: &mut Batch, bytes: usize) -> Option<Box<PacedWrite>> {
+    pub(super) fn begin(coordinator: &Coordinator, batch: &mut Batch, bytes: usize) -> Option<PacedWrite> {
         let goal = coordinator.replica().engine().pace(bytes)?;
         // Reads wait for their turn only for a limited time.
         batch.release_read_memory();
-        Some(Box::new(PacedWrite { goal, _turn: batch.take_command_memory() }))
+        Some(PacedWrite { goal })
     }
 
     pub(super) async fn wait(&self, coordinator: &Coordinator) {

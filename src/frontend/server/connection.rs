@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use annulus_base::types::ScriptKind;
 use annulus_env::{Clock, Stream, yield_to_ready};
-use annulus_kv::coordinator::{CommitQueue, FREE_BYTES};
+use annulus_kv::coordinator::{CommitQueue, FREE_BYTES, Reservation};
 use annulus_kv::thresholds::Threshold;
 use annulus_resp::{RequestLimits, Scanner};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -28,15 +28,13 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use crate::command::Services;
 use crate::server::backlog::Backlog;
 use crate::server::backpressure::{self, PacedWrite};
-use crate::server::buffer_budget::{BufferAdmission, BufferBudget, BufferShare};
+use crate::server::buffer_budget::{BufferBudget, BufferShare};
 use crate::server::buffer_pool::{BufferPool, BufferSet, READ_BYTES};
 use crate::server::forward::{ForwardBatcher, PageQueues};
 use crate::server::pause_detector::PauseDetector;
-use crate::server::pipeline::crowding::BatchRoom;
 use crate::server::pipeline::durable::ExecutedBatch;
 use crate::server::pipeline::group::RunLimits;
 use crate::server::pipeline::key_turns::KeyQueues;
-use crate::server::pipeline::large_writes::WriteTurn;
 use crate::server::pipeline::sampling::KeySampler;
 use crate::server::scripts::ScriptRuntime;
 use crate::server::spill::SpillFile;
@@ -49,10 +47,6 @@ use crate::session::{ClientAddress, ClientEvent, Session};
 pub(super) const IMMEDIATE_SEND_BYTES: usize = 16 << 10;
 /// How often a waiting connection checks its timeouts and limits.
 pub(super) const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// How often a throttled connection checks the buffer budget.
-const BUDGET_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Maximum time that a connection waits for the buffer budget while no other gets priority.
-const BUDGET_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the input of an evicted client is drained, so that it can read the error.
 const CLOSE_LINGER: Duration = Duration::from_secs(2);
 
@@ -163,8 +157,8 @@ pub(super) struct Connection {
     pub(super) backlog: Option<Box<Backlog>>,
     pub(super) uploads: Option<Box<Uploads>>,
     pub(super) share: BufferShare,
-    // Present while a large write runs, unless it has had to wait for its client.
-    pub(super) write_turn: Option<WriteTurn>,
+    // That of the running batch, until it is done or waits for its client.
+    pub(super) command_memory: Option<Reservation>,
     // Present until the connection authenticates.
     pub(super) pending_login: Option<Box<PendingLogin>>,
     // No input follows that in the buffer.
@@ -191,7 +185,7 @@ impl Connection {
             backlog: None,
             uploads: None,
             share,
-            write_turn: None,
+            command_memory: None,
             pending_login: None,
             at_eof: false,
         };
@@ -273,9 +267,6 @@ impl Connection {
             if work.input.len() > FREE_BYTES {
                 self.update_share(&work);
             }
-            if self.may_write_much(&work) {
-                Box::pin(self.await_write_turn(&mut work)).await?;
-            }
             // The box reuses the allocation that the previous connection just freed, so it is already in the CPU cache.
             let executed = Box::pin(self.admit_and_execute(&mut work)).await?;
             self.session.client.end_execution();
@@ -298,14 +289,14 @@ impl Connection {
                     Box::pin(backpressure::delay_client(&self.reactor.services.coordinator)).await;
                 }
             }
-            self.write_turn = None;
+            self.command_memory = None;
             self.update_auth_limits();
             // All results have been copied into replies.
             work.batch.truncate_arena(0);
             self.append_messages(&mut work);
             self.send(&mut work).await?;
-            if executed.is_some() && self.session.queue.is_none() {
-                self.share.release_priority();
+            if executed.is_some() && self.session.queue.is_none() || !self.share.is_counted() {
+                self.share.end_turn();
             }
             if self.session.closing || self.session.client.is_closing() {
                 return Ok(work);
@@ -320,14 +311,13 @@ impl Connection {
 
     /// Executes the next batch, if one is complete, once the node has room for it.
     async fn admit_and_execute(&mut self, work: &mut BufferSet) -> Result<Option<ExecutedBatch>, ConnectionClosed> {
-        let mut room = BatchRoom::full();
-        if self.reactor.buffers.memory.is_crowded() && self.pending_login.is_none() {
-            room = Box::pin(self.await_batch_room(work)).await?;
+        if self.may_lack_command_memory(work) {
+            Box::pin(self.await_command_memory(work)).await?;
         }
         if self.is_fence_due() {
             Box::pin(self.check_fence(work)).await?;
         }
-        self.execute_next(work, room).await
+        self.execute_next(work).await
     }
 
     /// Appends pending push messages to the output, which must end with a complete reply.
@@ -345,38 +335,6 @@ impl Connection {
         let backlog = self.backlog.as_ref().map_or(0, |backlog| backlog.used_bytes());
         let bytes = work.used_bytes() + self.session.txn_bytes() + messages + backlog;
         self.share.update(bytes, self.session.queue.is_some());
-    }
-
-    /// Waits until the full buffer budget admits this connection.
-    pub(super) async fn wait_for_budget(&mut self, work: &mut BufferSet) -> Result<(), ConnectionClosed> {
-        let mut begun = self.reactor.clock.monotonic();
-        let mut turns = self.share.priority_turns();
-        loop {
-            self.update_share(work);
-            let now = self.reactor.clock.monotonic();
-            if std::mem::replace(&mut turns, self.share.priority_turns()) < turns {
-                begun = now;
-            }
-            self.share.try_pass(self.scanner.expected_bytes(&work.spans));
-            let admission =
-                if self.has_only_trivial_request(work) { BufferAdmission::Now } else { self.share.admission(now) };
-            let services = &self.reactor.services;
-            let is_paused = admission == BufferAdmission::Later
-                && services.registry.pause.may_be_active()
-                && services.client_pause().is_some();
-            self.share.set_paused(is_paused);
-            match admission {
-                // Paused clients free nothing, so the timeout starts when the pause ends.
-                BufferAdmission::Later if is_paused => begun = now,
-                BufferAdmission::Now => return Ok(()),
-                BufferAdmission::Later if now.saturating_sub(begun) < BUDGET_TIMEOUT => {}
-                BufferAdmission::Later | BufferAdmission::Expired => return Err(self.evict(work).await),
-            }
-            if self.session.client.is_closing() {
-                return Err(ConnectionClosed);
-            }
-            tokio::time::sleep(BUDGET_POLL_INTERVAL).await;
-        }
     }
 
     /// Frees the connection's buffers and sends the client an error before the connection is closed.

@@ -86,9 +86,8 @@ impl Connection {
             return false;
         }
         // Such input may stay for long, so it must not make the budget scarce.
-        let is_half_free = self.reactor.buffers.memory.buffer_bytes() < self.reactor.buffers.memory.limit() / 2;
         work.input.len().saturating_sub(self.scanner.consumed()) < READ_BYTES
-            || work.input.len() < self.reactor.limits.query_bytes && is_half_free
+            || work.input.len() < self.reactor.limits.query_bytes && !self.reactor.buffers.is_half_used()
     }
 
     /// Reads input while the connection waits for something else; is ready once no more can follow. After
@@ -145,7 +144,8 @@ impl Connection {
         context: &mut Context<'_>,
     ) -> Poll<()> {
         drop(work.batch.take_memory());
-        self.write_turn = None;
+        self.command_memory = None;
+        self.share.end_output_turn();
         work.output.shrink_to(READ_BYTES);
         let closed = self.poll_while_waiting(work, overflow, context);
         if work.input.len() < READ_BYTES {

@@ -86,7 +86,7 @@ impl Connection {
             memory = None;
         }
         memory.iter_mut().for_each(BatchMemory::shrink_read);
-        self.write_turn = None;
+        self.command_memory = None;
         loop {
             self.update_share(work);
             self.check_output_limit(unsent_bytes)?;

@@ -80,11 +80,10 @@ impl Connection {
 
     /// The queue of an open `MULTI` block would stay in memory, and such connections delay only each other.
     fn should_spill(&self, work: &BufferSet) -> bool {
-        let memory = &self.reactor.buffers.memory;
         let bytes = work.input.len().saturating_sub(self.scanner.consumed());
         self.request_wait >= STALL_CHECK_INTERVAL
             && bytes >= MIN_SPILLED_BYTES
-            && memory.buffer_bytes() >= memory.limit() / 2
+            && self.reactor.buffers.is_half_used()
             && self.backlog.is_none()
             && self.session.queue.is_none()
             && work.scanned.is_empty()
@@ -108,7 +107,7 @@ impl Connection {
                 let Some(backlog) = &mut self.backlog else { return Poll::Ready(None) };
                 let filled = backlog.poll_fill(&mut *self.stream, context).map(Result::ok);
                 if backlog.used_bytes() <= BLOCK_BYTES {
-                    self.share.release_priority();
+                    self.share.end_turn();
                 }
                 self.update_share(work);
                 filled

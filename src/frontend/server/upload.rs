@@ -75,7 +75,7 @@ impl Connection {
                 return Ok(());
             }
             start += len;
-            self.share.release_priority();
+            self.share.end_turn();
         }
         work.input
             .splice(line.start..line.end + start, [format!("${}\r\n", handle.len()).into_bytes(), handle].concat());

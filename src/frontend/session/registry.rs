@@ -356,6 +356,11 @@ impl Client {
         .await
     }
 
+    /// Waits until the connection must execute no more commands. Only one task may wait at a time.
+    pub(crate) async fn closing(&self) {
+        self.wait_for(|| self.is_closing().then_some(())).await;
+    }
+
     /// Waits until the connection is killed. Only one task may wait at a time.
     pub(crate) async fn killed(&self) {
         self.wait_for(|| self.is_killed().then_some(())).await;

@@ -1,24 +1,12 @@
-//! The memory that a node spends on its clients. One limit (`connection-buffers-max`) bounds all uses:
+//! The memory that a node spends on its clients. Each [`MemoryUse`] has a multiple of `connection-buffers-max`.
 //!
-//! | use | admitted while | otherwise |
-//! | --- | --- | --- |
-//! | the buffers of connections | the server decides, and reports their size | the connection waits |
-//! | [`ReadClass::Long`] | buffers and such reads take less than three quarters of the limit | it waits, in order of arrival |
-//! | [`ReadClass::Short`] | such reads take less than half of the limit, and buffers less than all | likewise |
-//! | [`ReadClass::Forwarded`] | such reads take less than half of the limit | likewise |
-//! | [`ReadClass::ShortForwarded`] | such reads take less than a quarter of the limit | likewise |
-//! | [`MemoryUse::Batch`] | such batches take less than the limit | it runs in short parts, or waits |
-//! | [`MemoryUse::ShortBatch`] | likewise | it runs in parts that need no reservation, or waits as a long one |
-//! | [`MemoryUse::Session`] | sessions and transactions fit into twice the limit | it is refused |
-//! | [`MemoryUse::Txn`] | the other sessions and transactions take less than three times the limit | it is rolled back, and waits |
+//! There is one way to wait. A request gets its [`Reservation`] in order of arrival, once the others of that use take less than
+//! its limit. So a request of any size runs in the end, and a use exceeds its limit by one request at most.
 //!
-//! Sessions may keep their memory for ever, so none waits for another. Uses of up to [`FREE_BYTES`] touch no shared state.
-//!
-//! Invariant: a request releases its read reservation before it waits for a larger one.
-//! Invariant: waiting reads cannot deadlock on their own connections' buffers, because one may go if no other of its class
-//! has a reservation.
-//! Invariant: nodes cannot deadlock on each other's reservations. A client's request may wait for a forwarded command, which
-//! has its own class and is not forwarded again. Replicas wait for none, and transactions only without their locks.
+//! Invariant: a request waits only for a later use than those that it holds, in the order of [`MemoryUse`]. If a reservation is
+//! too small, the request releases it before it waits for a larger one.
+//! Invariant: nobody waits for memory while it has locks, and replicas wait for none.
+//! Invariant: nodes cannot deadlock on each other's values. A forwarded command has uses of its own, and is not forwarded again.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -30,7 +18,6 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::coordinator::CommandProgress;
 use crate::replica::Failure;
-use crate::thresholds::Threshold;
 
 /// Each use may take this much without being counted.
 pub const FREE_BYTES: usize = 32 << 10;
@@ -48,37 +35,61 @@ impl From<NoMemory> for Failure {
     }
 }
 
-/// The reads that share a queue.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ReadClass {
-    /// Those of this node's clients that need a small part of the limit.
-    Short,
-    /// The others of this node's clients.
-    Long,
-    /// Like `Short`, for commands that other nodes have forwarded.
-    ShortForwarded,
-    /// Like `Long`, for those commands.
-    Forwarded,
-}
-
-/// What a [`Reservation`] is for.
+/// What a [`Reservation`] is for. Clients may keep the first three for ever, so those are only counted, and have no queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemoryUse {
-    /// The records and values that a read or an update copies on their way to its reply.
-    Read(ReadClass),
-    /// The state of each command and key of a batch while that runs.
-    Batch,
-    /// The same for a short batch while there is no room for others, which may be waiting for a lock.
-    ShortBatch,
-    /// What a connection keeps between its commands, such as its name and subscriptions.
+    /// What a connection keeps between its commands, such as its name and subscriptions. Beyond the limit it is refused.
     Session,
+    /// The requests and replies of connections.
+    Buffers,
+    /// The same between `MULTI` and `EXEC`, with the queued commands.
+    OpenBlocks,
+    /// The replies to small requests while the buffers are full.
+    ExtraOutput,
+    /// The rest of large requests while the buffers are full. Partly received requests would free nothing by waiting.
+    ExtraInput,
+    /// The same for open blocks.
+    ExtraBlock,
+    /// The state of each command and key of a running batch, and the copies of its arguments.
+    SmallCommands,
+    /// The same for large batches. Few run at a time, because other writes wait behind theirs for the replicas' disks.
+    LargeCommands,
     /// The replies and messages of a transaction, or the Lua memory of a script.
     Txn,
+    /// The pages of keys that replicas send for a scan. A crowd of scans would otherwise share the CPUs, and time out together.
+    Scans,
+    /// The records and values that a read or an update copies on their way to its reply.
+    SmallValues,
+    /// The same for large values.
+    LargeValues,
+    /// Like `SmallValues`, for commands that other nodes have forwarded.
+    SmallForwarded,
+    /// Like `LargeValues`, for those commands.
+    LargeForwarded,
 }
+
+/// The limit of each [`MemoryUse`], in eighths of `connection-buffers-max`.
+const LIMIT_EIGHTHS: [(MemoryUse, usize); 14] = [
+    (MemoryUse::Session, 16),
+    (MemoryUse::Buffers, 8),
+    (MemoryUse::OpenBlocks, 8),
+    (MemoryUse::ExtraOutput, 2),
+    (MemoryUse::ExtraInput, 1),
+    (MemoryUse::ExtraBlock, 1),
+    (MemoryUse::SmallCommands, 8),
+    (MemoryUse::LargeCommands, 4),
+    (MemoryUse::Txn, 24),
+    (MemoryUse::Scans, 2),
+    (MemoryUse::SmallValues, 4),
+    (MemoryUse::LargeValues, 6),
+    (MemoryUse::SmallForwarded, 2),
+    (MemoryUse::LargeForwarded, 4),
+];
 
 /// How long a request waits for its reservation.
 #[derive(Clone, Copy)]
-pub(super) enum WaitLimit<'a> {
+pub enum WaitLimit<'a> {
+    /// Until this time.
     Until(Instant),
     /// Until its queue has admitted nobody for this long. Admissions count as the command's progress.
     Stall(Duration, Option<&'a CommandProgress>),
@@ -98,20 +109,15 @@ pub struct ClientMemoryStats {
 /// The memory budget of all clients of a node.
 #[derive(Debug, Default)]
 pub struct ClientMemory {
-    limit: usize,
-    buffer_bytes: AtomicUsize,
-    reads: [WaitQueue; 4],
-    batches: WaitQueue,
-    short_batch_bytes: AtomicUsize,
-    /// Sessions and transactions.
-    state: WaitQueue,
+    queues: [Queue; LIMIT_EIGHTHS.len()],
     waits: AtomicU64,
     refusals: AtomicU64,
 }
 
-/// The reads of one class, the batches, or the transactions.
+/// The requests of one [`MemoryUse`].
 #[derive(Debug, Default)]
-struct WaitQueue {
+struct Queue {
+    limit: usize,
     /// The sum of their reservations.
     bytes: AtomicUsize,
     /// The number of those that wait.
@@ -123,176 +129,132 @@ struct WaitQueue {
     released: Notify,
 }
 
-impl WaitQueue {
-    fn bytes(&self) -> usize {
-        self.bytes.load(Ordering::SeqCst)
-    }
-
+impl Queue {
+    #[inline]
     fn has_waiters(&self) -> bool {
         self.waiting.load(Ordering::SeqCst) > 0
-    }
-
-    fn wake(&self) {
-        if self.has_waiters() {
-            self.released.notify_one();
-        }
     }
 }
 
 impl ClientMemory {
-    /// Creates a budget with the given limit.
+    /// Creates a budget for the given `connection-buffers-max`.
     #[must_use]
-    pub fn new(limit: usize) -> Arc<ClientMemory> {
-        Arc::new(ClientMemory { limit, ..ClientMemory::default() })
+    pub fn new(setting: usize) -> Arc<ClientMemory> {
+        let mut memory = ClientMemory::default();
+        for (purpose, eighths) in LIMIT_EIGHTHS {
+            memory.queues[purpose as usize].limit = (setting / 8).saturating_mul(eighths);
+        }
+        Arc::new(memory)
     }
 
-    /// The limit in bytes.
+    /// The limit of one use, in bytes.
     #[inline]
     #[must_use]
-    pub fn limit(&self) -> usize {
-        self.limit
+    pub fn limit(&self, purpose: MemoryUse) -> usize {
+        self.queue(purpose).limit
     }
 
-    /// The size of the buffers of all connections.
+    /// The sum of all limits. That of transactions includes the sessions.
+    #[must_use]
+    pub fn total_limit(&self) -> usize {
+        self.queues.iter().map(|queue| queue.limit).sum::<usize>() - self.limit(MemoryUse::Session)
+    }
+
+    /// The sum of the reservations for one use.
     #[inline]
     #[must_use]
-    pub fn buffer_bytes(&self) -> usize {
-        self.buffer_bytes.load(Ordering::SeqCst)
+    pub fn bytes(&self, purpose: MemoryUse) -> usize {
+        self.queue(purpose).bytes.load(Ordering::SeqCst)
     }
 
-    /// Whether buffers and the reads of this node's clients take three quarters of the limit.
+    /// Whether one use has reached its limit.
+    #[inline]
+    #[must_use]
+    pub fn is_full(&self, purpose: MemoryUse) -> bool {
+        self.bytes(purpose) >= self.limit(purpose)
+    }
+
+    /// Whether one use has reached its limit, or requests wait for it.
+    #[inline]
+    #[must_use]
+    pub fn is_crowded(&self, purpose: MemoryUse) -> bool {
+        self.is_full(purpose) || self.queue(purpose).has_waiters()
+    }
+
+    /// Whether buffers and the values of this node's clients leave no room for large values.
     #[inline]
     #[must_use]
     pub fn is_scarce(&self) -> bool {
-        let read_bytes = self.queue(ReadClass::Short).bytes() + self.queue(ReadClass::Long).bytes();
-        self.buffer_bytes() + read_bytes >= self.limit - self.limit / 4
-    }
-
-    /// Whether a batch that needs a reservation has to wait.
-    #[inline]
-    #[must_use]
-    pub fn is_crowded(&self) -> bool {
-        self.batches.has_waiters() || !self.has_room_for_batch()
-    }
-
-    /// Waits, in order of arrival, until there is room for a batch. The caller must have no reservation, and makes that for
-    /// its batch before it waits again.
-    pub async fn await_room_for_batch(&self) {
-        let _waiter = Waiter::new(&self.batches);
-        let _turn = self.batches.turn.lock().await;
-        while !self.has_room_for_batch() {
-            self.batches.released.notified().await;
-        }
-    }
-
-    #[inline]
-    fn has_room_for_batch(&self) -> bool {
-        self.batches.bytes() < self.limit
-    }
-
-    /// Whether a [`MemoryUse::ShortBatch`] may start.
-    #[must_use]
-    pub fn has_room_for_short_batch(&self) -> bool {
-        self.short_batch_bytes.load(Ordering::SeqCst) < self.limit
-    }
-
-    /// Records that the buffers of a connection have changed their size.
-    #[inline]
-    pub fn resize_buffers(&self, before: usize, after: usize) {
-        if after > before {
-            self.buffer_bytes.fetch_add(after - before, Ordering::SeqCst);
-        } else if after < before {
-            self.buffer_bytes.fetch_sub(before - after, Ordering::SeqCst);
-            self.queue(ReadClass::Short).wake();
-            self.queue(ReadClass::Long).wake();
-        }
+        let value_bytes = self.bytes(MemoryUse::SmallValues) + self.bytes(MemoryUse::LargeValues);
+        self.bytes(MemoryUse::Buffers) + value_bytes >= self.limit(MemoryUse::LargeValues)
     }
 
     /// Returns the current figures.
     #[must_use]
     pub fn stats(&self) -> ClientMemoryStats {
         ClientMemoryStats {
-            state_bytes: self.state.bytes() as u64,
+            state_bytes: (self.bytes(MemoryUse::Session) + self.bytes(MemoryUse::Txn)) as u64,
             waits: self.waits.load(Ordering::Relaxed),
             refusals: self.refusals.load(Ordering::Relaxed),
         }
     }
 
     #[inline]
-    fn queue(&self, class: ReadClass) -> &WaitQueue {
-        &self.reads[class as usize]
+    fn queue(&self, purpose: MemoryUse) -> &Queue {
+        &self.queues[purpose as usize]
     }
 
-    /// Whether a read that has reserved `own_bytes` may take more.
-    fn has_room_to_read(&self, class: ReadClass, own_bytes: usize) -> bool {
-        let others = self.queue(class).bytes() - own_bytes;
-        let buffers = self.buffer_bytes();
-        let is_only_one = others == 0 && buffers / 3 < self.limit;
-        match class {
-            ReadClass::Short => others < self.limit / 2 && buffers < self.limit || is_only_one,
-            ReadClass::Long => others + buffers < self.limit - self.limit / 4 || is_only_one,
-            ReadClass::ShortForwarded => others < self.limit / 4,
-            ReadClass::Forwarded => others < self.limit / 2,
+    /// Whether a request that has reserved `own_bytes` may take more.
+    fn has_room(&self, purpose: MemoryUse, own_bytes: usize) -> bool {
+        let others = self.bytes(purpose) - own_bytes;
+        let limit = self.limit(purpose);
+        let buffers = self.bytes(MemoryUse::Buffers);
+        match purpose {
+            MemoryUse::ExtraOutput | MemoryUse::ExtraInput => others < limit || !self.is_full(MemoryUse::Buffers),
+            MemoryUse::ExtraBlock => others < limit || !self.is_full(MemoryUse::OpenBlocks),
+            MemoryUse::Txn => others + self.bytes(MemoryUse::Session) < limit,
+            // Values become replies, which pile up if the spill file has no room.
+            MemoryUse::SmallValues | MemoryUse::LargeValues if buffers / 3 >= self.limit(MemoryUse::Buffers) => false,
+            // The buffers may be those of the waiting requests, so one of these always goes ahead.
+            MemoryUse::LargeValues => others + buffers < limit || others == 0,
+            _ => others < limit,
         }
     }
 
-    /// Whether a transaction that has reserved `own_bytes` may take more.
-    fn has_room_for_txn(&self, own_bytes: usize) -> bool {
-        (self.state.bytes() - own_bytes) / 3 < self.limit
-    }
-
-    /// Counts a request that has to wait for its turn.
-    pub fn count_wait(&self) {
-        self.waits.fetch_add(1, Ordering::Relaxed);
-    }
-
-    fn refuse(&self) -> NoMemory {
+    /// Counts a refusal.
+    pub(super) fn refuse(&self) -> NoMemory {
         self.refusals.fetch_add(1, Ordering::Relaxed);
         NoMemory
     }
 
-    /// Waits for a reservation of `bytes` for reading.
-    pub(super) async fn await_read(
-        self: &Arc<Self>,
-        class: ReadClass,
-        bytes: usize,
-        limit: WaitLimit<'_>,
-    ) -> Result<Reservation, NoMemory> {
-        let mut reservation = Reservation::new(self, MemoryUse::Read(class));
+    /// Waits for a reservation of `bytes`.
+    pub async fn reserve(self: &Arc<Self>, purpose: MemoryUse, bytes: usize) -> Reservation {
+        let mut reservation = Reservation::new(self, purpose);
         if reservation.try_grow(bytes).is_ok() {
-            return Ok(reservation);
+            return reservation;
         }
-        self.await_turn(self.queue(class), || self.has_room_to_read(class, 0), reservation, bytes, limit).await
+        self.waits.fetch_add(1, Ordering::Relaxed);
+        let queue = self.queue(purpose);
+        let _waiter = Waiter::new(queue);
+        let _turn = queue.turn.lock().await;
+        while !self.has_room(purpose, 0) {
+            queue.released.notified().await;
+        }
+        *queue.last_admission.lock() = Some(Instant::now());
+        reservation.grow(bytes);
+        reservation
     }
 
-    /// Waits for a reservation of `bytes` for a transaction that has no locks.
-    pub(super) async fn await_txn(self: &Arc<Self>, bytes: usize) -> Result<Reservation, NoMemory> {
-        let reservation = Reservation::new(self, MemoryUse::Txn);
-        self.await_turn(&self.state, || self.has_room_for_txn(0), reservation, bytes, WaitLimit::Stall(MAX_STALL, None))
-            .await
-    }
-
-    async fn await_turn(
-        &self,
-        queue: &WaitQueue,
-        has_room: impl Fn() -> bool,
-        mut reservation: Reservation,
+    /// Like [`ClientMemory::reserve`]. Returns `None` at the `limit`.
+    pub async fn reserve_within(
+        self: &Arc<Self>,
+        purpose: MemoryUse,
         bytes: usize,
         limit: WaitLimit<'_>,
-    ) -> Result<Reservation, NoMemory> {
-        self.count_wait();
-        let _waiter = Waiter::new(queue);
-        let mut admission = pin!(async move {
-            let _turn = queue.turn.lock().await;
-            while !has_room() {
-                queue.released.notified().await;
-            }
-            *queue.last_admission.lock() = Some(Instant::now());
-            reservation.grow(bytes);
-            reservation
-        });
+    ) -> Option<Reservation> {
+        let mut admission = pin!(self.reserve(purpose, bytes));
         let (max_stall, progress) = match limit {
-            WaitLimit::Until(deadline) => return timeout_at(deadline, admission).await.map_err(|_| self.refuse()),
+            WaitLimit::Until(deadline) => return timeout_at(deadline, admission).await.ok(),
             WaitLimit::Stall(max_stall, progress) => (max_stall, progress),
         };
         let mut moved_at = Instant::now();
@@ -301,19 +263,19 @@ impl ClientMemory {
                 progress.record(moved_at);
             }
             if let Ok(reservation) = timeout_at(moved_at + max_stall, &mut admission).await {
-                return Ok(reservation);
+                return Some(reservation);
             }
-            let last_admission = *queue.last_admission.lock();
-            moved_at = last_admission.filter(|last| *last > moved_at).ok_or_else(|| self.refuse())?;
+            let last_admission = *self.queue(purpose).last_admission.lock();
+            moved_at = last_admission.filter(|last| *last > moved_at)?;
         }
     }
 }
 
 /// Counts a waiting request until it is dropped.
-struct Waiter<'a>(&'a WaitQueue);
+struct Waiter<'a>(&'a Queue);
 
 impl<'a> Waiter<'a> {
-    fn new(queue: &'a WaitQueue) -> Waiter<'a> {
+    fn new(queue: &'a Queue) -> Waiter<'a> {
         queue.waiting.fetch_add(1, Ordering::SeqCst);
         Waiter(queue)
     }
@@ -343,66 +305,56 @@ impl Reservation {
     /// Makes the reservation cover at least `bytes`.
     ///
     /// # Errors
-    /// There is no room now. The reservation is unchanged.
+    /// There is no room now, or the reservation is empty and others wait. It is unchanged.
     pub fn try_grow(&mut self, bytes: usize) -> Result<(), NoMemory> {
-        let free_bytes = if matches!(self.purpose, MemoryUse::Read(_)) { 0 } else { FREE_BYTES };
-        if bytes <= self.bytes.max(free_bytes) {
+        let Reservation { memory, purpose, .. } = &*self;
+        if bytes <= self.bytes {
             return Ok(());
         }
-        let memory = &*self.memory;
-        let others = || memory.state.bytes() - self.bytes;
-        match self.purpose {
-            MemoryUse::Read(class) if !self.may_read_now(class, bytes) => return Err(NoMemory),
-            MemoryUse::Session if (others() + bytes).div_ceil(2) > memory.limit => return Err(memory.refuse()),
-            MemoryUse::Txn if !memory.has_room_for_txn(self.bytes) => return Err(NoMemory),
-            MemoryUse::Read(_) | MemoryUse::Batch | MemoryUse::ShortBatch | MemoryUse::Session | MemoryUse::Txn => {
-                self.grow(bytes)
+        if *purpose == MemoryUse::Session {
+            if memory.bytes(*purpose) - self.bytes + bytes > memory.limit(*purpose) {
+                return Err(memory.refuse());
             }
+        } else if self.bytes == 0 && memory.queue(*purpose).has_waiters() || !memory.has_room(*purpose, self.bytes) {
+            return Err(NoMemory);
         }
+        self.grow(bytes);
         Ok(())
     }
 
-    fn may_read_now(&self, class: ReadClass, bytes: usize) -> bool {
-        let is_next = self.bytes > 0 || !self.memory.queue(class).has_waiters();
-        is_next && bytes <= Threshold::UnqueuedReadBytes.get() && self.memory.has_room_to_read(class, self.bytes)
+    /// Makes the reservation cover at least `bytes`, even if there is no room.
+    #[inline]
+    pub fn grow(&mut self, bytes: usize) {
+        if bytes > self.bytes {
+            self.memory.queue(self.purpose).bytes.fetch_add(bytes - self.bytes, Ordering::SeqCst);
+            self.bytes = bytes;
+        }
     }
 
     /// Releases what the reservation has beyond `bytes`.
     pub fn shrink_to(&mut self, bytes: usize) {
         if bytes < self.bytes {
-            self.counter().fetch_sub(self.bytes - bytes, Ordering::SeqCst);
+            self.memory.queue(self.purpose).bytes.fetch_sub(self.bytes - bytes, Ordering::SeqCst);
             self.bytes = bytes;
-            self.queue().into_iter().for_each(WaitQueue::wake);
+            // Buffers and sessions also take the room of other uses.
+            for queue in self.memory.queues.iter().filter(|queue| queue.has_waiters()) {
+                queue.released.notify_one();
+            }
         }
     }
 
-    pub(super) fn bytes(&self) -> usize {
+    /// Its size.
+    #[inline]
+    #[must_use]
+    pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    pub(super) fn purpose(&self) -> MemoryUse {
+    /// What it is for.
+    #[inline]
+    #[must_use]
+    pub fn purpose(&self) -> MemoryUse {
         self.purpose
-    }
-
-    /// Makes the reservation cover at least `bytes`, even if there is no room.
-    pub(super) fn grow(&mut self, bytes: usize) {
-        if bytes > self.bytes {
-            self.counter().fetch_add(bytes - self.bytes, Ordering::SeqCst);
-            self.bytes = bytes;
-        }
-    }
-
-    fn counter(&self) -> &AtomicUsize {
-        self.queue().map_or(&self.memory.short_batch_bytes, |queue| &queue.bytes)
-    }
-
-    fn queue(&self) -> Option<&WaitQueue> {
-        match self.purpose {
-            MemoryUse::Read(class) => Some(self.memory.queue(class)),
-            MemoryUse::Batch => Some(&self.memory.batches),
-            MemoryUse::Session | MemoryUse::Txn => Some(&self.memory.state),
-            MemoryUse::ShortBatch => None,
-        }
     }
 }
 
@@ -420,55 +372,61 @@ mod tests {
     use futures_util::FutureExt as _;
     use tokio::time::Instant;
 
-    use super::ReadClass::{Forwarded, Long, Short};
-    use super::{ClientMemory, FREE_BYTES, MAX_STALL, MemoryUse, NoMemory, Reservation, WaitLimit};
+    use super::MemoryUse::{Buffers, LargeForwarded, LargeValues, Session, SmallValues, Txn};
+    use super::{ClientMemory, FREE_BYTES, LIMIT_EIGHTHS, MAX_STALL, MemoryUse, NoMemory, Reservation, WaitLimit};
 
     const MB: usize = 1 << 20;
     const PATIENT: WaitLimit<'static> = WaitLimit::Stall(MAX_STALL, None);
 
-    fn reserve(memory: &Arc<ClientMemory>, purpose: MemoryUse, bytes: usize) -> Result<Reservation, NoMemory> {
+    fn take(memory: &Arc<ClientMemory>, purpose: MemoryUse, bytes: usize) -> Result<Reservation, NoMemory> {
         let mut reservation = Reservation::new(memory, purpose);
         reservation.try_grow(bytes).map(|()| reservation)
     }
 
     #[tokio::test(start_paused = true)]
-    async fn long_reads_wait_in_order_and_short_ones_do_not_wait_for_them() {
-        let memory = ClientMemory::new(4 * MB);
-        let mut holder = reserve(&memory, MemoryUse::Read(Long), 3 * MB).unwrap();
-        let mut first = pin!(memory.await_read(Long, 3 * MB, PATIENT));
-        let mut second = pin!(memory.await_read(Long, MB, PATIENT));
-        assert!(first.as_mut().now_or_never().is_none() && second.as_mut().now_or_never().is_none());
-        assert!(reserve(&memory, MemoryUse::Read(Short), FREE_BYTES).is_ok() && holder.try_grow(5 * MB).is_ok());
-        drop(holder);
-        assert!(reserve(&memory, MemoryUse::Read(Long), MB).is_err(), "a new read does not overtake");
-        assert!(second.as_mut().now_or_never().is_none());
-        let first = first.await.unwrap();
-        assert!(second.as_mut().now_or_never().is_none());
-        drop(first);
-        assert!(second.await.is_ok());
-        assert_eq!((memory.stats().waits, memory.stats().refusals), (2, 0));
+    async fn every_queue_admits_in_order_and_survives_a_request_that_leaves() {
+        for (purpose, _) in &LIMIT_EIGHTHS[3..] {
+            let memory = ClientMemory::new(4 * MB);
+            let _full = [Buffers, MemoryUse::OpenBlocks].map(|buffers| take(&memory, buffers, 4 * MB).unwrap());
+            let holder = take(&memory, *purpose, 100 * MB).unwrap();
+            let mut leaving = Box::pin(memory.reserve(*purpose, MB));
+            let mut first = pin!(memory.reserve(*purpose, 100 * MB));
+            let mut second = pin!(memory.reserve(*purpose, 1));
+            assert!(leaving.as_mut().now_or_never().is_none());
+            assert!(first.as_mut().now_or_never().is_none() && second.as_mut().now_or_never().is_none());
+            drop((holder, leaving));
+            assert!(take(&memory, *purpose, 1).is_err(), "{purpose:?}: a new request does not overtake");
+            assert!(second.as_mut().now_or_never().is_none());
+            let first = first.await;
+            assert!(second.as_mut().now_or_never().is_none());
+            drop(first);
+            drop(second.await);
+            assert_eq!((memory.bytes(*purpose), memory.stats().waits), (0, 3));
+        }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn full_buffers_admit_one_read_at_a_time_and_a_stall_fails_all() {
+    async fn full_buffers_admit_one_read_at_a_time_and_a_stall_ends_all_waits() {
         let memory = ClientMemory::new(4 * MB);
-        memory.resize_buffers(0, 5 * MB);
-        let only = memory.await_read(Long, MB, PATIENT).await.unwrap();
+        let read = |limit| memory.reserve_within(LargeValues, MB, limit);
+        let mut buffers = take(&memory, Buffers, 5 * MB).unwrap();
+        let only = read(PATIENT).await.unwrap();
         let begun = Instant::now();
-        assert!(memory.await_read(Long, MB, WaitLimit::Until(begun + MAX_STALL / 2)).await.is_err());
-        assert_eq!(begun.elapsed(), MAX_STALL / 2);
+        assert!(read(WaitLimit::Until(begun + MAX_STALL / 2)).await.is_none());
         drop(only);
-        memory.resize_buffers(5 * MB, 12 * MB);
-        let (first, second) = tokio::join!(memory.await_read(Long, MB, PATIENT), memory.await_read(Long, MB, PATIENT));
-        assert!(first.is_err() && second.is_err());
-        assert_eq!((begun.elapsed(), memory.stats().refusals), (MAX_STALL / 2 + MAX_STALL, 3));
+        buffers.grow(12 * MB);
+        let (first, second) = tokio::join!(read(PATIENT), read(PATIENT));
+        assert!(first.is_none() && second.is_none());
+        assert_eq!(begun.elapsed(), MAX_STALL / 2 + MAX_STALL);
+        let (woken, ()) = tokio::join!(read(PATIENT), async { drop(buffers) });
+        assert!(woken.is_some() && begun.elapsed() < 2 * MAX_STALL);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn reads_wait_for_as_long_as_their_queue_moves() {
+    async fn requests_wait_for_as_long_as_their_queue_moves() {
         let memory = ClientMemory::new(4 * MB);
         let read = async || {
-            let _reservation = memory.await_read(Long, 3 * MB, PATIENT).await.unwrap();
+            let _reservation = memory.reserve_within(LargeValues, 3 * MB, PATIENT).await.unwrap();
             tokio::time::sleep(MAX_STALL * 3 / 4).await;
         };
         let begun = Instant::now();
@@ -479,8 +437,9 @@ mod tests {
     #[test]
     fn read_grows_only_while_the_others_leave_room() {
         let memory = ClientMemory::new(4 * MB);
-        let [mut first, mut second] = [(); 2].map(|()| reserve(&memory, MemoryUse::Read(Long), MB).unwrap());
+        let [mut first, mut second] = [(); 2].map(|()| take(&memory, LargeValues, MB).unwrap());
         assert!(first.try_grow(10 * MB).is_ok() && second.try_grow(2 * MB).is_err());
+        assert!(take(&memory, SmallValues, FREE_BYTES).is_ok());
         drop(first);
         assert!(second.try_grow(10 * MB).is_ok());
     }
@@ -488,33 +447,19 @@ mod tests {
     #[test]
     fn forwarded_reads_wait_only_for_each_other() {
         let memory = ClientMemory::new(4 * MB);
-        let _of_clients = [Short, Long].map(|class| reserve(&memory, MemoryUse::Read(class), 4 * MB).unwrap());
-        memory.resize_buffers(0, 20 * MB);
-        let _first = reserve(&memory, MemoryUse::Read(Forwarded), 2 * MB).unwrap();
-        assert!(reserve(&memory, MemoryUse::Read(Forwarded), MB).is_err());
+        let _of_clients = [SmallValues, LargeValues, Buffers].map(|purpose| take(&memory, purpose, 20 * MB).unwrap());
+        let _first = take(&memory, LargeForwarded, 2 * MB).unwrap();
+        assert!(take(&memory, LargeForwarded, MB).is_err());
     }
 
     #[test]
     fn sessions_leave_room_for_transactions_and_one_transaction_always_fits() {
         let memory = ClientMemory::new(4 * MB);
-        let session = reserve(&memory, MemoryUse::Session, 8 * MB).unwrap();
-        assert!(reserve(&memory, MemoryUse::Session, MB).is_err());
-        let mut txn = reserve(&memory, MemoryUse::Txn, 4 * MB).unwrap();
-        assert!(reserve(&memory, MemoryUse::Txn, MB).is_err() && txn.try_grow(100 * MB).is_ok());
-        assert!(reserve(&memory, MemoryUse::Txn, FREE_BYTES).is_ok() && !memory.is_scarce());
+        let session = take(&memory, Session, 8 * MB).unwrap();
+        assert!(take(&memory, Session, MB).is_err());
+        let mut txn = take(&memory, Txn, 4 * MB).unwrap();
+        assert!(take(&memory, Txn, MB).is_err() && txn.try_grow(100 * MB).is_ok());
         drop((session, txn));
         assert_eq!((memory.stats().state_bytes, memory.stats().refusals), (0, 1));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn transactions_wait_for_each_other_until_none_moves() {
-        let memory = ClientMemory::new(4 * MB);
-        let first = reserve(&memory, MemoryUse::Txn, 12 * MB).unwrap();
-        let mut second = pin!(memory.await_txn(12 * MB));
-        assert!(second.as_mut().now_or_never().is_none());
-        drop(first);
-        let _second = second.await.unwrap();
-        let begun = Instant::now();
-        assert!(memory.await_txn(MB).await.is_err() && begun.elapsed() == MAX_STALL);
     }
 }

@@ -27,7 +27,6 @@ use crate::coordinator::large_transfer::Transfers;
 use crate::coordinator::leader::handover::{LeaderHandover, OrderAge};
 use crate::coordinator::leader::health::ClusterHealth;
 use crate::coordinator::quarantine::{Quarantine, SharedQuarantine};
-use crate::coordinator::scan::ScanPermits;
 use crate::grace::MAX_REQUEST_TIMEOUT;
 use crate::hints::HintStore;
 use crate::peer::{CallContext, CallError, Responsiveness};
@@ -226,7 +225,6 @@ pub struct Cluster {
     pub(super) health: ClusterHealth,
     transfers: Transfers,
     catch_ups: CatchUps,
-    scan_permits: ScanPermits,
     members: Arc<dyn Members>,
     hints: Arc<dyn HintSink>,
     timeout_ms: AtomicU64,
@@ -267,7 +265,6 @@ impl Cluster {
             health: ClusterHealth::default(),
             transfers: Transfers::default(),
             catch_ups: CatchUps::default(),
-            scan_permits: ScanPermits::default(),
             members,
             hints,
             timeout_ms: AtomicU64::new(options.timeout.as_millis() as u64),
@@ -322,10 +319,6 @@ impl Cluster {
 
     pub(super) fn transfers(&self) -> &Transfers {
         &self.transfers
-    }
-
-    pub(super) fn scan_permits(&self) -> &ScanPermits {
-        &self.scan_permits
     }
 
     pub(super) fn catch_ups(&self) -> &CatchUps {

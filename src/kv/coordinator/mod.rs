@@ -50,7 +50,7 @@ pub use batch::{
     Batch, BatchMark, BatchMemory, BatchPlan, BatchResults, ConsistencyLevels, ExternalFuture, LookupCounts, PhaseState,
 };
 pub use catch_up::CatchUpStats;
-pub use client_memory::{ClientMemory, ClientMemoryStats, FREE_BYTES, MemoryUse, NoMemory, ReadClass, Reservation};
+pub use client_memory::{ClientMemory, ClientMemoryStats, FREE_BYTES, MemoryUse, NoMemory, Reservation, WaitLimit};
 pub use cluster::{Cluster, ClusterOptions, ClusterParts, ClusterStats, ClusterView, Members, PendingResponse};
 
 #[cfg(test)]

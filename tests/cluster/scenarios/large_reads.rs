@@ -2,7 +2,7 @@
 
 use allocation_counter::measure;
 use annulus_base::types::Database;
-use annulus_kv::coordinator::{ClientMemoryStats, MemoryUse, ReadClass, Reservation};
+use annulus_kv::coordinator::{ClientMemoryStats, MemoryUse, Reservation};
 use annulus_kv::replica::Replica;
 use annulus_model::causality::RecordView;
 
@@ -162,7 +162,7 @@ fn read_of_a_large_element_waits_for_memory_before_it_begins() {
     assert_eq!(ask_long(&mut cluster, 0, &format!("HSET hash field {}", "x".repeat(PAGE_BYTES))), ":1\r\n");
     cluster.world.advance(SECOND);
     let held = cluster.world.with_coordinator(node_name(0), |coordinator| async move {
-        let mut held = Reservation::new(coordinator.client_memory(), MemoryUse::Read(ReadClass::Long));
+        let mut held = Reservation::new(coordinator.client_memory(), MemoryUse::LargeValues);
         held.try_grow(8 * MB).map(|()| held).unwrap()
     });
     let pending = cluster.send(0, "HSTRLEN hash field");
@@ -198,7 +198,7 @@ fn large_writes_take_turns_although_memory_has_room() {
 }
 
 #[test]
-fn large_writes_of_a_locked_key_let_other_writes_pass() {
+fn large_writes_of_a_locked_key_hold_up_only_other_large_writes() {
     let mut cluster = with_pages(3, &[("busy-reply-threshold", "0")], 0, 0);
     (0..3).for_each(|node| cluster.world.machine(node_name(node)).cpu().set_script_time(5 * SECOND));
     cluster.send(1, "EVAL \"for i = 1, 400000 do end return redis.call('incr', KEYS[1])\" 1 locked");
@@ -207,12 +207,13 @@ fn large_writes_of_a_locked_key_let_other_writes_pass() {
     let stuck = Vec::from_iter((0..10).map(|_| cluster.send_long(0, &format!("SET locked {value}"))));
     cluster.world.advance(3 * SECOND);
     let begun = cluster.world.elapsed();
-    for bytes in [50_000, PAGE_BYTES] {
+    let large = cluster.send_long(0, &format!("SET other {value}"));
+    for bytes in [1, 50_000, 400_000] {
         assert_eq!(ask_long(&mut cluster, 0, &format!("SET other {}", &value[..bytes])), "+OK\r\n");
     }
     let waited = cluster.world.elapsed() - begun;
     assert!(waited < 250 * MS && !stuck.iter().any(PendingReply::is_finished), "{waited:?}");
-    stuck.iter().for_each(|pending| assert_eq!(cluster.await_reply(pending).unwrap(), "+OK\r\n"));
+    stuck.iter().chain([&large]).for_each(|pending| assert_eq!(cluster.await_reply(pending).unwrap(), "+OK\r\n"));
 }
 
 #[test]

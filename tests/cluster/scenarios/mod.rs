@@ -61,6 +61,7 @@ pub(crate) mod long_commands;
 pub(crate) mod lost_locks;
 pub(crate) mod maintenance;
 pub(crate) mod membership;
+mod memory_waits;
 pub(crate) mod mixed_writes;
 mod move_order;
 pub(crate) mod multi_step_commands;

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use annulus_kv::coordinator::MemoryUse;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::sleep;
 
@@ -92,7 +93,9 @@ fn pipelines_that_wait_for_their_turn_stay_in_their_sockets() {
     let names = start_uploads(&mut cluster, 16, 3, Duration::ZERO);
     for _ in 0..30 {
         cluster.world.advance(200 * MS);
-        let bytes = cluster.world.with_coordinator(node_name(0), |it| async move { it.client_memory().buffer_bytes() });
+        let bytes = cluster
+            .world
+            .with_coordinator(node_name(0), |it| async move { it.client_memory().bytes(MemoryUse::Buffers) });
         assert!(bytes < 11 << 20, "{bytes} bytes");
     }
     check_all_succeed(&mut cluster, &names, 3);

@@ -45,7 +45,6 @@ impl Connection {
             return Some(admission);
         }
         drop(work.batch.take_memory());
-        self.reactor.buffers.memory.count_wait();
         let mut is_silent = false;
         while !self.session.client.is_closing() {
             let admission = timeout(SILENCE, &mut turn).await.ok();

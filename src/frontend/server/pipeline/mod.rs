@@ -10,11 +10,10 @@
 
 mod admission;
 pub(crate) mod command;
-pub(crate) mod crowding;
+mod command_memory;
 pub(crate) mod durable;
 pub(crate) mod group;
 pub(crate) mod key_turns;
-pub(crate) mod large_writes;
 pub(crate) mod long;
 mod lookahead;
 mod multi_key;
@@ -46,7 +45,6 @@ use crate::command::{
 use crate::server::buffer_pool::{BufferSet, RequestEntry, RequestStep};
 use crate::server::connection::{Connection, ConnectionClosed};
 use crate::server::pipeline::command::{ExecContext, RunningCommand, protocol_of};
-use crate::server::pipeline::crowding::BatchRoom;
 use crate::server::pipeline::durable::ExecutedBatch;
 use crate::server::pipeline::group::RequestGroup;
 use crate::server::pipeline::lookahead::Run;
@@ -125,7 +123,6 @@ impl Connection {
     pub(super) async fn execute_next(
         &mut self,
         work: &mut BufferSet,
-        room: BatchRoom,
     ) -> Result<Option<ExecutedBatch>, ConnectionClosed> {
         self.waited = Duration::ZERO;
         let started = self.yield_if_due().await;
@@ -135,9 +132,12 @@ impl Connection {
         work.begin(self.reactor.services.coordinator.replica().clock().now_at(started));
         work.batch.set_commit_queue(&self.reactor.commit);
         self.busy_script = self.reactor.services.shared_scripts.busy_script();
-        let gathered =
-            if self.begin_execution() { self.gather_during_pause(work) } else { self.gather(work, room.max_commands) };
-        self.reserve_for_commands(work, &gathered, room);
+        let gathered = if self.begin_execution() {
+            self.gather_during_pause(work)
+        } else {
+            self.gather(work, Threshold::BatchCommands.get())
+        };
+        self.reserve_for_commands(work, &gathered);
         let bulk_bytes = self.bulk_bytes(work, &gathered);
         if was_stalled && writes(&gathered, work) && self.is_closed(work).await {
             return Err(ConnectionClosed);

@@ -93,7 +93,6 @@ impl Connection {
         let mut changes = self.reactor.services.registry.pause.watch();
         client.end_execution();
         client.hold();
-        self.share.set_paused(true);
         while let Some(left) = self.hold_time(work) {
             let event = tokio::select! {
                 biased;
@@ -114,7 +113,6 @@ impl Connection {
         if poll_fn(|context| Poll::Ready(self.poll_closed(work, Overflow::Leave, context).is_ready())).await {
             return Err(ConnectionClosed);
         }
-        self.share.set_paused(false);
         client.active_ms.store(self.reactor.clock.wall_ms(), Ordering::Relaxed);
         client.unblock();
         self.time_slice.end();

@@ -106,7 +106,7 @@ impl ScriptVm {
     fn reserve_memory(&self, services: &Services, reserved_bytes: usize) -> Rc<Cell<Option<usize>>> {
         let mut reservation = Reservation::new(services.coordinator.client_memory(), MemoryUse::Txn);
         // With more, the script's own replies would find no room.
-        let max_bytes = services.coordinator.client_memory().limit().saturating_mul(2);
+        let max_bytes = services.coordinator.client_memory().limit(MemoryUse::Txn) / 3 * 2;
         let refusal = Rc::new(Cell::new(None));
         let reported = Rc::clone(&refusal);
         self.interpreter.set_memory_hook(Box::new(move |bytes| {

@@ -18,7 +18,7 @@ use annulus_storage::Fetched;
 use tokio::time::Instant;
 
 use crate::coordinator::client_memory::{
-    ClientMemory, FREE_BYTES, MAX_STALL, MemoryUse, NoMemory, ReadClass, Reservation, WaitLimit,
+    ClientMemory, FREE_BYTES, MAX_STALL, MemoryUse, NoMemory, Reservation, WaitLimit,
 };
 use crate::coordinator::{Batch, Cluster, Coordinator};
 use crate::thresholds::Threshold;
@@ -27,9 +27,9 @@ use crate::thresholds::Threshold;
 const COPIES: usize = 2;
 /// The same for the replies of a forwarded transaction, which are also written to its log and sent to that log's replicas.
 const LOGGED_COPIES: usize = 4;
-/// A read whose reply may have any size reserves this fraction of the limit.
+/// A read whose reply may have any size reserves this fraction of `connection-buffers-max`.
 const LONG_READ_DIVISOR: usize = 8;
-/// A reservation of up to this fraction of the limit does not wait behind larger ones.
+/// A reservation of up to this fraction of `connection-buffers-max` does not wait behind larger ones.
 const SHORT_READ_DIVISOR: usize = 64;
 
 /// The reservations of a batch, which last until its replies have left memory.
@@ -37,7 +37,6 @@ const SHORT_READ_DIVISOR: usize = 64;
 pub struct BatchMemory {
     read: Option<Reservation>,
     txn: Option<Reservation>,
-    commands: Option<Reservation>,
     /// The size of the reservation that the next operation has to wait for, or zero.
     missing_bytes: usize,
     /// What the current attempt of a transaction has asked for and not got.
@@ -57,14 +56,13 @@ impl BatchMemory {
     /// reservation only keeps a waiting read from going ahead as if it were the only one.
     pub fn shrink_read(&mut self) {
         self.read.iter_mut().for_each(|read| read.shrink_to(1));
-        self.commands = None;
     }
 
     /// Whether there is no reservation.
     #[inline]
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.read.is_none() && self.txn.is_none() && self.commands.is_none()
+        self.read.is_none() && self.txn.is_none()
     }
 
     /// Lets waiting reads go ahead.
@@ -122,11 +120,6 @@ impl Batch {
         self.memory.release_read();
     }
 
-    /// Removes the reservation for the state of its commands.
-    pub fn take_command_memory(&mut self) -> Option<Reservation> {
-        self.memory.commands.take()
-    }
-
     /// Removes the reservations.
     #[inline]
     pub fn take_memory(&mut self) -> BatchMemory {
@@ -137,11 +130,6 @@ impl Batch {
     #[inline]
     pub fn set_memory(&mut self, memory: BatchMemory) {
         self.memory = memory;
-    }
-
-    /// Reserves `bytes` for the state of its commands, which have been admitted already.
-    pub fn reserve_for_commands(&mut self, memory: &Arc<ClientMemory>, purpose: MemoryUse, bytes: usize) {
-        self.memory.commands.get_or_insert_with(|| Reservation::new(memory, purpose)).grow(bytes);
     }
 
     /// Reserves `bytes` in total for the replies and messages of the running transaction.
@@ -187,6 +175,8 @@ impl Batch {
     /// Other transactions keep theirs.
     pub async fn await_txn_memory(&mut self, memory: &Arc<ClientMemory>) -> Result<(), NoMemory> {
         self.shrink();
+        // Reads may wait while they hold the memory of a transaction.
+        self.memory.read = None;
         let missing = self.memory.missing_for_txn;
         let script = take(&mut self.memory.script_bytes);
         let replies = self.memory.txn.take().map_or(0, |txn| txn.bytes() - script);
@@ -194,7 +184,8 @@ impl Batch {
         let wanted = |held: usize, missing: usize| if missing > 0 { missing.max(2 * held) } else { held };
         let replies = wanted(replies, missing.replies);
         let script = wanted(script, missing.script);
-        self.memory.txn = Some(memory.await_txn(replies + script).await?);
+        let txn = memory.reserve_within(MemoryUse::Txn, replies + script, WaitLimit::Stall(MAX_STALL, None)).await;
+        self.memory.txn = Some(txn.ok_or_else(|| memory.refuse())?);
         self.memory.script_bytes = script;
         Ok(())
     }
@@ -240,9 +231,14 @@ impl Batch {
     }
 
     fn try_reserve(&mut self, memory: &Arc<ClientMemory>, bytes: usize) -> Result<(), NoMemory> {
-        let purpose = MemoryUse::Read(self.read_class(memory, bytes));
-        if let Some(read) = self.memory.read.as_mut().filter(|read| read.purpose() == purpose || read.bytes() >= bytes)
-        {
+        if self.memory.read.as_ref().is_some_and(|read| read.bytes() >= bytes) {
+            return Ok(());
+        }
+        if bytes > Threshold::UnqueuedReadBytes.get() {
+            return Err(NoMemory);
+        }
+        let purpose = self.read_purpose(memory, bytes);
+        if let Some(read) = self.memory.read.as_mut().filter(|read| read.purpose() == purpose) {
             return read.try_grow(bytes);
         }
         let mut read = Reservation::new(memory, purpose);
@@ -251,12 +247,12 @@ impl Batch {
         Ok(())
     }
 
-    fn read_class(&self, memory: &ClientMemory, bytes: usize) -> ReadClass {
-        match (self.is_forwarded, bytes <= memory.limit() / SHORT_READ_DIVISOR) {
-            (false, true) => ReadClass::Short,
-            (false, false) => ReadClass::Long,
-            (true, true) => ReadClass::ShortForwarded,
-            (true, false) => ReadClass::Forwarded,
+    fn read_purpose(&self, memory: &ClientMemory, bytes: usize) -> MemoryUse {
+        match (self.is_forwarded, bytes <= memory.limit(MemoryUse::Buffers) / SHORT_READ_DIVISOR) {
+            (false, true) => MemoryUse::SmallValues,
+            (false, false) => MemoryUse::LargeValues,
+            (true, true) => MemoryUse::SmallForwarded,
+            (true, false) => MemoryUse::LargeForwarded,
         }
     }
 
@@ -298,7 +294,7 @@ impl Coordinator {
     /// Prepares a command for running again as a transaction. If it has read large values, its reply may be far larger.
     pub fn reserve_long_read(&self, batch: &mut Batch) {
         if let Some(read) = &mut batch.memory.read {
-            read.grow(self.client_memory.limit() / LONG_READ_DIVISOR);
+            read.grow(self.client_memory.limit(MemoryUse::Buffers) / LONG_READ_DIVISOR);
         }
     }
 
@@ -343,8 +339,9 @@ impl Coordinator {
         // Doubling bounds how often a read of values that keep growing starts again.
         let held_bytes = batch.memory.read.take().map_or(0, |read| read.bytes());
         let bytes = take(&mut batch.memory.missing_bytes).max(2 * held_bytes);
-        let class = batch.read_class(&self.client_memory, bytes);
-        batch.memory.read = Some(self.client_memory.await_read(class, bytes, limit).await?);
+        let memory = &self.client_memory;
+        let read = memory.reserve_within(batch.read_purpose(memory, bytes), bytes, limit).await;
+        batch.memory.read = Some(read.ok_or_else(|| memory.refuse())?);
         Ok(())
     }
 }

@@ -16,14 +16,11 @@
 
 mod count;
 mod merge;
-mod permits;
 mod round;
 mod serve;
 #[cfg(test)]
 mod tests;
 mod window;
-
-pub(super) use permits::ScanPermits;
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -35,10 +32,9 @@ use tokio::time::Instant;
 
 use crate::coordinator::locking::HolderQuery;
 use crate::coordinator::scan::merge::{KeyList, MergedPage, merge_pages};
-use crate::coordinator::scan::permits::SHORT_PART_KEYS;
 use crate::coordinator::scan::round::{MemberPage, ScanRound};
 use crate::coordinator::scan::window::{ScanWindow, next_window};
-use crate::coordinator::{Batch, Cluster, ClusterView, ConsistencyLevels, Coordinator, GlobalRequest};
+use crate::coordinator::{Batch, Cluster, ClusterView, ConsistencyLevels, Coordinator, GlobalRequest, MemoryUse};
 use crate::replica::{
     Action, Failure, KeyListing, Outcome, Page, PageConsumer, PageLimit, PageQuery, PageRequest, Replica,
 };
@@ -47,6 +43,8 @@ use crate::wire::KeyPageRequest;
 
 /// Maximum number of keys that a member examines for one message.
 const PART_KEYS: usize = 1 << 16;
+/// The keys of a short part. Sixteen of those run at a time, because each may have to skip many tombstones, or two longer ones.
+const SHORT_PART_KEYS: usize = 4096;
 /// Maximum number of parts in a resumable page. Members skip a bounded number of deleted keys per part and report them
 /// as not examined.
 const PAGE_PARTS: usize = 16;
@@ -255,7 +253,7 @@ impl<'a> ClusterScan<'a> {
         let mut parts = 0;
         while !range.is_empty() && examined < wanted && parts < most_parts {
             parts += 1;
-            // Listing a small database needs no permit for a long part.
+            // Listing a small database needs no long part.
             let may_be_small = wanted == usize::MAX && examined < SHORT_PART_KEYS && self.unverified.is_none();
             let examine = if may_be_small { SHORT_PART_KEYS } else { PART_KEYS.min(wanted - examined) };
             let part = self.scan_part(range.clone(), examine).await?;
@@ -277,16 +275,18 @@ impl<'a> ClusterScan<'a> {
     /// Scans one part from the start of the range, with at least one key if there is any.
     async fn scan_part(&mut self, range: Range<u64>, examine: usize) -> Result<PartProgress, Failure> {
         let Some(from) = slot_at(range.start) else { return Ok(PartProgress { next: range.end, examined: 0 }) };
+        let memory = self.coordinator.client_memory();
+        let bytes = memory.limit(MemoryUse::Scans) / if examine <= SHORT_PART_KEYS { 16 } else { 2 };
         // A transaction holds up its database, and its batch runs one listing at a time.
-        let permit =
-            if self.unverified.is_none() { Some(self.cluster.scan_permits().acquire(examine).await) } else { None };
+        let reservation =
+            if self.unverified.is_none() { Some(memory.reserve(MemoryUse::Scans, bytes).await) } else { None };
         self.round.restart_timer();
         let union = loop {
             if let Some(union) = self.query_window(range.clone(), from, examine).await? {
                 break union;
             }
         };
-        drop(permit);
+        drop(reservation);
         self.keys.append(&union.agreed)?;
         match &mut self.unverified {
             Some(unverified) => unverified.append(&union.disputed).and(self.keys.append(&union.disputed))?,
