@@ -133,8 +133,8 @@ fn paused_clients_keep_no_memory_that_the_end_of_the_pause_needs() {
     writers.iter().for_each(|name| cluster.world.add_host(name, write));
     cluster.world.advance(SECOND);
     assert!(bytes_of(&mut cluster, 0, MemoryUse::Buffers) >= 4 * MB);
-    start_stalled(&mut cluster, "pipeline", 40, &"INCR n\r\n".repeat(10_000));
-    cluster.world.advance(150 * SECOND);
+    start_stalled(&mut cluster, "pipeline", 40, &encoded_set(4000).repeat(20));
+    cluster.world.advance(70 * SECOND);
     assert_eq!(cluster.ask(0, "CLIENT UNPAUSE"), OK);
     cluster.world.advance(5 * SECOND);
     writers.iter().for_each(|name| assert_eq!(cluster.world.events.count(name, "got +OK"), 1, "{name}"));
