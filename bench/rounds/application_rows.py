@@ -51,7 +51,7 @@ CALLS = {
     "Script with an undeclared key": (Load([("EVAL", ENQUEUE, "2", "last-id", "waiting", VALUE)]), 1.0, 0.7),
     "MULTI of two reads": (Load([("MULTI",), ("GET", STRING), ("HGETALL", HASH), ("EXEC",)], writes=False), 0.3, 0.15),
 }
-HEADLINE = f"MULTI of three writes, {CLIENTS} clients"
+HEADLINES = [f"MULTI of three writes, {CLIENTS} clients", "MULTI of three writes, one client"]
 
 
 def ordering(has_other_build: bool) -> Iterator[Row]:

@@ -316,29 +316,40 @@ def date(machine: str) -> str:
 
 
 def headline(records: Records) -> str:
-    """The README's table, with loads that Annulus wins and loads that it loses."""
+    """The README's table, with loads that Annulus wins and loads that it loses. A load that was measured in two cases shows both."""
     redis, cluster = records["redis"], records["cluster"]
-    resident = {bar.name: bar.median for bar in chosen.stored(records, "resident_mb", "", "MB").bars}
-    multi = records.get("applications", {}).get("rows", {}).get(application_rows.HEADLINE)
+
+    def both_durabilities(record: dict, load: str) -> list[dict[str, float]]:
+        return [medians(record, mode, load, "rate") for mode in ("sync", "everysec")]
+
+    resident = [{one["store"]: one["resident_mb"] for one in size} for size in records["redis-memory"]["results"]]
+    calls = records.get("applications", {}).get("rows", {})
+    multi = [by_store({"Valkey": calls[name]["rounds"]}, "rate") for name in application_rows.HEADLINES if name in calls]
     ycsb = records["ycsb"]["results"]["rounds"] if "ycsb" in records else {}
     beyond_memory = {store: statistics.median(one["A"]["rate"] for one in rounds) for store, rounds in ycsb.items()}
+    pause = medians(cluster, "kill", "SET while a node is killed", "gap_ms")
+    slowest = {"Annulus": max(one["slowest_ms"] for kills in records["leads"]["results"]["failovers"].values() for one in kills)}
     gains = {(row["nodes"], row["load"]): row["gain"] for row in records["scaling"]["results"]["quota"]}
-    nine_nodes = {"Annulus": gains[9, "SET"]}
     rows = [
-        ("1 node: SET, fsync before each reply", medians(redis, "sync", "SET -P 1", "rate"), "/s"),
-        ("1 node: GET", medians(redis, "everysec", "GET -P 1", "rate"), "/s"),
-        ("1 node: pipelined SET, fsync every second", medians(redis, "everysec", "SET -P 16", "rate"), "/s"),
-        ("1 node: resident memory, 5M keys, Annulus with a 128 MB cache", resident, "MB"),
-        ("1 node: ten times more data than memory, 50% writes, no fsync", beyond_memory, "/s"),
-        ("3 nodes: SET, fsync before each reply", medians(cluster, "sync", "SET -P 1", "rate"), "/s"),
-        ("3 nodes: pipelined SET, likewise", medians(cluster, "sync", "SET -P 16", "rate"), "/s"),
-        ("3 nodes: MULTI of three writes, likewise", by_store({"Valkey": multi["rounds"]}, "rate") if multi else {}, "/s"),
-        ("3 nodes, one killed (etcd: the leader): longest time without any SET", medians(cluster, "kill", "SET while a node is killed", "gap_ms"), "ms"),
-        ("9 nodes: SET rate relative to 3 nodes, equal CPU per node", nine_nodes, "times"),
+        ("1 node: SET, fsync before each reply; every second", both_durabilities(redis, "SET -P 1"), "/s"),
+        ("1 node: pipelined SET, likewise", both_durabilities(redis, "SET -P 16"), "/s"),
+        ("1 node: GET", [medians(redis, "everysec", "GET -P 1", "rate")], "/s"),
+        ("1 node: resident memory, 1M; 5M keys, Annulus with a 128 MB cache", resident, "MB"),
+        ("1 node: ten times more data than memory, 50% writes, no fsync", [beyond_memory], "/s"),
+        ("3 nodes: SET, fsync before each reply; every second", both_durabilities(cluster, "SET -P 1"), "/s"),
+        ("3 nodes: pipelined SET, likewise", both_durabilities(cluster, "SET -P 16"), "/s"),
+        ("3 nodes: MULTI of three writes, with fsync, 50 clients; one client", multi, "/s"),
+        ("3 nodes, one killed (etcd: the leader): longest time without any SET; slowest command", [pause, slowest], "ms"),
+        ("9 nodes: SET rate relative to 3 nodes, equal CPU per node", [{"Annulus": gains[9, "SET"]}], "times"),
     ]
-    stores = [store for store in chosen.STORES if any(store in values for _, values, _ in rows)]
-    cells = [[label, *(plot.short(values[store], unit) if store in values else "" for store in stores)] for label, values, unit in rows if values]
-    return markdown(["", *stores], cells)
+
+    def cell(store: str, cases: list[dict[str, float]], unit: str) -> str:
+        if not any(store in case for case in cases):
+            return ""
+        return "; ".join(plot.short(case[store], unit) if store in case else "-" for case in cases)
+
+    stores = [store for store in chosen.STORES if any(cell(store, cases, unit) for _, cases, unit in rows)]
+    return markdown(["", *stores], [[label, *(cell(store, cases, unit) for store in stores)] for label, cases, unit in rows if any(cases)])
 
 
 # The text for each `<!-- figures: NAME -->` marker.
