@@ -34,6 +34,9 @@ pub fn run(config: &Config) -> Result<ExitCode, Error> {
     os::refuse_huge_pages();
     // A process that already has a logger (a test that runs several nodes) keeps it.
     let log = LogControl::start(settings).ok();
+    if cfg!(debug_assertions) {
+        tracing::warn!("this is a debug build, not for benchmarks; build with --release");
+    }
     config.log_warnings();
     let pool = os::Options { pool_threads: settings.count("read-threads") as usize, ..os::Options::new() };
     let env = os::env(&pool);

@@ -238,6 +238,12 @@ fn single_node_grows_to_three() {
 }
 
 #[test]
+fn only_a_debug_build_starts_with_a_warning_against_benchmarks() {
+    let output = LocalCluster::with_nodes(1).output();
+    assert_eq!(output.starts_with("this is a debug build, not for benchmarks"), cfg!(debug_assertions), "{output}");
+}
+
+#[test]
 fn nodes_exit_with_their_supervisor() {
     let mut local = LocalCluster::start();
     local.stop_with(Signal::KILL);

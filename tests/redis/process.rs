@@ -42,6 +42,13 @@ fn found_is_ignored_on_an_existing_directory() {
 }
 
 #[test]
+fn only_a_debug_build_warns_against_benchmarks() {
+    let log = Server::start().log();
+    let warns = log.lines().any(|line| line.contains("WARN") && line.contains("not for benchmarks"));
+    assert_eq!(warns, cfg!(debug_assertions), "{log}");
+}
+
+#[test]
 fn a_second_process_on_the_same_directory_is_kept_out() {
     let server = Server::start();
     let data = server.data();

@@ -90,6 +90,9 @@ impl LocalCluster {
     /// # Errors
     /// Fails if a node does not start. The other nodes are then stopped.
     pub fn run_with(&self, access: &Access) -> Result<ExitCode, Error> {
+        if cfg!(debug_assertions) {
+            print_flushed("this is a debug build, not for benchmarks; build with --release\n");
+        }
         let made = OsDisk.make_dir(&self.data);
         made.map_err(|source| Error::Machine { tried: "cannot create the cluster directory", source })?;
         let runtime = Builder::new_current_thread().enable_all().build();
