@@ -7,10 +7,9 @@ use std::time::Duration;
 use annulus_env::{Disk as _, OpenMode};
 use annulus_kv::ledger::Ledger;
 
-use crate::scenarios::schedules::preference_list;
 use crate::sim::faults::{Fault, NAMES};
 use crate::sim::machine::CrashKind;
-use crate::sim::trio::Trio;
+use crate::sim::trio::{Trio, preference_list};
 
 const SECOND: Duration = Duration::from_secs(1);
 

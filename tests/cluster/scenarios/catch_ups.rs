@@ -8,12 +8,11 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::scenarios::large_transfers::{Client, TYPES, for_key, is_error, run, step};
 use crate::scenarios::random_registers::env_number;
-use crate::scenarios::schedules::preference_list;
 use crate::sim::cluster::{Cluster, Overrides, PORT};
 use crate::sim::faults::{Fault, Rng, node_name, others};
 use crate::sim::machine::{CrashKind, PauseKind};
 use crate::sim::raw_replies;
-use crate::sim::trio::Trio;
+use crate::sim::trio::{Trio, preference_list};
 
 const SECOND: Duration = Duration::from_secs(1);
 const MB: usize = 1 << 20;

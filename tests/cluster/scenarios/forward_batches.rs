@@ -3,12 +3,11 @@
 use std::time::Duration;
 
 use crate::scenarios::anti_entropy::coordinator_counter;
-use crate::scenarios::schedules::preference_list;
 use crate::sim::client::PendingReply;
 use crate::sim::cluster::Overrides;
 use crate::sim::faults::{Fault, NAMES};
 use crate::sim::machine::PauseKind;
-use crate::sim::trio::Trio;
+use crate::sim::trio::{Trio, preference_list};
 
 const SECOND: Duration = Duration::from_secs(1);
 const CLIENTS: usize = 200;

@@ -4,10 +4,9 @@ use std::time::Duration;
 
 use crate::scenarios::exactly_once::EXACTLY_ONCE;
 use crate::scenarios::ordering::BY_SLOT;
-use crate::scenarios::schedules::preference_list;
 use crate::sim::cluster_shape::ClusterShape;
 use crate::sim::faults::{Fault, others};
-use crate::sim::trio::{PendingReply, Trio};
+use crate::sim::trio::{PendingReply, Trio, preference_list};
 
 const SECOND: Duration = Duration::from_secs(1);
 /// Time for a client's connection, its request and one round of messages, including disk scheduling.

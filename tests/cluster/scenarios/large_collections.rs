@@ -8,11 +8,10 @@ use annulus_env::{Disk, OpenMode};
 use annulus_kv::replica::Replica;
 
 use crate::scenarios::anti_entropy::coordinator_counter;
-use crate::scenarios::schedules::preference_list;
 use crate::sim::cluster::{Cluster, Overrides};
 use crate::sim::faults::{Fault, Rng, node_name};
 use crate::sim::machine::CrashKind;
-use crate::sim::trio::Trio;
+use crate::sim::trio::{Trio, preference_list};
 
 /// Makes nearly every collection large.
 const SMALL_INLINE_LIMIT: Overrides = &[("collection-inline-max", "64")];

@@ -4,11 +4,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::scenarios::random_registers::env_number;
-use crate::scenarios::schedules::preference_list;
 use crate::sim::client::PendingReply;
 use crate::sim::faults::{Fault, NAMES, Rng};
 use crate::sim::machine::CrashKind;
-use crate::sim::trio::Trio;
+use crate::sim::trio::{Trio, preference_list};
 
 const MS: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);

@@ -10,7 +10,7 @@ use std::time::Duration;
 use crate::scenarios::ordering::BY_SLOT;
 use crate::sim::faults::{Fault, NAMES, others};
 use crate::sim::machine::CrashKind;
-use crate::sim::trio::Trio;
+use crate::sim::trio::{Trio, preference_list};
 
 const SECOND: Duration = Duration::from_secs(1);
 /// Longer than a node takes to give up a silent connection.
@@ -34,14 +34,6 @@ fn write_missed_by(trio: &mut Trio, missing: usize, write: &str) {
 /// Keeps anti-entropy from repairing a stale replica before the test has used it.
 pub(crate) fn hold_anti_entropy(trio: &mut Trio) {
     NAMES.into_iter().for_each(|name| trio.world.machine(name).cpu().stop_hash_checks());
-}
-
-/// The replicas of `key` in preference order. The first live one leads its updates.
-pub(crate) fn preference_list(trio: &mut Trio, key: &str) -> Vec<usize> {
-    let reply = trio.ask(0, &format!("RING KEY {key}"));
-    let mut list: Vec<usize> = (0..3).collect();
-    list.sort_by_key(|node| reply.find(&format!("\r\n{}\r\n", NAMES[*node])));
-    list
 }
 
 /// The token and all values that VGET returns for a key.

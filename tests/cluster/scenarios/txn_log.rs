@@ -3,10 +3,9 @@
 
 use std::time::Duration;
 
-use crate::scenarios::schedules::preference_list;
 use crate::sim::faults::Fault;
 use crate::sim::machine::CrashKind;
-use crate::sim::trio::Trio;
+use crate::sim::trio::{Trio, preference_list};
 
 const MS: Duration = Duration::from_millis(1);
 /// Longer than a node takes to give up a silent connection.

@@ -7,12 +7,12 @@ use std::time::Duration;
 use annulus_kv::ledger::Ledger;
 
 use crate::scenarios::key_locks_cluster::{KEY_IN_FIRST_SLOT, replicas_first};
-use crate::scenarios::schedules::preference_list;
 use crate::sim::application::{Application, assert_served};
 use crate::sim::cluster::Cluster;
 use crate::sim::cluster_shape::SETTLE_TIME;
 use crate::sim::faults::{Fault, node_name};
 use crate::sim::machine::{CrashKind, PauseKind};
+use crate::sim::trio::preference_list;
 
 const SECOND: Duration = Duration::from_secs(1);
 

@@ -9,12 +9,12 @@ use annulus_env::sim::Cached;
 use annulus_storage::{ScanLimit, ScanRange};
 
 use crate::scenarios::key_locks_cluster::{MS, SECOND, replicas_first};
-use crate::scenarios::schedules::preference_list;
 use crate::sim::cluster::{Cluster, Overrides, PORT};
 use crate::sim::faults::{Fault, node_name};
 use crate::sim::machine::CrashKind;
 use crate::sim::net::ip;
 use crate::sim::raw_replies::ask;
+use crate::sim::trio::preference_list;
 
 const LIMITS: Overrides = &[("max-pair-bytes", "16KB"), ("max-string-bytes", "512MB"), ("request-timeout", "5s")];
 const OK: &str = "+OK\r\n";

@@ -8,12 +8,11 @@ use std::time::Duration;
 
 use crate::checkers::history::{CallId, KeyHistory};
 use crate::checkers::linearizability::{STRIDE, check};
-use crate::scenarios::schedules::preference_list;
 use crate::sim::client::PendingReply;
 use crate::sim::cluster::Overrides;
 use crate::sim::faults::Fault;
 use crate::sim::resp_value::RespValue;
-use crate::sim::trio::Trio;
+use crate::sim::trio::{Trio, preference_list};
 
 const MS: Duration = Duration::from_millis(1);
 /// Longer than the client's timeout.
