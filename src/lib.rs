@@ -74,7 +74,8 @@
 //!
 //! Unit tests lie beside the code (`cargo test --test storage wal`). `tests/engine` crashes the engine on a simulated disk.
 //! `tests/cluster` runs whole nodes in a seeded simulator, `tests/redis` and `compat/` test real processes, and `tests/fuzz` feeds
-//! random bytes to every parser. `tests/models` checks protocol rules exhaustively. `.ci/run --full` runs everything.
+//! random bytes to every parser. `tests/models` checks protocol rules exhaustively. `cargo test` runs the quick Rust tests,
+//! `cargo test-all` all of them, and `.ci/run --full` everything.
 //!
 //! # Where to start
 //!

@@ -46,4 +46,4 @@ jobs:
           persist-credentials: false
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       # As a user runs it. With CI set, one test demands promtool.
-      - run: env -u CI cargo test --locked --no-fail-fast
+      - run: env -u CI cargo test-all --locked --no-fail-fast

@@ -1,5 +1,10 @@
 //! The subcommands of the `annulus` binary, apart from `serve`.
 
+#![cfg_attr(
+    all(test, not(feature = "slow-tests")),
+    allow(dead_code, unused_imports, reason = "the slow tests use them")
+)]
+
 mod access;
 mod backup;
 mod client;

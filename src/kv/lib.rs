@@ -1,5 +1,10 @@
 //! The replicated key-value layer.
 
+#![cfg_attr(
+    all(test, not(feature = "slow-tests")),
+    allow(dead_code, unused_imports, reason = "the slow tests use them")
+)]
+
 pub mod clock;
 pub mod coordinator;
 pub mod gossip;

@@ -1,5 +1,10 @@
 //! Vector clocks, collections, ring, quorums, Paxos and membership, without IO.
 
+#![cfg_attr(
+    all(test, not(feature = "slow-tests")),
+    allow(dead_code, unused_imports, reason = "the slow tests use them")
+)]
+
 pub mod causality;
 pub mod collection;
 pub mod membership;

@@ -1,6 +1,11 @@
 //! The LSM storage engine: WAL, memtable, compressed SSTables, compaction and recovery. It is synchronous, and treats
 //! keys and values as opaque bytes.
 
+#![cfg_attr(
+    all(test, not(feature = "slow-tests")),
+    allow(dead_code, unused_imports, reason = "the slow tests use them")
+)]
+
 mod background_stats;
 mod cache;
 mod change_map;

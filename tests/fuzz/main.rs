@@ -12,9 +12,10 @@ mod scripts;
 
 use proptest::prelude::ProptestConfig;
 
-/// The configuration for all properties: `cases` cases unless the environment overrides it, and no failure files on
-/// disk.
+/// The configuration for all properties: `cases` cases, or a twentieth in a quick run, unless the environment overrides it, and no
+/// failure files on disk.
 fn config(cases: u32) -> ProptestConfig {
+    let cases = if cfg!(feature = "slow-tests") { cases } else { cases / 20 };
     let defaults = ProptestConfig::default();
     let asked = std::env::var_os("PROPTEST_CASES").is_some();
     ProptestConfig { cases: if asked { defaults.cases } else { cases }, failure_persistence: None, ..defaults }

@@ -176,6 +176,7 @@ async fn contents(location: &Location, id: Option<&str>) -> Result<Data> {
     Ok(data)
 }
 
+#[cfg(feature = "slow-tests")]
 #[tokio::test(flavor = "multi_thread")]
 async fn every_kept_backup_holds_the_data_of_its_time() {
     for seed in 0..2 {
@@ -204,6 +205,7 @@ async fn every_kept_backup_holds_the_data_of_its_time() {
     }
 }
 
+#[cfg(feature = "slow-tests")]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_later_backup_stores_little_more_than_the_changes() {
     let mut fixture = Fixture::new(1);
@@ -223,6 +225,7 @@ async fn a_later_backup_stores_little_more_than_the_changes() {
     assert!(contents(&fixture.location, None).await.unwrap() == fixture.data);
 }
 
+#[cfg(feature = "slow-tests")]
 #[tokio::test(flavor = "multi_thread")]
 async fn size_does_not_grow_with_the_number_of_backups() {
     for (keys, length, changes) in [(800, 100, 30), (16, 40_000, 2)] {

@@ -14,6 +14,7 @@ mod error;
 mod fence;
 mod flags;
 #[cfg(test)]
+#[cfg(feature = "slow-tests")]
 mod fuzz;
 mod large;
 mod live;

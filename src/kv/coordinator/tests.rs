@@ -208,6 +208,7 @@ fn corrupt_block_fails_only_its_keys() {
     assert!((1..30).contains(&failed) && read + failed == 300, "{failed} failed, {read} were read");
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn stalled_write_waits_then_times_out() {
     let node = TestNode::new(1, Durability::None);
@@ -375,6 +376,7 @@ fn run_commit_waiters(seed: u64, durability: Durability) -> (usize, usize) {
     (woken.get(), refused.get())
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn every_commit_waiter_is_woken() {
     for durability in [Durability::Sync, Durability::EverySec, Durability::None] {

@@ -464,6 +464,7 @@ fn live(disk: &SimDisk) -> TestLedger {
     incarnation
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn published_state_survives_power_loss_at_any_point() {
     for seed in 0..30 {

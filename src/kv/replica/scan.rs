@@ -571,6 +571,7 @@ mod tests {
         assert_eq!(keys_of(&random), ["one"]);
     }
 
+    #[cfg(feature = "slow-tests")]
     #[test]
     fn dead_keys_do_not_fill_pages() {
         let node = Node::new();

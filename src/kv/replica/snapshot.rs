@@ -156,6 +156,7 @@ mod tests {
         (machine, ledger, snapshot)
     }
 
+    #[cfg(feature = "slow-tests")]
     #[test]
     fn failed_snapshot_leaves_nothing_behind() {
         for is_there in [false, true] {

@@ -361,6 +361,7 @@ mod tests {
         }
     }
 
+    #[cfg(feature = "slow-tests")]
     #[test]
     fn joining_node_is_filled_in_steps_and_leaver_is_removed() {
         let mut fixture = Fixture::new(3);
@@ -410,6 +411,7 @@ mod tests {
         }
     }
 
+    #[cfg(feature = "slow-tests")]
     #[test]
     fn moves_to_dead_new_nodes_are_cancelled() {
         let mut fixture = Fixture::new(2);

@@ -394,6 +394,7 @@ fn abandoned_round_is_finished_once_within_seconds() {
     });
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn value_accepted_only_by_a_down_member_is_never_decided() {
     run(async {

@@ -312,6 +312,7 @@ mod tests {
         }
     }
 
+    #[cfg(feature = "slow-tests")]
     #[test]
     fn edits_of_a_sparse_string_match_a_whole_string() {
         let offsets = [0, 3999, 4000, 12_345, 4_095_999, 4_096_000, 9_000_000];

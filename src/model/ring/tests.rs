@@ -45,6 +45,7 @@ pub(super) fn bootstrapped(candidates: Vec<Candidate>, replicas: u8) -> Topology
     Topology::bootstrap(ClusterId([9; 20]), PartitionLayout::default(), replicas, candidates).expect("a good cluster")
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn more_than_64_replicas_are_rejected() {
     let nodes = |dcs: usize| (0..dcs * 15).map(|index| candidate(index, index / 15, index)).collect::<Vec<_>>();
@@ -324,6 +325,7 @@ fn replacement_takes_over_every_list_of_lost_node() {
     assert!(done.apply(&unknown).is_err());
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn nodes_without_partitions_do_not_vote() {
     let single = bootstrapped(vec![candidate(0, 0, 0)], 3);
@@ -384,6 +386,7 @@ fn slots_lists_and_diffs_match_placements() {
     assert_eq!(given as usize, topology.moves_to(&next).len());
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn encoding_round_trips() {
     for topology in [three_nodes(), six_nodes(), full_featured()] {

@@ -19,12 +19,16 @@ mod throttle;
 mod unreadable;
 
 #[cfg(test)]
+#[cfg(feature = "slow-tests")]
 mod dropped_tests;
 #[cfg(test)]
+#[cfg(feature = "slow-tests")]
 mod garbage_tests;
 #[cfg(test)]
+#[cfg(feature = "slow-tests")]
 mod growth_tests;
 #[cfg(test)]
+#[cfg(feature = "slow-tests")]
 mod parallel_tests;
 #[cfg(test)]
 mod tests;

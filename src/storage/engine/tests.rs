@@ -368,6 +368,7 @@ fn fill(value: &[u8]) -> impl FnMut(Option<&[u8]>, &mut Draft<'_>) -> Verdict {
     }
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn memory_accounting_matches_the_entries() {
     let machine = SimMachine::new(1);

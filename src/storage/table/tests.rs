@@ -275,6 +275,7 @@ fn open_tables_are_bounded() {
     assert_eq!(context.open_tables.count(), 0);
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn every_flipped_bit_gives_an_error_or_the_right_value() {
     for compression in [Compression::Raw, Compression::Zstd(1)] {

@@ -413,6 +413,7 @@ impl LiveManifest {
 }
 
 #[cfg(test)]
+#[cfg(feature = "slow-tests")]
 mod scale_tests;
 #[cfg(test)]
 pub(crate) mod tests;

@@ -236,6 +236,7 @@ fn random_range(random: &mut SmallRng) -> (Vec<u8>, Vec<u8>) {
     (slot.to_be_bytes().to_vec(), (slot + width).to_be_bytes().to_vec())
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn random_histories_agree_with_a_map() {
     for seed in 0..6 {
@@ -324,6 +325,7 @@ fn run_history(store: &mut Store, seed: u64) -> (Vec<(u64, Map)>, Result<(), Err
     (models, Ok(()))
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn crash_at_any_point_loses_no_acknowledged_change() {
     let changes = {
@@ -366,6 +368,7 @@ fn crash_at_any_point_loses_no_acknowledged_change() {
     }
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn full_disk_fails_a_flush_and_leaves_the_store_usable() {
     let calls = {

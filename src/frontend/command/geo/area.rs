@@ -107,6 +107,7 @@ mod tests {
     use super::SearchShape;
     use crate::command::geo::geohash::GeoPoint;
 
+    #[cfg(feature = "slow-tests")]
     #[test]
     fn score_ranges_cover_all_points_in_a_shape() {
         let degrees = |count: i32, step: f64| (-count..=count).map(move |index| f64::from(index) * step);

@@ -59,6 +59,7 @@ fn silent_peer_is_disconnected() {
     });
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn idle_connection_survives_a_slow_request() {
     run(async {

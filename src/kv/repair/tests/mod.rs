@@ -2,7 +2,9 @@
 //! `rebalance.rs`, and tombstone GC in `tombstone_gc.rs`.
 
 mod anti_entropy;
+#[cfg(feature = "slow-tests")]
 mod rebalance;
+#[cfg(feature = "slow-tests")]
 mod tombstone_gc;
 
 use std::collections::BTreeSet;

@@ -194,6 +194,7 @@ fn locked_key_holds_up_no_other() {
     assert_eq!(entries(&node), []);
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn keys_expire_after_a_power_loss_at_any_point() {
     for change in (0..120).step_by(3) {
@@ -344,6 +345,7 @@ fn keys_expire_although_any_block_of_the_index_is_damaged() {
     assert!(replaced > 0, "no place is in the index");
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn repair_of_the_index_survives_a_power_loss_at_any_point() {
     let place = (0..PLACES).find(|place| find_damage(&with_damaged_table(*place)).1).expect("one is in the index");
@@ -363,6 +365,7 @@ fn repair_of_the_index_survives_a_power_loss_at_any_point() {
     assert!(!replaced[0] && replaced[39], "{replaced:?}");
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn entries_of_deleted_and_flushed_keys_do_not_pile_up() {
     for flushes in [false, true] {

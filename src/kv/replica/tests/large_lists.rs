@@ -167,6 +167,7 @@ fn cached_chunk_lookup_expires() {
     assert!((0..300).any(|_| look() == Some(FilterDecision::Drop)));
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn large_list_survives_power_loss_at_any_point() {
     let write = |node: &TestReplica, moments: &mut PossibleStates<'_>| {

@@ -1,8 +1,10 @@
 //! Tests of the replica over a real engine on a simulated machine.
 
 mod actions;
+#[cfg(feature = "slow-tests")]
 mod clock_agreement;
 mod clock_steps;
+#[cfg(feature = "slow-tests")]
 mod copies;
 mod damage;
 mod delete_markers;
@@ -10,6 +12,7 @@ mod deltas;
 mod eviction;
 mod expiry_index;
 mod expiry_timer;
+#[cfg(feature = "slow-tests")]
 mod flush_db;
 mod harness;
 mod large_hashes;
@@ -17,6 +20,7 @@ mod large_lists;
 mod large_sorted_sets;
 mod large_streams;
 mod leader;
+#[cfg(feature = "slow-tests")]
 mod model;
 mod power_loss;
 mod purge;
@@ -24,6 +28,7 @@ mod purge_rounds;
 mod reaper;
 mod replication;
 mod siblings;
+#[cfg(feature = "slow-tests")]
 mod space;
 mod value_types;
 mod whole_collections;

@@ -50,6 +50,7 @@ fn reaped_keys_are_purged_like_deleted_ones() {
     assert_eq!((node.raw(), node.count(0)), (vec![], 0));
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn contexts_do_not_grow_over_a_thousand_restarts() {
     let mut node = TestReplica::fresh(3);

@@ -251,6 +251,7 @@ fn removal_is_retried_if_consensus_fails() {
     fixture.assert_logged(&["remove node-5"]);
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn oscillating_load_causes_no_flapping() {
     // Up and down every few minutes: neither phase lasts long enough.

@@ -398,6 +398,7 @@ mod tests {
         );
     }
 
+    #[cfg(feature = "slow-tests")]
     #[test]
     fn arbitrary_bytes_do_not_panic() {
         let sample = hash(&vec![(b"a".to_vec(), b"1".to_vec()), (b"bc".to_vec(), vec![7; 200])]);

@@ -387,6 +387,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(200))]
 
+        #[cfg(feature = "slow-tests")]
         #[test]
         fn staged_edits_give_the_same_set(
             begin in models(), acts in vec((0..40_u8, proptest::option::of(0..4_u8), 0..30_u8), 1..400), inline_max in 64..600_usize,
@@ -411,6 +412,7 @@ mod tests {
             }
         }
 
+        #[cfg(feature = "slow-tests")]
         #[test]
         fn a_large_sorted_set_is_one(
             begin in models(), acts in vec((models(), any::<bool>()), 1..20), inline_max in 64..600_usize, score in -3..4_i32,

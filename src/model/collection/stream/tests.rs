@@ -139,6 +139,7 @@ fn answers(view: &StreamView<'_>, (at, much): (u8, usize)) -> Result<String, Unr
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(120))]
 
+    #[cfg(feature = "slow-tests")]
     #[test]
     fn a_long_stream_is_what_a_short_one_is(
         acts in vec((0..9_u8, any::<u8>(), prop_oneof![1..3_usize, 1..150_usize]), 1..60), piece in 16..300_usize, split in 0..10_usize,
@@ -174,6 +175,7 @@ proptest! {
     }
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn staged_changes_give_the_same_stream() {
     for inline_max in [16, 100, 1024] {

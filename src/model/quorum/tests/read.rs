@@ -194,6 +194,7 @@ fn check(
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(600))]
 
+    #[cfg(feature = "slow-tests")]
     #[test]
     fn what_a_read_answers_is_held_by_enough_and_has_what_was_acknowledged(
         history in history(),

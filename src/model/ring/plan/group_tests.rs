@@ -1,4 +1,5 @@
-//! Tests of placement in groups. To print the figures, run `cargo test -p annulus-model group_tests -- --nocapture`.
+//! Tests of placement in groups. To print the figures, run
+//! `cargo test --profile full --all-features -p annulus-model group_tests -- --nocapture`.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -26,8 +26,10 @@ mod sets;
 mod share;
 
 #[cfg(test)]
+#[cfg(feature = "slow-tests")]
 mod group_tests;
 #[cfg(test)]
+#[cfg(feature = "slow-tests")]
 mod tests;
 
 use annulus_base::types::{NodeNumber, PartitionLayout};

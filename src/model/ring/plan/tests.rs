@@ -1,5 +1,5 @@
 //! Tests plans against the planner's three goals. To print the figures, run
-//! `cargo test -p annulus-model ring::plan -- --nocapture`.
+//! `cargo test --profile full --all-features -p annulus-model ring::plan -- --nocapture`.
 
 use std::collections::{BTreeMap, BTreeSet};
 

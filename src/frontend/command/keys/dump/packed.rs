@@ -320,6 +320,7 @@ mod tests {
         [&(bytes.len() as u32).to_le_bytes()[..], &bytes[4..]].concat()
     }
 
+    #[cfg(feature = "slow-tests")]
     #[test]
     fn arbitrary_bytes_never_panic() {
         for (decoder, sample) in [

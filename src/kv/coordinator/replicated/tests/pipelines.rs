@@ -106,6 +106,7 @@ fn updates_share_a_record_only_if_they_have_the_same_base() {
     assert_eq!(hinted, [1, 1, 2, 2].map(|index| records[index].clone()));
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn pipelined_updates_buffer_few_large_records() {
     const VALUE: usize = 300_000;

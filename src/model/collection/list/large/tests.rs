@@ -387,6 +387,7 @@ fn step_at_random(large: &mut LargeList, cells: &mut MemoryChunks, model: &mut V
     }
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn list_with_an_index_is_a_list() {
     let mut most_nodes = 0;

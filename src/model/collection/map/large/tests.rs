@@ -202,6 +202,7 @@ fn scan_returns_each_element_once_despite_resizing() {
     assert_eq!(large_hash(&model(0..512), 64).0.page((0, 1), 0, &mut MemoryChunks::default()), Ok(None));
 }
 
+#[cfg(feature = "slow-tests")]
 #[test]
 fn any_bytes_are_read_without_a_panic() {
     let (map, cells) = large_hash(&model(0..30), 64);

@@ -25,6 +25,7 @@ fn all(value: &[u8]) -> Vec<(i64, Vec<u8>)> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(150))]
 
+    #[cfg(feature = "slow-tests")]
     #[test]
     fn a_tree_keeps_order_and_places(
         acts in vec((0..12_i64, any::<u8>(), 1..300_usize, any::<bool>(), 0..40_usize), 1..40),
