@@ -246,6 +246,14 @@ impl<'a> SegmentRun<'a> {
         merged: &RecordView<'_>,
         confirms_expiry: bool,
     ) -> Result<Outcome, Failure> {
+        if self.needs_remote_string(&turn, merged) {
+            return self.read_remote_string(turn, merged).await;
+        }
+        if let Some(outcome) =
+            self.take_confirmed_read(turn.index, merged.greatest().as_ref().map(LiveDot::from_version))
+        {
+            return outcome;
+        }
         let outcome = self.read_chunks(turn, merged, confirms_expiry && self.leaders_confirm_fields()).await;
         if !matches!(outcome, Err(Failure::Retry(Retry::Confirm))) {
             return outcome;
@@ -261,15 +269,9 @@ impl<'a> SegmentRun<'a> {
         merged: &RecordView<'_>,
         confirms_fields: bool,
     ) -> Result<Outcome, Failure> {
-        if self.needs_remote_string(&turn, merged) {
-            return self.read_remote_string(turn, merged).await;
-        }
         let replica = &self.coordinator.replica;
         let held = merged.greatest().as_ref().map(LiveDot::from_version);
         let reads_siblings = matches!(turn.operation.action, Action::Versions);
-        if let Some(outcome) = self.take_confirmed_read(turn.index, held) {
-            return outcome;
-        }
         let cell = Replica::cell(turn.operation.database, self.batch.operand(turn.operation.key, self.input));
         let mut least_bytes = 0;
         while !self.is_past_deadline() {

@@ -10,7 +10,7 @@ use annulus_model::causality::Version;
 use annulus_model::collection::string::MAX_SPLIT_BYTES;
 use annulus_model::collection::{element_bytes, has_external_values, large_count};
 
-use crate::replica::apply::{Applied, Workspace, detached_operand};
+use crate::replica::apply::{Applied, Scratch, Workspace, detached_operand};
 use crate::replica::key::chunk_set_prefix;
 use crate::replica::large::chunk_store::ChunkStore;
 use crate::replica::large::snapshot::CollectionSnapshot;
@@ -171,17 +171,18 @@ impl LargeStore {
         }
     }
 
-    /// Tells `store` when `action` becomes long.
+    /// Tells `store` when `action` becomes long, and which expiries it may show.
     #[inline]
     pub(super) fn limit_work(
         &self,
         store: &mut ChunkStore<'_>,
-        limit: &WorkLimit,
+        scratch: &Scratch,
         action: &Action,
         state: &InitialState,
     ) {
-        store.short_bytes = self.short_read_bytes(limit, action, state);
-        store.short_changes = limit.short_changes(action);
+        store.short_bytes = self.short_read_bytes(&scratch.work_limit, action, state);
+        store.short_changes = scratch.work_limit.short_changes(action);
+        store.confirmed_ms = scratch.confirmed_ms;
     }
 }
 

@@ -72,12 +72,11 @@ impl LargeOps<'_> {
         if !theirs.versions().any(|version| is_delta(&version)) {
             return Ok(Localized::Unchanged);
         }
-        let (_, database) = key_head(key).unwrap_or_default();
+        let flushed = self.replica.flush_time(key_head(key).unwrap_or_default().1);
         let mut bytes = Vec::new();
         if access.read(key, &mut |record| bytes.extend_from_slice(record.unwrap_or_default()))? == Read::Cold {
             return Err(LargeError::Cold);
         }
-        let flushed = self.replica.flush_time(database);
         let mine = view(Some(&bytes[..]).filter(|bytes| !bytes.is_empty()), flushed)?;
         let mut made: Vec<(Dot, Vec<u8>)> = Vec::new();
         let mut strings: Vec<(Dot, Arc<ReplacedValue>)> = Vec::new();

@@ -520,8 +520,8 @@ impl LargeOps<'_> {
         scratch.set_large_key(if state.large.is_some() { key } else { &[] });
         let params = operation.action.params();
         let own_ms = expiry_time.own_ms();
-        let pair = self.replica.max_pair_bytes();
-        let room = scratch.work_limit.read_budget(&operation.action, state.current.as_ref(), MAX_TXN_BYTES + pair)?;
+        let room = MAX_TXN_BYTES + self.replica.max_pair_bytes();
+        let room = scratch.work_limit.read_budget(&operation.action, state.current.as_ref(), room)?;
         let operand = &*detached_operand(params.operand, input, arena);
         let request = ElementQuery { reach: params.reach, inputs: Inputs::at(now, params.numbers, operand), own_ms };
         let built = match (operation.action, scratch.work_limit.may_build) {
@@ -533,8 +533,7 @@ impl LargeOps<'_> {
             _ => None,
         };
         let mut store = ChunkStore::new(&mut *access, fetched, &mut *missing, key, chunk_set, room);
-        self.large_store.limit_work(&mut store, &scratch.work_limit, &operation.action, &state);
-        store.confirmed_ms = scratch.confirmed_ms;
+        self.large_store.limit_work(&mut store, scratch, &operation.action, &state);
         let outcome = match operation.action {
             Action::Examine(examine, _) => {
                 let existed = if state.current.is_some() { Existed::Yes } else { Existed::No };

@@ -37,7 +37,6 @@ impl LockingTxn {
     /// Leaves the transaction to another executor if this node's store or links may be the cause of `failure`.
     pub(super) fn reroute_or_fail(&self, txns: &Transactions, failure: Failure) -> LockError {
         let cluster = &txns.cluster;
-        let is_cut_off = || cluster.has_cut_links() && !txns.is_log_leader(self.log);
         let has_substitute = match failure {
             Failure::Storage(_) => {
                 txns.leader.report_store_failure();
@@ -45,14 +44,24 @@ impl LockingTxn {
             }
             // Only the origin of a forwarded attempt has other links.
             _ if self.id.is_none() => false,
-            Failure::Unavailable(_) => is_cut_off(),
+            Failure::Unavailable(_) => cluster.has_cut_links() && !txns.is_log_leader(self.log),
             // Cut links are reported only a little later.
             _ if failure.is_timeout() => {
-                is_cut_off() || cluster.view().topology.members().iter().any(|it| cluster.is_hung(it.number))
+                self.has_missed_release(txns)
+                    || cluster.view().topology.members().iter().any(|it| cluster.is_hung(it.number))
             }
             _ => false,
         };
         LockError::Failed(if has_substitute { Failure::NotFirst } else { failure })
+    }
+
+    /// Whether this replica keeps one of the keys locked for a batch that its executor, when asked, no longer runs.
+    fn has_missed_release(&self, txns: &Transactions) -> bool {
+        let mut blockers = self.cells().filter_map(|cell| txns.blockers(&cell.0)).flatten();
+        blockers.any(|locks| {
+            let is_old = locks.since.elapsed() >= txns.cluster.options().timeout;
+            is_old && locks.log != self.log && locks.description.lock().is_none()
+        })
     }
 
     /// Retries an aborted attempt here, or returns the transaction to its client's node. A retry takes the log back, so
