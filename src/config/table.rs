@@ -486,6 +486,12 @@ pub static SPECS: &[Spec] = &[
          level rises as soon as all are upgraded.",
     ),
     Spec::new(
+        "upgrade-without",
+        Kind::Text,
+        "",
+        "Comma-separated names of lost members, for which an upgrade of older data does not wait.",
+    ),
+    Spec::new(
         "snapshot-dir",
         Kind::Text,
         "",

@@ -73,13 +73,11 @@ thresholds! {
     RunUnitBytes: 1, 64 << 10;
     /// The commands of different connections that are forwarded together.
     ForwardedCommands: 1, 64;
-    /// A larger command is forwarded alone.
-    ForwardedCommandBytes: 16, 2 << 10;
     /// A shared round accepts no further operation once it has this many.
     SharedRoundOperations: 1, 128;
     /// Nor does it once it has this many bytes.
     SharedRoundBytes: 32, 24 << 10;
-    /// An operation with a larger key and operand has rounds of its own.
+    /// An operation with a larger key and operand has rounds of its own, and a larger command is forwarded alone.
     SharedOperationBytes: 16, 2 << 10;
     /// So has one that reads or updates a larger stored value.
     SharedValueBytes: 16, 16 << 10;
@@ -143,7 +141,7 @@ thresholds! {
     ShortValueBytes: 64, 256 << 10;
     /// The most bytes of a collection that an operation reads on a reactor, unless they are only a few elements.
     ShortReadBytes: 64, 4 << 20;
-    /// The chunks that it may change or remove there.
+    /// The chunks that it may change or remove there, and the elements that a short delta may remove.
     ShortChangedChunks: 1, 4096;
     /// A long command's changed chunks are written in place if they cost less than this many bytes.
     RewriteCost: 64, 1 << 20;
@@ -151,9 +149,7 @@ thresholds! {
     RemovedChunks: 1, 128 << 10;
     /// A build computes this many bytes of members at a time.
     BuildStepBytes: 64, 2 << 20;
-    /// A delta that removes more elements is long. One that adds elements is bounded by a client's arguments.
-    ShortRemovedElements: 1, 4096;
-    /// So is one with more edits, each of which may rewrite a chunk.
+    /// A delta with more edits is long, because each may rewrite a chunk.
     ShortDeltaEdits: 1, 2048;
     /// A delta that has started again more often than this for chunks on disk is long. One edit needs no more.
     MergeFetches: 0, 6;

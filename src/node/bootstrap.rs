@@ -6,13 +6,14 @@
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use annulus_base::types::{ClusterId, NodeId, PartitionLayout};
 use annulus_config::Settings;
 use annulus_env::Env;
 use annulus_frontend::server::Lifecycle;
 use annulus_kv::ledger::{Candidacy, Cause, Claim, Ledger, Membership, Secret, TopologyValue};
-use annulus_kv::peer::{LocalIdentity, Options, PeerAcceptor, PeerParts};
+use annulus_kv::peer::{LocalIdentity, Options, PeerAcceptor, PeerEvent, PeerParts};
 use annulus_kv::topology::{self, JoinRequest, JoinState, PendingBootstrap};
 use annulus_model::membership::ProtocolLevel;
 use annulus_model::ring::{Candidate, Topology};
@@ -23,7 +24,7 @@ use crate::data_dir::{self, StartMode};
 use crate::error::Error;
 use crate::identity::{self, BoundAddresses};
 use crate::peer_listener::PeerListener;
-use crate::upgrade;
+use crate::{old_data, upgrade};
 
 /// The inputs of the bootstrap.
 pub(super) struct BootstrapInputs<'a> {
@@ -92,10 +93,8 @@ impl BootstrapInputs<'_> {
             _ => LocalSet::new().run_until(self.wait_for_founders(own, wanted)).await,
         };
         // The other founders learn the level from this node before they serve clients.
-        let level = if upgrade::is_held(self.settings) { ProtocolLevel::OLDEST_PEER } else { level };
-        let ledger = candidacy.become_member(self.found(id, founders, level)?)?;
-        ledger.update(|facts| facts.formats = level.formats())?;
-        Ok(ledger)
+        let level = if upgrade::is_held(self.settings) { ProtocolLevel::OLDEST } else { level };
+        Ok(candidacy.become_member(self.found(id, founders, level)?)?)
     }
 
     /// Returns the description that this node advertises.
@@ -122,10 +121,11 @@ impl BootstrapInputs<'_> {
                 Error::for_former_member(&*self.env.disk, self.dir)
             });
         }
+        self.refuse_old_hold(&facts)?;
         if facts.topology.is_none() {
             // The directory was created by a version that supported only standalone nodes.
             let own = vec![self.candidate(facts.node_id)];
-            let topology = self.first_topology(facts.cluster_id, own, facts.layout, ProtocolLevel::OLDEST)?;
+            let topology = self.first_topology(facts.cluster_id, own, facts.layout)?;
             ledger.update(|facts| facts.adopt(encode_topology(&topology)))?;
         }
         Ok(ledger)
@@ -136,10 +136,9 @@ impl BootstrapInputs<'_> {
         cluster: ClusterId,
         candidates: Vec<Candidate>,
         layout: PartitionLayout,
-        level: ProtocolLevel,
     ) -> Result<Topology, Error> {
         let replicas = self.settings.count("replicas") as u8;
-        let topology = match level >= ProtocolLevel::GROUPS && self.settings.text("placement") == "groups" {
+        let topology = match self.settings.text("placement") == "groups" {
             true => Topology::bootstrap_in_groups(cluster, layout, replicas, candidates),
             false => Topology::bootstrap(cluster, layout, replicas, candidates),
         };
@@ -151,11 +150,10 @@ impl BootstrapInputs<'_> {
         let (mut cluster, mut secret) = (ClusterId([0; 20]), Secret([0; 32]));
         self.env.random.fill(&mut cluster.0);
         self.env.random.fill(&mut secret.0);
-        let topology = self.first_topology(cluster, candidates, self.settings.layout()?, level)?;
-        let topology = if level >= ProtocolLevel::VOTER_LOGS { topology.with_global_log() } else { topology };
+        let topology = self.first_topology(cluster, candidates, self.settings.layout()?)?.with_global_log();
         identity::check_levels(self.settings, &topology)?;
         tracing::info!(%cluster, nodes = topology.members().len(), "bootstrapped a new cluster");
-        membership_in(own, secret, &topology)
+        membership_in(own, secret, &topology, level.formats())
     }
 
     /// Waits until `wanted` nodes are present, including `own`. Returns them, and a level that all support.
@@ -187,12 +185,19 @@ impl BootstrapInputs<'_> {
     /// Sends join requests until this node is a member.
     async fn join(&self, own: Candidate, claim: Claim) -> Result<Membership, Error> {
         let id = own.id;
+        let has_old_seed = Arc::new(AtomicBool::new(false));
+        let observed = Arc::clone(&has_old_seed);
+        let observer = move |event: &PeerEvent| {
+            if matches!(event, PeerEvent::Connected(seed) if old_data::may_serve_below_oldest(seed)) {
+                observed.store(true, Ordering::Relaxed);
+            }
+        };
         let parts = PeerParts {
             net: Arc::clone(&self.env.net),
             random: Arc::clone(&self.env.random),
             local: Arc::new(self.local_identity(id, None)),
             options: Options::default(),
-            observer: Arc::new(|_| ()),
+            observer: Arc::new(observer),
         };
         let clock = &self.env.clock;
         let application = || JoinRequest { candidate: own.clone(), wall_ms: clock.wall_ms(), claim: claim.0 };
@@ -218,11 +223,13 @@ impl BootstrapInputs<'_> {
         if topology.cluster() != welcome.cluster {
             return Err(topology::Error::Mismatch("from another cluster").into());
         }
-        membership_in(id, Secret(welcome.secret), &topology)
+        // Without a level, the node asks the members for theirs before it serves.
+        let formats = if has_old_seed.load(Ordering::Relaxed) { 0 } else { ProtocolLevel::OLDEST.formats() };
+        membership_in(id, Secret(welcome.secret), &topology, formats)
     }
 }
 
-fn membership_in(id: NodeId, secret: Secret, topology: &Topology) -> Result<Membership, Error> {
+fn membership_in(id: NodeId, secret: Secret, topology: &Topology, formats: u64) -> Result<Membership, Error> {
     let member = topology.member_by_id(id).ok_or(topology::Error::Mismatch("without the node that it was sent to"))?;
     Ok(Membership {
         node_id: id,
@@ -231,6 +238,7 @@ fn membership_in(id: NodeId, secret: Secret, topology: &Topology) -> Result<Memb
         secret,
         layout: topology.layout(),
         topology: Some(encode_topology(topology)),
+        formats,
     })
 }
 

@@ -187,6 +187,14 @@ pub enum Error {
         /// Where the other process runs.
         reason: String,
     },
+    /// The data has a protocol level at which this version does not serve, and the level cannot rise.
+    #[error("{path} is unchanged: this version cannot serve at its protocol level, and {why}", path = path.display())]
+    OldLevel {
+        /// The data directory.
+        path: PathBuf,
+        /// What keeps the level from rising, and what to do.
+        why: String,
+    },
     /// A file cannot be imported.
     #[error("{path} {what}", path = path.display())]
     Dump {
@@ -238,6 +246,7 @@ impl Error {
             | Error::Join(_)
             | Error::GivenUp { .. }
             | Error::NotRecovered(_)
+            | Error::OldLevel { .. }
             | Error::Twin { .. } => ExitCode::from(2),
             _ => ExitCode::FAILURE,
         }

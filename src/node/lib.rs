@@ -1,8 +1,8 @@
 //! The composition root: builds the components of a node, connects them, and starts and stops them.
 //!
 //! Startup order: check the data directory; bind the addresses and reply there that the node is starting; open the
-//! ledger (or wait for the other founders of a new cluster) and increment the incarnation; recover the engine; serve. A
-//! start that fails early changes nothing. Shutdown order: stop accepting connections, close each connection after its
+//! ledger (or wait for the other founders of a new cluster); raise the protocol level of old data; increment the
+//! incarnation; recover the engine; serve. A start that fails early changes nothing. Shutdown order: stop accepting connections, close each connection after its
 //! current batch, then stop the reactors, the background workers and the engine.
 //!
 //! A [`Node`] has no global state, so one process can run several. Process-wide concerns (signals, logging, limits,
@@ -27,6 +27,7 @@ mod housekeeping;
 mod identity;
 mod logging;
 mod memory_budget;
+mod old_data;
 mod peer_listener;
 mod ports;
 mod preflight;

@@ -92,6 +92,13 @@ impl BootstrapInputs<'_> {
     /// Returns the newest topology among the members of `known` and the `--join` addresses. Returns `None` if no
     /// responding node is at least as up to date as `known`.
     async fn fetch_topology(&self, facts: &Facts, known: &Topology, own: SocketAddr) -> Option<Topology> {
+        let peers = self.probe(facts, self.member_addresses(known, own).await.into_iter()).await;
+        let topologies = join_all(peers.iter().map(ask_topology)).await.into_iter().flatten();
+        topologies.filter(|topology| topology.epoch() >= known.epoch()).max_by_key(Topology::epoch)
+    }
+
+    /// Returns the addresses of the members of `known` and those of `--join`, without `own`.
+    pub(super) async fn member_addresses(&self, known: &Topology, own: SocketAddr) -> BTreeSet<SocketAddr> {
         let mut addresses: BTreeSet<SocketAddr> = known.members().iter().map(|member| member.peer).collect();
         for seed in self.settings.join() {
             if let Ok(Ok(found)) = timeout(PROBE_TIMEOUT, self.env.net.resolve(seed)).await {
@@ -99,9 +106,7 @@ impl BootstrapInputs<'_> {
             }
         }
         addresses.remove(&own);
-        let peers = self.probe(facts, addresses.into_iter()).await;
-        let topologies = join_all(peers.iter().map(ask_topology)).await.into_iter().flatten();
-        topologies.filter(|topology| topology.epoch() >= known.epoch()).max_by_key(Topology::epoch)
+        addresses
     }
 
     /// Attempts a handshake with each address, as the node that `facts` describe.
@@ -175,6 +180,6 @@ pub(super) fn is_refused_as_duplicate(peers: &Peers) -> bool {
     refusing > statuses.iter().filter(|status| status.connected.is_some()).count()
 }
 
-fn stored_topology(facts: &Facts) -> Result<Option<Topology>, topology::Error> {
+pub(super) fn stored_topology(facts: &Facts) -> Result<Option<Topology>, topology::Error> {
     Ok(facts.topology.as_ref().map(|value| Topology::decode(&value.bytes)).transpose()?)
 }

@@ -112,10 +112,11 @@ impl Node {
         let addresses = BoundAddresses { announced_ip, ..addresses };
         let inputs = &BootstrapInputs { env, settings, dir, addresses, peers: &peers, progress: &progress };
         let ledger = rejoin::open_ledger(inputs).await?;
-        progress.set_waiting_for("opening the store");
         let settings = &effective_settings(settings, &ledger)?;
         // The ledger is written before the store opens. Release the reserved space, so that this works on a full disk.
         release_reserve(&*env.disk, &dir.join(FOLDER));
+        inputs.rise_to_oldest_level(&ledger).await?;
+        progress.set_waiting_for("opening the store");
         let may_lose = engine_options::durability(settings) != Durability::Sync && has_others(&ledger)?;
         let incarnation = data_dir::begin_incarnation(env, ledger, may_lose)?;
         let (ledger, hlc, previous, was_unclean) =

@@ -11,7 +11,7 @@ use annulus_config::Settings;
 use annulus_frontend::status::UpgradeStatus;
 use annulus_kv::gossip::{Gossip, UpgradeReadiness};
 use annulus_kv::peer::{LocalIdentity, Peers};
-use annulus_kv::replica::{Failure, Replica};
+use annulus_kv::replica::Failure;
 use annulus_kv::topology::{self, Agreement};
 use annulus_model::membership::ProtocolLevel;
 use tokio::sync::Mutex;
@@ -27,25 +27,15 @@ pub(super) fn is_held(settings: &Settings) -> bool {
     settings.text("upgrade-hold") == "yes"
 }
 
-fn allow_formats(replica: &Replica, level: ProtocolLevel) {
-    if level >= ProtocolLevel::CHUNKED_STRINGS {
-        replica.large_store().allow_chunked_strings();
-    }
-    if level >= ProtocolLevel::LONG_VALUES {
-        replica.large_store().allow_long_values();
-    }
-}
-
 /// Owns this node's protocol level.
 pub(crate) struct Upgrade {
     agreement: Arc<Agreement>,
     gossip: Arc<Gossip>,
     peers: Arc<Peers>,
     local: Arc<LocalIdentity>,
-    replica: Arc<Replica>,
     is_held: bool,
-    /// The formats in the ledger. Locked while the level rises.
-    stored: Mutex<u64>,
+    /// Locked while the level rises.
+    rising: Mutex<()>,
 }
 
 impl Upgrade {
@@ -55,12 +45,9 @@ impl Upgrade {
         gossip: &Arc<Gossip>,
         peers: &Arc<Peers>,
         local: &Arc<LocalIdentity>,
-        replica: Arc<Replica>,
-        stored: u64,
         settings: &Settings,
     ) -> Arc<Upgrade> {
-        local.require_level(ProtocolLevel::from_formats(stored));
-        allow_formats(&replica, ProtocolLevel::from_formats(stored));
+        local.require_level(gossip.protocol_level());
         let is_held = is_held(settings);
         if is_held {
             gossip.hold_upgrade();
@@ -70,9 +57,8 @@ impl Upgrade {
             gossip: Arc::clone(gossip),
             peers: Arc::clone(peers),
             local: Arc::clone(local),
-            replica,
             is_held,
-            stored: Mutex::new(stored),
+            rising: Mutex::default(),
         })
     }
 
@@ -135,12 +121,8 @@ impl Upgrade {
         let reached = self.gossip.member_levels().into_iter().max().unwrap_or(ProtocolLevel::OLDEST);
         if !status.is_held() && status.obstacles().is_empty() {
             self.raise(ProtocolLevel::LATEST).await
-        } else if reached > ProtocolLevel::OLDEST || status.unknown.is_empty() {
-            self.raise(reached).await
         } else {
-            // An unknown member may run 0.1.0. This node then has to run 0.2.0 next, which would refuse
-            // that member if it found the first level in the ledger.
-            Ok(())
+            self.raise(reached).await
         }
     }
 
@@ -166,24 +148,20 @@ impl Upgrade {
     }
 
     async fn raise(&self, level: ProtocolLevel) -> Result<(), topology::Error> {
-        let mut stored = self.stored.lock().await;
-        if level.formats() & !*stored == 0 {
+        let _rising = self.rising.lock().await;
+        if level <= self.gossip.protocol_level() {
             return Ok(());
         }
         self.agreement.persist_formats(level.formats()).await?;
-        *stored |= level.formats();
-        let before = self.gossip.protocol_level();
         self.local.require_level(level);
-        allow_formats(&self.replica, level);
         self.gossip.raise_level(level);
-        if level > before {
-            tracing::info!(
-                protocol_level = level.0,
-                "the protocol level has risen; older releases are refused from now on"
-            );
-        }
+        log_rise(level);
         Ok(())
     }
+}
+
+pub(super) fn log_rise(level: ProtocolLevel) {
+    tracing::info!(protocol_level = level.0, "the protocol level has risen; older releases are refused from now on");
 }
 
 async fn wait_for_gossip(is_done: impl Fn() -> bool) {

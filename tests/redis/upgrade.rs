@@ -7,12 +7,30 @@
 //! were killed while they committed transactions. `RELEASE-held-cluster.*` has the same at the protocol level before the release's own.
 
 use std::collections::BTreeMap;
+use std::io::{Read as _, Write as _};
+use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
+use annulus_base::types::{Epoch, Incarnation, NodeId};
+use annulus_env::Net as _;
+use annulus_env::os::{OsDisk, OsNet};
+use annulus_env::sim::SeededRandom;
+use annulus_kv::ledger::Ledger;
+use annulus_kv::peer::{
+    IncomingRequest, LocalIdentity, Options, PeerAcceptor, PeerIdentity, PeerService, RemoteNode, ResponseFuture,
+    ServiceResponse,
+};
+use annulus_kv::wire::{PeerMessage, PeerRequest, topic};
+use annulus_model::causality::Time;
+use annulus_model::membership::{self, GossipMessage, Membership, ProtocolLevel};
 use rustix::process::Signal;
 use sha2::{Digest as _, Sha256};
+use tokio::task::LocalSet;
+use tokio_util::sync::CancellationToken;
 
 use crate::bootstrap::{all_are_connected, cluster_info, wait_at_most, wait_until};
 use crate::command_line::annulus;
@@ -31,6 +49,7 @@ const LEDGER_VERSION: u8 = 10;
 /// Long enough for anti-entropy, which takes over once the fixtures' hints are too old.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(120);
 const HOLD: &[&str] = &["--upgrade-hold", "yes"];
+const PEER_ID: NodeId = NodeId([7; 20]);
 const OK: &str = "+OK\r\n";
 
 fn kept(release: &str, extension: &str) -> PathBuf {
@@ -206,7 +225,19 @@ fn member_reads_all_data_and_hints_of_earlier_releases() {
     for release in RELEASES {
         let mut server = old_node(release, "member");
         // No peer listens at the stored addresses, so all replies come from local data.
-        server.start_again(&["--read-consistency", "ONE", "--hints-max-age", "8760h"]);
+        let mut flags = vec!["--read-consistency", "ONE", "--hints-max-age", "8760h"];
+        let gone;
+        if release != LAST_RELEASE {
+            server.start_again_without_waiting(&flags);
+            server.wait_until_it_logs("--upgrade-without ");
+            assert!(server.connect().line("GET text").starts_with("-LOADING"));
+            let log = server.log();
+            gone =
+                log.rsplit("--upgrade-without ").next().and_then(|rest| rest.lines().next()).expect("names").to_owned();
+            flags.extend(["--upgrade-without", &gone]);
+            kill(&mut server);
+        }
+        server.start_again(&flags);
         let mut client = server.connect();
         let nothing: [&str; 0] = [];
         assert_eq!(differences(release, "member", &mut client), nothing, "{release}");
@@ -282,8 +313,8 @@ fn check_cluster(release: &str, nodes: &[Server; 3]) {
     });
 }
 
-/// Checks through each node what level 1 lacks: the newer commands, of which MSETEX needs a transaction.
-fn check_second_level(nodes: &[Server]) {
+/// Runs a transaction of the global log, which the oldest releases lack, through each node.
+fn check_global_log(nodes: &[Server]) {
     for node in nodes {
         let mut client = node.connect();
         assert!(client.line("INFO server").contains("redis_version:7.4."));
@@ -297,23 +328,8 @@ fn clusters_of_earlier_releases_open_whole_when_all_nodes_start() {
         let nodes = old_cluster(release, &[]);
         check_cluster(release, &nodes);
         wait_until("that the level rises", || nodes.iter().all(|node| level(node) == LEVEL));
-        check_second_level(&nodes);
+        check_global_log(&nodes);
     }
-}
-
-#[test]
-fn cluster_that_is_held_at_the_first_level_opens_whole_and_rises_to_the_latest() {
-    let nodes = old_cluster(HELD_AT_LEVEL_1, HOLD);
-    check_cluster(HELD_AT_LEVEL_1, &nodes);
-    for node in &nodes {
-        assert_eq!((level(node).as_str(), ledger_version(node)), ("1", 7));
-    }
-    nodes[1].connect().check(&[("RING FINALIZE", OK)]);
-    wait_until("that the level rises", || nodes.iter().all(|node| level(node) == LEVEL));
-    assert_eq!(nodes.each_ref().map(ledger_version), [LEDGER_VERSION; 3]);
-    check_second_level(&nodes);
-    let found = differences(&format!("{HELD_AT_LEVEL_1}-cluster"), "cluster", &mut nodes[2].connect());
-    assert!(found.iter().all(|difference| difference.starts_with("database ")), "{found:?}");
 }
 
 #[test]
@@ -326,7 +342,7 @@ fn one_member_holds_an_upgrade_until_ring_finalize() {
         assert_eq!((level(node).as_str(), ledger_version(node)), ("3", 9));
     }
     check_cluster(LAST_RELEASE, &nodes);
-    check_second_level(&nodes);
+    check_global_log(&nodes);
     let metrics = nodes[0].http("/metrics");
     assert!(metrics.contains("\nannulus_cluster_protocol_level 3\n"), "{metrics}");
     assert!(metrics.contains("\nannulus_cluster_upgrade_held 1\n"), "{metrics}");
@@ -351,20 +367,135 @@ fn one_member_holds_an_upgrade_until_ring_finalize() {
 
 #[test]
 fn standalone_node_rises_at_its_first_start_unless_it_is_held() {
-    for (release, stored) in [("a195fac", ("1", 7)), (RELEASE_0_3_0, ("2", 8)), (LAST_RELEASE, ("3", 9))] {
+    for release in RELEASES {
         let mut automatic = old_node(release, "alone");
         automatic.start_again(&[]);
         assert_eq!(level(&automatic), LEVEL);
-        let mut held = old_node(release, "alone");
-        held.start_again(HOLD);
-        held.wait_until_it_logs("held until RING FINALIZE");
-        let mut user = held.connect();
-        user.check(&[("AUTH app secret", OK)]);
-        assert!(user.line("RING FINALIZE").starts_with("-NOPERM"));
-        assert_eq!((level(&held).as_str(), ledger_version(&held)), stored);
-        held.connect().check(&[("RING FINALIZE", OK)]);
-        assert_eq!((level(&held).as_str(), ledger_version(&held)), (LEVEL, LEDGER_VERSION));
     }
+    let mut held = old_node(LAST_RELEASE, "alone");
+    held.start_again(HOLD);
+    held.wait_until_it_logs("held until RING FINALIZE");
+    let mut user = held.connect();
+    user.check(&[("AUTH app secret", OK)]);
+    assert!(user.line("RING FINALIZE").starts_with("-NOPERM"));
+    assert_eq!((level(&held).as_str(), ledger_version(&held)), ("3", 9));
+    held.connect().check(&[("RING FINALIZE", OK)]);
+    assert_eq!((level(&held).as_str(), ledger_version(&held)), (LEVEL, LEDGER_VERSION));
+}
+
+/// Returns the contents of all files under `dir`.
+fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let mut found = BTreeMap::new();
+    for entry in std::fs::read_dir(dir).expect("a directory") {
+        let path = entry.expect("a directory").path();
+        if path.is_dir() {
+            found.extend(files(&path));
+        } else if path.extension().is_none_or(|extension| extension != "lock") {
+            let contents = std::fs::read(&path).expect("a file");
+            found.insert(path, contents);
+        }
+    }
+    found
+}
+
+#[track_caller]
+fn expect_exit_with_unchanged_data(node: &mut Server, flags: &[&str], texts: &[&str]) {
+    let before = files(&node.data());
+    node.start_again_without_waiting(flags);
+    let (code, log) = node.wait_until_it_ends();
+    assert!(code == Some(2) && texts.iter().all(|text| log.contains(text)), "{code:?}: {log}");
+    assert!(files(&node.data()) == before);
+}
+
+#[test]
+fn node_that_is_held_below_level_3_exits_with_its_data_unchanged() {
+    let alone =
+        RELEASES.into_iter().filter(|release| *release != LAST_RELEASE).map(|release| old_node(release, "alone"));
+    let members = [HELD_AT_LEVEL_1, HELD_AT_LEVEL_2].map(|release| old_node(&format!("{release}-cluster"), "1"));
+    for mut node in alone.chain(members) {
+        expect_exit_with_unchanged_data(&mut node, HOLD, &["--upgrade-hold no", "RING FINALIZE"]);
+    }
+}
+
+/// A member that answers gossip, and uses this level.
+struct ServingPeer(ProtocolLevel);
+
+impl PeerService for ServingPeer {
+    fn admit(&self, _: &RemoteNode) -> Result<(), String> {
+        Ok(())
+    }
+
+    fn serve(&self, request: IncomingRequest) -> ResponseFuture<'_> {
+        let message = match PeerRequest::decode(&request.frame) {
+            Ok(PeerRequest::Cold { topic: topic::GOSSIP, bytes }) => {
+                let options =
+                    membership::Options { me: PEER_ID, incarnation: Incarnation(1), interval: CATCH_UP_TIMEOUT };
+                let mut state = Membership::new(options, Duration::ZERO);
+                state.restore_formats(self.0.formats());
+                state.publish_formats();
+                let reply = state.receive(&GossipMessage::decode(bytes).expect("gossip"), Duration::ZERO).reply;
+                PeerMessage::cold_answer(topic::GOSSIP, &[vec![0; 8], reply.expect("a reply").encode()].concat())
+            }
+            _ => PeerMessage::pong(),
+        };
+        Box::pin(async move { ServiceResponse { message, epoch: Epoch(0), time: Time::ZERO } })
+    }
+}
+
+/// Runs `test` with the address of a peer of `node` that serves at `level`.
+fn beside_peer(node: &mut Server, level: u8, test: impl FnOnce(&mut Server, &str)) {
+    let facts = Ledger::peek(&OsDisk, &node.data()).expect("a ledger");
+    let identity = PeerIdentity {
+        node: PEER_ID,
+        cluster: Some(facts.cluster_id),
+        secret: facts.secret,
+        join_secret: facts.secret,
+    };
+    let (sender, address) = std::sync::mpsc::channel();
+    let stop = CancellationToken::new();
+    let stopped = stop.clone();
+    let _stopping = stop.drop_guard();
+    std::thread::spawn(move || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+        LocalSet::new().block_on(&runtime, async {
+            let listener = OsNet.listen(([127, 0, 0, 1], 0).into()).await.expect("a free port");
+            sender.send(listener.local_address()).expect("the test waits");
+            let service = Rc::new(ServingPeer(ProtocolLevel(level)));
+            let local = Arc::new(LocalIdentity::new(identity));
+            let acceptor = PeerAcceptor::new(service, local, Arc::new(SeededRandom::new(1)), Options::default());
+            Rc::new(acceptor).run(listener, stopped).await;
+        });
+    });
+    test(node, &address.recv().expect("the peer listens").to_string());
+}
+
+#[test]
+fn node_exits_beside_a_peer_that_serves_below_level_3_and_follows_one_that_has_risen() {
+    let mut node = old_node(&format!("{HELD_AT_LEVEL_2}-cluster"), "1");
+    beside_peer(&mut node, 2, |node, peer| {
+        expect_exit_with_unchanged_data(node, &["--join", peer], &["serves at level 2", "RING FINALIZE"]);
+    });
+    beside_peer(&mut node, 3, |node, peer| node.start_again(&["--join", peer]));
+    assert_eq!((level(&node).as_str(), ledger_version(&node)), ("3", 9));
+}
+
+#[test]
+fn node_exits_beside_a_peer_of_an_older_release() {
+    let mut node = old_node(&format!("{RELEASE_0_3_0}-cluster"), "1");
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let peer = listener.local_addr().expect("an address").to_string();
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            // The node's own hello, with the flags of 0.3.0 and another ID.
+            let mut hello = [0; 83];
+            stream.read_exact(&mut hello).expect("a hello");
+            hello[10] = 0x3b;
+            hello[31..51].copy_from_slice(&PEER_ID.0);
+            stream.write_all(&[&[0][..], &hello].concat()).expect("the node waits");
+            drop(stream.read_to_end(&mut Vec::new()));
+        }
+    });
+    expect_exit_with_unchanged_data(&mut node, &["--join", &peer], &["runs release 0.3.0", "stop all nodes"]);
 }
 
 /// Counts the hints that the node stores or has dropped for their age. The fixtures will eventually be older than any

@@ -8,11 +8,11 @@ use std::path::Path;
 use crate::source::{Source, Token, item_end};
 
 /// The methods of the three largest types. No other type may have more than the last of them.
-const METHODS: [(&str, usize); 3] = [("Replica", 270), ("Coordinator", 136), ("Transactions", 102)];
+const METHODS: [(&str, usize); 3] = [("Replica", 270), ("Coordinator", 136), ("Transactions", 98)];
 const LOCKING_TXN_FIELDS: usize = 34;
-const THRESHOLDS: usize = 71;
+const THRESHOLDS: usize = 69;
 /// Constants that are a `Duration`, or whose name ends in `_MS`.
-const DURATIONS: usize = 231;
+const DURATIONS: usize = 227;
 /// The rows of the tables of rules in `docs/architecture`. This limit has some slack, because editing can split a rule.
 const PROTOCOL_RULES: usize = 365;
 

@@ -158,6 +158,7 @@ mod tests {
         candidates[0].id = candidacy.id();
         let topology = Topology::bootstrap(like.cluster(), like.layout(), 3, candidates).expect("a cluster");
         let membership = Membership {
+            formats: 0,
             node_id: candidacy.id(),
             node_number: topology.member_by_id(candidacy.id()).expect("it is one of them").number,
             cluster_id: topology.cluster(),

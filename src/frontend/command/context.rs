@@ -9,7 +9,6 @@ use annulus_kv::coordinator::{BatchPlan, BatchResults, Coordinator};
 use annulus_kv::replica::{Action, Answer, AnswerError, Failure, FeedTopics, Operand, Outcome};
 use annulus_kv::services::{Backups, Scrubber, Watches};
 use annulus_kv::topology::CurrentTopology;
-use annulus_model::membership::ProtocolLevel;
 use annulus_resp::{AuthState, Reply};
 use annulus_script::ScriptCache;
 
@@ -26,7 +25,6 @@ use crate::command::sentinel::{Sentinel, is_sentinel_channel};
 use crate::command::server::latency::LatencyMonitor;
 use crate::command::server::slowlog::SlowLog;
 use crate::command::streamed::remote::RemoteReplies;
-use crate::command::table::Command;
 use crate::command::token::TokenSigner;
 use crate::session::{
     Channels, ClientRegistry, CommandSource, Monitors, PushLimits, Session, SessionLevels, SubscriptionKind,
@@ -104,7 +102,7 @@ impl Services {
             cluster: self.coordinator.cluster().map(|cluster| cluster.stats()),
             wakeup_registrations: self.coordinator.replica().waiting().registration_count(),
             client_wakeups: self.coordinator.replica().waiting().wakeup_count(),
-            lock_holders: self.coordinator.transactions().map_or(0, |txns| txns.lock_holders()),
+            lock_holders: self.coordinator.replica().locks().holders(),
             long_commands: self.long_commands.load(Ordering::Relaxed),
             built_bytes: self.coordinator.replica().large_store().built_bytes(),
             uploaded_bytes: self.coordinator.replica().large_store().uploaded_bytes(),
@@ -120,17 +118,6 @@ impl Services {
             shows_sentinel: false,
             now_ms,
         }
-    }
-
-    /// Whether a member may not support `level` yet.
-    pub(crate) fn is_below_level(&self, level: ProtocolLevel) -> bool {
-        self.coordinator.cluster().is_some_and(|cluster| cluster.level() < level)
-    }
-
-    /// Whether a call is refused until the rolling upgrade is complete.
-    #[inline]
-    pub(crate) fn awaits_upgrade(&self, command: &Command, args: Args<'_>) -> bool {
-        command.added.is_some_and(|added| (added.is_new)(args) && self.is_below_level(added.level))
     }
 
     /// Publishes a message to the subscribers on this node, and returns their number.

@@ -258,7 +258,7 @@ mod tests {
         assert_eq!(CommandError::from(&Failure::from(error.clone())), error);
     }
 
-    /// Below protocol level 3, a peer gets only the line.
+    /// A reply that is stored in a transaction log has only the line.
     #[test]
     fn lines_of_unavailability_tell_their_class() {
         for failure in [

@@ -3,7 +3,6 @@
 use std::ops::Range;
 
 use annulus_base::types::Args;
-use annulus_model::membership::ProtocolLevel;
 use annulus_resp::parse_i64;
 
 use crate::command::arguments::is_word;
@@ -27,13 +26,6 @@ pub(crate) type PlanFn = fn(&mut PlanContext<'_>, Args<'_>) -> Result<()>;
 /// Writes a command's reply from the outcomes, or plans more operations.
 pub(crate) type FinishFn = fn(&mut FinishContext<'_>) -> FinishResult;
 
-/// The calls of a command that a protocol level has added.
-#[derive(Clone, Copy)]
-pub struct AddedCalls {
-    pub level: ProtocolLevel,
-    pub is_new: fn(Args<'_>) -> bool,
-}
-
 /// One command, or one subcommand of a container command.
 pub struct Command {
     /// Name in lower case; a subcommand's own name.
@@ -53,8 +45,6 @@ pub struct Command {
     pub numkeys_index: u8,
     /// The distance between the keys that `numkeys` counts.
     pub numkeys_step: u8,
-    /// The calls that older releases do not know.
-    pub added: Option<AddedCalls>,
     /// Optional words that are followed by another key, such as `STORE`.
     pub key_options: &'static [&'static str],
     /// Redis's key specification flags for the first key, the second and so on; the last entry covers all remaining
@@ -364,7 +354,6 @@ impl Command {
             keys: KeyRange::NONE,
             numkeys_index: 0,
             numkeys_step: 1,
-            added: None,
             key_options: &[],
             key_flags: &[],
             group: CommandGroup::Generic,
@@ -404,12 +393,6 @@ impl Command {
     #[must_use]
     pub(crate) const fn counted_pairs_at(self, numkeys_index: u8) -> Command {
         Command { numkeys_index, numkeys_step: 2, ..self }
-    }
-
-    /// Has these calls refused below `level`, since they might be forwarded to a release that does not know them.
-    #[must_use]
-    pub(crate) const fn needs_level_if(self, level: ProtocolLevel, is_new: fn(Args<'_>) -> bool) -> Command {
-        Command { added: Some(AddedCalls { level, is_new }), ..self }
     }
 
     /// Sets the option words that are followed by a key, such as `STORE`.

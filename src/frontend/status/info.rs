@@ -77,10 +77,8 @@ fn server(report: &StatusReport<'_>, lines: &mut Lines) {
     let identity = report.identity;
     let uptime = report.status.uptime.as_secs();
     let mode = if report.shows_cluster { "cluster" } else { "standalone" };
-    // Clients choose options by this version, and the newer ones are refused during a rolling upgrade.
-    let is_upgrading = report.cluster.is_some() && report.status.upgrade.level < ProtocolLevel::REDIS_7_4.0;
     lines.all(&[
-        ("redis_version", if is_upgrading { "7.0.15" } else { REDIS_VERSION }),
+        ("redis_version", REDIS_VERSION),
         ("annulus_version", identity.version),
         ("redis_mode", if report.shows_sentinel { "sentinel" } else { mode }),
         ("os", &identity.system),

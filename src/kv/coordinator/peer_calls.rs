@@ -15,8 +15,10 @@ use crate::coordinator::Cluster;
 use crate::peer::{CallContext, Responsiveness};
 use crate::wire::{BODY_LIMIT, Frame, PeerMessage, PeerResponse};
 
+/// For how long after its start a request waits for a connection to a replica.
+pub(super) const RECONNECT_WINDOW: Duration = Duration::from_millis(500);
 /// How often a caller looks whether the members that it waits for still show signs of life.
-const LIVENESS_INTERVAL: Duration = Duration::from_millis(50);
+pub(super) const LIVENESS_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A little more than a small cluster waits before it pings an idle connection. A large one rarely pings them.
 const IDLE_SILENCE: Duration = Duration::from_millis(1100);

@@ -1,6 +1,5 @@
-//! Times out forwarded commands at their receiver, which alone knows whether they make progress. From
-//! [`ProtocolLevel::FORWARD_PROGRESS`](annulus_model::membership::ProtocolLevel::FORWARD_PROGRESS) on, the sender waits for as long
-//! as the receiver shows signs of life.
+//! Times out forwarded commands at their receiver, which alone knows whether they make progress. The sender waits
+//! for as long as the receiver shows signs of life.
 
 use std::pin::Pin;
 use std::sync::Arc;

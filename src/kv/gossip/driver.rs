@@ -31,7 +31,7 @@ use crate::wire::{self, topic};
 pub(crate) const INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long to wait for a response.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long after its start a node of a new cluster waits for the others.
 const FOUNDERS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -99,7 +99,7 @@ impl Gossip {
             stats: GossipCounters::default(),
             view: ArcSwap::default(),
             changed: Notify::new(),
-            level: AtomicU8::new(ProtocolLevel::from_formats(0).0),
+            level: AtomicU8::new(ProtocolLevel::OLDEST.0),
             state: Mutex::new(GossipState::new(options)),
         }
     }

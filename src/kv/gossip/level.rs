@@ -3,10 +3,14 @@
 use std::sync::atomic::Ordering;
 
 use annulus_base::types::Epoch;
-use annulus_model::membership::{Key, ProtocolLevel};
+use annulus_model::causality::Time;
+use annulus_model::membership::{GossipMessage, Key, ProtocolLevel};
+use tokio::time::Instant;
 
+use crate::gossip::driver::REQUEST_TIMEOUT;
 use crate::gossip::{Gossip, values};
-use crate::peer::RemoteNode;
+use crate::peer::{CallContext, Peer, RemoteNode};
+use crate::wire::{PeerMessage, PeerResponse, topic};
 
 /// Whether a member can rise to [`ProtocolLevel::LATEST`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,6 +23,17 @@ pub enum UpgradeReadiness {
     Old,
     /// It is unreachable, or its reports are not current.
     Unknown,
+}
+
+/// Asks `peer` for the highest level in use in its cluster, without taking part in gossip.
+pub async fn ask_level(peer: &Peer) -> Option<ProtocolLevel> {
+    let now = Instant::now();
+    let terms = CallContext { epoch: Epoch(0), time: Time::ZERO, now, deadline: now + REQUEST_TIMEOUT };
+    let request = PeerMessage::cold(topic::GOSSIP, &GossipMessage::query().encode());
+    let frame = peer.call(&request, &terms).ok()?.await.ok()?;
+    let Ok(PeerResponse::Cold { topic: topic::GOSSIP, bytes }) = PeerResponse::decode(&frame) else { return None };
+    let (_clock, message) = bytes.split_first_chunk::<8>()?;
+    GossipMessage::decode(message).ok()?.highest_level()
 }
 
 impl Gossip {

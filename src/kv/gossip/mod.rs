@@ -36,7 +36,7 @@ pub use driver::{Gossip, GossipContext, GossipParts};
 
 #[cfg(test)]
 pub(crate) use driver::INTERVAL;
-pub use level::UpgradeReadiness;
+pub use level::{UpgradeReadiness, ask_level};
 pub use listener::{GossipEvent, GossipListener};
 pub use stats::GossipStats;
 pub use values::{DiskUsage, HintBacklog, HintsForNode, NodeAddresses, NodeLoad, NodeMeasurements};

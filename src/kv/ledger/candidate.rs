@@ -183,6 +183,7 @@ mod tests {
 
     fn membership(node_id: NodeId) -> Membership {
         Membership {
+            formats: 0,
             node_id,
             node_number: NodeNumber(3),
             cluster_id: ClusterId([2; 20]),

@@ -71,6 +71,9 @@ const WITH_INCARNATIONS: u32 = 6;
 /// The first version with promised ballots.
 const WITH_BALLOTS: u32 = 7;
 
+/// The first version with intact partitions and floor LSNs. Only a node that serves records those.
+const WITH_REPAIR_STATE: u32 = 9;
+
 const _: () = assert!(version_at(ProtocolLevel::LATEST) == VERSION, "each protocol level needs a version");
 
 /// Bytes before the body.
@@ -128,7 +131,7 @@ pub(super) fn encode(facts: &Facts, sequence: u64) -> Vec<u8> {
 
 /// The newest version that the release of `level` reads, so that a node can go back to that release and no further.
 const fn version_at(level: ProtocolLevel) -> u32 {
-    WITH_BALLOTS + (level.0 - ProtocolLevel::OLDEST.0) as u32
+    WITH_BALLOTS + level.0 as u32 - 1
 }
 
 /// Decodes a file into its state and sequence number.
@@ -213,7 +216,7 @@ fn read_incarnations(reader: &mut Reader<'_>, facts: &mut Facts) -> Result<(), L
 }
 
 fn has_repair_state(facts: &Facts) -> bool {
-    facts.level() >= ProtocolLevel::INTACT_PARTITIONS && !(facts.intact.is_empty() && facts.floor_lsns.is_empty())
+    !(facts.intact.is_empty() && facts.floor_lsns.is_empty())
 }
 
 fn put_repair_state(body: &mut Vec<u8>, facts: &Facts) {
@@ -319,7 +322,7 @@ fn read_body(reader: &mut Reader<'_>, version: u32) -> Result<(Facts, u64), Ledg
     if version >= WITH_INCARNATIONS {
         read_incarnations(reader, &mut facts)?;
     }
-    if version >= version_at(ProtocolLevel::INTACT_PARTITIONS) && !reader.is_empty() {
+    if version >= WITH_REPAIR_STATE && !reader.is_empty() {
         read_repair_state(reader, &mut facts)?;
     }
     reader.end().map_err(short)?;
@@ -335,7 +338,7 @@ fn read_identity(reader: &mut Reader<'_>) -> Result<Facts, LedgerDecodeError> {
     let incarnation = Incarnation(reader.u64().map_err(short)?);
     check(reader, incarnation <= MAX_INCARNATION, "an incarnation above 48 bits")?;
     let hlc_floor = read_time(reader)?;
-    let membership = Membership { node_id, node_number, cluster_id, secret, layout, topology: None };
+    let membership = Membership { node_id, node_number, cluster_id, secret, layout, topology: None, formats: 0 };
     Ok(Facts { incarnation, hlc_floor, ..Facts::new(membership) })
 }
 

@@ -254,7 +254,7 @@ impl Ledger {
         .map(|_| ())
     }
 
-    /// Records that the other members have repaired what `partitions` lost at `suspect_data`, if the protocol level allows.
+    /// Records that the other members have repaired what `partitions` lost at `suspect_data`.
     ///
     /// # Errors
     /// Those of [`Ledger::update`].
@@ -264,7 +264,7 @@ impl Ledger {
         partitions: &BTreeSet<PartitionId>,
     ) -> Result<(), Error> {
         self.update(|facts| {
-            if facts.awaits_repair_of(suspect_data) && facts.level() >= ProtocolLevel::INTACT_PARTITIONS {
+            if facts.awaits_repair_of(suspect_data) {
                 facts.intact.extend(partitions);
             }
         })
@@ -391,7 +391,15 @@ fn initial_membership(node_id: NodeId, random: &dyn Random, layout: PartitionLay
     let mut secret = Secret([0; 32]);
     random.fill(&mut cluster_id.0);
     random.fill(&mut secret.0);
-    Membership { node_id, node_number: FOUNDER, cluster_id, secret, layout, topology: None }
+    Membership {
+        node_id,
+        node_number: FOUNDER,
+        cluster_id,
+        secret,
+        layout,
+        topology: None,
+        formats: ProtocolLevel::OLDEST.formats(),
+    }
 }
 
 #[cfg(test)]

@@ -117,7 +117,7 @@ pub struct Facts {
     /// The fences of each partition that has ever had any.
     pub partitions: BTreeMap<PartitionId, PartitionFacts>,
     /// The *floor LSN* of each partition that has one: no record that was written up to it has a dot above the partition's
-    /// floor. The WAL is fsynced that far. Empty below [`ProtocolLevel::INCREMENTAL_SYNCS`].
+    /// floor. The WAL is fsynced that far.
     pub floor_lsns: BTreeMap<PartitionId, Lsn>,
     /// This node's current topology. `None` only in a directory created before topologies existed.
     pub topology: Option<TopologyValue>,
@@ -125,8 +125,7 @@ pub struct Facts {
     pub acceptor: Option<PaxosAcceptor>,
     /// Set when the data may be missing acknowledged writes, for example after a salvage or a restore.
     pub suspect_data: Option<SuspectData>,
-    /// The partitions that `suspect_data` does not apply to, because they were spared or have been repaired. Empty below
-    /// [`ProtocolLevel::INTACT_PARTITIONS`].
+    /// The partitions that `suspect_data` does not apply to, because they were spared or have been repaired.
     pub intact: BTreeSet<PartitionId>,
     /// Partitions that this node lost and got back, and whose old data it still stores. They are added by the write
     /// that makes the corresponding topology durable.
@@ -182,12 +181,14 @@ pub struct Membership {
     pub layout: PartitionLayout,
     /// The topology in which it is a member.
     pub topology: Option<TopologyValue>,
+    /// The protocol level that the cluster is known to have reached; see [`ProtocolLevel::formats`].
+    pub formats: u64,
 }
 
 impl Facts {
     /// The state of a new node.
     pub(super) fn new(membership: Membership) -> Self {
-        let Membership { node_id, node_number, cluster_id, secret, layout, topology } = membership;
+        let Membership { node_id, node_number, cluster_id, secret, layout, topology, formats } = membership;
         Facts {
             node_id,
             node_number,
@@ -207,7 +208,7 @@ impl Facts {
             has_store: false,
             running: None,
             incarnations: BTreeMap::new(),
-            formats: 0,
+            formats,
         }
     }
 
@@ -219,7 +220,7 @@ impl Facts {
 
     /// The protocol level in use.
     #[must_use]
-    pub(crate) fn level(&self) -> ProtocolLevel {
+    pub fn level(&self) -> ProtocolLevel {
         ProtocolLevel::from_formats(self.formats)
     }
 
@@ -290,10 +291,10 @@ impl Facts {
     pub(super) fn mark_damaged(&mut self, damaged: &BTreeSet<PartitionId>, wall_ms: u64) {
         match self.suspect_data {
             Some(last) if last.cause == Cause::GivenUp => return,
-            None if self.level() >= ProtocolLevel::INTACT_PARTITIONS => {
+            None => {
                 self.intact = (0..self.layout.partitions()).map(PartitionId).collect();
             }
-            _ => {}
+            Some(_) => {}
         }
         self.suspect_data = Some(SuspectData { cause: Cause::Salvaged, wall_ms });
         self.intact.retain(|partition| !damaged.contains(partition));

@@ -170,25 +170,21 @@ fn repair_state_follows_the_body_of_version_8() {
 }
 
 #[test]
-fn intact_partitions_are_stored_from_level_3_on_and_last_until_the_next_loss() {
+fn intact_partitions_last_until_the_next_loss() {
     let ids = |ids: &[u16]| ids.iter().copied().map(PartitionId).collect();
-    for (level, counts) in [(2, [0; 4]), (3, [1022, 1023, 1022, 1022])] {
-        let disk = SimDisk::new(1);
-        let ledger = found(&disk).expect("an empty disk");
-        ledger.update(|facts| facts.formats = ProtocolLevel(level).formats()).expect("a sound disk");
-        let count_after =
-            |changed: Result<(), Error>| changed.map(|()| ledger.facts().intact.len()).expect("a sound disk");
-        let first = SuspectData { cause: Cause::Salvaged, wall_ms: 1 };
-        let found = [
-            count_after(ledger.mark_salvaged_online(&ids(&[4, 5]), first.wall_ms)),
-            count_after(ledger.mark_intact(first, &ids(&[4]))),
-            count_after(ledger.mark_salvaged_online(&ids(&[6]), 2)),
-            count_after(ledger.mark_intact(first, &ids(&[5, 6]))),
-        ];
-        assert_eq!(found, counts);
-        assert_eq!(Ledger::peek(&disk, Path::new(DIR)).expect("a sound disk"), *ledger.facts());
-        assert_eq!(count_after(ledger.mark_restored(3)), 0);
-    }
+    let disk = SimDisk::new(1);
+    let ledger = found(&disk).expect("an empty disk");
+    let count_after = |changed: Result<(), Error>| changed.map(|()| ledger.facts().intact.len()).expect("a sound disk");
+    let first = SuspectData { cause: Cause::Salvaged, wall_ms: 1 };
+    let found = [
+        count_after(ledger.mark_salvaged_online(&ids(&[4, 5]), first.wall_ms)),
+        count_after(ledger.mark_intact(first, &ids(&[4]))),
+        count_after(ledger.mark_salvaged_online(&ids(&[6]), 2)),
+        count_after(ledger.mark_intact(first, &ids(&[5, 6]))),
+    ];
+    assert_eq!(found, [1022, 1023, 1022, 1022]);
+    assert_eq!(Ledger::peek(&disk, Path::new(DIR)).expect("a sound disk"), *ledger.facts());
+    assert_eq!(count_after(ledger.mark_restored(3)), 0);
 }
 
 /// Removes the promised ballots, which earlier formats did not store.

@@ -18,7 +18,7 @@
 //! Integers are little-endian. The magic and version keep their position in every version, so that any two versions can
 //! identify each other.
 //!
-//! Both ends refuse a release below the cluster's level or [`ProtocolLevel::OLDEST_PEER`]. The initiator proves itself first,
+//! Both ends refuse a release below the cluster's level or [`ProtocolLevel::OLDEST`]. The initiator proves itself first,
 //! so that it gets no material for guessing the secret offline.
 //!
 //! Invariant: a proof covers its role and both hellos, so it can be neither reflected nor replayed. No proof is sent
@@ -262,7 +262,7 @@ fn supported_level(flags: u8) -> ProtocolLevel {
 /// Both ends log the refusal, so it names the node instead of saying "this" or "the other".
 fn expect_level(remote: &RemoteNode, required: ProtocolLevel) -> Result<(), HandshakeError> {
     let RemoteNode { node, level, .. } = *remote;
-    let text = if level < ProtocolLevel::OLDEST_PEER {
+    let text = if level < ProtocolLevel::OLDEST {
         let (release, steps) = match level.0 {
             0 => ("0.1.0", "0.2.0, to 0.3.0, to 0.4.0"),
             1 => ("0.2.0", "0.3.0, to 0.4.0"),

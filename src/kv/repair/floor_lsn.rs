@@ -59,9 +59,6 @@ impl FloorLsns {
     /// # Errors
     /// The WAL or the ledger cannot be written, which ends the pass.
     pub(super) fn step(&mut self, replica: &Replica) -> Result<Option<usize>, Failure> {
-        if !replica.has_incremental_syncs() {
-            return Ok(None);
-        }
         let mut scans = match self.scans.take() {
             Some(scans) => scans,
             None => self.begin_pass(replica)?,

@@ -19,7 +19,7 @@
 //!
 //! Invariant: any failure ends the round harmlessly; what was closed or fenced stays so.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -49,10 +49,6 @@ const PARTITIONS_PER_ROUND: usize = 64;
 const MAX_RESTARTS: u32 = 4;
 /// Response timeout.
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// Without incremental syncs, how often a partition gets a round only to prune contexts.
-const CONTEXT_GC_INTERVAL: Duration = Duration::from_secs(24 * 3600);
-/// Without them, a node that stores less than this reads all partitions in every pass.
-const SMALL_STORE_BYTES: u64 = 64 << 20;
 
 /// The dependencies and settings of the tombstone GC worker.
 pub struct TombstoneGcParts {
@@ -86,10 +82,6 @@ pub struct TombstoneGc {
     floor_lsns: FloorLsns,
     /// The next partition to consider.
     next: u16,
-    /// When each partition had its last round, or was first considered.
-    last_attempt: BTreeMap<PartitionId, Duration>,
-    /// [`SMALL_STORE_BYTES`], except in tests.
-    pub(super) small_store_bytes: u64,
     free_at: Duration,
     rounds: u64,
     purged: u64,
@@ -137,7 +129,6 @@ impl TombstoneGc {
     pub fn new(parts: TombstoneGcParts) -> Self {
         let waker = Arc::default();
         let sync_stats = AntiEntropyStats::default();
-        let last_attempt = BTreeMap::new();
         let rounds = 0;
         let purged = 0;
         let failures = 0;
@@ -148,8 +139,6 @@ impl TombstoneGc {
             round: None,
             floor_lsns: FloorLsns::default(),
             next: 0,
-            last_attempt,
-            small_store_bytes: SMALL_STORE_BYTES,
             free_at: Duration::ZERO,
             rounds,
             purged,
@@ -169,19 +158,16 @@ impl TombstoneGc {
     }
 
     /// Builds a round from the next partitions that are due. Returns `None` when the pass is complete.
-    fn next_round(&mut self, topology: &Topology, now: Duration) -> Option<GcRound> {
+    fn next_round(&mut self, topology: &Topology) -> Option<GcRound> {
         if self.next >= topology.layout().partitions() {
             return None;
         }
-        let replica = &self.parts.replica;
-        let is_cheap = replica.has_incremental_syncs() || replica.stored_bytes() < self.small_store_bytes;
         let mut partitions: Vec<PartitionId> = Vec::new();
         let mut members: BTreeSet<NodeNumber> = BTreeSet::new();
         while self.next < topology.layout().partitions() && partitions.len() < PARTITIONS_PER_ROUND {
             let partition = PartitionId(self.next);
             let placement = topology.partition(partition);
-            let waited = now.saturating_sub(*self.last_attempt.entry(partition).or_insert(now));
-            let is_due = self.is_runner(placement) && self.is_due(partition, is_cheap || waited >= CONTEXT_GC_INTERVAL);
+            let is_due = self.is_runner(placement) && self.is_due(partition);
             if is_due && !self.parts.hints.has_pending_for(&[partition]) {
                 let nodes: BTreeSet<NodeNumber> = placement.nodes().collect();
                 if partitions.is_empty() {
@@ -197,7 +183,6 @@ impl TombstoneGc {
             return None;
         }
         let time = Time::from_ms(self.parts.replica.clock().hlc_now().wall_ms().saturating_sub(GRACE_MS));
-        self.last_attempt.extend(partitions.iter().map(|partition| (*partition, now)));
         let others = members.into_iter().filter(|node| *node != self.parts.me).collect();
         let stage = GcStage::Sync { left: VecDeque::new(), job: None };
         Some(GcRound {
@@ -223,14 +208,14 @@ impl TombstoneGc {
             && placement.nodes().all(is_available)
     }
 
-    /// Whether a partition needs a round. With `is_cheap`, any write is reason enough.
-    fn is_due(&self, partition: PartitionId, is_cheap: bool) -> bool {
+    /// Whether a partition needs a round.
+    fn is_due(&self, partition: PartitionId) -> bool {
         let replica = &self.parts.replica;
         let gc = replica.gc();
         // A round without a floor may have left unequal fences, and a key that only some of them reject is unavailable. Every
         // replica closes durably before any fences, and so does a new one, so whichever runs the next pass knows.
         gc.closed_until(partition).max(gc.fence(partition)) > gc.floor(partition)
-            || replica.has_writes_above_floor(partition) && (is_cheap || replica.has_many_tombstones(partition))
+            || replica.has_writes_above_floor(partition)
     }
 
     /// Requests `step` from the other replicas, and executes it locally.
@@ -388,7 +373,7 @@ impl Worker for TombstoneGc {
         let topology = Arc::clone(&self.parts.topology.borrow());
         let next = match self.round.take() {
             Some(mut round) => self.advance(&mut round, &topology).map(|next| (round, next)),
-            None => match self.next_round(&topology, now) {
+            None => match self.next_round(&topology) {
                 Some(mut round) => {
                     self.request_step(&mut round, PurgeStep::Close).map(|()| (round, GcProgress::Work(0)))
                 }

@@ -2,7 +2,6 @@
 
 use annulus_base::types::{Lsn, PartitionId};
 use annulus_model::causality::{HashBounds, RecordView, Time, record_hash};
-use annulus_model::membership::ProtocolLevel;
 use annulus_storage as storage;
 use annulus_storage::{IngestedTables, ScanLimit, ScanRange, TableDamage, VisitEntry};
 
@@ -24,12 +23,6 @@ impl Replica {
     #[must_use]
     pub(crate) fn is_complete_until(&self, partition: PartitionId, floor: Time) -> bool {
         floor > Time::ZERO && self.advertised_fence(partition) >= floor
-    }
-
-    /// Whether all members understand incremental syncs.
-    #[must_use]
-    pub(crate) fn has_incremental_syncs(&self) -> bool {
-        self.ledger.facts().level() >= ProtocolLevel::INCREMENTAL_SYNCS
     }
 
     /// Quarantines this node if its WAL ends before an LSN that was fsynced. Call it before any write. Blocks on disk.

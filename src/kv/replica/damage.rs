@@ -58,9 +58,6 @@ impl Replica {
     /// Returns storage errors.
     pub fn assess_damage(&self) -> Result<Damage, Failure> {
         let level = self.ledger.facts().level();
-        if level < ProtocolLevel::INTACT_PARTITIONS {
-            return Ok(Damage::unknown(self.layout()));
-        }
         let mut collections = BTreeSet::<Vec<u8>>::new();
         let tables = self.engine.verify_corrupt_tables(&mut |key, value| {
             collections.extend(refers_to_chunks(key, value).then(|| key.to_vec()));

@@ -110,11 +110,11 @@ pub(crate) use large::{LargeOps, LargeStore};
 pub(crate) use leader::{BaseRule, LeaderContext, Leadership, MajorityRead, Repropose, has_unconfirmed_expiry};
 pub(crate) use locked::LockResult;
 pub use locked::{KeySet, LockedKeys, MAX_TXN_BYTES, WatchState, WatchedKey};
+pub(crate) use locks::{Acquired, BatchLocks, Blockers, DatabaseSet, LockHolder, LockWaiter, Sequence, Unmerged};
+pub use locks::{GLOBAL_LOG, KeyLocks};
 pub(crate) use locks::{
-    Acquired, BatchLocks, Blockers, DatabaseSet, KeyLocks, LockHolder, LockWaiter, Sequence, Unmerged,
+    LEVEL_1_GLOBAL_LOG, VOTER_LOGS, is_global_log, is_voter_log, log_index, voter_log_index, voter_logs,
 };
-pub use locks::{GLOBAL_LOG, LEVEL_1_GLOBAL_LOG};
-pub(crate) use locks::{VOTER_LOGS, is_global_log, is_voter_log, log_index, voter_log_index, voter_logs};
 pub use operation::{
     Action, Answer, AnswerError, Change, Current, Draft, Effect, Examine, Existed, Fingerprint, Found, Inputs, Operand,
     Operation, Outcome, PageLimit, PageRequest, Params, Reach, StringView,

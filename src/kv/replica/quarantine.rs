@@ -8,7 +8,6 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
 use annulus_base::types::{Incarnation, NodeNumber, PartitionId};
-use annulus_model::membership::ProtocolLevel;
 use annulus_model::ring::PartitionPlacement;
 use annulus_storage::{ScanRange, TableDamage};
 use serde::{Deserialize, Serialize};
@@ -21,16 +20,14 @@ use crate::replica::{Damage, Failure, LostRecords, Replica};
 /// gossiped apart from the others.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RepairProgress {
-    /// The members with which it has compared all shared partitions. Empty from [`ProtocolLevel::INTACT_PARTITIONS`] on,
-    /// because a move can give such a member further partitions.
+    /// Always empty. It keeps its place in the encoding.
     pub compared: BTreeSet<NodeNumber>,
     /// The members for whose partitions an operator has ended the quarantine.
     pub skipped: BTreeSet<NodeNumber>,
     /// The partitions that the loss has spared, or that are repaired. Only these are stored.
     #[serde(skip)]
     pub intact: BTreeSet<PartitionId>,
-    /// Differs between a node's losses, which may concern different partitions. Zero below
-    /// [`ProtocolLevel::INTACT_PARTITIONS`].
+    /// Differs between a node's losses, which may concern different partitions.
     #[serde(skip)]
     pub loss_id: u64,
 }
@@ -39,7 +36,7 @@ impl RepairProgress {
     /// Whether this progress of `node` ends its quarantine for a partition.
     pub(crate) fn covers(&self, node: NodeNumber, placement: &PartitionPlacement) -> bool {
         self.intact.contains(&placement.id)
-            || placement.replicas.iter().all(|other| other.node == node || self.compared.contains(&other.node))
+            || placement.replicas.iter().all(|other| other.node == node)
             || placement.nodes().any(|other| self.skipped.contains(&other))
     }
 }
@@ -195,9 +192,8 @@ impl Replica {
         let state = self.quarantine.lock();
         let mut progress = if state.loss == Some(loss) { state.progress.clone() } else { RepairProgress::default() };
         let facts = self.ledger.facts();
-        if facts.suspect_data == Some(loss) && facts.level() >= ProtocolLevel::INTACT_PARTITIONS {
+        if facts.suspect_data == Some(loss) {
             (progress.intact, progress.loss_id) = (facts.intact.clone(), loss.wall_ms);
-            progress.compared.clear();
         }
         progress
     }
@@ -237,16 +233,13 @@ impl Replica {
         Ok(self.ledger.make_up_for(loss)?)
     }
 
-    /// Like [`Replica::mark_repaired`], for some partitions. Does nothing below [`ProtocolLevel::INTACT_PARTITIONS`].
+    /// Like [`Replica::mark_repaired`], for some partitions.
     ///
     /// # Errors
     /// Fails if the ledger cannot be written.
     pub(crate) fn mark_intact(&self, loss: SuspectData, partitions: &BTreeSet<PartitionId>) -> Result<(), Failure> {
-        if self.ledger.facts().level() >= ProtocolLevel::INTACT_PARTITIONS {
-            self.fence_lost_promises(|partition| partitions.contains(&partition))?;
-            self.ledger.mark_intact(loss, partitions)?;
-        }
-        Ok(())
+        self.fence_lost_promises(|partition| partitions.contains(&partition))?;
+        Ok(self.ledger.mark_intact(loss, partitions)?)
     }
 
     /// Records that a salvage is about to remove the data of `damage`. Blocks on disk.

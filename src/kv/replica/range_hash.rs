@@ -4,7 +4,6 @@ use std::sync::atomic::Ordering;
 
 use annulus_base::types::PartitionId;
 use annulus_model::causality::{RecordDraft, RecordView};
-use annulus_model::membership::ProtocolLevel;
 use annulus_storage::{HashDelta, LeafHashes, ScanLimit, ScanRange, leaf_range};
 
 use crate::replica::cell_op::raw_view;
@@ -30,7 +29,7 @@ impl Replica {
 
     /// Saves the range hashes for the next start, which otherwise scans the data. Blocks on disk.
     pub fn save_range_hashes(&self) {
-        if !self.keeps_range_hashes() || self.ledger.facts().level() < ProtocolLevel::SAVED_RANGE_HASHES {
+        if !self.keeps_range_hashes() {
             return;
         }
         let (disk, dir) = self.ledger.place();

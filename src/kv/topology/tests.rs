@@ -179,6 +179,7 @@ fn member_disk(number: u8) -> SimDisk {
     let topology = first_topology();
     let name = candidacy(&disk, number);
     let membership = Membership {
+        formats: 0,
         node_id: id(number),
         node_number: topology.member_by_id(id(number)).unwrap().number,
         cluster_id: CLUSTER,

@@ -51,7 +51,7 @@ impl MessageBuilder {
     }
 
     /// Sets whether the items belong to several clients. One whose key is locked is then refused instead of holding up the
-    /// others. Needs [`annulus_model::membership::ProtocolLevel::SHARED_MESSAGES`].
+    /// others.
     pub(crate) fn set_shared(&mut self, is_shared: bool) {
         self.is_shared = is_shared;
     }

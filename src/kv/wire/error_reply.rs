@@ -87,7 +87,7 @@ pub struct ErrorClass {
     pub effect: ErrorEffect,
 }
 
-/// The lines of [`ErrorKind::LeaderChange`] at protocol level 2.
+/// The lines of [`ErrorKind::LeaderChange`].
 const LEADER_CHANGES: [&[u8]; 3] = [
     b"UNAVAILABLE the replicas of the key are changing; try again",
     b"UNAVAILABLE the replicas of the key have changed; try again",
@@ -110,7 +110,7 @@ impl ErrorClass {
         ErrorClass { kind, effect: ErrorEffect::Unknown }
     }
 
-    /// Classifies a peer's reply that came without its class, as all do below protocol level 3. `None` if it is no error.
+    /// Classifies a peer's reply that came without its class, such as one from a transaction log. `None` if it is no error.
     #[must_use]
     pub fn parse(reply: &[u8]) -> Option<ErrorClass> {
         const NOT_EXECUTED: &[u8] = b" was not executed";
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_of_level_2_are_classified() {
+    fn lines_without_a_class_are_classified() {
         let none = ErrorClass::no_effect;
         let unknown = ErrorClass::unknown_effect;
         for (line, expected) in [

@@ -15,7 +15,7 @@
 //! body of a page or a count  see `page.rs`, also for their responses
 //! body of a refused frame    refusal, then data for the requester (on an epoch mismatch: the topology), to the end
 //! body of all others         count u16, then that many items; each item's file shows its layout
-//! count                      bit 0x8000: the items belong to several clients; from protocol level 3 on
+//! count                      bit 0x8000: the items belong to several clients
 //! refusal                    reason u8, text (length varint, UTF-8)
 //! ```
 //!

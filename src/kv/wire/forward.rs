@@ -11,7 +11,7 @@
 //!         protocol bit 0x10: a verdict is requested
 //! answer  0, reply bytes prefixed | 1, refusal | 2, reply bytes prefixed, receipt prefixed
 //!         | 3, verdict u8, reply bytes prefixed, receipt prefixed, which is empty if none was requested
-//!         | 4, error kind u8, effect u8, then as for 3; from protocol level 3 on
+//!         | 4, error kind u8, effect u8, then as for 3
 //! ```
 
 use annulus_base::codec::{Reader, put_bytes, put_varint};

@@ -36,7 +36,7 @@ pub struct KeyPageRequest<'a> {
     pub examine: u32,
     /// A glob pattern that the returned keys must match.
     pub pattern: Option<&'a [u8]>,
-    /// Whether deleted and expired keys are returned too. This needs protocol level 2.
+    /// Whether deleted and expired keys are returned too.
     pub with_tombstones: bool,
 }
 

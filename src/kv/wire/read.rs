@@ -69,8 +69,7 @@ pub enum ReadExtent {
     Record,
     /// The record without the elements of large collections.
     Header,
-    /// Like `Header`, but an outline if the record has a value of more than this many bytes. Needs
-    /// [`LIMITED_READS`](annulus_model::membership::ProtocolLevel::LIMITED_READS).
+    /// Like `Header`, but an outline if the record has a value of more than this many bytes.
     Limited(usize),
 }
 

@@ -2,7 +2,8 @@
 //!
 //! Under [`Key::FORMATS`] each node publishes the level that it *offers*, and the level that it uses. It offers the
 //! level of its release, unless it holds the upgrade. A node rises to a level that all members offer, or that another
-//! member uses. The level never falls.
+//! member uses. The level never falls. A node with data of a level below [`ProtocolLevel::OLDEST`] rises to
+//! that before it opens its store, so no writer checks for those levels.
 //!
 //! To add a format, write it only if [`Membership::protocol_level`] has reached a constant that is named after it, never
 //! [`ProtocolLevel::LATEST`]. Read it at any level, because members do not rise at the same moment.
@@ -19,7 +20,7 @@ use std::fmt;
 use annulus_base::types::NodeId;
 use serde::{Deserialize, Serialize};
 
-use crate::membership::{Key, Membership};
+use crate::membership::{GossipDigest, GossipMessage, Key, Membership};
 
 const FIRST_LEVEL_BITS: u8 = 44;
 
@@ -28,78 +29,11 @@ const FIRST_LEVEL_BITS: u8 = 44;
 pub struct ProtocolLevel(pub u8);
 
 impl ProtocolLevel {
-    /// The level of 0.2.0. A cluster whose data is that old, or older, runs at this level until it rises.
-    pub const OLDEST: ProtocolLevel = ProtocolLevel(1);
-    /// The level of 0.4.0, the oldest release that may be a peer.
-    pub const OLDEST_PEER: ProtocolLevel = ProtocolLevel(3);
+    /// The level of 0.4.0: the lowest at which a node serves, and the oldest release that may be a peer.
+    pub const OLDEST: ProtocolLevel = ProtocolLevel(3);
     /// The level of this release.
     pub const LATEST: ProtocolLevel = ProtocolLevel(4);
 
-    /// The commands and options that Redis 7.2 and 7.4 added, such as field TTLs.
-    pub const REDIS_7_4: ProtocolLevel = ProtocolLevel(2);
-    /// Strings in chunks, and stream consumers with two timestamps.
-    pub const CHUNKED_STRINGS: ProtocolLevel = ProtocolLevel(2);
-    /// The global and auxiliary transaction logs, which the voters store.
-    pub const VOTER_LOGS: ProtocolLevel = ProtocolLevel(2);
-    /// Forwarded transactions carry a number, and their replies are stored in the log.
-    pub const NUMBERED_ATTEMPTS: ProtocolLevel = ProtocolLevel(2);
-    /// Leaders announce takeovers, report their health, pause for a new topology, confirm expiries and run deletes.
-    pub const LEADER_REQUESTS: ProtocolLevel = ProtocolLevel(2);
-    /// Replicas answer the items of a read in order, and list tombstones in a scan.
-    pub const ORDERED_READS: ProtocolLevel = ProtocolLevel(2);
-    /// Members answer questions about their health, clients, scripts and lock holders.
-    pub const DIAGNOSTICS: ProtocolLevel = ProtocolLevel(2);
-    /// Backups contain siblings.
-    pub const BACKUP_SIBLINGS: ProtocolLevel = ProtocolLevel(2);
-    /// A running node raises its incarnation at intervals.
-    pub const PERIODIC_INCARNATIONS: ProtocolLevel = ProtocolLevel(2);
-
-    /// Errors between nodes carry their kind and effect.
-    pub const TYPED_ERRORS: ProtocolLevel = ProtocolLevel(3);
-    /// A blocked consumer's node asks a replica in one request whether its group has new entries.
-    pub const GROUP_PROBE: ProtocolLevel = ProtocolLevel(3);
-    /// An XREAD of one stream is forwarded to a replica.
-    pub const FORWARDED_XREAD: ProtocolLevel = ProtocolLevel(3);
-    /// A replica fetches several small collections with one request.
-    pub const BATCHED_CATCH_UPS: ProtocolLevel = ProtocolLevel(3);
-    /// A forwarded pipeline marks where each of its commands and `MULTI` blocks begins.
-    pub const EXECUTION_UNITS: ProtocolLevel = ProtocolLevel(3);
-    /// A message can carry the commands of several clients, and then none of them waits for a lock.
-    pub const SHARED_MESSAGES: ProtocolLevel = ProtocolLevel(3);
-    /// The receiver of a forwarded command times it out, and the sender waits while the receiver shows signs of life.
-    pub const FORWARD_PROGRESS: ProtocolLevel = ProtocolLevel(3);
-    /// A read can limit the size of the values that a replica sends.
-    pub const LIMITED_READS: ProtocolLevel = ProtocolLevel(3);
-    /// No member forwards a lone `DEL` as an update.
-    pub const DELETES_IN_TXNS: ProtocolLevel = ProtocolLevel(3);
-    /// A node saves its range hashes. An earlier release would not discard them when it replaces the store.
-    pub const SAVED_RANGE_HASHES: ProtocolLevel = ProtocolLevel(3);
-    /// The ledger and gossip name the partitions that a loss of data has spared, or that are repaired.
-    pub const INTACT_PARTITIONS: ProtocolLevel = ProtocolLevel(3);
-    /// A sync can skip the records up to the purge floor, whose LSN is in the ledger.
-    pub const INCREMENTAL_SYNCS: ProtocolLevel = ProtocolLevel(3);
-    /// Replicas tell a backup which key ranges have changed since an earlier one.
-    pub const INCREMENTAL_BACKUPS: ProtocolLevel = ProtocolLevel(3);
-    /// Replicas compare digests of the elements of large collections.
-    pub const ELEMENT_DIGESTS: ProtocolLevel = ProtocolLevel(3);
-    /// Every write maintains the expiry index, so a node may record that its index is complete.
-    pub const EXPIRY_INDEX: ProtocolLevel = ProtocolLevel(3);
-    /// An executor returns a long transaction to its origin, which sends it to a log of its own.
-    pub const LONG_LOGS: ProtocolLevel = ProtocolLevel(3);
-    /// A replica defers the grant of a key that is slow to read, and prefetches it on request.
-    pub const DEFERRED_GRANTS: ProtocolLevel = ProtocolLevel(3);
-    /// A transaction that only changes the TTL of a long string commits a record without it.
-    pub const OMITTED_STRINGS: ProtocolLevel = ProtocolLevel(3);
-    /// A replica may ask an executor to leave a key unlocked for a while.
-    pub const KEY_PAUSES: ProtocolLevel = ProtocolLevel(3);
-    /// The lock holders of a key store a large result before its transaction commits.
-    pub const STAGED_VERSIONS: ProtocolLevel = ProtocolLevel(3);
-    /// A chunked string may have gaps and 512 MB, a hash may have external values, and a command may refer to an upload.
-    pub const LONG_VALUES: ProtocolLevel = ProtocolLevel(3);
-    /// An executor reports the keys that a forwarded script has used, for client-side caching.
-    pub const SCRIPT_KEYS: ProtocolLevel = ProtocolLevel(3);
-    /// The topology may place partitions in groups.
-    pub const GROUPS: ProtocolLevel = ProtocolLevel(3);
     /// A replica's response to a lock request names the keys for which it does not count, and counts for the others.
     pub const PARTIAL_GRANTS: ProtocolLevel = ProtocolLevel(4);
 
@@ -143,6 +77,29 @@ struct PublishedFormats {
     used: u64,
 }
 
+impl PublishedFormats {
+    fn decode(value: &[u8]) -> Option<PublishedFormats> {
+        postcard::take_from_bytes(value).ok().map(|(published, _)| published)
+    }
+}
+
+impl GossipMessage {
+    /// Asks for all that a node knows, and tells it nothing.
+    #[must_use]
+    pub fn query() -> GossipMessage {
+        GossipMessage::Open(GossipDigest { is_complete: true, entries: Vec::new() })
+    }
+
+    /// The highest level that a node in this reply uses. One that has just joined has stored none yet, and does not count.
+    #[must_use]
+    pub fn highest_level(&self) -> Option<ProtocolLevel> {
+        let GossipMessage::Reply { delta, .. } = self else { return None };
+        let values = delta.nodes.iter().flat_map(|node| &node.entries).filter(|entry| entry.key == Key::FORMATS);
+        let used = values.filter_map(|entry| PublishedFormats::decode(&entry.value)).map(|published| published.used);
+        used.filter(|used| *used != 0).map(ProtocolLevel::from_formats).max()
+    }
+}
+
 impl Membership {
     /// Publishes the levels that this node offers and uses.
     pub fn publish_formats(&mut self) {
@@ -182,7 +139,7 @@ impl Membership {
     }
 
     fn formats(&self, node: NodeId) -> Option<PublishedFormats> {
-        postcard::take_from_bytes(self.value(node, Key::FORMATS)?).ok().map(|(published, _)| published)
+        PublishedFormats::decode(self.value(node, Key::FORMATS)?)
     }
 }
 
@@ -193,7 +150,7 @@ mod tests {
     use annulus_base::types::{Incarnation, NodeId};
 
     use super::ProtocolLevel;
-    use crate::membership::{Key, Membership, Options};
+    use crate::membership::{GossipMessage, Key, Membership, Options};
 
     const ME: NodeId = NodeId([1; 20]);
     const FIRST: u64 = 0x0fff_ffff_ffff;
@@ -217,7 +174,18 @@ mod tests {
             let mut node = node();
             node.restore_formats(stored);
             assert_eq!(published(&mut node), (FOURTH, stored));
-            assert_eq!(node.protocol_level(), ProtocolLevel::OLDEST);
+            assert_eq!(node.protocol_level(), ProtocolLevel(1));
+        }
+    }
+
+    #[test]
+    fn query_reveals_the_level_in_use() {
+        for (stored, level) in [(0, None), (FIRST, Some(1)), (SECOND, Some(2)), (FOURTH, Some(4))] {
+            let mut node = node();
+            node.restore_formats(stored);
+            node.publish_formats();
+            let reply = node.receive(&GossipMessage::query(), Duration::ZERO).reply.unwrap();
+            assert_eq!(reply.highest_level(), level.map(ProtocolLevel));
         }
     }
 

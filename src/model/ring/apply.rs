@@ -36,7 +36,7 @@ impl Topology {
         Topology::first(cluster, layout, replicas, candidates, None)
     }
 
-    /// Like [`Topology::bootstrap`], and places the partitions in groups. Needs protocol level 3.
+    /// Like [`Topology::bootstrap`], and places the partitions in groups.
     ///
     /// # Errors
     /// As [`Topology::bootstrap`].

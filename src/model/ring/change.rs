@@ -57,11 +57,11 @@ pub enum TopologyChange {
         /// The factor.
         replicas: u8,
     },
-    /// The cluster has a global transaction log. Needs protocol level 2.
+    /// The cluster has a global transaction log.
     LogCreated,
     /// The move of the global log that began in this epoch is complete: the voters are its acceptors.
     LogMoved(Epoch),
-    /// Partitions are placed in groups. This moves none: see [`TopologyChange::Step`]. Needs protocol level 3.
+    /// Partitions are placed in groups. This moves none: see [`TopologyChange::Step`].
     Grouped,
 }
 

@@ -17,7 +17,7 @@ fn key(member: NodeId) -> Vec<u8> {
 }
 
 impl Topology {
-    /// Returns whether `member` has replaced `former`. Always true below protocol level 2, which keeps no record.
+    /// Returns whether `member` has replaced `former`. Always true in a topology of release 0.2.0, which keeps no record.
     #[must_use]
     pub fn may_have_replaced(&self, member: NodeId, former: NodeId) -> bool {
         self.global_log.is_none() || self.predecessors(member).chunks(size_of::<NodeId>()).any(|id| id == former.0)

@@ -103,6 +103,7 @@ mod tests {
         }
         let candidacy = Candidacy::begin(disk, &*env.random, dir).expect("an empty disk");
         let membership = Membership {
+            formats: 0,
             node_id: candidacy.id(),
             node_number: ME,
             cluster_id: first.cluster(),

@@ -132,16 +132,12 @@ impl PeerWiring {
             peers: Arc::clone(&peers),
             hlc: Arc::clone(&hlc),
             env: env.clone(),
-            adopter: Arc::new(NodeAdopter {
-                replica: Arc::clone(&replica),
-                cluster: Arc::clone(&cluster),
-                can_cluster,
-            }),
+            adopter: Arc::new(NodeAdopter { replica, cluster: Arc::clone(&cluster), can_cluster }),
             wall_clock: time,
             max_skew: settings.duration("max-clock-skew"),
         })?;
         let (agreement, env, seeds) = (Arc::new(agreement), env.clone(), settings.join().to_vec());
-        let upgrade = Upgrade::new(&agreement, &gossip, &peers, &local, replica, facts.formats, settings);
+        let upgrade = Upgrade::new(&agreement, &gossip, &peers, &local, settings);
         gossip.set_topology(&agreement.current().topology());
         Ok(PeerWiring {
             agreement,

@@ -59,14 +59,6 @@ fn edit_of_5_mb_logs_and_replicates_under_20_kb() {
 }
 
 #[test]
-fn strings_stay_whole_at_the_first_level() {
-    let cluster = &mut Cluster::at_first_level(3, 5461);
-    cluster.world.advance(10 * SECOND);
-    cluster.ask(0, "SETRANGE k 99999 x");
-    assert!(cost(cluster, "APPEND k y") > 100_000);
-}
-
-#[test]
 fn plain_write_racing_with_an_edit_gives_no_error() {
     let cluster = &mut found(3, &[]);
     for (one, other) in [(0, 1), (0, 2), (1, 2)] {

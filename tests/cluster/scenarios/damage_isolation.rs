@@ -49,7 +49,7 @@ impl Cluster {
     }
 
     fn lock_holders_on(&mut self, node: usize) -> usize {
-        self.world.with_coordinator(node_name(node), |it| async move { it.transactions().unwrap().lock_holders() })
+        self.world.with_coordinator(node_name(node), |it| async move { it.replica().locks().holders() })
     }
 }
 

@@ -1,4 +1,4 @@
-//! Tests that a blocked client's node tells the errors of other nodes apart, with and without typed errors.
+//! Tests that a blocked client's node tells the errors of other nodes apart.
 
 use crate::scenarios::key_locks_cluster::{SECOND, preference_list};
 use crate::sim::cluster::{Cluster, Overrides};
@@ -8,19 +8,17 @@ use crate::sim::faults::{Fault, node_name};
 const SETTINGS: Overrides = &[("reactors", "4")];
 const READ_GROUP: &str = "XREADGROUP GROUP g c BLOCK 0 STREAMS k >";
 
-fn on_each_level(check: impl Fn(&mut Cluster)) {
-    for found in [Cluster::with_nodes, Cluster::at_second_level] {
-        for nodes in [3, 5] {
-            let mut cluster = found(nodes, 6790, SETTINGS);
-            cluster.world.advance(SETTLE_TIME);
-            check(&mut cluster);
-        }
+fn on_each_size(check: impl Fn(&mut Cluster)) {
+    for nodes in [3, 5] {
+        let mut cluster = Cluster::with_nodes(nodes, 6790, SETTINGS);
+        cluster.world.advance(SETTLE_TIME);
+        check(&mut cluster);
     }
 }
 
 #[test]
 fn blocked_consumer_learns_why_it_is_released() {
-    on_each_level(|cluster| {
+    on_each_size(|cluster| {
         for node in cluster.nodes() {
             for (command, expected) in [
                 ("XADD k 2-0 f v", "*1\r\n*2\r\n$1\r\nk\r\n*1\r\n*2\r\n$3\r\n2-0\r\n"),
@@ -47,7 +45,7 @@ fn blocked_consumer_learns_why_it_is_released() {
 
 #[test]
 fn blocked_client_outlasts_a_timeout_without_effect() {
-    on_each_level(|cluster| {
+    on_each_size(|cluster| {
         let [executor, _, origin] = preference_list(cluster, "k");
         let blocked = cluster.send(origin, "BLPOP k 0");
         cluster.world.advance(SECOND);

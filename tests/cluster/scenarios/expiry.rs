@@ -8,19 +8,9 @@ use crate::sim::trio::{PendingReply, Trio};
 const SLOT_READ: &str = "EVAL \"return redis.call('exists', KEYS[1])\" 1 k";
 const LOCKING_READ: &str = "EVAL \"return redis.call('exists', KEYS[1])\" 2 k other";
 
-/// The protocol level. At the first, leaders do not confirm expiries.
-#[derive(Clone, Copy)]
-enum Level {
-    First,
-    Latest,
-}
-
 /// Returns a cluster and the leader of the key `k`.
-fn found(seed: u64, level: Level) -> (Trio, usize) {
-    let mut trio = match level {
-        Level::First => Trio::at_first_level(3, seed),
-        Level::Latest => Trio::found(seed),
-    };
+fn found(seed: u64) -> (Trio, usize) {
+    let mut trio = Trio::found(seed);
     trio.world.advance(5 * SECOND);
     let ring = trio.ask(0, "RING KEY k");
     let leader = (0..3).min_by_key(|node| ring.find(&format!("\n{}\r", node_name(*node)))).unwrap();
@@ -43,35 +33,33 @@ fn expire_during(trio: &mut Trio, leader: usize, update: &str) -> PendingReply {
 
 #[test]
 fn read_does_not_miss_a_key_that_an_update_in_flight_keeps() {
-    for level in [Level::Latest, Level::First] {
-        let (mut trio, leader) = found(5211, level);
-        // Over the slow links, the recovery of the transaction log would outlast the TTL.
-        trio.ask(leader, "MULTI\nSET k v\nEXEC");
-        for (create, update, read) in [
-            ("SET k v", "PERSIST k", "EXISTS k"),
-            ("SET k v", "PEXPIRE k 60000", "STRLEN k"),
-            ("SET k v", "GETEX k PERSIST", "EXISTS absent k"),
-            ("SET k v", "SET k w XX", "EXISTS k"),
-            ("SET k v", "MULTI\nPERSIST k\nEXEC", "EXISTS k"),
-            ("SET k v", "PERSIST k", "MULTI\nGET other\nEXISTS k\nEXEC"),
-            (&large_push(), "PERSIST k", "EXISTS k"),
-        ] {
-            trio.ask(leader, &format!("DEL k\n{create}"));
-            let pending = expire_during(&mut trio, leader, update);
-            let reply = trio.ask(others(leader)[0], read);
-            trio.await_reply(&pending);
-            trio.inject(Fault::Heal);
-            trio.world.advance(SECOND);
-            assert_eq!(trio.ask(leader, "EXISTS k"), ":1\r\n", "{update}");
-            assert!(reply.ends_with(":1\r\n"), "{update}, {read}: {reply}");
-        }
+    let (mut trio, leader) = found(5211);
+    // Over the slow links, the recovery of the transaction log would outlast the TTL.
+    trio.ask(leader, "MULTI\nSET k v\nEXEC");
+    for (create, update, read) in [
+        ("SET k v", "PERSIST k", "EXISTS k"),
+        ("SET k v", "PEXPIRE k 60000", "STRLEN k"),
+        ("SET k v", "GETEX k PERSIST", "EXISTS absent k"),
+        ("SET k v", "SET k w XX", "EXISTS k"),
+        ("SET k v", "MULTI\nPERSIST k\nEXEC", "EXISTS k"),
+        ("SET k v", "PERSIST k", "MULTI\nGET other\nEXISTS k\nEXEC"),
+        (&large_push(), "PERSIST k", "EXISTS k"),
+    ] {
+        trio.ask(leader, &format!("DEL k\n{create}"));
+        let pending = expire_during(&mut trio, leader, update);
+        let reply = trio.ask(others(leader)[0], read);
+        trio.await_reply(&pending);
+        trio.inject(Fault::Heal);
+        trio.world.advance(SECOND);
+        assert_eq!(trio.ask(leader, "EXISTS k"), ":1\r\n", "{update}");
+        assert!(reply.ends_with(":1\r\n"), "{update}, {read}: {reply}");
     }
 }
 
 #[test]
 fn former_leader_does_not_bring_back_a_key_that_was_shown_as_expired() {
     for read in ["EXISTS k", "PERSIST k", "SINTERCARD 2 k other", SLOT_READ, LOCKING_READ] {
-        let (mut trio, leader) = found(5212, Level::Latest);
+        let (mut trio, leader) = found(5212);
         trio.expect_ok(leader, "SET k v");
         drop(expire_during(&mut trio, leader, "PERSIST k"));
         trio.isolate(leader);
@@ -86,8 +74,8 @@ fn former_leader_does_not_bring_back_a_key_that_was_shown_as_expired() {
 
 #[test]
 fn transaction_confirms_the_expiry_of_a_large_collection() {
-    for (read, level) in [(SLOT_READ, Level::Latest), (LOCKING_READ, Level::Latest), (LOCKING_READ, Level::First)] {
-        let (mut trio, leader) = found(5219, level);
+    for read in [SLOT_READ, LOCKING_READ] {
+        let (mut trio, leader) = found(5219);
         trio.ask(leader, &format!("{}\nPEXPIRE k 50", large_push()));
         trio.world.advance(60 * MS);
         assert_eq!(trio.ask(leader, read), ":0\r\n");
@@ -104,7 +92,7 @@ fn transaction_confirms_the_expiry_of_a_large_collection() {
 
 #[test]
 fn expired_key_is_read_while_any_replica_hangs() {
-    let (mut trio, _) = found(5213, Level::Latest);
+    let (mut trio, _) = found(5213);
     for node in 0..3 {
         trio.expect_ok(node, "SET k v PX 50");
         trio.world.advance(60 * MS);
@@ -119,27 +107,25 @@ fn expired_key_is_read_while_any_replica_hangs() {
 
 #[test]
 fn only_the_first_quorum_read_of_an_expired_key_needs_the_leader() {
-    for level in [Level::Latest, Level::First] {
-        let (mut trio, leader) = found(5214, level);
-        let reader = others(leader)[0];
-        trio.expect_ok(leader, "SET {k}old v PX 50");
-        trio.world.advance(11 * SECOND);
-        trio.ask(leader, &format!("{}\nPEXPIRE k 50\nSET {{k}}weak v PX 50\nSET {{k}}live v EX 60", large_push()));
-        trio.world.advance(100 * MS);
-        assert_eq!(trio.ask(reader, "LRANGE k 0 -1"), "*0\r\n");
-        trio.world.advance(100 * MS);
-        trio.inject(Fault::Pause(leader, PauseKind::Process));
-        let begun = trio.world.elapsed();
-        assert_eq!(trio.ask(reader, "EXISTS k {k}old {k}live {k}absent"), ":1\r\n");
-        assert_eq!(trio.ask_at(reader, "LOCAL_QUORUM", "EXISTS {k}weak"), ":0\r\n");
-        assert_eq!(trio.local_get(reader, "{k}weak"), None);
-        assert!(trio.world.elapsed() - begun < 150 * MS);
-    }
+    let (mut trio, leader) = found(5214);
+    let reader = others(leader)[0];
+    trio.expect_ok(leader, "SET {k}old v PX 50");
+    trio.world.advance(11 * SECOND);
+    trio.ask(leader, &format!("{}\nPEXPIRE k 50\nSET {{k}}weak v PX 50\nSET {{k}}live v EX 60", large_push()));
+    trio.world.advance(100 * MS);
+    assert_eq!(trio.ask(reader, "LRANGE k 0 -1"), "*0\r\n");
+    trio.world.advance(100 * MS);
+    trio.inject(Fault::Pause(leader, PauseKind::Process));
+    let begun = trio.world.elapsed();
+    assert_eq!(trio.ask(reader, "EXISTS k {k}old {k}live {k}absent"), ":1\r\n");
+    assert_eq!(trio.ask_at(reader, "LOCAL_QUORUM", "EXISTS {k}weak"), ":0\r\n");
+    assert_eq!(trio.local_get(reader, "{k}weak"), None);
+    assert!(trio.world.elapsed() - begun < 150 * MS);
 }
 
 #[test]
 fn read_of_many_keys_ends_although_they_keep_expiring() {
-    let (mut trio, _) = found(5215, Level::Latest);
+    let (mut trio, _) = found(5215);
     let writes = Vec::from_iter((1..=200).map(|key| format!("SET k{key} v PX {}", 20 * key)));
     trio.ask(0, &writes.join("\n"));
     trio.world.advance(SECOND / 2);
@@ -181,7 +167,7 @@ fn fill_disks(trio: &mut Trio) -> String {
 
 #[test]
 fn expired_key_is_read_while_all_disks_are_full() {
-    let (mut trio, leader) = found(5216, Level::Latest);
+    let (mut trio, leader) = found(5216);
     trio.ask(leader, &format!("SET live v\nSET small v EX 20\nSET other v EX 20\n{}\nEXPIRE k 20", large_push()));
     let expiry = trio.world.elapsed() + 20 * SECOND;
     let fill = fill_disks(&mut trio);
@@ -193,7 +179,7 @@ fn expired_key_is_read_while_all_disks_are_full() {
 
 #[test]
 fn unconfirmed_expiry_fails_no_other_read() {
-    let (mut trio, leader) = found(5217, Level::Latest);
+    let (mut trio, leader) = found(5217);
     trio.ask(leader, "SET live v\nSET k v PX 500");
     trio.world.advance(SECOND);
     (0..3).for_each(|node| trio.world.slow_down(node_name(node), 20 * SECOND));
@@ -203,7 +189,7 @@ fn unconfirmed_expiry_fails_no_other_read() {
 
 #[test]
 fn live_key_is_read_while_no_successor_can_confirm_an_expiry() {
-    let (mut trio, leader) = found(5218, Level::Latest);
+    let (mut trio, leader) = found(5218);
     trio.ask(leader, "SET live v\nSET k v PX 500");
     trio.world.advance(SECOND);
     others(leader).into_iter().for_each(|node| trio.world.slow_down(node_name(node), 20 * SECOND));
@@ -233,7 +219,7 @@ fn expire_field_during_persist(trio: &mut Trio, leader: usize, create: &str) -> 
 
 #[test]
 fn read_does_not_miss_a_field_that_an_update_in_flight_keeps() {
-    let (mut trio, leader) = found(5220, Level::Latest);
+    let (mut trio, leader) = found(5220);
     for create in hashes() {
         for read in ["HGET k f", "HGETALL k", "MULTI\nGET other\nHGET k f\nEXEC"] {
             let pending = expire_field_during_persist(&mut trio, leader, &create);
@@ -250,7 +236,7 @@ fn read_does_not_miss_a_field_that_an_update_in_flight_keeps() {
 #[test]
 fn hash_with_an_expired_field_is_read_while_all_disks_are_full() {
     for create in hashes() {
-        let (mut trio, leader) = found(5222, Level::Latest);
+        let (mut trio, leader) = found(5222);
         trio.ask(leader, &format!("{create}\nHEXPIRE k 20 FIELDS 1 f"));
         let expiry = trio.world.elapsed() + 20 * SECOND;
         fill_disks(&mut trio);

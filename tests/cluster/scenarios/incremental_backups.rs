@@ -203,9 +203,3 @@ fn backup_reads_everything_after_the_clocks_were_stepped() {
     cluster.world.advance(10 * SECOND);
     assert_eq!(back_up(&mut cluster, &second).read, KEYS);
 }
-
-#[test]
-fn backup_reads_everything_at_level_2() {
-    let (mut cluster, first) = fill(Cluster::at_second_level(3, 6901, &[]), KEYS);
-    assert_eq!(back_up(&mut cluster, &first).read, KEYS);
-}

@@ -66,6 +66,7 @@ pub(crate) mod mixed_writes;
 mod move_order;
 pub(crate) mod multi_step_commands;
 pub(crate) mod notifications;
+mod old_data;
 mod omitted_strings;
 pub(crate) mod ordering;
 mod overload;

@@ -86,9 +86,6 @@ fn ordering_and_levels_decide_what_is_a_transaction() {
     ] {
         check(&mut cluster, 0, pipeline, replies, runs);
     }
-    let mut first_level = Cluster::at_first_level(3, 5107);
-    first_level.world.advance(3 * SECOND);
-    check(&mut first_level, 0, "SET a 1; SET b 2; MSET a 1 b 2", "+OK +OK +OK", 0);
 }
 
 #[test]

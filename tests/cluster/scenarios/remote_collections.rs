@@ -1,17 +1,14 @@
 //! Tests of reads whose node does not store their chunked collections.
 
 use crate::scenarios::key_locks_cluster::SECOND;
-use crate::sim::cluster::{Cluster, Overrides};
+use crate::sim::cluster::Cluster;
 use crate::sim::cluster_shape::SETTLE_TIME;
 
 const ELEMENTS: usize = 300;
 
-type Founder = fn(usize, u64, Overrides) -> Cluster;
-const LEVELS: [Founder; 2] = [Cluster::with_nodes, Cluster::at_second_level];
-
 /// Five nodes with chunked collections of each type. The streams' last IDs are `300-0`.
-fn found(founder: Founder) -> Cluster {
-    let mut cluster = founder(5, 7201, &[]);
+fn found() -> Cluster {
+    let mut cluster = Cluster::with_nodes(5, 7201, &[]);
     cluster.world.advance(SETTLE_TIME);
     let elements = |before: &str| String::from_iter((0..ELEMENTS).map(|index| format!(" {before}{index:040}")));
     for key in 1..=2 {
@@ -49,16 +46,14 @@ fn every_node_reads_chunked_collections() {
         "ZUNION 1 z1",
         "ZINTER 2 z1 z2",
     ];
-    for founder in LEVELS {
-        let mut cluster = found(founder);
-        for read in reads {
-            let in_multi = cluster.ask(0, &format!("MULTI\n{read}\nEXEC"));
-            let expected = in_multi.strip_prefix("+OK\r\n+QUEUED\r\n*1\r\n").unwrap();
-            assert!(!expected.starts_with('-') && expected != "*-1\r\n", "{read}: {expected}");
-            for node in cluster.nodes() {
-                for level in ["QUORUM", "ONE"] {
-                    assert_eq!(cluster.ask_at(node, level, read), expected, "{read} at {level} on {node}");
-                }
+    let mut cluster = found();
+    for read in reads {
+        let in_multi = cluster.ask(0, &format!("MULTI\n{read}\nEXEC"));
+        let expected = in_multi.strip_prefix("+OK\r\n+QUEUED\r\n*1\r\n").unwrap();
+        assert!(!expected.starts_with('-') && expected != "*-1\r\n", "{read}: {expected}");
+        for node in cluster.nodes() {
+            for level in ["QUORUM", "ONE"] {
+                assert_eq!(cluster.ask_at(node, level, read), expected, "{read} at {level} on {node}");
             }
         }
     }
@@ -66,7 +61,7 @@ fn every_node_reads_chunked_collections() {
 
 #[test]
 fn xread_of_many_streams_blocks_within_a_few_round_trips() {
-    let mut cluster = found(Cluster::with_nodes);
+    let mut cluster = found();
     let others = String::from_iter((0..200).map(|stream| format!(" other{stream}")));
     let read = format!("XREAD BLOCK 0 STREAMS{others} x1{}", " $".repeat(201));
     for node in cluster.nodes() {
@@ -81,20 +76,18 @@ fn xread_of_many_streams_blocks_within_a_few_round_trips() {
 
 #[test]
 fn xread_blocks_on_every_node() {
-    for founder in LEVELS {
-        let mut cluster = found(founder);
-        let reads = ["x1 $", "x1 300", "x2 x1 $ $", "x2 x1 300-0 $", "x2 absent x1 $ $ 300"];
-        let mut blocked = Vec::new();
-        for node in cluster.nodes() {
-            assert_eq!(cluster.ask(node, "XREAD BLOCK 50 STREAMS x1 x2 $ $"), "*-1\r\n");
-            blocked.extend(reads.map(|read| cluster.send(node, &format!("XREAD BLOCK 0 STREAMS {read}"))));
-        }
-        cluster.world.advance(2 * SECOND);
-        assert!(!blocked.iter().any(|pending| pending.is_finished()));
-        assert_eq!(cluster.ask(0, "XADD x1 301-0 f new"), "$5\r\n301-0\r\n");
-        let entry = "*1\r\n*2\r\n$2\r\nx1\r\n*1\r\n*2\r\n$5\r\n301-0\r\n*2\r\n$1\r\nf\r\n$3\r\nnew\r\n";
-        for (index, pending) in blocked.iter().enumerate() {
-            assert_eq!(cluster.await_reply(pending).unwrap(), entry, "{}", reads[index % reads.len()]);
-        }
+    let mut cluster = found();
+    let reads = ["x1 $", "x1 300", "x2 x1 $ $", "x2 x1 300-0 $", "x2 absent x1 $ $ 300"];
+    let mut blocked = Vec::new();
+    for node in cluster.nodes() {
+        assert_eq!(cluster.ask(node, "XREAD BLOCK 50 STREAMS x1 x2 $ $"), "*-1\r\n");
+        blocked.extend(reads.map(|read| cluster.send(node, &format!("XREAD BLOCK 0 STREAMS {read}"))));
+    }
+    cluster.world.advance(2 * SECOND);
+    assert!(!blocked.iter().any(|pending| pending.is_finished()));
+    assert_eq!(cluster.ask(0, "XADD x1 301-0 f new"), "$5\r\n301-0\r\n");
+    let entry = "*1\r\n*2\r\n$2\r\nx1\r\n*1\r\n*2\r\n$5\r\n301-0\r\n*2\r\n$1\r\nf\r\n$3\r\nnew\r\n";
+    for (index, pending) in blocked.iter().enumerate() {
+        assert_eq!(cluster.await_reply(pending).unwrap(), entry, "{}", reads[index % reads.len()]);
     }
 }

@@ -100,10 +100,9 @@ fn only_the_scrub_finds_a_damaged_block_that_nobody_reads() {
     assert_eq!(trio.check_offline(1), [""; 0]);
 }
 
-/// Members cannot compare digests below level 3.
 #[test]
-fn missing_chunks_are_found_and_restored_at_level_2() {
-    let mut trio = Cluster::at_second_level(3, 6712, &[("reactors", "4")]);
+fn missing_chunks_are_found_and_restored_after_a_repair_by_an_older_release() {
+    let mut trio = Cluster::with_nodes(3, 6712, &[("reactors", "4")]);
     trio.write_generation(0);
     trio.flush_memtable(1);
     let expected = trio.elements(0);

@@ -61,9 +61,9 @@ fn independent_transactions_use_several_executors_and_survive_their_loss() {
 }
 
 fn lock_holders(cluster: &mut Cluster, node: usize) -> usize {
-    cluster.world.with_coordinator(node_name(node), |coordinator| async move {
-        coordinator.transactions().unwrap().lock_holders()
-    })
+    cluster
+        .world
+        .with_coordinator(node_name(node), |coordinator| async move { coordinator.replica().locks().holders() })
 }
 
 /// Two executors die in their batches. The second would have been the successor of the first.

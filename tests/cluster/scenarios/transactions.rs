@@ -329,13 +329,3 @@ fn replicas_apply_a_change_beyond_their_limit_for_one_command_or_it_is_refused()
     assert_eq!(trio.ask(0, &pop(140)), ":9\r\n");
     assert_eq!(trio.ask(2, "LLEN list\nINCR n"), ":70\r\n:10\r\n");
 }
-
-/// At protocol level 1 the flush is written to a transaction log that is in the partition of slot 0.
-#[test]
-fn flush_drops_the_keys_beside_its_log_at_once() {
-    let mut trio = Trio::at_first_level(3, 93);
-    trio.world.advance(Duration::from_secs(3));
-    for node in 0..3 {
-        assert_eq!(trio.ask(node, "SET 06S v\nFLUSHALL\nDBSIZE"), "+OK\r\n+OK\r\n:0\r\n");
-    }
-}

@@ -15,7 +15,7 @@ const NEWER_COMMANDS: &str = "MSETEX 2 a 1 b 2 EX 900,INCREX n,XDELEX s IDS 1 1,
 const GOSSIP_TIME: Duration = Duration::from_secs(5);
 
 #[track_caller]
-fn expect_level(cluster: &mut Cluster, nodes: &[usize], level: u8) {
+pub(super) fn expect_level(cluster: &mut Cluster, nodes: &[usize], level: u8) {
     for node in nodes {
         let info = cluster.ask(*node, "INFO cluster");
         assert!(info.contains(&format!("cluster_protocol_level:{level}\r")), "{}: {info}", node_name(*node));
@@ -60,12 +60,8 @@ fn one_member_holds_the_level_through_restarts_and_joins() {
 }
 
 #[test]
-fn consumers_have_an_active_time_once_the_level_rises() {
-    let mut cluster = Cluster::at_first_level(5, 5106);
-    settle(&mut cluster);
-    let reply = cluster.ask(0, "XGROUP CREATE s g 0 MKSTREAM\nXGROUP CREATECONSUMER s g c\nXINFO CONSUMERS s g");
-    assert!(reply.contains("inactive") && !reply.contains(":-1"), "{reply}");
-    cluster.expect_ok(1, "RING FINALIZE");
+fn consumers_have_an_active_time_while_the_upgrade_is_held() {
+    let mut cluster = Cluster::with_nodes(5, 5106, HOLD);
     settle(&mut cluster);
     // The second stream is stored in chunks.
     for (key, bytes) in [("small", 1), ("large", 20_000)] {
@@ -86,29 +82,6 @@ fn consumers_have_an_active_time_once_the_level_rises() {
         assert!(seen > delivered && active == delivered, "{seen} {active} {delivered}");
         assert!(times_after(4, format!("XCLAIM {key} g c 0 1 JUSTID"))[1] > seen);
     }
-}
-
-#[test]
-fn newer_commands_are_refused_at_the_first_level() {
-    let mut cluster = Cluster::at_first_level(5, 5105);
-    settle(&mut cluster);
-    for line in NEWER_COMMANDS.split(',') {
-        assert!(cluster.ask(0, line).contains("until the rolling upgrade is complete"), "{line}");
-    }
-    for line in ["ZRANK z m", "HSCAN h 0 MATCH NOVALUES", "XREAD STREAMS + 0"] {
-        assert!(!cluster.ask(0, line).starts_with('-'), "{line}");
-    }
-    assert!(cluster.ask(0, "INFO server").contains("redis_version:7.0.15"));
-    cluster.expect_ok(1, "RING FINALIZE");
-    settle(&mut cluster);
-    assert!(cluster.ask(0, "INFO server").contains("redis_version:7.4.0"));
-    for node in 0..5 {
-        for line in NEWER_COMMANDS.split(',') {
-            let reply = cluster.ask(node, line);
-            assert!(!reply.starts_with('-'), "{line}: {reply}");
-        }
-    }
-    assert_eq!(cluster.ask(0, "INCR n").trim_end(), ":6");
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Collects hot keys, slow commands, connections or status summaries from all members, and finds an unfinished restore.
 //!
-//! Invariant: a member that does not answer is reported as missing. Below protocol level 2, all others are.
+//! Invariant: a member that does not answer is reported as missing.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,7 +11,6 @@ use annulus_base::types::{Args, Database, NodeNumber, ValueKind};
 use annulus_kv::coordinator::{Batch, ExecMode, Rpc};
 use annulus_kv::replica::{Action, RESTORE_MARKER_KEY};
 use annulus_kv::wire::{PeerMessage, topic};
-use annulus_model::membership::ProtocolLevel;
 use annulus_model::ring::Topology;
 use annulus_resp::{Reply, parse_i64};
 use parking_lot::Mutex;
@@ -124,8 +123,7 @@ impl Services {
 
     fn collect_diagnostics(&self, request: DiagnosticsRequest) -> impl Future<Output = EncodedAnswers> + Send + use<> {
         let mut answers = BTreeMap::from([(self.admin.identity().node_number, self.own_diagnostics(request))]);
-        let cluster =
-            self.coordinator.cluster().filter(|cluster| cluster.level() >= ProtocolLevel::DIAGNOSTICS).cloned();
+        let cluster = self.coordinator.cluster().cloned();
         async move {
             if let Some(cluster) = cluster {
                 let is_client_list = matches!(request, DiagnosticsRequest::SharedClients);

@@ -24,7 +24,6 @@ use std::net::SocketAddr;
 use annulus_base::types::{Args, NodeNumber, PartitionId, SLOTS, Slot, hash_slot};
 use annulus_kv::coordinator::GlobalRequest;
 use annulus_kv::replica::{Outcome, PageLimit, PageRequest};
-use annulus_model::membership::ProtocolLevel;
 use annulus_model::ring::{Member, Topology};
 use annulus_resp::{Reply, parse_i64};
 
@@ -76,7 +75,6 @@ static SUBCOMMANDS: &[Command] = &[
         COLD.with(CommandFlags::GLOBAL),
         (slot_stats::plan, slot_stats::finish),
     )
-    .needs_level_if(ProtocolLevel::REDIS_7_4, |_| true)
     .docs(CommandGroup::Cluster, "8.2.0", "Returns the number of keys in each of this node's slots."),
     sub("replicas node-id", 3, finish_replicas, "Returns an empty list: every node is shown as a master."),
     sub("slaves node-id", 3, finish_replicas, "Returns an empty list: every node is shown as a master."),

@@ -30,7 +30,6 @@ use annulus_env::Clock;
 use annulus_kv::coordinator::{Cluster, Coordinator, ExternalFuture};
 use annulus_kv::replica::Failure;
 use annulus_kv::wire::{PeerMessage, topic};
-use annulus_model::membership::ProtocolLevel;
 use annulus_script::{Script, ScriptCache, ScriptOrigin, ScriptSha};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
@@ -153,7 +152,7 @@ impl SharedScripts {
         let if_overdue =
             |run: Option<(u64, ScriptKind)>| run.and_then(|(ms, kind)| (ms >= threshold_ms).then_some(kind));
         let mut found = if_overdue(self.longest_run());
-        if found.is_none() && cluster.level() >= ProtocolLevel::DIAGNOSTICS {
+        if found.is_none() {
             let mut calls = cluster.ask(&cluster.responsive_peers(), topic::SCRIPT, &[LONGEST_RUN]);
             while found.is_none()
                 && let Some((_, answer)) = calls.next().await

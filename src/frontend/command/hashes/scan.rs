@@ -6,7 +6,6 @@ use annulus_base::codec::{Items, put_item};
 use annulus_base::types::{Args, ValueKind};
 use annulus_kv::replica::{Action, Answer, Current, Examine, Inputs};
 use annulus_model::collection::{Element, HashCodec};
-use annulus_model::membership::ProtocolLevel;
 use annulus_resp::Protocol;
 
 use crate::command::arguments::is_word;
@@ -27,7 +26,6 @@ pub(in crate::command) static COMMANDS: &[Command] = &[
         (plan_scan, finish_collection_scan),
     )
     .keys(KeyRange::ONE)
-    .needs_level_if(ProtocolLevel::REDIS_7_4, scan_omits_values)
     .docs(CommandGroup::Hash, "2.8.0", "Iterates over the fields and values of a hash."),
     Command::new("hrandfield key [count [WITHVALUES]]", -2, CommandFlags::READONLY, (plan_sample, finish_sample))
         .keys(KeyRange::ONE)

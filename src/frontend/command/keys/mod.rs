@@ -17,8 +17,7 @@ pub(super) mod wait;
 
 use annulus_base::types::{Args, Database};
 use annulus_kv::coordinator::{BatchPlan, PhaseState};
-use annulus_kv::replica::{Action, Answer, Current, Draft, Effect, Existed, Inputs, Operand, Outcome, Params, Reach};
-use annulus_model::membership::ProtocolLevel;
+use annulus_kv::replica::{Action, Answer, Existed, Operand, Outcome};
 
 use crate::command::context::{FinishContext, FinishResult, PlanContext};
 use crate::command::error::Result;
@@ -90,29 +89,8 @@ fn plan_part(batch: &mut BatchPlan, args: Args<'_>, (database, action): (Databas
 }
 
 fn plan_delete(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
-    let action = if args.count() == 2 { delete_action(planning) } else { Action::Delete };
-    plan_each(planning, args, action);
+    plan_each(planning, args, Action::Delete);
     Ok(())
-}
-
-/// The action that deletes a command's only key. At a quorum level, a client's delete is a transaction. Release 0.3.0 forwards
-/// it to the leader instead, and relies on an update for the count.
-pub(super) fn delete_action(planning: &PlanContext<'_>) -> Action {
-    let is_update = planning.services.coordinator.cluster().is_some_and(|cluster| {
-        !planning.is_isolated
-            && planning.batch.levels(planning.batch.len()).write.is_global_quorum()
-            && (ProtocolLevel::LEADER_REQUESTS..ProtocolLevel::DELETES_IN_TXNS).contains(&cluster.level())
-    });
-    match is_update {
-        true => Action::Change(remove, Params { kind: None, reach: Reach::Nothing, ..Params::default() }),
-        false => Action::Delete,
-    }
-}
-
-/// Answers OK if there was a value. Expired values and the siblings that they hide are removed too.
-fn remove(current: Option<Current<'_>>, _: &Inputs<'_>, draft: &mut Draft<'_>) -> Effect {
-    draft.answer = if current.is_some() { Answer::Ok } else { Answer::Nil };
-    Effect::Remove
 }
 
 fn plan_lookup(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {

@@ -5,7 +5,6 @@ use annulus_base::types::{Args, ValueKind};
 use annulus_kv::replica::{Action, Answer, Current, Inputs, Operand, Reach};
 use annulus_model::collection::sorted::{ScoredElement, SortedRange};
 use annulus_model::collection::{ElementSet, Sampler, Unreadable};
-use annulus_model::membership::ProtocolLevel;
 use annulus_resp::{Reply, format_double, format_i64};
 
 use crate::command::arguments::is_word;
@@ -37,13 +36,13 @@ pub(in crate::command) static COMMANDS: &[Command] =
             "6.2.0",
             "Returns the scores of several members.",
         ),
-        Command::new("zrank key member [WITHSCORE]", -3, FAST_READ, (plan_rank, finish_rank))
-            .keys(KeyRange::ONE)
-            .needs_level_if(ProtocolLevel::REDIS_7_4, |args| args.count() > 3)
-            .docs(CommandGroup::SortedSet, "2.0.0", "Returns the rank of a member, by ascending score."),
+        Command::new("zrank key member [WITHSCORE]", -3, FAST_READ, (plan_rank, finish_rank)).keys(KeyRange::ONE).docs(
+            CommandGroup::SortedSet,
+            "2.0.0",
+            "Returns the rank of a member, by ascending score.",
+        ),
         Command::new("zrevrank key member [WITHSCORE]", -3, FAST_READ, (plan_reverse_rank, finish_rank))
             .keys(KeyRange::ONE)
-            .needs_level_if(ProtocolLevel::REDIS_7_4, |args| args.count() > 3)
             .docs(CommandGroup::SortedSet, "2.0.0", "Returns the rank of a member, by descending score."),
         Command::new("zcount key min max", 4, FAST_READ, (plan_count_scores, finish_answer)).keys(KeyRange::ONE).docs(
             CommandGroup::SortedSet,

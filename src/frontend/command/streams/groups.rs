@@ -100,18 +100,9 @@ fn parse_group_options(words: &[&[u8]]) -> Result<(bool, Option<u64>)> {
 
 fn plan_group(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     parse_group_options(&arg_words(args))?;
-    let mut params = params_from(planning, args, 1);
-    params.numbers[2] = format_flag(planning.services);
+    let params = params_from(planning, args, 1);
     planning.push_op(args, 2, Action::Change(update_groups, params));
     Ok(())
-}
-
-/// A flag in the third number of an update: a consumer's active time may differ from its seen time.
-const KEEPS_ACTIVE_TIME: i64 = 2;
-
-/// Returns the flag that [`mark_seen`] needs in the third number.
-pub(super) fn format_flag(services: &Services) -> i64 {
-    if services.coordinator.replica().large_store().has_chunked_strings() { KEEPS_ACTIVE_TIME } else { 0 }
 }
 
 /// Records a request that gave a consumer no new entries, creating the consumer if necessary. Returns whether it is new.
@@ -123,10 +114,7 @@ pub(super) fn mark_seen(
     inputs: &Inputs<'_>,
 ) -> Result<bool> {
     let old = stream.consumer(group, name)?;
-    let mut times = ConsumerTimes::active_at(inputs.now_ms);
-    if inputs.numbers[2] & KEEPS_ACTIVE_TIME != 0 {
-        times.active_ms = old.as_ref().and_then(|old| old.times.active_ms);
-    }
+    let times = ConsumerTimes { seen_ms: inputs.now_ms, active_ms: old.as_ref().and_then(|old| old.times.active_ms) };
     changes.set_consumer(old.as_ref(), Some(&ConsumerRow { group, name: name.to_vec(), times }));
     Ok(old.is_none())
 }

@@ -16,14 +16,13 @@ use annulus_kv::wire::ErrorKind;
 use annulus_model::collection::stream::{
     EntryIndex, GroupRow, NameTag, PendingOwner, PendingRow, StreamChanges, StreamId, StreamView,
 };
-use annulus_model::membership::ProtocolLevel;
 use annulus_resp::{Protocol, Reply, parse_i64};
 
 use crate::command::arguments::{integer, is_word};
 use crate::command::context::{FinishContext, FinishResult, PlanContext};
 use crate::command::error::{CommandError, Result, c_string};
 use crate::command::limits::{MAX_REPLY_BYTES, REPLY_TOO_LARGE};
-use crate::command::streams::groups::{format_flag, mark_seen};
+use crate::command::streams::groups::mark_seen;
 use crate::command::streams::{
     encoded_reply, entries_in, ids, operand_words, params, reply_entries, reply_entry, stream_of, update_stream,
 };
@@ -42,7 +41,6 @@ pub(in crate::command) static COMMANDS: &[Command] = &[
         (plan_read, finish_read),
     )
     .key_flags(&["RO access"])
-    .needs_level_if(ProtocolLevel::REDIS_7_4, asks_for_last_entry)
     .docs(Family::Stream, "5.0.0", "Returns stream entries after an ID, optionally blocking until there are some."),
     Command::new(
         "xreadgroup GROUP (group consumer) [COUNT count] [BLOCK milliseconds] [NOACK] STREAMS key ... id ...",
@@ -111,10 +109,6 @@ impl<'a> ReadOptions<'a> {
     }
 }
 
-fn asks_for_last_entry(args: Args<'_>) -> bool {
-    ReadOptions::parse(args, false).is_ok_and(|options| args.iter().skip(options.keys.end).any(|id| id == b"+"))
-}
-
 fn xreadgroup_only_error(option: &str) -> CommandError {
     CommandError::line(format!("ERR The {option} option is only supported by XREADGROUP. You called XREAD instead."))
 }
@@ -134,7 +128,7 @@ fn operand(args: Args<'_>, options: &ReadOptions<'_>, key: usize) -> Vec<u8> {
     operand
 }
 
-/// A flag in the third number of an operation, beside that of [`format_flag`].
+/// A flag in the third number of an operation.
 const NO_ACK: i64 = 1;
 
 fn numbers(protocol: u8, options: &ReadOptions<'_>) -> [i64; 3] {
@@ -294,8 +288,7 @@ fn finish_read_group(finishing: &mut FinishContext<'_>) -> FinishResult {
     let (args, database) = (finishing.args, finishing.session.database);
     for key in options.keys.clone() {
         let operand = finishing.batch.store(&operand(args, &options, key));
-        let mut params = params(numbers(finishing.session.protocol, &options), operand);
-        params.numbers[2] |= format_flag(finishing.services);
+        let params = params(numbers(finishing.session.protocol, &options), operand);
         finishing.batch.push(database, Operand::Input(args.span(key)), Action::Change(read_group, params));
     }
     FinishResult::More

@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use annulus_base::types::Args;
 use annulus_kv::replica::{Current, Draft, Effect, Inputs};
 use annulus_model::collection::stream::{GroupRow, PendingRow, StreamChanges, StreamId, StreamView};
-use annulus_model::membership::ProtocolLevel;
 use annulus_resp::{Reply, parse_i64};
 
 use crate::command::arguments::is_word;
@@ -25,12 +24,10 @@ pub(in crate::command) static COMMANDS: &[Command] = &[
     Command::new("xdelex key [KEEPREF | DELREF | ACKED] IDS (numids id ...)", -5, FLAGS, (plan_xdelex, finish))
         .keys(KeyRange::ONE)
         .key_flags(&["RW delete"])
-        .needs_level_if(ProtocolLevel::REDIS_7_4, |_| true)
         .docs(CommandGroup::Stream, "8.2.0", "Deletes entries of a stream, with regard to its consumer groups."),
     Command::new("xackdel key group [KEEPREF | DELREF | ACKED] IDS (numids id ...)", -6, FLAGS, (plan_xackdel, finish))
         .keys(KeyRange::ONE)
         .key_flags(&["RW update delete"])
-        .needs_level_if(ProtocolLevel::REDIS_7_4, |_| true)
         .docs(CommandGroup::Stream, "8.2.0", "Acknowledges entries for a consumer group, and deletes them."),
 ];
 

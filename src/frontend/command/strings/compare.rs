@@ -7,7 +7,6 @@ use annulus_kv::replica::{Action, Answer, Current, Draft, Effect, Existed, Input
 use crate::command::arguments::is_word;
 use crate::command::context::{FinishContext, FinishResult, PlanContext};
 use crate::command::error::{CommandError, Result};
-use crate::command::keys::delete_action;
 use crate::command::role::CommandRole;
 use crate::command::table::{Command, CommandFlags, CommandGroup, KeyRange};
 
@@ -39,8 +38,7 @@ fn plan_delifeq(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
 fn plan_delex(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     let wanted = match args.count() {
         2 => {
-            let action = delete_action(planning);
-            planning.push_op(args, 1, action);
+            planning.push_op(args, 1, Action::Delete);
             return Ok(());
         }
         4 if is_word(args.get(2), "IFEQ") => EQUAL,

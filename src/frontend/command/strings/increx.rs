@@ -6,7 +6,6 @@
 
 use annulus_base::types::{Args, Span};
 use annulus_kv::replica::{Action, Answer, Current, Draft, Effect, Inputs, Params};
-use annulus_model::membership::ProtocolLevel;
 use annulus_resp::{LongDouble, Protocol, Reply, format_i64, parse_i64};
 
 use crate::command::arguments::{ExpiryForm, is_word};
@@ -24,7 +23,6 @@ pub(in crate::command) static COMMANDS: &[Command] = &[Command::new(
     (plan, finish),
 )
 .keys(KeyRange::ONE)
-.needs_level_if(ProtocolLevel::REDIS_7_4, |_| true)
 .docs(CommandGroup::String, "8.8.0", "Increments a number within bounds, and sets its expiry.")];
 
 /// The arithmetic of BYINT or BYFLOAT.

@@ -16,7 +16,6 @@ use std::ops::Range;
 use annulus_base::types::{Args, Database, ValueKind};
 use annulus_kv::coordinator::{BatchPlan, PhaseState};
 use annulus_kv::replica::{Action, Answer, Current, Inputs, Operand, Outcome, Params, Reach};
-use annulus_model::membership::ProtocolLevel;
 use annulus_resp::parse_i64;
 
 use crate::command::context::{FinishContext, FinishResult, PlanContext, finish_ok};
@@ -64,7 +63,6 @@ pub(in crate::command) static COMMANDS: &[Command] = &[
     )
     .counted_pairs_at(1)
     .key_flags(&["OW update"])
-    .needs_level_if(ProtocolLevel::REDIS_7_4, |_| true)
     .docs(
         CommandGroup::String,
         "8.4.0",

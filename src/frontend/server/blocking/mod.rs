@@ -15,7 +15,6 @@
 //! In a cluster, the key's leader sends a wake-up (`services/wakeups`). It reads the key when a client is registered,
 //! which replaces the second try. `order.rs` chooses among several keys.
 
-mod level_2;
 mod order;
 pub(crate) mod retry;
 mod stream_ids;

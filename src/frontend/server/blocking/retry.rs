@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use annulus_base::types::{Args, ValueKind};
 use annulus_kv::wire::{CommandVerdict, ErrorClass, ErrorEffect, ErrorKind};
-use annulus_model::membership::ProtocolLevel;
 
 use crate::command::{
     BlockingSpec, CommandError, CommandFlags, GROUP_PROBE, OwnedArgs, ResolvedCommand, resolve_internal,
@@ -177,9 +176,6 @@ impl Connection {
             let length = if kind == ValueKind::List { &b"LLEN"[..] } else { b"ZCARD" };
             return self.read(work, &[length, key]).await;
         };
-        if self.reactor.services.is_below_level(ProtocolLevel::GROUP_PROBE) {
-            return self.probe_group_by_xinfo(work, key, group).await;
-        }
         self.read(work, &[GROUP_PROBE.name.as_bytes(), key, group]).await
     }
 

@@ -6,7 +6,6 @@ use annulus_base::codec::put_item;
 use annulus_base::types::Args;
 use annulus_kv::coordinator::{ConsistencyLevels, ForwardRetry};
 use annulus_kv::wire::ErrorKind;
-use annulus_model::membership::ProtocolLevel;
 use futures_util::future::try_join_all;
 
 use crate::command::{CommandError, CommandFlags, LAST_ID_PROBE, OwnedArgs, ResolvedCommand};
@@ -63,10 +62,7 @@ impl Connection {
     async fn last_id(&self, key: &[u8]) -> Result<Vec<u8>, CommandError> {
         let services = &self.reactor.services;
         let session = &self.session;
-        let probe = match services.is_below_level(ProtocolLevel::FORWARDED_XREAD) {
-            true => OwnedArgs::from_iter([&b"XINFO"[..], b"STREAM", key]),
-            false => OwnedArgs::from_iter([LAST_ID_PROBE.name.as_bytes(), key]),
-        };
+        let probe = OwnedArgs::from_iter([LAST_ID_PROBE.name.as_bytes(), key]);
         let route = ForwardRoute {
             epoch: services.coordinator.epoch(),
             members: services.coordinator.leader_candidates(session.database, key),

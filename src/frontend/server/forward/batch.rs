@@ -24,7 +24,6 @@ use annulus_kv::peer::Pacing;
 use annulus_kv::replica::Failure;
 use annulus_kv::thresholds::Threshold;
 use annulus_kv::wire::RespVersion;
-use annulus_model::membership::ProtocolLevel;
 use annulus_model::quorum::ConsistencyLevel;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
@@ -80,9 +79,8 @@ impl Reactor {
         args: Args<'_>,
     ) -> BatchedReply {
         let ForwardRoute { members, levels, repeat, database, .. } = target;
-        if self.services.is_below_level(ProtocolLevel::SHARED_MESSAGES)
-            || *repeat != ForwardRetry::IfUnsent
-            || args.iter().map(<[u8]>::len).sum::<usize>() > Threshold::ForwardedCommandBytes.get()
+        if *repeat != ForwardRetry::IfUnsent
+            || args.iter().map(<[u8]>::len).sum::<usize>() > Threshold::SharedOperationBytes.get()
         {
             return None;
         }

@@ -22,7 +22,6 @@ use annulus_kv::wire::{
     Refusal, RefusalReason, RefusedFrame, WatchedFingerprint, topic,
 };
 use annulus_model::causality::Time;
-use annulus_model::membership::ProtocolLevel;
 use annulus_model::quorum::ConsistencyLevel;
 use annulus_resp::AuthState;
 use futures_util::future::LocalBoxFuture;
@@ -431,11 +430,7 @@ impl ForwardedService {
         }
         let reply = &**stage.output;
         let receipt = encoded.as_deref().unwrap_or_default();
-        let error = match stage.session.last_error {
-            Some(_) if self.services.is_below_level(ProtocolLevel::TYPED_ERRORS) => None,
-            error => error,
-        };
-        response.items.push(&match (error, verdict) {
+        response.items.push(&match (stage.session.last_error, verdict) {
             (None, None) if encoded.is_none() => wire::Reply::Bytes(reply),
             (None, None) => wire::Reply::WithReceipt { reply, receipt },
             (None, Some(verdict)) => wire::Reply::WithVerdict { verdict, reply, receipt },

@@ -6,7 +6,6 @@
 use std::sync::atomic::Ordering;
 
 use annulus_base::types::slot_of;
-use annulus_kv::replica::GLOBAL_LOG;
 use annulus_kv::thresholds::Threshold;
 
 use crate::command::{CommandFlags, CommandRole, ResolvedCommand};
@@ -31,8 +30,6 @@ pub(super) enum RequestGroup {
 
 /// What limits a connection's next run.
 pub(in crate::server) struct RunLimits {
-    /// Whether the cluster was seen at protocol level 2. Asking takes a lock.
-    are_supported: bool,
     /// Halved when a run fails, and doubled after each other group.
     pub(super) max_units: usize,
     /// How many more units execute without sharing a transaction.
@@ -43,12 +40,7 @@ pub(in crate::server) struct RunLimits {
 
 impl Default for RunLimits {
     fn default() -> Self {
-        RunLimits {
-            are_supported: false,
-            max_units: Threshold::BatchCommands.get(),
-            separate_units: 0,
-            is_next_in_parts: false,
-        }
+        RunLimits { max_units: Threshold::BatchCommands.get(), separate_units: 0, is_next_in_parts: false }
     }
 }
 
@@ -74,11 +66,6 @@ impl Connection {
             return RequestGroup::Batch(count.max(1));
         }
         let Some(first) = self.peek_request(work, 0) else { return RequestGroup::Batch(1) };
-        if !self.run_limits.are_supported {
-            // At level 1, a forwarded transaction that has failed may still take effect, and so could not be split.
-            let txns = self.reactor.services.coordinator.transactions();
-            self.run_limits.are_supported = txns.is_some_and(|txns| txns.global_log() == GLOBAL_LOG);
-        }
         let group = if first.is_multi() || touches_keys(&first.parsed(&work.input, &work.spans)) {
             // CONSISTENCY NEXT and CLIENT CACHING apply to one command.
             let has_override =
@@ -166,8 +153,8 @@ impl Connection {
         let levels = &self.session.levels;
         let (level, _) =
             if resolved.command.flags.has(CommandFlags::READONLY) { levels.read() } else { levels.write() };
-        (self.run_limits.are_supported && level.is_global_quorum())
-            .then(|| self.reactor.services.ordering(&self.session))
+        let services = &self.reactor.services;
+        (!services.coordinator.is_standalone() && level.is_global_quorum()).then(|| services.ordering(&self.session))
     }
 
     /// Whether a command such as MSET is not atomic on this connection.

@@ -124,7 +124,7 @@ impl Connection {
             return None;
         }
         let args = Args::new(&work.input, &work.spans[spans.clone()]);
-        let resolved = resolve(args).ok().filter(|it| !self.reactor.services.awaits_upgrade(it.command, args))?;
+        let resolved = resolve(args).ok()?;
         let is_allowed = self.session.client.with_restricted_user(|user| user.check(resolved, args).is_ok());
         is_allowed.unwrap_or(true).then(|| Request { resolved, spans: spans.clone() })
     }

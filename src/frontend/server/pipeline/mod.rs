@@ -348,12 +348,6 @@ impl Connection {
         {
             return self.refuse_before_plan(args, error);
         }
-        if self.reactor.services.awaits_upgrade(resolved.command, args) {
-            self.reactor.services.stats.count_rejected(resolved.index);
-            // Clients that try a command first fall back to older ones on "unknown command".
-            let line = "ERR unknown command or option until the rolling upgrade is complete; see RING";
-            return self.refuse_before_plan(args, CommandError::text(line));
-        }
         if flags.has(CommandFlags::NOT_QUEUED) {
             return RequestStep::Finish(resolved);
         }

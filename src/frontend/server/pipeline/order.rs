@@ -20,7 +20,7 @@ const INITIAL_SLOTS: usize = 16;
 
 /// What the commands of a batch have in common.
 pub(super) struct BatchOrder {
-    /// `None` at weak levels and at protocol level 1, where consecutive calls of one command run concurrently.
+    /// `None` at weak levels, where consecutive calls of one command run concurrently.
     ordering: Option<CommandOrdering>,
     database: Database,
     is_empty: bool,

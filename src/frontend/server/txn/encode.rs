@@ -2,17 +2,17 @@
 //!
 //! ```text
 //! arguments   name | body | one of the keys, to identify the partition; absent if it is not in the command's database
-//! name        "txn attempt " | kind u8 | flags u8 | the attempt's header; below protocol level 2, see [`NAMES`]
-//! flags       bit 0: sources are omitted; from protocol level 3, bits 1 and 2: the [`LogRole`], bit 3: report script keys
+//! name        "txn attempt " | kind u8 | flags u8 | the attempt's header
+//! flags       bit 0: sources are omitted, bits 1 and 2: the [`LogRole`], bit 3: report script keys
 //! body        items: number of watched keys | for each: database, key, hash, time | for each command: number of arguments, arguments
-//! number      u32; from protocol level 3, the highest bit of a command's says that it begins an execution unit
+//! number      u32; the highest bit of a command's says that it begins an execution unit
 //! database    one byte; for an absent key, then `Watched::checked_until`
 //! ```
 
 use annulus_base::codec::{Items, put_item};
-use annulus_base::types::{Args, Database, PartitionId};
+use annulus_base::types::{Args, Database};
 use annulus_kv::coordinator::LogRole;
-use annulus_kv::replica::{Fingerprint, LEVEL_1_GLOBAL_LOG};
+use annulus_kv::replica::Fingerprint;
 use annulus_model::causality::Time;
 
 use crate::command::OwnedArgs;
@@ -28,74 +28,34 @@ pub(in crate::server) struct TxnHeader<'a> {
     pub(super) omits_sources: bool,
     /// Whether the replies have to come with the keys that its scripts have used.
     pub(super) wants_script_keys: bool,
-    pub(super) destination: Destination<'a>,
+    /// The header of the attempt, which names the log.
+    pub(super) attempt: &'a [u8],
     pub(super) role: LogRole,
-}
-
-/// How the receiver finds the log.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Destination<'a> {
-    /// The header of a numbered attempt names it.
-    Attempt(&'a [u8]),
-    Global,
-    ByKeys,
-}
-
-impl<'a> Destination<'a> {
-    pub(super) fn new(attempt: Option<&'a [u8]>, log: PartitionId) -> Destination<'a> {
-        attempt.map_or(
-            if log == LEVEL_1_GLOBAL_LOG { Destination::Global } else { Destination::ByKeys },
-            Destination::Attempt,
-        )
-    }
 }
 
 const STARTS_UNIT: u32 = 1 << 31;
 const WANTS_SCRIPT_KEYS: u8 = 1 << 3;
 /// No real command has a space in its name.
 const ATTEMPT: &[u8] = b"txn attempt ";
-/// The names in a cluster at protocol level 1, where attempts are not numbered.
-const NAMES: [(&[u8], TxnKind, Destination<'_>); 4] = [
-    (b"txn exec", TxnKind::Exec, Destination::ByKeys),
-    (b"txn command", TxnKind::Command, Destination::ByKeys),
-    (b"txn global exec", TxnKind::Exec, Destination::Global),
-    (b"txn global command", TxnKind::Command, Destination::Global),
-];
 
 impl TxnHeader<'_> {
     pub(in crate::server) fn from_name(name: &[u8]) -> Option<TxnHeader<'_>> {
-        if let Some([kind, flags, attempt @ ..]) = name.strip_prefix(ATTEMPT) {
-            let kind =
-                [TxnKind::Command, TxnKind::Exec, TxnKind::Pipeline].into_iter().find(|it| *it as u8 == *kind)?;
-            return Some(TxnHeader {
-                kind,
-                omits_sources: flags & 1 != 0,
-                wants_script_keys: flags & WANTS_SCRIPT_KEYS != 0,
-                destination: Destination::Attempt(attempt),
-                role: [LogRole::Only, LogRole::Ordinary, LogRole::Long]
-                    .into_iter()
-                    .find(|it| *it as u8 == (flags & !WANTS_SCRIPT_KEYS) >> 1)?,
-            });
-        }
-        let (_, kind, destination) = NAMES.into_iter().find(|(known, ..)| *known == name)?;
+        let [kind, flags, attempt @ ..] = name.strip_prefix(ATTEMPT)? else { return None };
         Some(TxnHeader {
-            kind,
-            omits_sources: kind == TxnKind::Command,
-            wants_script_keys: false,
-            destination,
-            role: LogRole::Only,
+            kind: [TxnKind::Command, TxnKind::Exec, TxnKind::Pipeline].into_iter().find(|it| *it as u8 == *kind)?,
+            omits_sources: flags & 1 != 0,
+            wants_script_keys: flags & WANTS_SCRIPT_KEYS != 0,
+            attempt,
+            role: [LogRole::Only, LogRole::Ordinary, LogRole::Long]
+                .into_iter()
+                .find(|it| *it as u8 == (flags & !WANTS_SCRIPT_KEYS) >> 1)?,
         })
     }
 
     pub(in crate::server) fn name(self) -> Vec<u8> {
-        if let Destination::Attempt(attempt) = self.destination {
-            let flags = u8::from(self.omits_sources) | (self.role as u8) << 1;
-            let flags = if self.wants_script_keys { flags | WANTS_SCRIPT_KEYS } else { flags };
-            return [ATTEMPT, &[self.kind as u8, flags], attempt].concat();
-        }
-        let named =
-            NAMES.into_iter().find(|(_, kind, destination)| *kind == self.kind && *destination == self.destination);
-        named.expect("a pipeline is a transaction only once attempts are numbered").0.to_vec()
+        let flags = u8::from(self.omits_sources) | (self.role as u8) << 1;
+        let flags = if self.wants_script_keys { flags | WANTS_SCRIPT_KEYS } else { flags };
+        [ATTEMPT, &[self.kind as u8, flags], self.attempt].concat()
     }
 }
 
@@ -169,7 +129,7 @@ mod tests {
     use annulus_kv::replica::Fingerprint;
     use annulus_model::causality::Time;
 
-    use super::{DecodedTxn, Destination, Envelope, LogRole, NAMES, TxnHeader, TxnKind, decode_exec, encode_exec};
+    use super::{DecodedTxn, Envelope, LogRole, TxnHeader, TxnKind, decode_exec, encode_exec};
     use crate::command::OwnedArgs;
     use crate::session::Watched;
 
@@ -179,15 +139,14 @@ mod tests {
         let watched =
             [Watched { database: Database(3), key: b"w".to_vec(), fingerprint: seen, checked_until: Some(Time(5)) }];
         let commands = ["SET a 1", "INCR b"].map(|line| line.split(' ').map(str::as_bytes).collect::<OwnedArgs>());
-        let numbered = TxnHeader {
+        let header = TxnHeader {
             kind: TxnKind::Pipeline,
             omits_sources: true,
             wants_script_keys: true,
-            destination: Destination::Attempt(b"id"),
+            attempt: b"id",
             role: LogRole::Long,
         };
-        let headers = NAMES.into_iter().filter_map(|(name, ..)| TxnHeader::from_name(name)).chain([numbered]);
-        for (header, key) in headers.zip([Some(&b"a"[..]), None].into_iter().cycle()) {
+        for key in [Some(&b"a"[..]), None] {
             let sent = encode_exec(commands.iter().map(OwnedArgs::args), &[false, true], &watched, header, key);
             let Some(Envelope::Txn { header: named, body, key: routed }) = Envelope::decode(sent.args()) else {
                 panic!("not a transaction")

@@ -5,10 +5,9 @@
 use std::collections::BTreeSet;
 
 use annulus_base::types::{NodeNumber, PartitionId};
-use annulus_kv::coordinator::{AttemptOutcome, ForwardedAttempt, ForwardedReply, Transactions};
+use annulus_kv::coordinator::{AttemptOutcome, ForwardedReply};
 use annulus_kv::replica::{Failure, GLOBAL_LOG};
 use annulus_kv::wire::{CommandVerdict, ErrorKind};
-use annulus_model::membership::ProtocolLevel;
 use annulus_resp::split_replies;
 
 use crate::command::{CommandError, CommandFlags, OwnedArgs, resolve};
@@ -17,9 +16,8 @@ use crate::server::connection::Reactor;
 use crate::server::pipeline::command::{ExecContext, ParsedCommand};
 use crate::server::scripts::{NO_SCRIPT, ScriptRuntime};
 use crate::server::txn::cause::FailureCause;
-use crate::server::txn::encode::{DecodedTxn, Destination, TxnHeader, decode_exec, encode_exec};
+use crate::server::txn::encode::{DecodedTxn, TxnHeader, decode_exec, encode_exec};
 use crate::server::txn::exec::queued_commands;
-use crate::server::txn::keys::txn_keys;
 use crate::server::txn::route::{ClusterTxn, TxnKind, TxnSource};
 use crate::server::txn::runner::TxnOutcome;
 use crate::server::txn::script::{for_forwarding, inline_sources, is_cached};
@@ -45,14 +43,17 @@ impl Reactor {
         // The leader usually has the scripts too, and those of job queues have tens of kilobytes.
         let mut scripts = txn.commands.iter().filter(|command| command.is_script() && !command.is_function());
         let mut omits_sources = scripts.all(|command| is_cached(command, &self.services.scripts) == Some(true));
-        let wants_script_keys =
-            exec.session.script_keys.is_some() && !self.services.is_below_level(ProtocolLevel::SCRIPT_KEYS);
+        let wants_script_keys = exec.session.script_keys.is_some();
         let (attempt, mut replied) = loop {
             let attempt = txns.begin_attempt(log, exec.session.client.id.0);
-            let numbered = attempt.as_ref().map(ForwardedAttempt::header);
-            omits_sources &= attempt.is_some() || txn.kind == TxnKind::Command;
-            let destination = Destination::new(numbered.as_deref(), log);
-            let header = TxnHeader { kind: txn.kind, omits_sources, wants_script_keys, destination, role: txn.role };
+            let attempt_header = attempt.header();
+            let header = TxnHeader {
+                kind: txn.kind,
+                omits_sources,
+                wants_script_keys,
+                attempt: &attempt_header,
+                role: txn.role,
+            };
             let encoded = self.encode_txn(txn, header, key);
             match self.forward_one(route, exec.session, encoded.args(), receipt.as_deref()).await {
                 Ok(reply) if omits_sources && reply.verdict == CommandVerdict::UnknownScript => omits_sources = false,
@@ -60,9 +61,7 @@ impl Reactor {
             }
         };
         let is_lost = replied.as_ref().map_or_else(may_have_run, |reply| reply.verdict == CommandVerdict::Unknown);
-        if let Some(attempt) = attempt
-            && is_lost
-        {
+        if is_lost {
             match Box::pin(txns.look_up(&attempt, txn.levels.write)).await {
                 AttemptOutcome::Committed { reply, executor } => replied = Ok(committed(reply, executor)),
                 AttemptOutcome::Unconfirmed(failure) => replied = Err(failure),
@@ -71,7 +70,7 @@ impl Reactor {
             }
         }
         Some(match replied {
-            Ok(reply) => exec.accept_replies(txns, txn, log, reply),
+            Ok(reply) => exec.accept_replies(txn, log, reply),
             Err(Failure::NotFirst) => TxnOutcome::NotLeader,
             Err(failure) if may_have_run(&failure) => {
                 exec.record_unanswered(txn);
@@ -95,8 +94,7 @@ impl Reactor {
             Some(Some(eval)) => eval.args(),
             _ => command.args,
         });
-        let are_units_known = !self.services.is_below_level(ProtocolLevel::EXECUTION_UNITS);
-        encode_exec(commands, if are_units_known { txn.unit_starts } else { &[] }, txn.watched, header, key)
+        encode_exec(commands, txn.unit_starts, txn.watched, header, key)
     }
 }
 
@@ -110,18 +108,12 @@ fn committed(bytes: Vec<u8>, node: NodeNumber) -> ForwardedReply {
 
 impl ExecContext<'_> {
     /// Takes over the leader's answer to [`ExecContext::run_forwarded_txn`].
-    fn accept_replies(
-        &mut self,
-        txns: &Transactions,
-        txn: ClusterTxn<'_>,
-        log: PartitionId,
-        mut reply: ForwardedReply,
-    ) -> TxnOutcome {
+    fn accept_replies(&mut self, txn: ClusterTxn<'_>, log: PartitionId, mut reply: ForwardedReply) -> TxnOutcome {
         self.detach_script_keys(txn, &mut reply);
         self.detach_written_keys(&mut reply);
         let outcome = match reply.verdict {
             CommandVerdict::Changed => return TxnOutcome::WatchChanged,
-            CommandVerdict::NeedsGlobalLog => return TxnOutcome::Elsewhere(txns.global_log()),
+            CommandVerdict::NeedsGlobalLog => return TxnOutcome::Elsewhere(GLOBAL_LOG),
             CommandVerdict::NeedsLongLog => return TxnOutcome::TooLongFor(log),
             CommandVerdict::NotLeader => return TxnOutcome::NotLeader,
             CommandVerdict::UnknownScript => return txn.refuse(self, &NO_SCRIPT, FailureCause::Refused),
@@ -177,16 +169,8 @@ impl ExecContext<'_> {
             }
         }
         let txns = services.coordinator.transactions()?;
-        let (attempt, log) = match header.destination {
-            Destination::Attempt(bytes) => txns.accept_attempt(bytes).map(|it| (Some(it), Some(it.log)))?,
-            Destination::Global => (None, Some(txns.global_log())),
-            Destination::ByKeys => (None, txns.log_for(&txn_keys(self.session.database, &commands, &watched))),
-        };
-        // The sender has not seen the protocol level rise, and has chosen this node for a partition's log.
-        if header.destination == Destination::ByKeys && log == Some(GLOBAL_LOG) {
-            return Some(CommandVerdict::NeedsGlobalLog);
-        }
-        if log.is_some_and(|log| !txns.may_lead_log(log)) {
+        let attempt = txns.accept_attempt(header.attempt)?;
+        if !txns.may_lead_log(attempt.log) {
             return None;
         }
         let txn = ClusterTxn {
@@ -195,7 +179,7 @@ impl ExecContext<'_> {
             role: header.role,
             ..ClusterTxn::new(&commands, header.kind, self.session_levels())
         };
-        let outcome = txn.run_here(self, scripting, log, TxnSource::Peer(attempt)).await;
+        let outcome = txn.run_here(self, scripting, Some(attempt.log), TxnSource::Peer(attempt)).await;
         let reads = |command: &ParsedCommand<'_>| command.resolved.command.flags.has(CommandFlags::READONLY);
         if outcome == TxnOutcome::Done && txn.kind == TxnKind::Pipeline && commands.iter().any(reads) {
             // The origin cannot tell hits from misses.
@@ -206,10 +190,9 @@ impl ExecContext<'_> {
         }
         Some(match outcome {
             TxnOutcome::Done => CommandVerdict::Done,
-            TxnOutcome::Killed if attempt.is_some() => CommandVerdict::Killed,
-            TxnOutcome::Unknown if attempt.is_some() => CommandVerdict::Unknown,
-            TxnOutcome::Failed(cause) if attempt.is_some() => cause.verdict(),
-            TxnOutcome::Failed(_) | TxnOutcome::Killed | TxnOutcome::Unknown => CommandVerdict::Failed,
+            TxnOutcome::Killed => CommandVerdict::Killed,
+            TxnOutcome::Unknown => CommandVerdict::Unknown,
+            TxnOutcome::Failed(cause) => cause.verdict(),
             TxnOutcome::WatchChanged | TxnOutcome::WatchUnknown(_) => CommandVerdict::Changed,
             TxnOutcome::Elsewhere(_) => CommandVerdict::NeedsGlobalLog,
             TxnOutcome::TooLongFor(_) => CommandVerdict::NeedsLongLog,

@@ -3,7 +3,7 @@
 
 use annulus_base::types::PartitionId;
 use annulus_kv::coordinator::{LockError, LockingTxn, LogRole, Transactions, TurnResult, TxnTurn, TxnView as _};
-use annulus_kv::replica::Failure;
+use annulus_kv::replica::{Failure, GLOBAL_LOG};
 use annulus_kv::thresholds::Threshold;
 use futures_util::FutureExt as _;
 
@@ -37,7 +37,7 @@ pub(super) async fn attempt(
         None => {
             let mut keys = txn_keys(database, txn.commands, txn.watched);
             keys.extend(txn.discovered.iter().map(|(database, key)| (*database, &key[..])));
-            let chosen = log.or_else(|| txns.log_for(&keys)).unwrap_or_else(|| txns.global_log());
+            let chosen = log.or_else(|| txns.log_for(&keys)).unwrap_or(GLOBAL_LOG);
             if log.is_none() && !txns.is_log_leader(chosen) {
                 return Ok(TxnOutcome::Elsewhere(chosen));
             }
@@ -73,13 +73,13 @@ pub(super) async fn attempt(
             if txn.id.is_none()
                 && !state.is_spread()
                 && txn.role != LogRole::Long
-                && txns.is_log_leader(txns.global_log()) =>
+                && txns.is_log_leader(GLOBAL_LOG) =>
         {
             txns.prefer_global_log(&txn_keys(database, txn.commands, txn.watched));
-            state.move_to(txns.global_log());
+            state.move_to(GLOBAL_LOG);
             Err(Abort::Restart)
         }
-        Err(LockError::NeedsGlobalLog) => Ok(TxnOutcome::Elsewhere(txns.global_log())),
+        Err(LockError::NeedsGlobalLog) => Ok(TxnOutcome::Elsewhere(GLOBAL_LOG)),
         Err(LockError::NeedsLongLog) => Ok(TxnOutcome::TooLongFor(state.log())),
         Err(LockError::TooLarge) => Err(Abort::TooLarge),
         Err(LockError::Failed(Failure::NotFirst | Failure::Deposed | Failure::Moved)) => Ok(TxnOutcome::NotLeader),

@@ -2,8 +2,8 @@
 
 use annulus_base::types::{Database, PartitionId};
 use annulus_kv::coordinator::{LogRole, SpreadTxn, Transactions};
+use annulus_kv::replica::GLOBAL_LOG;
 use annulus_kv::thresholds::Threshold;
-use annulus_model::membership::ProtocolLevel;
 
 use crate::server::pipeline::command::ParsedCommand;
 use crate::server::txn::keys::uses_databases;
@@ -22,23 +22,20 @@ pub(super) struct LogRoute<'a> {
 impl<'a> LogRoute<'a> {
     pub(super) fn new(
         txns: &'a Transactions,
-        level: ProtocolLevel,
         commands: &[ParsedCommand<'_>],
         keys: &'a [(Database, &'a [u8])],
     ) -> LogRoute<'a> {
         let mut route = LogRoute { txns, keys, needed: None, spread: None, is_spread: false, role: LogRole::Only };
         if commands.iter().any(uses_databases) {
-            route.needed = Some(txns.global_log());
+            route.needed = Some(GLOBAL_LOG);
             return route;
         }
         route.spread = txns.begin_spread(keys);
-        if level >= ProtocolLevel::LONG_LOGS {
-            route.role = LogRole::Ordinary;
-            let bytes: usize = commands.iter().flat_map(|command| command.args.iter()).map(<[u8]>::len).sum();
-            let is_large = bytes > Threshold::ShortTxnBytes.get() || keys.len() > Threshold::ShortTxnKeys.get();
-            if let Some(log) = is_large.then(|| txns.log_for(keys)).flatten() {
-                route.move_to_long_log(log);
-            }
+        route.role = LogRole::Ordinary;
+        let bytes: usize = commands.iter().flat_map(|command| command.args.iter()).map(<[u8]>::len).sum();
+        let is_large = bytes > Threshold::ShortTxnBytes.get() || keys.len() > Threshold::ShortTxnKeys.get();
+        if let Some(log) = is_large.then(|| txns.log_for(keys)).flatten() {
+            route.move_to_long_log(log);
         }
         route
     }

@@ -17,7 +17,6 @@ use std::time::Duration;
 use annulus_base::types::PartitionId;
 use annulus_kv::coordinator::{AcceptedAttempt, Cluster, ConsistencyLevels, ForwardRetry, LogRole};
 use annulus_kv::replica::{Failure, GLOBAL_LOG};
-use annulus_model::membership::ProtocolLevel;
 use annulus_model::quorum::ConsistencyLevel;
 use tokio::time::Instant;
 
@@ -54,8 +53,7 @@ pub(super) enum TxnKind {
 #[derive(Clone, Copy)]
 pub(super) enum TxnSource {
     OwnClient,
-    /// Below protocol level 2, attempts are not numbered.
-    Peer(Option<AcceptedAttempt>),
+    Peer(AcceptedAttempt),
 }
 
 /// Commands that run as one transaction in a cluster.
@@ -108,7 +106,7 @@ impl<'a> ClusterTxn<'a> {
             TxnSource::OwnClient => {
                 (None, exec.services.coordinator.cluster().map(|it| (it.me(), exec.session.client.id.0)))
             }
-            TxnSource::Peer(attempt) => attempt.map(|it| (it.id, it.client)).unzip(),
+            TxnSource::Peer(attempt) => (Some(attempt.id), Some(attempt.client)),
         };
         txn.label.name = match (self.kind, self.commands) {
             (TxnKind::Exec, _) => "exec",
@@ -150,7 +148,7 @@ impl ExecContext<'_> {
 }
 
 impl Reactor {
-    /// Runs consecutive commands of a pipeline as one transaction. The cluster must have protocol level 2.
+    /// Runs consecutive commands of a pipeline as one transaction.
     pub(in crate::server) async fn run_pipelined(
         &self,
         exec: &mut ExecContext<'_>,
@@ -209,7 +207,7 @@ impl Reactor {
         let database = exec.session.database;
         let keys = txn_keys(database, txn.commands, txn.watched);
         let Some(txns) = coordinator.transactions() else { return TxnOutcome::NotLeader };
-        let mut logs = LogRoute::new(txns, cluster.level(), txn.commands, &keys);
+        let mut logs = LogRoute::new(txns, txn.commands, &keys);
         let mut lost_attempts = 0;
         let attempt = async || {
             let epoch = coordinator.epoch();
@@ -220,11 +218,10 @@ impl Reactor {
             let outcome = match remote.filter(|(_, members)| members.first() != Some(&cluster.me())) {
                 None => Some(txn.run_here(exec, &self.scripting, log, TxnSource::OwnClient).await),
                 Some((log, members)) => {
-                    let global = txns.global_log();
-                    let hang_timeout = (global == GLOBAL_LOG).then(|| HANG_TIMEOUT * 2_u32.pow(lost_attempts));
+                    let hang_timeout = HANG_TIMEOUT * 2_u32.pow(lost_attempts);
                     let repeat = ForwardRetry::IfUnsentWhileAlive { hang_timeout };
                     let route = ForwardRoute { members, epoch, levels: txn.levels, repeat, database };
-                    let is_log_of_keys = logs.is_chosen_by_keys() && log != global;
+                    let is_log_of_keys = logs.is_chosen_by_keys() && log != GLOBAL_LOG;
                     let key = keys.first().filter(|(of, _)| *of == database && is_log_of_keys);
                     self.forward_txn(exec, txn, log, &route, key.map(|(_, key)| *key)).await
                 }
@@ -273,9 +270,7 @@ impl Reactor {
             if (is_weak || is_plain_read || blocks) && stage.try_read_here(part).await {
                 return;
             }
-            if part.resolved.command.is_single_stream_read(part.args)
-                && !self.services.is_below_level(ProtocolLevel::FORWARDED_XREAD)
-            {
+            if part.resolved.command.is_single_stream_read(part.args) {
                 return self.read_on_replica(stage, part).await;
             }
             levels.write = ConsistencyLevel::Quorum;

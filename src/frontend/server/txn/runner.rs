@@ -53,7 +53,7 @@ impl TxnScope {
 pub(in crate::server) enum TxnOutcome {
     /// The commands ran. Some of them may have replied with an error.
     Done,
-    /// Every reply is the same error. In a cluster, from protocol level 2 on, it has certainly had no effect.
+    /// Every reply is the same error. In a cluster, it has certainly had no effect.
     Failed(FailureCause),
     /// Like `Failed`, by `SCRIPT KILL`.
     Killed,

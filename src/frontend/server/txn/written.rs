@@ -11,7 +11,6 @@ use annulus_kv::coordinator::ForwardedReply;
 use annulus_kv::replica::FeedTopics;
 use annulus_kv::wire::CommandVerdict;
 use annulus_model::causality::{Actor, Dot, Time};
-use annulus_model::membership::ProtocolLevel;
 use annulus_model::quorum::ConsistencyLevel;
 
 use crate::command::CommandFlags;
@@ -22,7 +21,7 @@ use crate::session::{Flushes, KeyUse};
 
 /// No RESP reply starts with this byte.
 const MARKER: u8 = 0;
-/// Nor with this one, which is sent from protocol level 2 on.
+/// Nor with this one.
 const FLUSH_MARKER: u8 = 1;
 /// Likewise.
 const DOT_MARKER: u8 = 2;
@@ -51,16 +50,14 @@ impl ExecContext<'_> {
             put_bytes(&mut header, &keys.encode());
         }
         let coordinator = &self.services.coordinator;
-        let has_markers =
-            || coordinator.cluster().is_some_and(|cluster| cluster.level() >= ProtocolLevel::NUMBERED_ATTEMPTS);
-        if coordinator.replica().changes().active().has(FeedTopics::KEYS) && has_markers() {
+        if coordinator.replica().changes().active().has(FeedTopics::KEYS) {
             for dot in self.batch.traces().own_dots() {
                 header.push(DOT_MARKER);
                 put_u64(&mut header, dot.actor.bits());
                 put_u64(&mut header, dot.time.0);
             }
         }
-        if !self.session.flushes.is_empty() && has_markers() {
+        if !self.session.flushes.is_empty() {
             header.push(FLUSH_MARKER);
             header.extend(self.session.flushes.0.to_le_bytes());
         }
@@ -78,7 +75,7 @@ impl ExecContext<'_> {
             let length = reader.offset();
             reply.bytes.drain(..length);
         } else if reply.verdict == CommandVerdict::Done {
-            // Below protocol level 3, only the declared keys are known.
+            // Without a report, only the declared keys are known.
             for ParsedCommand { resolved, args } in txn.commands.iter().filter(|part| part.is_script()) {
                 resolved.command.key_indexes(*args).for_each(|index| keys.add(KeyUse::Read, args.get(index)));
             }

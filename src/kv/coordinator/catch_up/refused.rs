@@ -13,7 +13,6 @@ use std::sync::Arc;
 
 use annulus_base::types::{Lsn, NodeNumber};
 use annulus_model::causality::{Dot, Record, RecordView, Time};
-use annulus_model::membership::ProtocolLevel;
 use futures_util::future::{join, join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::time::{Instant, timeout_at};
@@ -90,7 +89,6 @@ impl Coordinator {
     async fn find_remedies(&self, cluster: &Cluster, items: &[WriteItem<'_>]) -> Remedies {
         let mut remedies = Remedies::default();
         let mut loader = CellLoader::new(&self.io, cluster);
-        let can_batch = cluster.level() >= ProtocolLevel::BATCHED_CATCH_UPS;
         let hot_since_ms = self.replica.clock().now().own_ms().saturating_sub(HOT_KEY_MS);
         for (index, item) in items.iter().enumerate() {
             let key = (item.database, item.key.to_vec());
@@ -121,7 +119,7 @@ impl Coordinator {
                 if has_old_ballot { self.is_next_leader(cluster, &cell) } else { dot.time.wall_ms() < hot_since_ms };
             let wanted = Wanted { key, dot, has_old_ballot };
             match self.followers(cluster, &wanted.key).0.first() {
-                Some(node) if can_batch && suits_batch && is_small(&record) => {
+                Some(node) if suits_batch && is_small(&record) => {
                     remedies.small.entry(*node).or_default().push(wanted);
                 }
                 _ => remedies.add_single(wanted),

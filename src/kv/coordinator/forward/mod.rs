@@ -15,7 +15,6 @@ use std::time::Duration;
 
 use annulus_base::types::{Args, Database, Epoch, NodeNumber, slot_of};
 use annulus_model::causality::{Ballot, Time};
-use annulus_model::membership::ProtocolLevel;
 use annulus_model::quorum::ConsistencyLevel;
 use annulus_model::ring::PartitionPlacement;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
@@ -48,11 +47,10 @@ const RETRY_PAUSE: Duration = Duration::from_millis(5);
 pub enum ForwardRetry {
     /// Only if none of its bytes were sent. Used for writes.
     IfUnsent,
-    /// Like `IfUnsent`, but at any protocol level the reply is awaited for as long as the member shows signs of life. Used for
-    /// transactions, whose scripts may run for any time. With `hang_timeout`, the wait also ends once the member or its disk has hung for that long.
+    /// Like `IfUnsent`, for transactions, whose scripts may run for any time.
     IfUnsentWhileAlive {
-        /// Set if the sender can find out afterwards what has happened.
-        hang_timeout: Option<Duration>,
+        /// The wait ends once the member or its disk has hung for this long. The sender then finds out what has happened.
+        hang_timeout: Duration,
     },
     /// Also if the member hangs. Used for reads.
     IfSlow,
@@ -191,19 +189,13 @@ impl ForwardCall<'_> {
         node: NodeNumber,
         terms: CallContext,
     ) -> Result<impl Future<Output = Result<Frame, CallError>> + use<'c>, CallError> {
-        let waits_while_alive = self.is_for_txn() || cluster.level() >= ProtocolLevel::FORWARD_PROGRESS;
-        let deadline = if waits_while_alive { terms.now + LONGEST_WAIT } else { terms.deadline };
+        let deadline = terms.now + LONGEST_WAIT;
         let answering = cluster.members().request(node, self.message, &CallContext { deadline, ..terms })?;
         let hang_timeout = match self.retry {
-            ForwardRetry::IfUnsentWhileAlive { hang_timeout } => hang_timeout,
+            ForwardRetry::IfUnsentWhileAlive { hang_timeout } => Some(hang_timeout),
             ForwardRetry::IfUnsent | ForwardRetry::IfSlow | ForwardRetry::Never => None,
         };
-        Ok(async move {
-            match waits_while_alive {
-                true => await_while_alive(cluster, node, &terms, hang_timeout, answering).await,
-                false => answering.await,
-            }
-        })
+        Ok(async move { await_while_alive(cluster, node, &terms, hang_timeout, answering).await })
     }
 }
 

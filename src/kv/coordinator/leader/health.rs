@@ -3,9 +3,6 @@
 //! Each node checks itself (`disk_check.rs`, `link_check.rs`) and publishes a report by gossip. All nodes derive the same
 //! order of leaders from the reports (`ranking.rs`). While all is well there are none, and commands read only one flag.
 //!
-//! Invariant: nothing is reported below protocol level 2. *Breaks otherwise:* a node of release 0.2.0
-//! keeps sending updates to the first replica, which competes with its substitute.
-//!
 //! Lock order: the reports come before the leaf locks.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use annulus_base::types::{NodeNumber, PartitionId};
-use annulus_model::membership::{ProtocolLevel, SMALL_CLUSTER_MEMBERS};
+use annulus_model::membership::SMALL_CLUSTER_MEMBERS;
 use annulus_model::ring::{PartitionPlacement, PreferenceList};
 use arc_swap::ArcSwap;
 use futures_util::future::{BoxFuture, join};
@@ -183,7 +180,7 @@ impl Leader {
     }
 
     fn may_report_health(&self) -> bool {
-        !self.health.is_suppressed.load(Ordering::Relaxed) && self.cluster.level() >= ProtocolLevel::LEADER_REQUESTS
+        !self.health.is_suppressed.load(Ordering::Relaxed)
     }
 
     fn update_own_report(&self, change: impl FnOnce(&mut HealthReport)) {

@@ -32,7 +32,6 @@ use std::time::Duration;
 
 use annulus_base::types::{Database, Epoch, NodeNumber, PartitionId};
 use annulus_model::causality::Ballot;
-use annulus_model::membership::ProtocolLevel;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -82,10 +81,9 @@ pub(super) enum LeaderRequest {
     Missed(OwnedKey, CatchUpRequest),
     /// Like `Repropose`, for large collections that a transaction cannot lock until a majority has caught up.
     ReproposeUrgently(Vec<OwnedKey>),
-    /// Have a majority store whether these keys have expired. Sent only from protocol level 2 on.
+    /// Have a majority store whether these keys have expired.
     ConfirmExpiries(Vec<OwnedKey>),
-    /// Finish your updates under lesser ballots. The answer lists the greater ballots that the member knows. This and the
-    /// following need protocol level 2 too.
+    /// Finish your updates under lesser ballots. The answer lists the greater ballots that the member knows.
     StepDown(Vec<(PartitionId, Ballot)>),
     /// Finish your updates of these partitions, whose lists change in this epoch.
     Pause(Epoch, Vec<PartitionId>),
@@ -93,8 +91,7 @@ pub(super) enum LeaderRequest {
     Probe(Vec<NodeNumber>),
     /// Answer once the writes that are stalled now have been stored.
     DrainWrites,
-    /// Send the records of these keys with the elements of small collections, as far as they fit a page. Needs
-    /// [`annulus_model::membership::ProtocolLevel::BATCHED_CATCH_UPS`].
+    /// Send the records of these keys with the elements of small collections, as far as they fit a page.
     SmallCollections(Vec<OwnedKey>),
 }
 
@@ -201,8 +198,7 @@ impl Leader {
     /// Fails if the ledger cannot be written.
     pub(super) async fn take_leadership(&self, partition: PartitionId) -> Result<(), Failure> {
         let cluster = &self.cluster;
-        let announces = cluster.level() >= ProtocolLevel::LEADER_REQUESTS;
-        if announces && self.delays_takeover(partition) || self.is_taking_over.swap(true, Ordering::AcqRel) {
+        if self.delays_takeover(partition) || self.is_taking_over.swap(true, Ordering::AcqRel) {
             sleep(POLL_PAUSE).await;
             return Ok(());
         }
@@ -211,10 +207,7 @@ impl Leader {
         if let Some(early) = last.and_then(|last| MIN_TERM.checked_sub(last.elapsed())) {
             sleep(early).await;
         }
-        let ballots = match announces {
-            true => self.announce_ballots(partition).await,
-            false => self.next_ballots(&cluster.view(), partition),
-        };
+        let ballots = self.announce_ballots(partition).await;
         if ballots.is_empty() {
             // Another node is taking over, or this one has not adopted the partition's new lists yet.
             sleep(POLL_PAUSE).await;

@@ -16,7 +16,6 @@ use std::time::Duration;
 
 use annulus_base::types::{Epoch, NodeNumber, PartitionId};
 use annulus_model::causality::Ballot;
-use annulus_model::membership::ProtocolLevel;
 use annulus_model::ring::Topology;
 use futures_util::future::{BoxFuture, join, join_all};
 use parking_lot::Mutex;
@@ -114,7 +113,7 @@ impl Leader {
     pub fn prepare_adoption<'a>(&'a self, next: &'a Topology) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             let partitions = self.changing_partitions(next);
-            if partitions.is_empty() || self.cluster.level() < ProtocolLevel::LEADER_REQUESTS {
+            if partitions.is_empty() {
                 return;
             }
             // A member that refuses has normally adopted the topology already.

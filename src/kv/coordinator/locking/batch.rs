@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use annulus_base::types::{Database, PartitionId};
 use annulus_model::causality::Time;
-use annulus_model::membership::ProtocolLevel;
 use futures_util::future::{BoxFuture, FutureExt as _};
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, OwnedMutexGuard, Semaphore, SetOnce, oneshot};
@@ -213,14 +212,11 @@ fn seal(replica: &Replica, mut overlay: Overlay) -> Result<SealedBatch, Failure>
 
 impl ExecutorTask {
     fn open_batch(&self, sequence: Sequence) -> Arc<OpenBatch> {
-        let mut overlay = Overlay::new(sequence.ballot);
-        overlay.may_commit_omitted = self.cluster.level() >= ProtocolLevel::OMITTED_STRINGS;
-        overlay.may_stage = self.cluster.level() >= ProtocolLevel::STAGED_VERSIONS;
         Arc::new(OpenBatch {
             executor: Arc::clone(&self.executor),
             sequence,
             begun: Instant::now(),
-            overlay: Arc::new(overlay.into()),
+            overlay: Arc::new(Overlay::new(sequence.ballot).into()),
             chunk_permits: Semaphore::new(CHUNKS_IN_FLIGHT),
             fetch_queue: FetchQueue::default(),
             turns: 0.into(),
@@ -432,7 +428,7 @@ impl ExecutorTask {
         let Some(term) = &mut self.state.term else { return BatchOutcome::Aborted };
         let is_read = count == 0 && flushes.is_empty() && completions.is_empty();
         // Otherwise a steady stream of reads would keep deleted values in the log.
-        if is_read && !term.log.has_shrunk() && self.cluster.level() >= ProtocolLevel::VOTER_LOGS {
+        if is_read && !term.log.has_shrunk() {
             return self.log().confirm(ballot).await.map_or(BatchOutcome::Aborted, |()| BatchOutcome::Committed);
         }
         term.log.history.record(ballot, number);

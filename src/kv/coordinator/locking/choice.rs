@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use annulus_base::types::{Database, Epoch, PartitionId};
-use annulus_model::membership::ProtocolLevel;
 use annulus_model::quorum::ConsistencyLevel;
 use annulus_model::ring::{PartitionPlacement, PreferenceList, Topology};
 use parking_lot::Mutex;
@@ -60,22 +59,13 @@ fn shared_logs(topology: &Topology) -> Vec<PartitionId> {
 }
 
 impl Transactions {
-    /// The log for keys of several partitions, and for whole databases.
-    #[must_use]
-    pub fn global_log(&self) -> PartitionId {
-        if self.cluster.level() >= ProtocolLevel::VOTER_LOGS { GLOBAL_LOG } else { LEVEL_1_GLOBAL_LOG }
-    }
-
     /// The log for a transaction on `keys`, or `None` if there are none.
     #[must_use]
     pub fn log_for(&self, keys: &[(Database, &[u8])]) -> Option<PartitionId> {
         let mut partitions = keys.iter().map(|(database, key)| self.replica.partition_of(*database, key));
         let partition = partitions.next()?;
         if partitions.any(|other| other != partition) {
-            return Some(self.global_log());
-        }
-        if self.cluster.level() < ProtocolLevel::VOTER_LOGS {
-            return Some(partition);
+            return Some(GLOBAL_LOG);
         }
         let view = self.cluster.view();
         let mut choices = self.choice.0.lock();
@@ -93,10 +83,10 @@ impl Transactions {
     }
 
     /// The log for the long transactions of `log`, which no other transaction chooses. It has the same leader and is stored on the
-    /// same nodes, or else it is that of the global log. Returns `None` below protocol level 3.
+    /// same nodes, or else it is that of the global log.
     #[must_use]
     pub fn long_log_for(&self, log: PartitionId) -> Option<PartitionId> {
-        let view = (self.cluster.level() >= ProtocolLevel::LONG_LOGS).then(|| self.cluster.view())?;
+        let view = self.cluster.view();
         let last = self.choice.0.lock().logs_in(&view.topology).iter().rposition(|shared| *shared == log);
         let spare = last
             .map(|last| PartitionId(last as u16))

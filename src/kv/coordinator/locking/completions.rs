@@ -96,10 +96,6 @@ pub(super) struct Completions {
 }
 
 impl Completions {
-    pub(super) fn is_empty(&self) -> bool {
-        self.bounds.is_empty() && self.replies.is_empty()
-    }
-
     /// Adds the completions of a batch.
     pub(super) fn add(&mut self, mut completions: Vec<Completion>) {
         completions.sort_by_key(|completion| completion.id.origin);

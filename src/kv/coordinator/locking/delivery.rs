@@ -158,7 +158,8 @@ impl Delivery {
     }
 
     /// The records that the log has to keep.
-    pub(super) fn unacknowledged(&self) -> impl Iterator<Item = LoggedRecord<'_>> {
+    #[cfg(test)]
+    fn unacknowledged(&self) -> impl Iterator<Item = LoggedRecord<'_>> {
         self.section.records(Some(self.holders().collect())).map(|(_, record)| record)
     }
 }

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use annulus_base::types::{Epoch, NodeNumber, PartitionId};
 use annulus_model::causality::Ballot;
-use annulus_model::membership::ProtocolLevel;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
@@ -377,7 +376,7 @@ impl ExecutorTask {
 
     /// Whether the global log, which is stored elsewhere, can take its transactions.
     pub(super) fn has_substitute_log(&self) -> bool {
-        !is_voter_log(self.executor.log) && self.executor.log != self.txns.global_log()
+        !is_voter_log(self.executor.log)
     }
 
     pub(super) fn fail_waiting(&self, failure: &Failure) {
@@ -490,9 +489,8 @@ impl ExecutorTask {
     }
 
     fn start_call(&mut self, node: NodeNumber, message: u64, request: Outgoing, epoch: Epoch) {
-        let may_use_older_epoch = self.cluster.topology_is_recent(Instant::now())
-            && self.state.failed_epoch != Some(epoch)
-            && self.cluster.level() >= ProtocolLevel::VOTER_LOGS;
+        let may_use_older_epoch =
+            self.cluster.topology_is_recent(Instant::now()) && self.state.failed_epoch != Some(epoch);
         let response = call(&self.txns, self.queue.as_ref(), epoch, node, request, may_use_older_epoch);
         self.in_flight.push(Box::pin(async move { Answer { node, message, response: response.await } }));
     }

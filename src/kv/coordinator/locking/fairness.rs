@@ -9,7 +9,6 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use annulus_base::types::PartitionId;
-use annulus_model::membership::ProtocolLevel;
 use foldhash::fast::RandomState;
 use tokio::time::Instant;
 
@@ -114,11 +113,9 @@ impl Transactions {
         if executor == cluster.me() {
             return self.pause_key(log, cell.into(), length);
         }
-        if cluster.level() >= ProtocolLevel::KEY_PAUSES {
-            let txns = self.owned();
-            let request = TxnRequest::Pause { log, cell: cell.into(), length };
-            // If it is lost, the command asks again at the next batch.
-            cluster.background().spawn(async move { txns.ask_txn::<()>(executor, timeout, &request).await.ok() });
-        }
+        let txns = self.owned();
+        let request = TxnRequest::Pause { log, cell: cell.into(), length };
+        // If it is lost, the command asks again at the next batch.
+        cluster.background().spawn(async move { txns.ask_txn::<()>(executor, timeout, &request).await.ok() });
     }
 }

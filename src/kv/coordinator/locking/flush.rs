@@ -67,21 +67,15 @@ impl Transactions {
 
     /// Makes one attempt on the leader of the global log, and looks it up if that fails. Returns `None` if this node leads.
     async fn forward_flush(&self, database: Option<Database>, time: Time) -> Option<Result<FlushResponse, NoAnswer>> {
-        let log = self.global_log();
-        let leader = || self.log_leaders(log).first().copied();
+        let leader = || self.log_leaders(GLOBAL_LOG).first().copied();
         let asked = leader();
         if asked == Some(self.cluster.me()) {
             return None;
         }
-        let attempt = if log == GLOBAL_LOG { self.begin_attempt(log, NO_CLIENT) } else { None };
-        let Some(attempt) = attempt else {
-            // The leader needs up to one timeout each to lock, to commit and to change the topology.
-            let limit = 3 * self.cluster.options().timeout;
-            return self.ask_leader(log, limit, &TxnRequest::Flush(database, time.0)).await;
-        };
+        let attempt = self.begin_attempt(GLOBAL_LOG, NO_CLIENT);
         let request = TxnRequest::NumberedFlush { database, time: time.0, header: attempt.header() };
         // The leader times it out, unless it waits for a long transaction.
-        let mut answer = pin!(self.ask_leader::<FlushResponse>(log, LONGEST_WAIT, &request));
+        let mut answer = pin!(self.ask_leader::<FlushResponse>(GLOBAL_LOG, LONGEST_WAIT, &request));
         let response = loop {
             match timeout(LEADER_POLL, &mut answer).await {
                 Ok(response) => break response?,
@@ -114,8 +108,7 @@ impl Transactions {
         let databases = flushed_databases(database);
         let mut batch = Batch::default();
         queue.into_iter().for_each(|queue| batch.set_commit_queue(queue));
-        let log = if id.is_some() { GLOBAL_LOG } else { self.global_log() };
-        let mut txn = LockingTxn::new(self, log, ConsistencyLevel::Quorum, []);
+        let mut txn = LockingTxn::new(self, GLOBAL_LOG, ConsistencyLevel::Quorum, []);
         txn.id = id;
         txn.label.name = "a flush";
         txn.databases = DatabaseSet::of(databases.iter().copied());
@@ -132,7 +125,7 @@ impl Transactions {
             Ok(_) | Err(LockError::Failed(Failure::NotFirst | Failure::Deposed | Failure::Moved)) => {
                 FlushResponse::NotLeader
             }
-            Err(LockError::Failed(Failure::ScriptBusy(kind))) if log == GLOBAL_LOG => FlushResponse::ScriptBusy(kind),
+            Err(LockError::Failed(Failure::ScriptBusy(kind))) => FlushResponse::ScriptBusy(kind),
             Err(LockError::Failed(failure)) => FlushResponse::Unavailable(failure.to_string()),
             Err(LockError::TooLarge | LockError::NeedsGlobalLog | LockError::NeedsLongLog) => FlushResponse::NotLeader,
         }

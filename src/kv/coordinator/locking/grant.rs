@@ -44,9 +44,8 @@ impl GrantReader<'_> {
         let limits = self.limits(index);
         let cell = request.keys[index].cell;
         let mut bytes = 0;
-        // An executor of release 0.3.0 sends no limits, and would not ask again.
-        let has_read_too_much = !request.limits.is_empty()
-            && (self.read_bytes > Threshold::MaxGrantReadBytes.get() || self.loader.is_out_of_time(cell));
+        let has_read_too_much =
+            self.read_bytes > Threshold::MaxGrantReadBytes.get() || self.loader.is_out_of_time(cell);
         if has_read_too_much || limits.may_defer && self.deferrable_bytes > Threshold::GrantReadBytes.get() {
             return Ok(false);
         }
@@ -96,7 +95,7 @@ impl Transactions {
         let keys = &request.keys;
         let mut reader = GrantReader {
             request,
-            loader: self.loader(),
+            loader: CellLoader::new(&self.io, &self.cluster),
             deadline: None,
             deferrable_bytes: 0,
             read_bytes: 0,

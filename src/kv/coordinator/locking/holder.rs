@@ -12,7 +12,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use annulus_base::types::{NodeNumber, PartitionId};
-use annulus_model::membership::ProtocolLevel;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use serde::{Deserialize, Serialize};
@@ -193,7 +192,7 @@ impl Transactions {
     async fn find_report(&self, query: HolderQuery, is_wanted: impl Fn(&HolderReport) -> bool) -> Option<HolderReport> {
         let cluster = &self.cluster;
         let local = Some(self.local_holder(&query)).filter(&is_wanted);
-        if local.is_some() || cluster.level() < ProtocolLevel::DIAGNOSTICS {
+        if local.is_some() {
             return local;
         }
         let mut nodes = self.replicas_for(&query);

@@ -452,7 +452,7 @@ impl ExecutorTask {
             let pause = if keys.required.have_delayed { pause.or(PAUSES_MS.last()) } else { pause };
             let time = if keys.is_shared && round >= LAGGING_AFTER { limit / SHARED_TIME_DIVISOR } else { limit };
             let pause = if is_leader && begun.elapsed() < time { pause } else { None };
-            let is_global = self.executor.log == GLOBAL_LOG || self.executor.log == self.txns.global_log();
+            let is_global = self.executor.log == GLOBAL_LOG;
             if is_leader && keys.is_partly_read() {
                 return keys.end_round(is_global, round, false, locked);
             }

@@ -11,14 +11,13 @@
 //! replies   a list of `Completion`, in postcard
 //! ```
 //!
-//! Version 2 is written until all members read version 3.
+//! Version 2 is only read.
 
 use std::collections::BTreeMap;
 
-use annulus_base::codec::{Reader, put_bytes, put_u64, put_varint};
+use annulus_base::codec::{Reader, put_bytes, put_varint};
 use annulus_base::types::{Database, NodeNumber};
 use annulus_model::causality::{RecordView, Time};
-use annulus_model::membership::ProtocolLevel;
 use serde::{Deserialize, Serialize};
 
 use crate::coordinator::locking::completions::{AttemptId, Completions, OriginBounds};
@@ -149,13 +148,9 @@ impl LogContents {
     }
 
     /// Returns what to store, with the records of a `new` batch that may not be delivered yet.
-    pub(super) fn encode(&mut self, new: Option<&mut Delivery>, level: ProtocolLevel) -> LogImage {
+    pub(super) fn encode(&mut self, new: Option<&mut Delivery>) -> LogImage {
         self.deliveries.has_shrunk = false;
         self.completions.has_shrunk = false;
-        // A node that numbers its attempts has seen that all members read version 3.
-        if level < ProtocolLevel::NUMBERED_ATTEMPTS && self.completions.is_empty() && self.last_piece == 0 {
-            return LogImage { head: self.encode_without_pieces(new.as_deref()), pieces: BTreeMap::new() };
-        }
         let mut pieces = BTreeMap::new();
         let mut room = [Threshold::LogHeadBytes.get(), REPEATED_BYTES[0], REPEATED_BYTES[1]];
         let mut place = |section: &mut Section| {
@@ -181,19 +176,6 @@ impl LogContents {
             replies: self.completions.sections().map(|(last, section)| (last, place(section))).collect(),
         };
         LogImage { head: encode_after(vec![VERSION], &head), pieces }
-    }
-
-    fn encode_without_pieces(&self, new: Option<&Delivery>) -> Vec<u8> {
-        let mut out = vec![VERSION_WITHOUT_PIECES];
-        self.history.encode(&mut out);
-        put_varint(&mut out, self.flushes.len() as u64);
-        for (database, time) in &self.flushes {
-            out.push(database.0);
-            put_u64(&mut out, time.0);
-        }
-        let records = self.deliveries.batches.iter().chain(new).flat_map(Delivery::unacknowledged);
-        records.for_each(|record| record.put(&mut out));
-        out
     }
 
     /// Returns the contents without records, and the records that lock holders may still lack.
@@ -238,9 +220,8 @@ impl LogContents {
 mod tests {
     use annulus_base::types::{Database, NodeNumber};
     use annulus_model::causality::{Ballot, RecordView, Time};
-    use annulus_model::membership::ProtocolLevel;
 
-    use super::{KeyRecord, LogContents, LoggedRecord, RecoveredBatch, Section};
+    use super::{KeyRecord, LogContents, LogImage, LoggedRecord, RecoveredBatch, Section};
     use crate::coordinator::locking::completions::{AttemptId, Completion, Lookup, Serial};
     use crate::coordinator::locking::delivery::{Delivery, DeliveryResult, Nodes};
     use crate::replica::{Replica, put_record};
@@ -275,12 +256,11 @@ mod tests {
     }
 
     #[test]
-    fn version_2_is_stable() {
+    fn version_2_is_read() {
         let mut log = log_with(1);
         log.history.record(Ballot::from_words([2, 3]).expect("a ballot"), 9);
         let head = b"\x02\x01\x02\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x09\x01\x04\x05\0\0\0\0\0\0\0";
-        let mut image = log.encode(None, ProtocolLevel(1));
-        assert_eq!(image.head, [&head[..], &record_bytes()].concat());
+        let mut image = LogImage { head: [&head[..], &record_bytes()].concat(), pieces: [].into() };
         let (read, batches) = LogContents::decode(&image).expect("a log");
         assert_eq!((read.history, read.flushes), (log.history, log.flushes));
         assert_records(&batches[0], 1, &HOLDERS);
@@ -294,7 +274,7 @@ mod tests {
         let id = |counter| AttemptId { origin: NodeNumber(2), serial: Serial { incarnation: 6, counter } };
         log.completions.add(vec![Completion { id: id(7), reply: b"OK"[..].into(), unconfirmed: Vec::new() }]);
         log.completions.look_up(id(8));
-        let image = log.encode(None, ProtocolLevel::LATEST);
+        let image = log.encode(None);
         let batches = [&b"\x01\x02\x01\xac\x02\0"[..], &[record_bytes().len() as u8], &record_bytes()].concat();
         let replies = b"\x01\x02\x06\x08\0\0\x01\x02\x06\x07\0\x08\x01\x02\x06\x07\x02OK\0";
         assert_eq!(image.head, [&b"\x03\0\x01\x04\x05"[..], &batches, replies].concat());
@@ -309,7 +289,7 @@ mod tests {
         let id = |counter| AttemptId { origin: NodeNumber(2), serial: Serial { incarnation: 6, counter } };
         let reply = vec![0_u8; Threshold::LogHeadBytes.get()];
         log.completions.add(vec![Completion { id: id(7), reply: reply[..].into(), unconfirmed: Vec::new() }]);
-        let mut image = log.encode(None, ProtocolLevel::LATEST);
+        let mut image = log.encode(None);
         image.pieces.values_mut().for_each(|piece| *piece = b""[..].into());
         let (mut read, _) = LogContents::decode(&image).expect("a log");
         assert!(matches!(read.completions.look_up(id(7)), Lookup::Forgotten));
@@ -319,12 +299,12 @@ mod tests {
     #[test]
     fn records_that_stay_leave_the_head() {
         let mut log = log_with(1000);
-        let images = [(); 4].map(|()| log.encode(None, ProtocolLevel::LATEST));
+        let images = [(); 4].map(|()| log.encode(None));
         assert!(images[0].pieces.is_empty() && images[2].head.len() < 32);
         assert_eq!(images[2].pieces, images[3].pieces);
         log.deliveries.take_for(HOLDERS[0], 1);
         log.deliveries.on_result(HOLDERS[0], 1, DeliveryResult::Stored);
-        let (_, batches) = LogContents::decode(&log.encode(None, ProtocolLevel::LATEST)).expect("a log");
+        let (_, batches) = LogContents::decode(&log.encode(None)).expect("a log");
         assert_records(&batches[0], 1000, &HOLDERS[1..]);
     }
 }

@@ -41,7 +41,7 @@ pub(super) enum TxnRequest<'a> {
     Snapshot,
     /// From the executor to each member: open a view for that snapshot.
     OpenView(OpenRequest),
-    /// From an executor to a node that stores its log. This and the following ones need protocol level 2.
+    /// From an executor to a node that stores its log.
     Store(PartitionId, StoreRequest),
     /// From an origin: find the reply to this attempt, or fence it.
     LookUp(PartitionId, AttemptId),
@@ -53,13 +53,13 @@ pub(super) enum TxnRequest<'a> {
     Holder(HolderQuery),
     /// To a replica whose grants have omitted these strings. The answer has each, unless its version is gone.
     Values(Vec<ValueRequest>),
-    /// Read these keys from disk. The answer is the size of their values. It needs protocol level 3.
+    /// Read these keys from disk. The answer is the size of their values.
     Prefetch(Vec<Blob>),
-    /// From a replica on which a command starves: leave this key unlocked after the running batch. It needs protocol level 3.
+    /// From a replica on which a command starves: leave this key unlocked after the running batch.
     Pause { log: PartitionId, cell: Blob, length: Duration },
-    /// The answer is a page of chunks, or none if the collection has changed. It needs protocol level 3.
+    /// The answer is a page of chunks, or none if the collection has changed.
     SourcePage(SourceRequest),
-    /// To a replica that has locked the key. It needs protocol level 3.
+    /// To a replica that has locked the key.
     Stage(StageRequest),
 }
 
@@ -96,14 +96,13 @@ impl TxnRequest<'_> {
     }
 
     /// The log whose leader has to serve it, if any.
-    pub(super) fn led_log(&self, txns: &Transactions) -> Option<PartitionId> {
+    pub(super) fn led_log(&self) -> Option<PartitionId> {
         match self {
             TxnRequest::Resolve { log, .. }
             | TxnRequest::History(log, _)
             | TxnRequest::LookUp(log, _)
             | TxnRequest::Acknowledge(log, _) => Some(*log),
-            TxnRequest::NumberedFlush { .. } => Some(GLOBAL_LOG),
-            TxnRequest::Flush(..) | TxnRequest::Snapshot => Some(txns.global_log()),
+            TxnRequest::NumberedFlush { .. } | TxnRequest::Flush(..) | TxnRequest::Snapshot => Some(GLOBAL_LOG),
             TxnRequest::Lock(_)
             | TxnRequest::Chunks(_)
             | TxnRequest::OpenView(_)
@@ -177,7 +176,7 @@ pub(super) struct KeyRecord<'a> {
 pub(super) struct ReadLimits {
     /// A longer string is omitted.
     pub(super) max_string_bytes: u32,
-    /// Whether it answers [`KeyResponse::Deferred`] if the key would delay the others. That needs protocol level 3.
+    /// Whether it answers [`KeyResponse::Deferred`] if the key would delay the others.
     pub(super) may_defer: bool,
 }
 
@@ -292,7 +291,6 @@ pub(super) enum FlushResponse {
     NotLeader,
     Unavailable(String),
     TimedOut(String),
-    /// From protocol level 2 on.
     ScriptBusy(ScriptKind),
 }
 

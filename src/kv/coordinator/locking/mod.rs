@@ -74,7 +74,6 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use annulus_base::types::PartitionId;
 
-use crate::coordinator::cell_loader::CellLoader;
 use crate::coordinator::locking::choice::LogChoice;
 use crate::coordinator::locking::completions::Acknowledgement;
 use crate::coordinator::locking::executor::Executor;
@@ -129,10 +128,6 @@ impl Transactions {
     /// For the work that is not part of locking: quorum reads, reproposals, listings, messages, scripts and backups.
     fn coordinator(&self) -> Result<Arc<Coordinator>, Failure> {
         self.cluster.coordinator().ok_or(Failure::Stopping)
-    }
-
-    fn loader(&self) -> CellLoader<'_> {
-        CellLoader::new(&self.io, &self.cluster)
     }
 
     fn executor(&self, log: PartitionId) -> Option<&Arc<Executor>> {

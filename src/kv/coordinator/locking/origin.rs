@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use annulus_base::types::{NodeNumber, PartitionId};
-use annulus_model::membership::ProtocolLevel;
 use annulus_model::quorum::ConsistencyLevel;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -113,10 +112,10 @@ pub enum AttemptOutcome {
 }
 
 impl Transactions {
-    /// Begins an attempt on `log` for the client with this id. Returns `None` while some member cannot store replies in a log.
+    /// Begins an attempt on `log` for the client with this id.
     #[must_use]
-    pub fn begin_attempt(&self, log: PartitionId, client: u64) -> Option<ForwardedAttempt<'_>> {
-        let me = (self.cluster.level() >= ProtocolLevel::NUMBERED_ATTEMPTS).then(|| self.cluster.me())?;
+    pub fn begin_attempt(&self, log: PartitionId, client: u64) -> ForwardedAttempt<'_> {
+        let me = self.cluster.me();
         let incarnation = self.replica.incarnation().0;
         let mut table = self.attempts.0.lock();
         let serial = Serial { incarnation: incarnation.max(table.last.incarnation), counter: table.last.counter + 1 };
@@ -126,7 +125,7 @@ impl Transactions {
         attempts.is_idle = false;
         let acknowledgement = attempts.acknowledge(me, serial);
         let id = AttemptId { origin: me, serial };
-        Some(ForwardedAttempt { txns: self, header: AttemptHeader { id, log, acknowledgement, client } })
+        ForwardedAttempt { txns: self, header: AttemptHeader { id, log, acknowledgement, client } }
     }
 
     /// Reads the header of another node's attempt. Returns `None` if it is malformed.

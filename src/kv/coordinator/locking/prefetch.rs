@@ -9,6 +9,7 @@ use annulus_model::causality::RecordView;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::time::{Instant, timeout_at};
 
+use crate::coordinator::cell_loader::CellLoader;
 use crate::coordinator::cluster::ClusterStats;
 use crate::coordinator::large_copy::CopyPacer;
 use crate::coordinator::locking::message::{NoAnswer, TxnRequest};
@@ -64,7 +65,7 @@ impl Transactions {
 
     /// Reads `cells` and returns the bytes of their values. Stops once those make a transaction long.
     pub(super) async fn prefetch_locally(&self, cells: &[Blob]) -> Result<usize, Failure> {
-        let mut loader = self.loader();
+        let mut loader = CellLoader::new(&self.io, &self.cluster);
         let mut pacer = CopyPacer::default();
         let mut total = 0;
         for (index, Blob(cell)) in cells.iter().enumerate() {

@@ -15,6 +15,7 @@ use annulus_storage::Update;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::coordinator::cell_loader::CellLoader;
 use crate::coordinator::large_copy::{CopyPacer, pause_after_keys, yield_after_copy};
 use crate::coordinator::locking::message::{Exceptions, KeyRecord, KeyRequest, LockRequest, TxnRequest};
 use crate::coordinator::refusals::{refusal_for, refusal_message};
@@ -53,7 +54,7 @@ impl Transactions {
         deadline: Instant,
     ) -> PeerMessage {
         let request = postcard::from_bytes::<TxnRequest<'_>>(bytes);
-        if request.as_ref().ok().and_then(|it| it.led_log(self)).is_some_and(|log| !self.may_lead_log(log)) {
+        if request.as_ref().ok().and_then(TxnRequest::led_log).is_some_and(|log| !self.may_lead_log(log)) {
             return refusal_message(RefusalReason::NotMember, "this node cannot lead the transaction log now");
         }
         let answer = match request {
@@ -201,7 +202,7 @@ impl Transactions {
     /// Returns the locked keys whose records the store has failed to merge.
     async fn merge_committed(&self, request: &LockRequest<'_>) -> Result<Unmerged, Failure> {
         let mut unmerged = Unmerged::new();
-        let mut loader = self.loader();
+        let mut loader = CellLoader::new(&self.io, &self.cluster);
         let mut pacer = CopyPacer::default();
         // Only the log's own requests change its locks, and they are applied one at a time.
         let are_locked = self.replica.locks().are_locked_by(request.log, request.records.iter().map(|it| it.cell));

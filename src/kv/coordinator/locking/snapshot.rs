@@ -16,7 +16,7 @@ use crate::coordinator::locking::flush::flushed_databases;
 use crate::coordinator::locking::message::{NoAnswer, TxnRequest};
 use crate::coordinator::locking::{LockError, LockingTxn, TurnResult};
 use crate::coordinator::{BackupStart, BackupToken, Batch, Cluster, Coordinator, Transactions};
-use crate::replica::{DatabaseSet, Failure, Sequence};
+use crate::replica::{DatabaseSet, Failure, GLOBAL_LOG, Sequence};
 
 /// Clients wait while the nodes open their views, for this fraction of the request timeout at most.
 const OPEN_DIVISOR: u32 = 4;
@@ -93,10 +93,9 @@ impl Transactions {
     pub(crate) async fn snapshot_under_locks(&self) -> Result<BackupStart, Failure> {
         let mut attempts = 0;
         loop {
-            let log = self.global_log();
             // The leader needs up to one timeout each to lock, to commit and to unlock.
             let limit = 4 * self.cluster.options().timeout;
-            let taken = match self.ask_leader(log, limit, &TxnRequest::Snapshot).await {
+            let taken = match self.ask_leader(GLOBAL_LOG, limit, &TxnRequest::Snapshot).await {
                 None => self.take_snapshot().await,
                 Some(Ok(taken)) => taken,
                 Some(Err(NoAnswer::CannotLead)) => Err(self.cluster.no_coordinator_error().into()),
@@ -121,7 +120,7 @@ impl Transactions {
         coordinator.roles().hooks.views.check_room()?;
         let id = self.replica.next_random();
         let batch = Batch::default();
-        let mut txn = LockingTxn::new(self, self.global_log(), ConsistencyLevel::Quorum, []);
+        let mut txn = LockingTxn::new(self, GLOBAL_LOG, ConsistencyLevel::Quorum, []);
         txn.label.name = "the start of a backup";
         txn.databases = all_databases();
         let mut attempt = async || {

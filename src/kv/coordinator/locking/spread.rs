@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use annulus_base::types::{Database, Epoch, NodeNumber, PartitionId, Slot, slot_of};
-use annulus_model::membership::ProtocolLevel;
 use annulus_model::ring::Topology;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -168,10 +167,7 @@ impl Transactions {
     /// Begins a transaction on `keys`. Returns `None` if it is never spread, as in a small cluster or within one partition.
     #[must_use]
     pub fn begin_spread(&self, keys: &[(Database, &[u8])]) -> Option<SpreadTxn<'_>> {
-        if self.cluster.level() < ProtocolLevel::VOTER_LOGS
-            || self.cluster.borrow_view().topology.members().len() <= NODES_PER_EXECUTOR
-            || keys.len() > MAX_KEYS
-        {
+        if self.cluster.borrow_view().topology.members().len() <= NODES_PER_EXECUTOR || keys.len() > MAX_KEYS {
             return None;
         }
         // A transaction within one partition must not depend on the voters.

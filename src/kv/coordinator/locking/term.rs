@@ -150,7 +150,7 @@ impl ExecutorTask {
     pub(super) async fn write_log(&mut self, new: Option<&mut Delivery>) -> Result<(), WriteError> {
         let term = self.state.term.as_mut().ok_or(WriteError { failure: Failure::Deposed, may_be_written: false })?;
         let ballot = term.ballot;
-        let image = term.log.encode(new, self.cluster.level());
+        let image = term.log.encode(new);
         yield_after_copy(image.head.len()).await;
         let written = self.log().write(ballot, &image).await;
         if let Err(error) = &written {

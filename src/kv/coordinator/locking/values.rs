@@ -5,6 +5,7 @@ use annulus_model::causality::{Actor, Dot, RecordView, Time};
 use futures_util::future::try_join_all;
 use serde::{Deserialize, Serialize};
 
+use crate::coordinator::cell_loader::CellLoader;
 use crate::coordinator::large_copy::CopyPacer;
 use crate::coordinator::locking::batch::OpenBatch;
 use crate::coordinator::locking::message::TxnRequest;
@@ -88,7 +89,7 @@ impl Transactions {
 
     /// Returns the string for each of `requests`, unless its version is gone. Their grants have waited for them to be durable.
     pub(super) async fn read_values(&self, requests: &[ValueRequest]) -> Result<Vec<Option<Blob>>, Failure> {
-        let mut loader = self.loader();
+        let mut loader = CellLoader::new(&self.io, &self.cluster);
         let mut pacer = CopyPacer::default();
         let mut values = Vec::with_capacity(requests.len());
         for (index, request) in requests.iter().enumerate() {

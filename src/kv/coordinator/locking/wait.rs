@@ -81,15 +81,10 @@ impl Transactions {
         Ok(())
     }
 
-    /// Waits for the records of all transactions that may have been acknowledged, before keys are listed or counted.
+    /// Waits for the records of those `blockers` that may have been acknowledged, as before keys are listed or counted.
     ///
     /// A batch that has locked whole databases is exempt, because it may be the one that lists the keys. It is
     /// acknowledged only after its release. So is one that its executor has not begun to commit since this call.
-    pub(in crate::coordinator) async fn await_locked_keys(&self) -> Result<(), Failure> {
-        self.await_key_locks(self.replica.locks().all()).await
-    }
-
-    /// Like [`Transactions::await_locked_keys`], for `blockers` only.
     pub(crate) async fn await_key_locks(&self, blockers: Blockers) -> Result<(), Failure> {
         let begun = Instant::now();
         for locks in blockers.iter().filter(|locks| !locks.has_databases()) {
@@ -130,12 +125,6 @@ impl Transactions {
         self.acknowledge_idle_logs();
         self.clean_up_logs();
         self.maintain_logs();
-    }
-
-    /// The number of transaction logs that hold locks on this node.
-    #[must_use]
-    pub fn lock_holders(&self) -> usize {
-        self.replica.locks().holders()
     }
 
     /// Asks the leader of the locks' log for its state. It recovers the log first if the executor has changed.

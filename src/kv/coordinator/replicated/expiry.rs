@@ -10,7 +10,6 @@ use std::pin::pin;
 
 use annulus_base::types::NodeNumber;
 use annulus_model::causality::Time;
-use annulus_model::membership::ProtocolLevel;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -96,14 +95,14 @@ impl SegmentRun<'_> {
         let mut confirming = pin!(async {
             let is_confirmed = match leader {
                 Some(node) if node == cluster.me() => coordinator.confirm_expiries(cluster, &keys).await.is_ok(),
-                Some(node) if cluster.level() >= ProtocolLevel::LEADER_REQUESTS => {
+                Some(node) => {
                     let request = LeaderRequest::ConfirmExpiries(keys.clone());
                     let limit = cluster.options().timeout;
                     coordinator.roles().leader.call_with_timeout(node, limit, &request).await.is_some()
                 }
-                _ => false,
+                None => false,
             };
-            // A reproposal costs more, but any replica of any release can run it.
+            // A reproposal costs more, but any replica can run it.
             if !is_confirmed && let Err(failure) = coordinator.repropose(cluster, keys.clone()).await {
                 tracing::debug!(%failure, "cannot confirm now that keys have expired");
                 sleep(RETRY_PAUSE).await;

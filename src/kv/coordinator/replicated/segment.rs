@@ -205,13 +205,6 @@ impl<'a> BatchSegment<'a> {
                 matches!(operation.action, Action::Write { .. } | Action::Delete | Action::RemoveCovered { .. });
             // Only the sender can restate the condition.
             let goes_back = self.is_routed && (!is_plain || self.is_conditional);
-            // Below protocol level 3, the receiver of a forwarded DEL runs it as an update.
-            let members = match operation.action {
-                Action::Delete if levels.write.is_global_quorum() => {
-                    self.cluster.leader_candidates(self.view.placement(partition))
-                }
-                _ => members,
-            };
             return if goes_back { Err(Failure::NotFirst) } else { Ok(OpPlan::Remote(members)) };
         }
         let need = self.read_need(new, reachable);

@@ -11,7 +11,6 @@
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
 
 use annulus_base::types::{Database, Epoch, NodeNumber, slot_of};
 use annulus_model::causality::{Derivation, RecordView, Time, has_kinds};
@@ -22,6 +21,7 @@ use tokio::time::Instant;
 
 use crate::coordinator::cluster::EPOCH_PAUSE;
 use crate::coordinator::cluster::{Cluster, ClusterStats, ClusterView, NodeOrder, UNSEEN_WRITE_WAIT};
+use crate::coordinator::peer_calls::RECONNECT_WINDOW;
 use crate::coordinator::receipt::{Receipt, ReplicaAnswer};
 use crate::coordinator::replicated::RETRY_PAUSE;
 use crate::coordinator::replicated::in_flight::{
@@ -90,9 +90,6 @@ impl PendingWrite {
         true
     }
 }
-
-/// For how long after a write starts it is resent to unreachable replicas.
-const RECONNECT_WINDOW: Duration = Duration::from_millis(500);
 
 /// The local write of one operation.
 pub(super) struct LocalWrite<'a> {

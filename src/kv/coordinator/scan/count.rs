@@ -47,7 +47,7 @@ impl Coordinator {
             let is_all_here = shares.is_empty() && range == (0..SLOTS);
             let asks = shares.into_iter().map(|(node, slots)| (node, KeyCountRequest { database, slots }.message()));
             let pending = round.send(&view, asks.collect())?;
-            self.roles().txns.await_locked_keys().await?;
+            self.roles().txns.await_key_locks(self.replica.locks().all()).await?;
             let count = |slots: SlotSet| slots.iter().map(|slot| self.replica.live_count_in(slot, database)).sum();
             let own = if is_all_here { self.replica.live_count(database) } else { own.map_or(0, count) };
             let read = &mut |_, answer: PeerResponse<'_>| match answer {

@@ -26,7 +26,6 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use annulus_base::types::{Database, Lsn, SLOTS, Slot};
-use annulus_model::membership::ProtocolLevel;
 use annulus_model::quorum::ConsistencyLevel;
 use tokio::time::Instant;
 
@@ -155,7 +154,7 @@ impl Coordinator {
 impl Coordinator {
     /// A page of this node's keys.
     async fn local_page(&self, order: PageQuery) -> Result<Page, Failure> {
-        self.roles().txns.await_locked_keys().await?;
+        self.roles().txns.await_key_locks(self.replica.locks().all()).await?;
         let replica = Arc::clone(&self.replica);
         self.io.on_pool(move || replica.page(&order)).await
     }
@@ -307,8 +306,7 @@ impl<'a> ClusterScan<'a> {
         let mut order = self.round.order();
         let of_all = self.window_of_all(&view, from);
         let is_optional = of_all.is_some();
-        let is_majority = self.unverified.is_some() && !is_optional && self.level != ConsistencyLevel::All;
-        let with_tombstones = is_majority && self.cluster.level() >= ProtocolLevel::ORDERED_READS;
+        let with_tombstones = self.unverified.is_some() && !is_optional && self.level != ConsistencyLevel::All;
         let window = of_all.map_or_else(|| next_window(&view, self.level, self.max_nodes, from, &mut order), Ok);
         let window = window.map_err(|short| self.round.shortfall_error(&view, &short))?;
         let range = range.start..range.end.min(cursor_of(window.end_slot));

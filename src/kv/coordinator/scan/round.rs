@@ -9,13 +9,12 @@ use annulus_model::ring::PartitionPlacement;
 use tokio::time::{Instant, timeout};
 
 use crate::coordinator::cluster::{ClusterStats, EPOCH_PAUSE, ReachabilityCache};
+use crate::coordinator::peer_calls::LIVENESS_INTERVAL;
 use crate::coordinator::{Cluster, ClusterView, Coordinator, PendingResponse};
 use crate::peer::CallContext;
 use crate::replica::{Failure, Page};
 use crate::wire::{Frame, KeyPageResponse, PeerMessage, PeerResponse, RefusalReason};
 
-/// Interval between liveness checks of a member that has not answered yet.
-const LIVENESS_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The page that one member returned.
 #[derive(Debug, Default)]

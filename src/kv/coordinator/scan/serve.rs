@@ -23,7 +23,8 @@ impl MemberService {
 
     /// Returns the number of local keys in the requested slots.
     pub(in crate::coordinator) async fn serve_count(&self, ask: &KeyCountRequest) -> PeerMessage {
-        if let Err(failure) = self.coordinator().roles().txns.await_locked_keys().await {
+        let blockers = self.coordinator().replica().locks().all();
+        if let Err(failure) = self.coordinator().roles().txns.await_key_locks(blockers).await {
             return failure_message(&failure);
         }
         let replica = self.coordinator().replica();

@@ -234,7 +234,6 @@ impl LossRepair {
             let has_any = || self.lost.iter().any(|partition| has_both(topology.partition(*partition)));
             is_complete &= is_synced && (self.compared.contains(&node) || !has_any());
         }
-        replica.update_repair_progress(self.loss, |progress| progress.compared.extend(&self.compared));
         replica.set_repair_stalled(self.is_stalled(now));
         let awaits_log = topology.stores_global_log(me) && replica.global_log_loss().is_some();
         if is_complete && !awaits_log {

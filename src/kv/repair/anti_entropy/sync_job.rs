@@ -252,7 +252,7 @@ impl SyncJob {
     /// Leaves out the records up to the purge floor, as far as that is safe. Call it before the first step.
     pub(crate) fn incremental(mut self, replica: &Replica) -> Self {
         let is_complete = self.is_complete_until(replica, self.diff.common().floor);
-        self.diff.set_incremental(is_complete && replica.has_incremental_syncs());
+        self.diff.set_incremental(is_complete);
         self
     }
 
@@ -264,7 +264,7 @@ impl SyncJob {
         if self.has_gaps && copy.is_none() && replica.is_pending(self.partition) {
             self.ingest = Some(JobIngest::new(self.partition));
         }
-        if self.has_gaps && replica.has_incremental_syncs() {
+        if self.has_gaps {
             self.recorder = copy.is_none().then(CopyRecorder::new);
             self.copy = copy;
         }

@@ -61,7 +61,15 @@ impl TestMember {
         let node_id = candidacy.id();
         let cluster_id = ClusterId([7; 20]);
         let secret = Secret([3; 32]);
-        let membership = Membership { node_id, node_number: node, cluster_id, secret, layout, topology: None };
+        let membership = Membership {
+            node_id,
+            node_number: node,
+            cluster_id,
+            secret,
+            layout,
+            topology: None,
+            formats: annulus_model::membership::ProtocolLevel::OLDEST.formats(),
+        };
         let ledger = candidacy.become_member(membership).expect("a sound disk");
         let actor = ledger.raise(env.clock.wall_ms()).expect("a sound disk");
         let floors = PurgeFloors::new(&ledger.facts());

@@ -7,7 +7,6 @@ use std::time::Duration;
 use annulus_base::types::Database;
 use annulus_env::worker::Worker;
 use annulus_model::causality::{Actor, Context, Dot, RecordView, Time, Version, overwrite};
-use annulus_model::membership::ProtocolLevel;
 use annulus_model::ring::Topology;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -92,23 +91,19 @@ fn retried_sync_fsyncs_what_was_received_before() {
 /// The first member has a record below its floor, which the second does not have. Only a loss of data can cause that.
 #[test]
 fn sync_skips_records_below_the_floor_only_if_both_sides_have_fenced_and_lost_nothing() {
-    for (level, has_fenced, has_lost, transferred) in
-        [(3, true, false, 0), (2, true, false, 1), (3, false, false, 1), (3, true, true, 1)]
-    {
+    for (has_fenced, has_lost, transferred) in [(true, false, 0), (false, false, 1), (true, true, 1)] {
         let topology = Topology::uniform(2, 2);
         let members = [1, 2].map(|number| TestMember::new(number, &topology));
         members[0].put(KEY, 5);
         for member in &members[..=usize::from(has_fenced)] {
             let replica = &member.replica;
-            let formats = ProtocolLevel(level).formats();
-            replica.ledger().update(|facts| facts.formats = formats).unwrap();
             let partition = replica.partition_of(Database(0), KEY.as_bytes());
             replica.purge_step(PurgeStep::Floor, AWAY, Time::from_ms(10), &[partition]).unwrap();
         }
         if has_lost {
             members[1].replica.mark_restored().unwrap();
         }
-        assert_eq!(run_job(&members, &topology, || false), transferred, "{level} {has_fenced} {has_lost}");
+        assert_eq!(run_job(&members, &topology, || false), transferred, "{has_fenced} {has_lost}");
         assert_eq!(members[1].has(KEY), transferred > 0);
     }
 }
@@ -125,9 +120,6 @@ impl CopyTest {
     fn new() -> CopyTest {
         let topology = Topology::uniform(3, 3);
         let [new, source, other] = [1, 2, 3].map(|number| TestMember::new(number, &topology));
-        for member in [&new, &source, &other] {
-            member.replica.ledger().update(|facts| facts.formats = ProtocolLevel::LATEST.formats()).unwrap();
-        }
         new.replica.mark_restored().unwrap();
         source.put(KEY, 5);
         other.put(KEY, 5);

@@ -136,7 +136,6 @@ fn round_without_a_floor_is_repeated_once_after_a_restart() {
     let (partition, fence) = four.fence_only_others();
     four.purge();
     four.gc = start_gc(&four.members, &four.hints, &four.topology);
-    four.gc.small_store_bytes = 0;
     let floors = [(); 2].map(|()| {
         four.advance(INTERVAL);
         four.purge();
@@ -169,7 +168,6 @@ fn round_in_which_only_the_runner_did_not_fence_is_repeated_after_a_restart() {
     }
     assert!(!are_fences_equal());
     four.gc = start_gc(&four.members, &four.hints, &four.topology);
-    four.gc.small_store_bytes = 0;
     four.advance(INTERVAL);
     four.purge();
     assert!(are_fences_equal());

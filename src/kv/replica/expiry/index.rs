@@ -16,9 +16,6 @@
 //! Invariant: the sealed time is never before a cursor, whether in memory or stored.
 //!
 //! Invariant: once the engine skips a damaged table, no cursor is stored without all partitions as unindexed.
-//!
-//! Invariant: the progress is stored only at [`ProtocolLevel::EXPIRY_INDEX`]. *Breaks otherwise:* the node goes back to a
-//! release that ignores the index, and the keys that it writes meanwhile are never reaped.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,7 +24,6 @@ use std::time::Duration;
 use annulus_base::codec::{Reader, put_u16, put_varint};
 use annulus_base::types::{Database, PartitionId, SLOTS};
 use annulus_model::collection::chunks::CHUNK_TAG;
-use annulus_model::membership::ProtocolLevel;
 use annulus_storage::{DueChanges, DueEntry, DueTime, Engine, ScanLimit, TableRepair, Update};
 use parking_lot::Mutex;
 
@@ -204,7 +200,7 @@ impl Replica {
     }
 
     fn is_index_progress_stored(&self) -> bool {
-        self.expiry.index.progress.lock().stored_at.is_some() || !self.may_store_index_progress()
+        self.expiry.index.progress.lock().stored_at.is_some()
     }
 
     /// Like [`Replica::store_index_progress`], and then replaces a table in which only the index is damaged.
@@ -217,10 +213,6 @@ impl Replica {
         }
     }
 
-    fn may_store_index_progress(&self) -> bool {
-        ProtocolLevel::from_formats(self.ledger.facts().formats) >= ProtocolLevel::EXPIRY_INDEX
-    }
-
     /// Stores the progress if it has changed enough. No entry may be left before `cursor_ms`. After a failure, the stored
     /// progress is still valid, and the next call tries again. May block on disk.
     fn store_index_progress(&self, cursor_ms: u64) {
@@ -230,7 +222,7 @@ impl Replica {
         let is_recent = progress.stored_at.is_some_and(|(changes, partitions_read)| {
             added + removed < changes + CHANGES_PER_SAVE && partitions_read == progress.partitions_read
         });
-        if is_recent && progress.stored_ms <= cursor_ms || !self.may_store_index_progress() {
+        if is_recent && progress.stored_ms <= cursor_ms {
             return;
         }
         let value = progress.encode(cursor_ms, progress.entries(&self.engine));
@@ -259,7 +251,7 @@ impl Replica {
         }
         progress.scan = None;
         index.publish(&progress);
-        if !repair.lost().is_empty() && self.may_store_index_progress() {
+        if !repair.lost().is_empty() {
             repair.overwrite(&PROGRESS_KEY, &[], &progress.encode(progress.stored_ms, progress.entries(&self.engine)));
         }
         progress

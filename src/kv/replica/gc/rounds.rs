@@ -311,12 +311,6 @@ impl Replica {
         }
     }
 
-    /// Whether tombstones make up much of the data of `partition`.
-    #[must_use]
-    pub(crate) fn has_many_tombstones(&self, partition: PartitionId) -> bool {
-        self.engine.is_spent(&self.partition_range(partition))
-    }
-
     /// Whether `partition` has been written since its floor was set.
     #[must_use]
     pub(crate) fn has_writes_above_floor(&self, partition: PartitionId) -> bool {

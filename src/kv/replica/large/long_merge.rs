@@ -70,7 +70,7 @@ fn is_long_delta(delta: &Delta<'_>, mine: &RecordView<'_>) -> bool {
             let count =
                 mine.versions().find(|own| own.dot == dot).and_then(|base| large_count(base.kind, base.payload));
             let max_edits = Threshold::ShortDeltaEdits.get();
-            count > Some(delta.count.saturating_add(Threshold::ShortRemovedElements.get()))
+            count > Some(delta.count.saturating_add(Threshold::ShortChangedChunks.get()))
                 || delta.edits.len() > max_edits && decode_edits(delta.edits).nth(max_edits).is_some()
         }
     }

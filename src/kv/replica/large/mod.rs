@@ -178,8 +178,6 @@ pub struct LargeStore {
     // Size limits above which collections are split into chunks.
     pub(super) chunk_limits: ChunkLimits,
     is_replicated: AtomicBool,
-    has_chunked_strings: AtomicBool,
-    has_long_values: AtomicBool,
     pub(crate) uploads: Uploads,
     built_bytes: AtomicU64,
     // Chunks that waiting operations need from disk.
@@ -219,8 +217,6 @@ impl LargeStore {
             max_pair_bytes,
             chunk_limits: ChunkLimits::new(INLINE_BYTES, max_pair_bytes),
             is_replicated: AtomicBool::new(false),
-            has_chunked_strings: AtomicBool::new(false),
-            has_long_values: AtomicBool::new(false),
             max_string_bytes: 0,
             built_bytes: AtomicU64::new(0),
             uploads: Uploads::new(secret),

@@ -7,7 +7,6 @@
 use std::cell::{Cell, RefCell};
 use std::fmt;
 use std::ops::Range;
-use std::sync::atomic::Ordering;
 
 use annulus_base::types::ValueKind;
 use annulus_model::collection::ExternalValue;
@@ -122,26 +121,10 @@ pub(super) fn apply_edits(
 }
 
 impl LargeStore {
-    /// Whether strings may be split, and stream consumers may have two timestamps.
-    #[must_use]
-    pub fn has_chunked_strings(&self) -> bool {
-        self.has_chunked_strings.load(Ordering::Relaxed)
-    }
-
-    /// Allows those two formats. Call it once all members can read them.
-    pub fn allow_chunked_strings(&self) {
-        self.has_chunked_strings.store(true, Ordering::Relaxed);
-    }
-
-    /// Allows long and sparse strings, external values and uploads. Call it once all members can read them.
-    pub fn allow_long_values(&self) {
-        self.has_long_values.store(true, Ordering::Relaxed);
-    }
-
     /// The limit for a string or a field's value, if that may exceed the limit for pairs.
     #[must_use]
     pub fn max_string_bytes(&self) -> Option<usize> {
-        Some(self.max_string_bytes).filter(|limit| *limit > 0 && self.has_long_values.load(Ordering::Relaxed))
+        (self.max_string_bytes > 0).then_some(self.max_string_bytes)
     }
 
     /// Like [`LargeStore::max_string_bytes`], for a key with a name of `key_bytes`.
@@ -162,10 +145,6 @@ impl LargeStore {
         }
     }
 
-    fn fits_chunks(&self, bytes: usize) -> bool {
-        bytes <= MAX_SPLIT_BYTES || self.has_long_values.load(Ordering::Relaxed)
-    }
-
     /// Whether an edit that changes the length of a whole string from `old` to `new` splits it.
     #[inline]
     pub(in crate::replica) fn should_split_string(&self, old: usize, new: usize) -> bool {
@@ -173,7 +152,7 @@ impl LargeStore {
             Some(_) => (STRING_FACTOR * self.chunk_limits.other).min(self.max_pair_bytes / 2),
             None => STRING_FACTOR * self.chunk_limits.other,
         };
-        new > inline_limit && old <= MAX_SPLIT_BYTES && self.fits_chunks(new) && self.has_chunked_strings()
+        new > inline_limit && old <= MAX_SPLIT_BYTES
     }
 
     /// Applies `patches` to `string`, and returns them as edits.
@@ -185,7 +164,7 @@ impl LargeStore {
     ) -> Result<Vec<u8>, MissingChunk> {
         let mut edits = Vec::new();
         for Patch { offset, bytes } in patches {
-            if *offset >= string.bytes() + MIN_GAP_BYTES && self.has_long_values.load(Ordering::Relaxed) {
+            if *offset >= string.bytes() + MIN_GAP_BYTES {
                 string.extend(*offset, store)?;
                 CollectionEdit::Extend(*offset).encode(&mut edits);
             }
@@ -241,14 +220,10 @@ impl LargeStore {
             large = Some(self.start_large(store, result.kind, &whole, now, newest)?);
         }
         if let Some(LargeValue::String(mut string)) = large {
-            if self.fits_chunks(len) {
-                let edits = self.patch_chunks(&mut string, &patches, store).map_err(|miss| store.error_for(miss))?;
-                string.encode(&mut result.value);
-                let delta =
-                    if whole.is_empty() { ElementChange::Edits(edits) } else { ElementChange::Split(whole, edits) };
-                return Ok(UpdateResult { chunks: store.finish(result.kind), delta, ..result });
-            }
-            whole = string.slice(0..len, store).map_err(|miss| store.error_for(miss))?;
+            let edits = self.patch_chunks(&mut string, &patches, store).map_err(|miss| store.error_for(miss))?;
+            string.encode(&mut result.value);
+            let delta = if whole.is_empty() { ElementChange::Edits(edits) } else { ElementChange::Split(whole, edits) };
+            return Ok(UpdateResult { chunks: store.finish(result.kind), delta, ..result });
         }
         check_pair_size(self.max_pair_bytes, key_bytes + len)?;
         patches.iter().for_each(|patch| overwrite(&mut whole, patch.offset, &patch.bytes));

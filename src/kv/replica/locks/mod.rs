@@ -25,22 +25,21 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::grace::MAX_REQUEST_TIMEOUT;
 use crate::planted::Bug;
 use crate::replica::key::key_head;
 use crate::replica::{Failure, Replica};
 
 /// The transaction log for keys of several partitions, and for whole databases. It is no partition: the voters store it.
 pub const GLOBAL_LOG: PartitionId = PartitionId(u16::MAX);
-/// The log that takes its place until all members have protocol level 2.
-pub const LEVEL_1_GLOBAL_LOG: PartitionId = PartitionId(0);
+/// The log that took its place up to release 0.2.0. Its locks and records may still be on disk.
+pub(crate) const LEVEL_1_GLOBAL_LOG: PartitionId = PartitionId(0);
 /// How many logs the voters store: the global one, and the auxiliary ones for spread transactions. Their numbers count down.
 /// All members must agree on it, because a change of the voters moves these logs.
 pub(crate) const VOTER_LOGS: u16 = 7;
 
 /// The table keeps room for this many keys after a larger batch.
 const KEPT_CAPACITY: usize = 8192;
-/// For how long the keys of a long batch are remembered: the highest request timeout.
-const RELEASED_TTL: Duration = Duration::from_secs(5);
 
 /// Whether `log` may lock databases, and queues behind other logs.
 pub(crate) fn is_global_log(log: PartitionId) -> bool {
@@ -271,7 +270,7 @@ impl LockTable {
 }
 
 /// The locks of all transaction logs on this replica.
-pub(crate) struct KeyLocks {
+pub struct KeyLocks {
     /// The number of logs that hold locks. Without transactions, a command loads only this.
     holders: AtomicUsize,
     table: Mutex<LockTable>,
@@ -294,7 +293,8 @@ impl KeyLocks {
 
     /// The number of logs that hold locks here.
     #[inline]
-    pub(crate) fn holders(&self) -> usize {
+    #[must_use]
+    pub fn holders(&self) -> usize {
         self.holders.load(Ordering::Acquire)
     }
 
@@ -357,7 +357,7 @@ impl KeyLocks {
 
     /// Counts one more period for all locks, and returns those that have lasted `periods` or more.
     pub(crate) fn age(&self, periods: u32) -> Blockers {
-        self.table.lock().released.retain(|released| released.at.elapsed() < RELEASED_TTL);
+        self.table.lock().released.retain(|released| released.at.elapsed() < MAX_REQUEST_TIMEOUT);
         self.all().into_iter().filter(|locks| locks.age.fetch_add(1, Ordering::Relaxed) >= periods).collect()
     }
 
@@ -462,7 +462,7 @@ impl KeyLocks {
 impl Replica {
     /// The locks of transactions on this replica.
     #[inline]
-    pub(crate) fn locks(&self) -> &KeyLocks {
+    pub fn locks(&self) -> &KeyLocks {
         &self.locks
     }
 

@@ -122,7 +122,7 @@ impl Overlay {
 
 impl BuildScope for OverlayCells<'_> {
     fn allows_builds(&self) -> bool {
-        self.overlay.may_stage
+        true
     }
 
     fn check_space(&self, cell: &[u8]) -> Result<(), Failure> {

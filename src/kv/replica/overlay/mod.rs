@@ -190,10 +190,6 @@ pub(crate) struct Overlay {
     omitted_keys: usize,
     /// Bytes of omitted strings that were added, or are being fetched.
     pub(crate) value_bytes: usize,
-    /// Whether all replicas can apply a record that omits its string.
-    pub(crate) may_commit_omitted: bool,
-    /// Whether they can stage a version.
-    pub(crate) may_stage: bool,
     /// The local copies of chunk sets that other replicas store.
     copied_sources: BTreeMap<ChunkSetKey, Arc<SparedSet>>,
     /// Bytes of omitted strings that replicas store again for the finished transactions.
@@ -234,8 +230,6 @@ impl Overlay {
             keys,
             omitted_keys: 0,
             value_bytes: 0,
-            may_commit_omitted: false,
-            may_stage: false,
             copied_sources: BTreeMap::new(),
             finished_rewrites: 0,
             sorted_keys: BTreeSet::new(),

@@ -98,9 +98,7 @@ impl Overlay {
         // A key that was only read is written too if its lock holders are not in sync, or if it has just expired.
         let is_needed = |cell: &&[u8]| {
             let Some(record) = self.partial_record(cell) else { return false };
-            let may_omit = self.keys.get(cell).is_some_and(|key| key.is_in_sync)
-                && (self.may_commit_omitted || !self.is_written(cell))
-                && has_one_version(record);
+            let may_omit = self.keys.get(cell).is_some_and(|key| key.is_in_sync) && has_one_version(record);
             !may_omit && !OmittedString::in_record(record).is_empty()
         };
         let needed: Vec<Vec<u8>> = self.attempt.cells().filter(is_needed).map(<[u8]>::to_vec).collect();

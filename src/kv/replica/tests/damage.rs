@@ -5,10 +5,9 @@ use std::path::Path;
 use annulus_base::types::Database;
 use annulus_env::worker::Worker as _;
 use annulus_model::causality::Time;
-use annulus_model::membership::ProtocolLevel;
 
 use crate::replica::eviction::SampleCursors;
-use crate::replica::tests::expiry_index::{HOUR_MS, after, at_level, remove_entries, set_keys};
+use crate::replica::tests::expiry_index::{HOUR_MS, after, remove_entries, restarted, set_keys};
 use crate::replica::tests::harness::TestReplica;
 use crate::replica::{CacheLimit, EvictionOrder, Replica};
 
@@ -42,9 +41,8 @@ fn repair(node: &TestReplica) {
 
 #[test]
 fn expiry_passes_damage_and_comes_back_after_its_repair() {
-    // Below this level, every start builds the index.
-    for (level, is_indexed) in [(ProtocolLevel(2), false), (ProtocolLevel::LATEST, true)] {
-        let node = at_level(level);
+    for is_indexed in [false, true] {
+        let node = restarted();
         set_keys(&node, PREFIX, 0..KEYS, Some(HOUR_MS));
         if !is_indexed {
             remove_entries(&node);
@@ -53,11 +51,11 @@ fn expiry_passes_damage_and_comes_back_after_its_repair() {
         after(&mut node, 0);
         assert!(is_indexed || node.replica.engine().damage().len() == 1);
         after(&mut node, 2 * HOUR_MS);
-        assert_eq!(node.count(0), unreadable_keys(&node), "{level:?}");
+        assert_eq!(node.count(0), unreadable_keys(&node), "{is_indexed}");
         assert_eq!(node.replica.describe_scans(), Vec::<String>::new());
         let scanned = node.scanned();
         after(&mut node, HOUR_MS);
-        assert_eq!((node.scanned(), node.reaper_field("unindexed_partitions")), (scanned, 1), "{level:?}");
+        assert_eq!((node.scanned(), node.reaper_field("unindexed_partitions")), (scanned, 1), "{is_indexed}");
         repair(&node);
         assert_eq!((after(&mut node, 0), node.reaper_field("unindexed_partitions")), ((0, 0), 0));
     }
@@ -65,7 +63,7 @@ fn expiry_passes_damage_and_comes_back_after_its_repair() {
 
 #[test]
 fn interrupted_flush_ends_in_spite_of_damage() {
-    let node = at_level(ProtocolLevel::LATEST);
+    let node = restarted();
     set_keys(&node, PREFIX, 0..KEYS, None);
     let mut node = damage(node);
     let time = Time::from_ms(node.now_ms() + 100);
@@ -84,7 +82,7 @@ fn interrupted_flush_ends_in_spite_of_damage() {
 
 #[test]
 fn cache_mode_measures_and_samples_the_keys_behind_damage() {
-    let node = at_level(ProtocolLevel::LATEST);
+    let node = restarted();
     set_keys(&node, PREFIX, 0..KEYS, None);
     let node = damage(node);
     let limit = CacheLimit { max_bytes: 1, order: EvictionOrder::Random, is_volatile: false, is_agreed: true };
@@ -100,7 +98,7 @@ fn cache_mode_measures_and_samples_the_keys_behind_damage() {
 
 #[test]
 fn view_of_a_backup_reports_damage() {
-    let node = at_level(ProtocolLevel::LATEST);
+    let node = restarted();
     set_keys(&node, PREFIX, 0..KEYS, None);
     let node = damage(node);
     let view = node.replica.engine().read_view().expect("a sound disk");

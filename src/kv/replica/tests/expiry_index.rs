@@ -7,7 +7,6 @@ use annulus_base::types::{Database, slot_of};
 use annulus_env::worker::Worker;
 use annulus_env::{Disk as _, OpenMode};
 use annulus_model::causality::Context;
-use annulus_model::membership::ProtocolLevel;
 use annulus_storage::{DueEntry, ScanLimit, ScanRange};
 
 use crate::replica::tests::harness::{TestReplica, key_set};
@@ -16,13 +15,8 @@ use crate::replica::{Action, Operand, Replica};
 
 pub(super) const HOUR_MS: u64 = 3_600_000;
 
-fn set_level(node: &TestReplica, level: ProtocolLevel) {
-    node.ledger.update(|facts| facts.formats = level.formats()).expect("a sound disk");
-}
-
-pub(super) fn at_level(level: ProtocolLevel) -> TestReplica {
+pub(super) fn restarted() -> TestReplica {
     let node = TestReplica::fresh(1);
-    set_level(&node, level);
     node.advance(10_000);
     node.restart()
 }
@@ -57,7 +51,7 @@ pub(super) fn after(node: &mut TestReplica, ms: u64) -> (u64, u64) {
 #[test]
 fn expiry_reads_two_entries_per_key_at_any_size() {
     for others in [400, 4000] {
-        let mut node = at_level(ProtocolLevel::LATEST);
+        let mut node = restarted();
         set_keys(&node, "kept", 0..others / 2, None);
         set_keys(&node, "later", 0..others / 2, Some(9 * HOUR_MS));
         set_keys(&node, "due", 0..100, Some(2 * HOUR_MS));
@@ -73,7 +67,7 @@ fn expiry_reads_two_entries_per_key_at_any_size() {
 
 #[test]
 fn only_a_new_or_earlier_ttl_adds_an_entry() {
-    let mut node = at_level(ProtocolLevel::LATEST);
+    let mut node = restarted();
     let added = |node: &TestReplica| node.replica.engine().due_changes().added;
     set_keys(&node, "plain", 0..10, None);
     assert_eq!(added(&node), 0);
@@ -92,7 +86,7 @@ fn only_a_new_or_earlier_ttl_adds_an_entry() {
 
 #[test]
 fn ttl_that_is_jittered_or_set_separately_reuses_its_entry() {
-    let mut node = at_level(ProtocolLevel::LATEST);
+    let mut node = restarted();
     for round in 0..300 {
         set_keys(&node, "jittered", 0..1, Some(300_000 + round % 2 * 30_000));
         set_keys(&node, "separate", 0..1, None);
@@ -106,7 +100,7 @@ fn ttl_that_is_jittered_or_set_separately_reuses_its_entry() {
 
 #[test]
 fn key_that_is_set_again_before_it_is_reaped_expires_on_time() {
-    let mut node = at_level(ProtocolLevel::LATEST);
+    let mut node = restarted();
     for expired in 1..=3 {
         set_keys(&node, "k", 0..1, Some(1000));
         assert_eq!((after(&mut node, 1100), node.replica.expiry().expired()), ((0, 1), expired));
@@ -115,8 +109,8 @@ fn key_that_is_set_again_before_it_is_reaped_expires_on_time() {
 
 #[test]
 fn transactions_and_merges_add_entries() {
-    let mut node = at_level(ProtocolLevel::LATEST);
-    let sender = at_level(ProtocolLevel::LATEST);
+    let mut node = restarted();
+    let sender = restarted();
     let write = Action::Write { value: Operand::default(), expiry: Some(node.now_ms() + 1000) };
     // The index lies in the shard of the last partition.
     let is_last = |tag: &String| node.replica.layout().partition_of(slot_of(Database(0), tag.as_bytes())).0 == 255;
@@ -150,7 +144,7 @@ fn ttl_of_a_string_that_is_edited_in_place_adds_an_entry() {
         draft.expiry = Some(inputs.numbers[0].cast_unsigned());
         Effect::Touch
     };
-    let mut node = at_level(ProtocolLevel::LATEST);
+    let mut node = restarted();
     let params = Params { numbers: [(node.now_ms() + 1000).cast_signed(), 0, 0], ..Params::default() };
     let actions = [Action::Write { value: Operand::default(), expiry: None }, Action::Change(expire, params)];
     Threshold::InPlaceBytes.set(Threshold::InPlaceBytes.least());
@@ -172,8 +166,8 @@ fn ttl_of_a_string_that_is_edited_in_place_adds_an_entry() {
 
 #[test]
 fn record_that_arrives_expired_is_reaped() {
-    let mut node = at_level(ProtocolLevel::LATEST);
-    let sender = at_level(ProtocolLevel::LATEST);
+    let mut node = restarted();
+    let sender = restarted();
     set_keys(&sender, "k", 0..1, Some(1000));
     set_keys(&node, "other", 0..600, Some(1000));
     assert_eq!(after(&mut node, HOUR_MS), (0, 0));
@@ -185,7 +179,7 @@ fn record_that_arrives_expired_is_reaped() {
 
 #[test]
 fn locked_key_holds_up_no_other() {
-    let mut node = at_level(ProtocolLevel::LATEST);
+    let mut node = restarted();
     set_keys(&node, "k", 0..20, Some(1000));
     let txn = node.replica.lock_keys(&key_set(&["k7"])).expect("nobody else holds it");
     assert_eq!((after(&mut node, 1100), after(&mut node, 20_000)), ((1, 20), (1, 1)));
@@ -198,7 +192,7 @@ fn locked_key_holds_up_no_other() {
 #[test]
 fn keys_expire_after_a_power_loss_at_any_point() {
     for change in (0..120).step_by(3) {
-        let mut node = at_level(ProtocolLevel::LATEST);
+        let mut node = restarted();
         set_keys(&node, "k", 0..300, Some(1000));
         set_keys(&node, "k", 0..150, Some(HOUR_MS));
         node.sync();
@@ -218,11 +212,10 @@ fn keys_expire_after_a_power_loss_at_any_point() {
 
 #[test]
 fn old_store_is_indexed_by_one_resumable_scan() {
-    let mut node = at_level(ProtocolLevel(2));
+    let mut node = restarted();
     set_keys(&node, "old", 0..1000, Some(HOUR_MS));
     set_keys(&node, "soon", 0..1, Some(1000));
     remove_entries(&node);
-    set_level(&node, ProtocolLevel::LATEST);
     node = node.restart();
     let partitions = node.reaper_field("unindexed_partitions");
     set_keys(&node, "soon", 0..1, Some(2000));
@@ -245,23 +238,8 @@ fn old_store_is_indexed_by_one_resumable_scan() {
 }
 
 #[test]
-fn keys_written_after_a_rollback_are_indexed() {
-    let mut node = at_level(ProtocolLevel(2));
-    set_keys(&node, "before", 0..600, Some(1000));
-    assert_eq!(after(&mut node, 20_000), (0, 0));
-    set_keys(&node, "rolled back", 0..50, Some(1000));
-    remove_entries(&node);
-    node = node.restart();
-    assert_eq!(after(&mut node, 0), (50, 50));
-    set_level(&node, ProtocolLevel::LATEST);
-    node.run_reaper();
-    node = node.restart();
-    assert_eq!((after(&mut node, 20_000), node.reaper_field("arcs_read")), ((0, 0), 0));
-}
-
-#[test]
 fn old_store_on_a_full_disk_frees_its_expired_keys() {
-    let mut node = at_level(ProtocolLevel(2));
+    let mut node = restarted();
     set_keys(&node, "{k}due", 0..10, Some(1000));
     set_keys(&node, "{k}later", 0..10, Some(HOUR_MS));
     remove_entries(&node);
@@ -279,7 +257,7 @@ fn old_store_on_a_full_disk_frees_its_expired_keys() {
 
 #[test]
 fn lost_entries_are_added_again_after_a_salvage() {
-    let mut node = at_level(ProtocolLevel::LATEST);
+    let mut node = restarted();
     set_keys(&node, "k", 0..50, Some(HOUR_MS));
     remove_entries(&node);
     let mut repair = node.replica.engine().begin_repair().expect("a sound disk");
@@ -296,7 +274,7 @@ const PLACES: u64 = 16;
 
 /// Writes keys with a TTL and their entries to one table, and flips a bit in it. One more key stays in the WAL.
 fn with_damaged_table(place: u64) -> TestReplica {
-    let node = at_level(ProtocolLevel::LATEST);
+    let node = restarted();
     set_keys(&node, "a key with a long name ", 0..DAMAGED_KEYS, Some(HOUR_MS));
     node.compact();
     set_keys(&node, "unflushed", 0..1, Some(HOUR_MS));
@@ -369,7 +347,7 @@ fn repair_of_the_index_survives_a_power_loss_at_any_point() {
 #[test]
 fn entries_of_deleted_and_flushed_keys_do_not_pile_up() {
     for flushes in [false, true] {
-        let mut node = at_level(ProtocolLevel::LATEST);
+        let mut node = restarted();
         set_keys(&node, "gone", 0..6000, Some(1000 * HOUR_MS));
         if flushes {
             node.flush(&[0]).expect("a sound disk");

@@ -163,7 +163,7 @@ impl Backups {
         token: &BackupToken,
         slots: RangeInclusive<Slot>,
         cursor: &[u8],
-        mut options: BackupReadOptions,
+        options: BackupReadOptions,
         encode_piece: EncodePiece,
     ) -> Result<BackupPage, Failure> {
         let first = slot_key(slots.start().0);
@@ -179,12 +179,6 @@ impl Backups {
         if now.wall_ms.abs_diff(cursor.kept_ms) >= KEEP_INTERVAL_MS {
             cursor.kept_ms = now.wall_ms;
             self.keep_snapshot(token);
-        }
-        let has_level = |level| self.coordinator.cluster().is_none_or(|cluster| cluster.level() >= level);
-        // While an upgrade can be rolled back, release 0.2.0 must be able to read the backup.
-        options.with_siblings &= has_level(ProtocolLevel::BACKUP_SIBLINGS);
-        if !has_level(ProtocolLevel::INCREMENTAL_BACKUPS) {
-            options.since = None;
         }
         let me = self.own_number();
         let deadline = Instant::now() + PAGE_TIME;

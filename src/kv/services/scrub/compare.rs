@@ -20,7 +20,7 @@ use crate::replica::{
     AUDIT_STEP_BYTES, AuditGoal, AuditResult, AuditedDot, CollectionAudit, DamagedCopy, Failure, Replica, display_key,
     is_valid_key,
 };
-use crate::services::scrub::verdict::{Finding, Verdict, judge, judge_alone};
+use crate::services::scrub::verdict::{Finding, Verdict, judge};
 use crate::services::scrub::{Scrub, Scrubber};
 use crate::wire::{PeerMessage, topic};
 
@@ -91,10 +91,8 @@ impl Scrub<'_> {
             let mut undecided = Vec::new();
             for (index, cell) in cells.into_iter().enumerate() {
                 let Some(chunk_set) = audited.own[index].chunk_set else { continue };
-                let verdict = match self.have_digests() {
-                    true => judge(audited.own[index], &audited.others_of(index), replicas, asked.len() == others.len()),
-                    false => judge_alone(audited.own[index], replicas),
-                };
+                let verdict =
+                    judge(audited.own[index], &audited.others_of(index), replicas, asked.len() == others.len());
                 let is_repairable = match verdict {
                     Verdict::Sound => {
                         damaged.remove(&[cell]);
@@ -137,11 +135,6 @@ impl Scrub<'_> {
         }
     }
 
-    /// Whether the other members can be asked for their digests.
-    fn have_digests(&self) -> bool {
-        self.scrubber.cluster().is_some_and(|cluster| cluster.level() >= ProtocolLevel::ELEMENT_DIGESTS)
-    }
-
     /// Returns the number of replicas of `partition`, and the others that can be asked, beginning with the one after
     /// this node. Returns `None` if this node is no replica.
     fn other_replicas(&self, partition: PartitionId) -> Option<(usize, Vec<NodeNumber>)> {
@@ -150,8 +143,7 @@ impl Scrub<'_> {
         let replicas = nodes.len();
         let own = nodes.iter().position(|node| *node == cluster.me())?;
         nodes.rotate_left(own);
-        let can_answer = self.have_digests();
-        nodes.retain(|node| can_answer && *node != cluster.me() && cluster.is_responsive(*node));
+        nodes.retain(|node| *node != cluster.me() && cluster.is_responsive(*node));
         Some((replicas, nodes))
     }
 

@@ -19,7 +19,6 @@ use std::time::Duration;
 
 use annulus_base::types::{DATABASES, Database, SLOTS};
 use annulus_env::{Pool, Priority};
-use annulus_model::membership::ProtocolLevel;
 use annulus_storage::ScanRange;
 use futures_util::future::BoxFuture;
 use tokio::sync::oneshot;
@@ -176,10 +175,9 @@ impl Scrub<'_> {
     }
 
     fn can_compare(&self) -> bool {
-        self.scrubber.cluster().is_some_and(|cluster| {
-            cluster.level() >= ProtocolLevel::ELEMENT_DIGESTS
-                && cluster.responsive_peers().len() + 1 == cluster.view().topology.members().len()
-        })
+        self.scrubber
+            .cluster()
+            .is_some_and(|cluster| cluster.responsive_peers().len() + 1 == cluster.view().topology.members().len())
     }
 
     async fn finish_pass(&mut self) -> Result<(), Failure> {

@@ -33,14 +33,6 @@ pub(super) enum Verdict {
     Undecided,
 }
 
-/// Judges the result `own` in a cluster whose replicas cannot be asked, and are taken to be sound.
-pub(super) fn judge_alone(own: Finding, replicas: usize) -> Verdict {
-    match own.result {
-        AuditResult::Inconsistent if replicas >= MIN_REPLICAS_TO_REPAIR => Verdict::Repairable,
-        _ => judge(own, &[], replicas, true),
-    }
-}
-
 /// Judges the result `own`, given those of the `others` that were asked. `is_final` means that no more can be asked.
 pub(super) fn judge(own: Finding, others: &[Finding], replicas: usize, is_final: bool) -> Verdict {
     let (version, digest) = match own.result {
@@ -84,7 +76,7 @@ pub(super) fn judge(own: Finding, others: &[Finding], replicas: usize, is_final:
 mod tests {
     use annulus_model::causality::Time;
 
-    use super::{Finding, Verdict, judge, judge_alone};
+    use super::{Finding, Verdict, judge};
     use crate::replica::{AuditResult, AuditedDot};
 
     const INCONSISTENT: Finding = Finding { result: AuditResult::Inconsistent, chunk_set: Some(1) };
@@ -139,8 +131,7 @@ mod tests {
 
     #[test]
     fn inconsistent_copy_is_replaced_only_if_another_is_sound() {
-        assert_eq!(judge_alone(INCONSISTENT, 3), Verdict::Repairable);
-        assert_eq!(judge_alone(INCONSISTENT, 1), Verdict::Damaged);
+        assert_eq!(judge(INCONSISTENT, &[], 1, true), Verdict::Damaged);
         assert_eq!(judge(INCONSISTENT, &[], 3, true), Verdict::Undecided);
         assert_eq!(judge(INCONSISTENT, &[INCONSISTENT, UNKNOWN], 3, true), Verdict::Damaged);
         assert_eq!(judge(INCONSISTENT, &[INCONSISTENT], 3, false), Verdict::Undecided);

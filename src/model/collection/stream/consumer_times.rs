@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! both equal   varint seen
-//! otherwise    0x80 0x00 | varint seen | varint 0 or active + 1      (from protocol level 2 on)
+//! otherwise    0x80 0x00 | varint seen | varint 0 or active + 1
 //! ```
 
 use annulus_base::codec::{Reader, put_varint};

@@ -38,7 +38,7 @@ use annulus_kv::ledger::SuspectData;
 use annulus_kv::peer::{CallContext, Peers};
 use annulus_kv::repair::{decode_incarnation, incarnation_request};
 use annulus_kv::replica::{Failure, RepairProgress, Replica};
-use annulus_model::membership::{Key, ProtocolLevel};
+use annulus_model::membership::Key;
 use annulus_model::ring::{Member, Topology};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::sync::oneshot;
@@ -166,8 +166,7 @@ impl QuarantineMonitor {
             self.refresh(&mut state).await;
             let topology = Arc::clone(&self.cluster.view().topology);
             let interval = INCARNATION_INTERVAL.max(Duration::from_secs(topology.members().len() as u64));
-            let is_due =
-                incremented.elapsed() >= interval && self.cluster.level() >= ProtocolLevel::PERIODIC_INCARNATIONS;
+            let is_due = incremented.elapsed() >= interval;
             if is_due {
                 self.increment_incarnation().await;
                 incremented = Instant::now();

@@ -5,7 +5,7 @@
 //! extension  the id of its loss | a bitmap of its intact partitions, lowest first | the id of each known suspect's loss
 //! ```
 //!
-//! All parts are written by postcard. Ids and intact partitions exist only from protocol level 3 on.
+//! All parts are written by postcard.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -2,7 +2,6 @@
 //! sent once the members have agreed on the change; the partitions move afterwards, while the cluster keeps serving.
 
 use annulus_base::types::Args;
-use annulus_model::membership::ProtocolLevel;
 use annulus_model::ring::{ForecastChange, ForecastError, Topology, TopologyChange};
 
 use crate::command::cluster::ring::plan::parse_weight;
@@ -45,10 +44,6 @@ pub(super) fn plan_weight(planning: &mut PlanContext<'_>, args: Args<'_>) -> Res
 
 /// `RING REGROUP`
 pub(super) fn plan_regroup(planning: &mut PlanContext<'_>, _: Args<'_>) -> Result<()> {
-    // A standalone node has a level too: it could not be rolled back with groups in its ledger.
-    if planning.services.status().upgrade.level < ProtocolLevel::GROUPS.0 {
-        return Err(CommandError::text("ERR RING REGROUP needs protocol level 3: complete the upgrade first"));
-    }
     planning.batch.wait_for(planning.services.admin.propose_changes(vec![TopologyChange::Grouped]));
     Ok(())
 }

@@ -12,7 +12,6 @@ use annulus_kv::coordinator::{Cluster, Coordinator, Rpc};
 use annulus_kv::replica::Failure;
 use annulus_kv::topology::CurrentTopology;
 use annulus_kv::wire::{PeerMessage, topic};
-use annulus_model::membership::ProtocolLevel;
 use annulus_model::quorum::{ConsistencyLevel, lost_quorums};
 use annulus_model::ring::Topology;
 use annulus_resp::{Protocol, Reply};
@@ -107,15 +106,6 @@ fn own_report(admin: &dyn Admin, coordinator: &Coordinator, scripts: &SharedScri
 
 async fn add_peer_reports(cluster: &Cluster, reports: &mut Reports) {
     let peers = cluster.responsive_peers();
-    if cluster.level() < ProtocolLevel::DIAGNOSTICS {
-        // Release 0.2.0 cannot be asked.
-        let quarantine = cluster.quarantine();
-        for node in peers {
-            let fault = quarantine.suspects.contains_key(&node).then(|| "the node is quarantined".to_owned());
-            reports.insert(node, MemberReport { fault, ..MemberReport::default() });
-        }
-        return;
-    }
     let mut calls = REPORT.ask(cluster, &peers, &());
     while let Some((node, report)) = calls.next().await {
         reports.insert(node, report);
@@ -123,9 +113,9 @@ async fn add_peer_reports(cluster: &Cluster, reports: &mut Reports) {
 }
 
 /// Has the members that have reported test their links. Quorums cannot rely on one that fails to.
-async fn test_links(coordinator: &Coordinator, cluster: &Cluster, reports: &mut Reports) -> Links {
+async fn test_links(coordinator: &Coordinator, reports: &mut Reports) -> Links {
     let mut links = Links::default();
-    let Some(leader) = coordinator.leader().filter(|_| cluster.level() >= ProtocolLevel::LEADER_REQUESTS) else {
+    let Some(leader) = coordinator.leader() else {
         return links;
     };
     let results = join_all(reports.keys().map(|node| leader.test_links_of(*node))).await;
@@ -220,7 +210,7 @@ impl Check {
         let mut links = Links::default();
         if let Some(cluster) = self.coordinator.cluster() {
             add_peer_reports(cluster, &mut reports).await;
-            links = test_links(&self.coordinator, cluster, &mut reports).await;
+            links = test_links(&self.coordinator, &mut reports).await;
         }
         for (node, report) in &mut reports {
             report.fault = reservations.fault(*node).or(report.fault.take());

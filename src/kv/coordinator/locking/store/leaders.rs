@@ -2,7 +2,6 @@
 
 use annulus_base::types::{NodeNumber, PartitionId};
 use annulus_model::causality::Ballot;
-use annulus_model::membership::ProtocolLevel;
 use annulus_model::ring::Topology;
 
 use crate::coordinator::locking::store::votes::NodeList;
@@ -23,9 +22,7 @@ impl Transactions {
             };
         }
         let mut candidates = voter_log_candidates(&cluster.view().topology);
-        // Each auxiliary log starts one candidate later.
-        let has_long_log = cluster.level() >= ProtocolLevel::LONG_LOGS;
-        let period = if has_long_log { rotated_logs(&candidates) } else { candidates.len() };
+        let period = rotated_logs(&candidates);
         candidates.rotate_left(usize::from(voter_log_index(log)) % period);
         candidates.retain(|node| *node != cluster.me() || may_lead_voter_logs(cluster));
         cluster.rank_leaders(candidates.into_iter()).into_vec()
@@ -62,7 +59,7 @@ impl Transactions {
     }
 }
 
-/// The replicas of partition 0 come first, so that the executor stays where it is when the protocol level rises.
+/// The replicas of partition 0 come first. All members must agree on this order, whatever their release.
 pub(in crate::coordinator::locking) fn voter_log_candidates(topology: &Topology) -> NodeList {
     let replicas = &topology.partition(LEVEL_1_GLOBAL_LOG).replicas;
     let mut candidates: NodeList = replicas.iter().map(|replica| replica.node).collect();

@@ -277,7 +277,6 @@ impl<'a> LogAccess<'a> {
 #[cfg(test)]
 mod tests {
     use annulus_base::types::{Database, PartitionId, PartitionLayout, SLOTS, Slot, slot_of};
-    use annulus_model::membership::ProtocolLevel;
 
     use super::{EMPTY_HEAD, Index, StoredPart, is_lock_log, part_key};
     use crate::coordinator::locking::log::LogContents;
@@ -290,7 +289,9 @@ mod tests {
         assert_eq!(Index::split(bytes).unwrap(), (index, &b"head"[..]));
         assert!(Index::split(&bytes[..7]).is_err());
         assert_eq!(Index::split(EMPTY_HEAD).unwrap(), (Index::default(), EMPTY_HEAD));
-        assert_eq!(LogContents::default().encode(None, ProtocolLevel(1)).head, EMPTY_HEAD);
+        let image = super::LogImage { head: EMPTY_HEAD.to_vec(), pieces: [].into() };
+        let (log, batches) = LogContents::decode(&image).expect("a log");
+        assert!(log.flushes.is_empty() && batches.iter().all(|(section, _)| section.bytes().is_empty()));
         let key = part_key(PartitionLayout::default(), PartitionId(5), 2);
         assert_eq!(key, [0, 0, 0, 2, 0, 0, 3, 128]);
         assert!(is_lock_log(Database::TXN_LOGS, &key));

@@ -15,6 +15,7 @@ use crate::coordinator::locking::message::{NoAnswer, TxnRequest};
 use crate::coordinator::locking::store::message::{PartId, StoreRequest, StoreResponse};
 use crate::coordinator::locking::store::votes::{NodeList, Quorum, Votes};
 use crate::coordinator::locking::store::{LogAccess, PARALLEL_PARTS};
+use crate::coordinator::peer_calls::RECONNECT_WINDOW;
 use crate::coordinator::replicated::add_majority_hint;
 use crate::replica::{Failure, Sequence, is_voter_log};
 use crate::wire::{Blob, PeerMessage};
@@ -23,8 +24,6 @@ use crate::wire::{Blob, PeerMessage};
 const RESEND_PAUSE: Duration = Duration::from_millis(2);
 /// The longest such pause, and how often a round looks whether the nodes that it waits for have stopped responding.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// For how long after its start a request waits for a connection.
-const RECONNECT_WINDOW: Duration = Duration::from_millis(500);
 /// How many uploads an entry waits for: that of an earlier entry, its own, and one after a restart of the acceptor.
 const MAX_UPLOADS: usize = 3;
 

@@ -13,7 +13,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use annulus_base::types::{Database, PartitionId};
-use annulus_model::membership::ProtocolLevel;
 use annulus_model::quorum::ConsistencyLevel;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -26,9 +25,7 @@ use crate::coordinator::locking::holder::{HolderQuery, TxnLabel};
 use crate::coordinator::locking::locker::{StringNeed, check_reachable};
 use crate::coordinator::locking::long::{KeyReservation, LockedSet, LogRole};
 use crate::coordinator::{Cluster, Transactions, TxnMessages};
-use crate::replica::{
-    DatabaseSet, Failure, FirstMicro, GLOBAL_LOG, LEVEL_1_GLOBAL_LOG, Replica, Sequence, is_voter_log,
-};
+use crate::replica::{DatabaseSet, Failure, FirstMicro, GLOBAL_LOG, Replica, Sequence, is_voter_log};
 use crate::wire::Blob;
 
 /// After this many attempts that replaced keys, the next batch of a transaction is its own. A shared one may end before it has
@@ -259,18 +256,12 @@ impl LockingTxn {
     /// Returns the request for its locks, and queues the transaction for the answer.
     fn request(&mut self, replica: &Replica, cluster: &Cluster) -> Result<TurnRequest, LockError> {
         let cells: Vec<_> = self.cells().map(|cell| (replica.partition_of_cell(&cell.0), cell)).collect();
-        // Replicas of release 0.2.0 let a partition's log lock only that partition's keys.
-        let has_voter_logs = self.id.is_some() || cluster.level() >= ProtocolLevel::VOTER_LOGS;
-        let home = match cells.first() {
-            Some((partition, _)) if has_voter_logs => *partition,
-            _ => self.log,
-        };
-        let is_global = if has_voter_logs { self.log == GLOBAL_LOG } else { self.log == LEVEL_1_GLOBAL_LOG };
+        let home = cells.first().map_or(self.log, |(partition, _)| *partition);
         // Others wait for a long transaction without a timeout only in its own log's queue, and conflicts send them to the global one.
         let may_leave_home = self.is_spread() && (!self.runs_alone || self.role == LogRole::Long);
         let needs_global_log =
             !self.databases.is_empty() || !may_leave_home && cells.iter().any(|(partition, _)| *partition != home);
-        if needs_global_log && !is_global {
+        if needs_global_log && self.log != GLOBAL_LOG {
             return Err(LockError::NeedsGlobalLog);
         }
         if self.level != ConsistencyLevel::Quorum {
@@ -293,7 +284,7 @@ impl LockingTxn {
             databases: self.databases,
             strings: if self.reads_values { StringNeed::Likely } else { StringNeed::OnDemand },
             whole_cells: self.whole_cells.clone(),
-            may_defer: is_ordinary && !self.has_prefetched && cluster.level() >= ProtocolLevel::DEFERRED_GRANTS,
+            may_defer: is_ordinary && !self.has_prefetched,
             id: self.id,
             may_find_keys: self.has_scripts && self.used.is_empty(),
             reads_all_replicas: self.reads_all_replicas,

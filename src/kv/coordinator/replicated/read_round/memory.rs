@@ -4,7 +4,6 @@
 //! size, and is asked again once there is a reservation.
 
 use annulus_model::causality::Record;
-use annulus_model::membership::ProtocolLevel;
 
 use crate::coordinator::replicated::quorum_read::CellRead;
 use crate::coordinator::replicated::read_round::ReadRound;
@@ -97,7 +96,6 @@ impl ReadRound<'_, '_> {
         if !self.wants_header(read) {
             return ReadExtent::Record;
         }
-        let limit = if self.cluster.level() >= ProtocolLevel::LIMITED_READS { self.value_limit(read) } else { None };
-        limit.map_or(ReadExtent::Header, ReadExtent::Limited)
+        self.value_limit(read).map_or(ReadExtent::Header, ReadExtent::Limited)
     }
 }

@@ -11,7 +11,6 @@
 
 use annulus_base::types::{NodeNumber, Span};
 use annulus_model::causality::{RecordView, Time};
-use annulus_model::membership::ProtocolLevel;
 use annulus_model::quorum::{CellDigest, MemberSet, QuorumOp, ResponseForm};
 use tokio::task::yield_now;
 use tokio::time::Instant;
@@ -40,9 +39,9 @@ impl ReadSnapshot<'_> {
     /// The peer for [`ReadSnapshot::read_with_peer`], if there is one. A single key needs no validation anyway.
     pub(super) fn sole_peer(&self) -> Option<NodeNumber> {
         let [first, _, ..] = &self.keys[..] else { return None };
-        // An item is shorter than its engine key. Earlier releases may begin an item before the previous one's lock is released.
+        // An item is shorter than its engine key.
         let is_one_message = 2 * self.keys.len() <= ITEMS_LIMIT && 2 * self.cells.len() < Threshold::FrameBytes.get();
-        if !is_one_message || self.cluster.level() < ProtocolLevel::ORDERED_READS || !self.cluster.counts_in_quorum() {
+        if !is_one_message || !self.cluster.counts_in_quorum() {
             return None;
         }
         let me = self.cluster.me();

@@ -1,6 +1,5 @@
 //! Which operations may share a round: small ones that wait for nothing but a majority's answers.
 
-use annulus_model::membership::ProtocolLevel;
 use annulus_model::quorum::ConsistencyLevel;
 
 use crate::coordinator::cluster::{Cluster, ClusterView};
@@ -29,9 +28,6 @@ impl Coordinator {
         let levels = batch.levels(0);
         let is_plain = batch.receipt().is_none() && batch.expected.is_none() && !(writes && batch.prefers_leaders);
         if !is_plain || !batch.is_routed || batch.done() > 0 || batch.len() > MAX_OPERATIONS {
-            return None;
-        }
-        if cluster.level() < ProtocolLevel::SHARED_MESSAGES {
             return None;
         }
         let view = cluster.borrow_view();

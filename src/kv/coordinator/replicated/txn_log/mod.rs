@@ -1,5 +1,5 @@
 //! The older transaction log of each partition. This release adds no entries to it, but earlier ones may have left some on
-//! disk, and a leader of release 0.2.0 writes them during a rolling upgrade.
+//! disk.
 //!
 //! The log is a Paxos register with the records of at most one entry, which is committed once a majority has stored it. A new
 //! leader reads the log from a majority, rewrites it under its own ballot, writes the records to their keys, and empties it.
