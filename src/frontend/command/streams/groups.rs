@@ -13,7 +13,7 @@ use annulus_model::collection::stream::{
 use annulus_resp::Reply;
 
 use crate::command::arguments::{integer, is_word};
-use crate::command::context::{FinishContext, FinishResult, PlanContext, Services, finish_ok, plan_nothing};
+use crate::command::context::{FinishContext, FinishResult, PlanContext, finish_ok, plan_nothing};
 use crate::command::error::{CommandError, Result, c_string};
 use crate::command::help::reply_help;
 use crate::command::streams::read::no_group;
