@@ -14,7 +14,7 @@ use annulus_config::Settings;
 use annulus_env::{Disk, Env};
 use annulus_kv::ledger::{FILES as CANDIDATE_FILES, Facts, Ledger, Running, SuspectData};
 use annulus_model::causality::{Actor, Hlc};
-use annulus_storage::{FOLDER, has_store};
+use annulus_storage::{FOLDER, has_store, release_reserve};
 
 use crate::error::Error;
 use crate::handover;
@@ -228,9 +228,16 @@ pub fn check_store(disk: &dyn Disk, dir: &Path, facts: &Facts) -> Result<(), Err
     Ok(())
 }
 
+/// Releases the reserved space of the store, so that `ledger` can be written on a full disk before the store opens.
+pub(super) fn make_room_for(ledger: &Ledger) {
+    let (disk, dir) = ledger.place();
+    release_reserve(&**disk, &dir.join(FOLDER));
+}
+
 /// Begins a new incarnation of the node that owns `ledger`. `may_lose` means that a power failure may lose acknowledged
 /// writes.
 pub(super) fn begin_incarnation(env: &Env, ledger: Ledger, may_lose: bool) -> Result<StartedIncarnation, Error> {
+    make_room_for(&ledger);
     let (now_ms, facts) = (env.clock.wall_ms(), ledger.facts());
     let actor = ledger.begin(now_ms, Running { boot: env.clock.boot(), may_lose })?;
     if let Some(SuspectData { cause, wall_ms }) = ledger.facts().suspect_data {

@@ -30,7 +30,7 @@ use tokio_util::sync::CancellationToken;
 use crate::bootstrap::BootstrapInputs;
 use crate::error::Error;
 use crate::preflight::stored_topology;
-use crate::upgrade;
+use crate::{data_dir, upgrade};
 
 /// The longest pause between two handshakes with a member, and between two looks at their results.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -103,6 +103,7 @@ impl BootstrapInputs<'_> {
             // Connection tasks stay on this thread.
             LocalSet::new().run_until(Box::pin(self.meet_members(&facts, &topology))).await?;
         }
+        data_dir::make_room_for(ledger);
         ledger.update(|facts| facts.formats |= ProtocolLevel::OLDEST.formats())?;
         upgrade::log_rise(ProtocolLevel::OLDEST);
         Ok(())

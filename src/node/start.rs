@@ -23,7 +23,7 @@ use annulus_kv::services::{Backups, Broadcasts, Scrubber, Snapshots, Watches};
 use annulus_kv::topology;
 use annulus_model::ring::{Candidate, Topology};
 use annulus_script::ScriptCache;
-use annulus_storage::{Durability, Engine, FOLDER, Options, release_reserve};
+use annulus_storage::{Durability, Engine, Options};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
@@ -113,8 +113,6 @@ impl Node {
         let inputs = &BootstrapInputs { env, settings, dir, addresses, peers: &peers, progress: &progress };
         let ledger = rejoin::open_ledger(inputs).await?;
         let settings = &effective_settings(settings, &ledger)?;
-        // The ledger is written before the store opens. Release the reserved space, so that this works on a full disk.
-        release_reserve(&*env.disk, &dir.join(FOLDER));
         inputs.rise_to_oldest_level(&ledger).await?;
         progress.set_waiting_for("opening the store");
         let may_lose = engine_options::durability(settings) != Durability::Sync && has_others(&ledger)?;

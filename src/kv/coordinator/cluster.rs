@@ -387,11 +387,6 @@ impl Cluster {
         self.background.wait().await;
     }
 
-    /// Whether writes to other data centres go through relays.
-    pub(super) fn uses_relays(&self) -> bool {
-        self.view.load().quorum_topology.is_multi_dc()
-    }
-
     pub(super) fn hints(&self) -> &Arc<dyn HintSink> {
         &self.hints
     }
@@ -454,13 +449,12 @@ impl Cluster {
     /// coordinate, because it could not ask the current leaders to step down.
     pub fn set_starting(&self, is_starting: bool) {
         self.set_flag(STARTING, is_starting);
-    }
-
-    /// Stops this node from coordinating until it has learned the time from other members. With a wrong clock its dots
-    /// would be refused, and its writes would expire too early or too late. It relies on its own clock only while it is
-    /// cut off from the majority.
-    pub fn require_clock_sync(&self) {
-        self.set_flag(AWAITS_TIME, true);
+        if is_starting {
+            // It does not coordinate until it has learned the time from other members. With a wrong clock its dots
+            // would be refused, and its writes would expire too early or too late. It relies on its own clock only while it is
+            // cut off from the majority.
+            self.set_flag(AWAITS_TIME, true);
+        }
     }
 
     /// Replaces what this node knows about lost data. Calls must not overlap.

@@ -193,7 +193,6 @@ impl PeerWiring {
             },
         });
         cluster.set_starting(true);
-        cluster.require_clock_sync();
         quarantine::require_confirmation(&admin.replica, &cluster);
         // Set only once, at startup.
         drop(self.cluster.set(Arc::downgrade(&cluster)));
@@ -220,7 +219,7 @@ impl PeerWiring {
     ///
     /// Until then they act as leader in its place. If it served clients meanwhile, two nodes could update the same
     /// value, and one result would be lost. If the clock readings take longer, the node forwards time-dependent
-    /// commands to other members ([`Cluster::require_clock_sync`]).
+    /// commands to other members ([`Cluster::set_starting`]).
     pub(crate) fn wait_for_peers(&self, services: &Services) -> impl Future<Output = ()> + Send + use<> {
         let (peers, topology) = (Arc::clone(&self.peers), self.agreement.current().topology());
         let (gossip, me) = (Arc::clone(&self.gossip), self.local.identity().node);

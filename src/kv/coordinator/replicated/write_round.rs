@@ -226,7 +226,7 @@ impl PendingWrites {
             if let Some(recorder) = recorder {
                 missing.iter().for_each(|node| recorder.record_answer(job, *node, ReplicaAnswer::Hint));
             }
-            if missing.len() > 1 && cluster.uses_relays() {
+            if missing.len() > 1 && cluster.borrow_view().quorum_topology.is_multi_dc() {
                 keep_one_per_data_centre(&cluster.view().quorum_topology, &mut missing);
             }
             let record = slice_of(bytes, &write.record);
@@ -412,7 +412,7 @@ impl<'a> WriteRound<'a> {
         // When to resend to replicas that used another topology, even if others are still silent, and to those behind a
         // silent relay.
         let mut retry_at = None;
-        if self.cluster.uses_relays() {
+        if self.cluster.borrow_view().quorum_topology.is_multi_dc() {
             retry_at = self.send_by_relays(&mut flight);
         } else {
             self.send(&mut flight, |_, _| true);

@@ -1,8 +1,6 @@
 //! One scatter-gather round of a scan or count: sends a message to each member and collects the answers. A member that
 //! fails is not asked again.
 
-use std::time::Duration;
-
 use annulus_base::types::{Epoch, NodeNumber, Span};
 use annulus_model::quorum::QuorumUnavailable;
 use annulus_model::ring::PartitionPlacement;
@@ -14,7 +12,6 @@ use crate::coordinator::{Cluster, ClusterView, Coordinator, PendingResponse};
 use crate::peer::CallContext;
 use crate::replica::{Failure, Page};
 use crate::wire::{Frame, KeyPageResponse, PeerMessage, PeerResponse, RefusalReason};
-
 
 /// The page that one member returned.
 #[derive(Debug, Default)]
