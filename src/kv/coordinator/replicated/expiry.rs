@@ -10,6 +10,7 @@ use std::pin::pin;
 
 use annulus_base::types::NodeNumber;
 use annulus_model::causality::Time;
+use annulus_model::membership::ProtocolLevel;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
