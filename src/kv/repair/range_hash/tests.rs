@@ -9,6 +9,7 @@ use annulus_base::types::{Database, NodeNumber};
 use annulus_env::sim::SimMachine;
 use annulus_env::worker::{WorkState, Worker};
 use annulus_model::causality::{Actor, Context, Dot, Hlc, RecordView, Time, Version, overwrite};
+use annulus_model::membership::ProtocolLevel;
 use annulus_model::ring::Topology;
 use annulus_storage::{Durability, Engine, Options};
 use tokio::sync::watch;
@@ -68,7 +69,7 @@ impl TestMember {
             secret,
             layout,
             topology: None,
-            formats: annulus_model::membership::ProtocolLevel::OLDEST.formats(),
+            formats: ProtocolLevel::OLDEST.formats(),
         };
         let ledger = candidacy.become_member(membership).expect("a sound disk");
         let actor = ledger.raise(env.clock.wall_ms()).expect("a sound disk");

@@ -207,8 +207,9 @@ fn records_are_stored_slowly_while_compaction_is_behind() {
         |tag: &String| one.replica.partition_of(Database(0), tag.as_bytes()).0 == topology.layout().partitions() / 2;
     let tag = (0..100_000).map(|number| number.to_string()).find(in_first).unwrap();
     (0..40).for_each(|number| two.put_value(&format!("{{{tag}}}{number}"), &vec![7; 64 << 10], 5));
-    // No compaction runs between these flushes.
-    for number in 0..9 {
+    // No compaction runs between these flushes. The first has the progress of the expiry index.
+    one.replica.engine().freeze().unwrap();
+    for number in 0..8 {
         one.put(&number.to_string(), 5);
         one.replica.engine().freeze().unwrap();
     }

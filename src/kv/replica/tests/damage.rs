@@ -7,7 +7,7 @@ use annulus_env::worker::Worker as _;
 use annulus_model::causality::Time;
 
 use crate::replica::eviction::SampleCursors;
-use crate::replica::tests::expiry_index::{HOUR_MS, after, remove_entries, restarted, set_keys};
+use crate::replica::tests::expiry_index::{HOUR_MS, after, remove_index, restarted, set_keys};
 use crate::replica::tests::harness::TestReplica;
 use crate::replica::{CacheLimit, EvictionOrder, Replica};
 
@@ -45,7 +45,7 @@ fn expiry_passes_damage_and_comes_back_after_its_repair() {
         let node = restarted();
         set_keys(&node, PREFIX, 0..KEYS, Some(HOUR_MS));
         if !is_indexed {
-            remove_entries(&node);
+            remove_index(&node);
         }
         let mut node = damage(node);
         after(&mut node, 0);

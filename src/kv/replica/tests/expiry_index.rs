@@ -9,6 +9,7 @@ use annulus_env::{Disk as _, OpenMode};
 use annulus_model::causality::Context;
 use annulus_storage::{DueEntry, ScanLimit, ScanRange};
 
+use crate::replica::expiry::index::PROGRESS_KEY;
 use crate::replica::tests::harness::{TestReplica, key_set};
 use crate::replica::tests::replication::{REPAIR, merge_record, read_record};
 use crate::replica::{Action, Operand, Replica};
@@ -32,8 +33,15 @@ fn entries(node: &TestReplica) -> Vec<DueEntry> {
     node.replica.engine().due_page(&DueEntry::default(), u64::MAX, all).expect("a sound disk").entries
 }
 
-/// Leaves the records as a release without the index would have written them.
-pub(super) fn remove_entries(node: &TestReplica) {
+/// Leaves the store as a release without the index would have written it.
+pub(super) fn remove_index(node: &TestReplica) {
+    remove_entries(node);
+    node.machine.pool.run_until_idle();
+    let removed = node.replica.engine().overwrite(&PROGRESS_KEY, &[DueEntry::REMOVED]);
+    assert!(matches!(removed, Ok(annulus_storage::Update::Done(_))));
+}
+
+fn remove_entries(node: &TestReplica) {
     for DueEntry { at_ms, key } in entries(node) {
         node.machine.pool.run_until_idle();
         drop(node.replica.engine().move_due(&key, Some(at_ms), None));
@@ -215,7 +223,7 @@ fn old_store_is_indexed_by_one_resumable_scan() {
     let mut node = restarted();
     set_keys(&node, "old", 0..1000, Some(HOUR_MS));
     set_keys(&node, "soon", 0..1, Some(1000));
-    remove_entries(&node);
+    remove_index(&node);
     node = node.restart();
     let partitions = node.reaper_field("unindexed_partitions");
     set_keys(&node, "soon", 0..1, Some(2000));
@@ -242,7 +250,7 @@ fn old_store_on_a_full_disk_frees_its_expired_keys() {
     let mut node = restarted();
     set_keys(&node, "{k}due", 0..10, Some(1000));
     set_keys(&node, "{k}later", 0..10, Some(HOUR_MS));
-    remove_entries(&node);
+    remove_index(&node);
     node = node.restart();
     node.machine.disk.set_capacity(Some(node.machine.disk.used_bytes() + (90 << 10)));
     node.replica.engine().freeze().expect("the reserve is for flushes too");
