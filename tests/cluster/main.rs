@@ -270,7 +270,7 @@
 //! | a flush locks whole databases until its time is in the topology | `flush_removes_all_of_a_transaction_or_nothing` |
 //! | the listing of a transaction compares tombstones | `listing_of_a_transaction_completes_a_partial_delete` |
 //! | a large batch awaits its release only at the nodes that were sent it | `node_that_returns_during_a_release_delays_no_transaction` |
-//! | a node records a complete expiry index only at level 3, and a salvage withdraws that first | `keys_written_after_a_rollback_are_indexed`, `lost_entries_are_added_again_after_a_salvage` |
+//! | a salvage first withdraws the record of a complete expiry index | `lost_entries_are_added_again_after_a_salvage` |
 //! | a damaged expiry index is rebuilt, and that is durable before its table is replaced | `keys_expire_although_any_block_of_the_index_is_damaged`, `repair_of_the_index_survives_a_power_loss_at_any_point` |
 //! | the reaper skips locked keys | `reaper_spares_a_locked_list_whose_ttl_a_transaction_has_removed` |
 //! | a long transaction moves to a log of its own, and reserves its keys | `long_script_delays_only_transactions_on_its_keys`, `long_script_on_a_hot_key_delays_no_other_key`, `transactions_on_a_reserved_key_keep_their_order` |
