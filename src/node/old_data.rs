@@ -147,10 +147,17 @@ impl BootstrapInputs<'_> {
             for address in self.member_addresses(topology, self.candidate(me).peer).await {
                 peers.entry(address).or_insert_with(|| Peer::start(parts.clone(), PeerTarget { node: None, address }));
             }
+            sleep(RETRY_INTERVAL).await;
+            if arrivals.has_risen.get() || self.has_any_risen(&peers).await? {
+                return Ok(());
+            }
             let missing: Vec<&str> =
                 awaited().filter(|member| !arrivals.is_waiting(member.id)).map(|member| &*member.name).collect();
+            if missing.is_empty() {
+                return Ok(());
+            }
             let names = missing.join(",");
-            if names != reported && !missing.is_empty() {
+            if names != reported {
                 let skipped: Vec<&str> = gone.iter().copied().filter(|name| !name.is_empty()).chain(missing).collect();
                 let text = format!(
                     "this node has data of an older release, and serves once all members run this version; waiting for \
@@ -161,13 +168,6 @@ impl BootstrapInputs<'_> {
                 tracing::warn!("{text}");
                 self.progress.set_waiting_for(text);
                 reported = names;
-            }
-            sleep(RETRY_INTERVAL).await;
-            if arrivals.has_risen.get()
-                || self.has_any_risen(&peers).await?
-                || awaited().all(|member| arrivals.is_waiting(member.id))
-            {
-                return Ok(());
             }
         }
     }
