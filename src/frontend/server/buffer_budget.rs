@@ -144,16 +144,25 @@ impl BufferShare {
         if self.buffers.purpose() == MemoryUse::OpenBlocks {
             return (MemoryUse::ExtraBlock, self.memory.limit(MemoryUse::ExtraBlock));
         }
-        let limit = self.memory.limit(MemoryUse::ExtraInput);
+        let short_bytes = self.memory.limit(MemoryUse::ShortInput) / SHORT_TURNS;
         // Requests that have outgrown a short turn keep their bytes while they wait again.
         let has_room = self.memory.bytes(MemoryUse::Buffers) / 2 < self.memory.limit(MemoryUse::Buffers);
-        let is_short = has_room && self.buffers.bytes().max(expected_bytes) <= limit / SHORT_TURNS;
-        (MemoryUse::ExtraInput, if is_short { limit / SHORT_TURNS } else { limit })
+        if has_room && self.buffers.bytes().max(expected_bytes) <= short_bytes {
+            return (MemoryUse::ShortInput, short_bytes);
+        }
+        (MemoryUse::ExtraInput, self.memory.limit(MemoryUse::ExtraInput))
     }
 
     /// Gives up a turn for output before a long wait. One for input stays, or waiting connections could add input without limit.
     pub(super) fn end_output_turn(&mut self) {
         self.turn.take_if(|(turn, _)| turn.purpose() == MemoryUse::ExtraOutput);
+    }
+
+    /// Counts the time of the turn from now, after a wait that was not the client's doing.
+    pub(super) fn restart_turn(&mut self) {
+        if let Some((_, begun)) = &mut self.turn {
+            *begun = Instant::now();
+        }
     }
 
     /// Gives up the turn, if the connection has one.
@@ -234,7 +243,7 @@ mod tests {
         share.update(2 * FREE_BYTES, true);
         assert_eq!(share.needed_turn(0), (MemoryUse::ExtraBlock, 8 * MB));
         share.update(2 * FREE_BYTES, false);
-        assert_eq!(share.needed_turn(100_000), (MemoryUse::ExtraInput, MB / 2));
+        assert_eq!(share.needed_turn(100_000), (MemoryUse::ShortInput, MB / 2));
         assert_eq!(share.needed_turn(MB), (MemoryUse::ExtraInput, 8 * MB));
         let mut others = BufferShare::new(&buffers);
         others.update(128 * MB, false);

@@ -46,11 +46,15 @@ pub enum MemoryUse {
     OpenBlocks,
     /// The replies to small requests while the buffers are full.
     ExtraOutput,
-    /// The rest of large requests while the buffers are full. Partly received requests would free nothing by waiting.
+    /// The rest of short requests while the buffers are full. Partly received requests would free nothing by waiting.
+    ShortInput,
+    /// The same for long requests. One that blocks or is paused keeps it, so short ones must not need it.
     ExtraInput,
     /// The same for open blocks.
     ExtraBlock,
     /// The state of each command and key of a running batch, and the copies of its arguments.
+    ShortCommands,
+    /// The same for longer batches, of which a few fill the limit while they wait for a lock.
     SmallCommands,
     /// The same for large batches. Few run at a time, because other writes wait behind theirs for the replicas' disks.
     LargeCommands,
@@ -69,14 +73,16 @@ pub enum MemoryUse {
 }
 
 /// The limit of each [`MemoryUse`], in eighths of `connection-buffers-max`.
-const LIMIT_EIGHTHS: [(MemoryUse, usize); 14] = [
+const LIMIT_EIGHTHS: [(MemoryUse, usize); 16] = [
     (MemoryUse::Session, 16),
     (MemoryUse::Buffers, 8),
     (MemoryUse::OpenBlocks, 8),
     (MemoryUse::ExtraOutput, 2),
+    (MemoryUse::ShortInput, 1),
     (MemoryUse::ExtraInput, 1),
     (MemoryUse::ExtraBlock, 1),
-    (MemoryUse::SmallCommands, 8),
+    (MemoryUse::ShortCommands, 3),
+    (MemoryUse::SmallCommands, 4),
     (MemoryUse::LargeCommands, 4),
     (MemoryUse::Txn, 24),
     (MemoryUse::Scans, 2),
@@ -210,7 +216,9 @@ impl ClientMemory {
         let limit = self.limit(purpose);
         let buffers = self.bytes(MemoryUse::Buffers);
         match purpose {
-            MemoryUse::ExtraOutput | MemoryUse::ExtraInput => others < limit || !self.is_full(MemoryUse::Buffers),
+            MemoryUse::ExtraOutput | MemoryUse::ShortInput | MemoryUse::ExtraInput => {
+                others < limit || !self.is_full(MemoryUse::Buffers)
+            }
             MemoryUse::ExtraBlock => others < limit || !self.is_full(MemoryUse::OpenBlocks),
             MemoryUse::Txn => others + self.bytes(MemoryUse::Session) < limit,
             // Values become replies, which pile up if the spill file has no room.

@@ -72,7 +72,7 @@ pub(crate) use eviction::{KeyAccess, Sample, SampleCursors, SampledKey, access_h
 pub(crate) use exclusive::ExclusiveTxn;
 pub(crate) use expiry::ExpiryTracker;
 pub(crate) use expiry::buckets::bucket_of;
-pub(crate) use expiry::fields::has_unconfirmed_field;
+pub(crate) use expiry::fields::shows_unconfirmed_field;
 pub(crate) use expiry::reaper::Reaper;
 pub(crate) use expiry::timer::ExpiryTimer;
 pub(crate) use failure::Retry;

@@ -68,15 +68,15 @@ pub fn without_expired(value: &[u8], now_ms: u64) -> Option<Vec<u8>> {
     Some(remaining)
 }
 
-/// Returns whether a field of the inline hash `value` expires after `since_ms`, and by `now_ms`.
+/// Returns whether a field of the inline hash `value` whose name `is_read` expires after `since_ms`, and by `now_ms`.
 #[must_use]
-pub fn has_field_expired(value: &[u8], since_ms: u64, now_ms: u64) -> bool {
+pub fn has_field_expired(value: &[u8], since_ms: u64, now_ms: u64, is_read: &dyn Fn(&[u8]) -> bool) -> bool {
     if ttl_header(value).is_none_or(|(.., first)| first > now_ms) {
         return false;
     }
     let Ok(hash) = Hash::decode_or_empty(Some(value)) else { return false };
-    let mut expiries = hash.elements().map_while(Result::ok).filter_map(|field| field.expiry);
-    expiries.any(|expiry| since_ms < expiry && expiry <= now_ms)
+    let mut fields = hash.elements().map_while(Result::ok);
+    fields.any(|field| field.expiry.is_some_and(|expiry| since_ms < expiry && expiry <= now_ms) && is_read(field.name))
 }
 
 /// Stores the key's `expiry` in the hash `value`, and returns the time at which nothing of the hash is left.

@@ -234,6 +234,17 @@ fn read_does_not_miss_a_field_that_an_update_in_flight_keeps() {
 }
 
 #[test]
+fn read_of_another_field_confirms_no_expiry() {
+    for create in hashes() {
+        let (mut trio, leader) = found(5221);
+        trio.ask(leader, &format!("{create}\nHSET k other 1\nHPEXPIRE k 50 FIELDS 1 f"));
+        trio.world.advance(60 * MS);
+        let replies = trio.ask(others(leader)[0], "WATCH k\nHGET k other\nMULTI\nHINCRBY k other 1\nEXEC");
+        assert!(replies.ends_with("*1\r\n:2\r\n"), "{replies}");
+    }
+}
+
+#[test]
 fn hash_with_an_expired_field_is_read_while_all_disks_are_full() {
     for create in hashes() {
         let (mut trio, leader) = found(5222);

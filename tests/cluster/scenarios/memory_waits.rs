@@ -141,6 +141,19 @@ fn paused_clients_keep_no_memory_that_the_end_of_the_pause_needs() {
 }
 
 #[test]
+fn paused_long_requests_hold_up_no_short_one() {
+    let mut cluster = Cluster::with_nodes(1, 6872, &[("connection-buffers-max", "16MB"), ("query-buffer-max", "2MB")]);
+    assert_eq!(cluster.ask(0, "CLIENT PAUSE 600000 WRITE"), OK);
+    start_stalled(&mut cluster, "writer", 24, &encoded_set(VALUE_BYTES));
+    cluster.world.advance(SECOND);
+    assert!(bytes_of(&mut cluster, 0, MemoryUse::ExtraInput) > 0);
+    let begun = cluster.world.elapsed();
+    let read = cluster.send_long(0, &format!("EXISTS {}", "k".repeat(40_000)));
+    assert_eq!(cluster.await_reply(&read).unwrap(), ":0\r\n");
+    assert!(cluster.world.elapsed() - begun < SECOND);
+}
+
+#[test]
 fn holder_of_a_lock_finishes_while_those_behind_it_hold_all_memory_for_commands() {
     let mut cluster = start(3);
     (0..3).for_each(|node| cluster.world.machine(node_name(node)).cpu().set_script_time(2 * SECOND));
@@ -151,7 +164,10 @@ fn holder_of_a_lock_finishes_while_those_behind_it_hold_all_memory_for_commands(
     let stuck = Vec::from_iter(sizes.map(|bytes| cluster.send_long(0, &format!("SET locked {}", "y".repeat(bytes)))));
     cluster.world.advance(200 * MS);
     assert!(bytes_of(&mut cluster, 0, MemoryUse::LargeCommands) >= 2 * MB);
-    assert!(bytes_of(&mut cluster, 0, MemoryUse::SmallCommands) >= 4 * MB);
+    assert!(bytes_of(&mut cluster, 0, MemoryUse::SmallCommands) >= 2 * MB);
+    let begun = cluster.world.elapsed();
+    assert_eq!(cluster.ask(0, &["PING"; 40].join("\n")), "+PONG\r\n".repeat(40));
+    assert!(cluster.world.elapsed() - begun < 250 * MS, "a short batch has waited");
     assert!(await_beside_small_requests(&mut cluster, &holder, 20 * SECOND).ends_with("xxx\r\n"));
     stuck.iter().for_each(|write| assert_eq!(cluster.await_reply(write).unwrap(), OK));
 }

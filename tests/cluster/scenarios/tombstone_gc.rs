@@ -38,11 +38,11 @@ fn wait_until_purged(trio: &mut Trio, key: &str, time: u64) {
 #[test]
 fn tombstones_are_purged_once_all_replicas_have_them() {
     let mut trio = Trio::found_with(960, &[("purge-interval", "1s")]);
-    for key in 0..20 {
-        trio.expect_ok(key % 3, &format!("SET k{key} v"));
-        assert_eq!(trio.ask((key + 1) % 3, &format!("DEL k{key}")), ":1\r\n");
-    }
+    (0..20).for_each(|key| trio.expect_ok(key % 3, &format!("SET k{key} v")));
+    trio.world.advance(SECOND);
+    // A floor need not rise beyond the last write of its partition.
     let deleted = now_ms(&mut trio);
+    (0..20).for_each(|key| assert_eq!(trio.ask((key + 1) % 3, &format!("DEL k{key}")), ":1\r\n"));
     (0..20).for_each(|key| wait_until_purged(&mut trio, &format!("k{key}"), deleted));
     for key in 0..20 {
         assert_eq!(trio.get(key % 3, &format!("k{key}")), None);

@@ -29,7 +29,7 @@ impl Session<'_> {
         }
         found.map_or(Ok(()), |what| {
             Err(LiveError::Refused(format!(
-                "a live import needs an empty cluster, but Annulus has {what}. Pass --allow-flush to delete all its keys and functions"
+                "this import needs an empty cluster, but Annulus has {what}. Pass --allow-flush to delete all its keys and functions"
             )))
         })
     }

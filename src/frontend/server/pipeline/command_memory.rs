@@ -26,6 +26,8 @@ const CLUSTER_ARGUMENT_BYTES: usize = 1 << 10;
 const CLUSTER_VALUE_COPIES: usize = 16;
 /// A batch is large from this fraction of [`MemoryUse::LargeCommands`]. Its arguments count no more, because its keys take turns.
 const LARGE_BATCH_DIVISOR: usize = 4;
+/// A batch is short up to this fraction of a large one.
+const SHORT_BATCH_DIVISOR: usize = 16;
 
 impl Connection {
     /// Whether the next batch could have to wait for memory.
@@ -33,7 +35,8 @@ impl Connection {
     pub(in crate::server) fn may_lack_command_memory(&self, work: &BufferSet) -> bool {
         let memory = &self.reactor.buffers.memory;
         let has_long_input = work.input.len() + self.queued_bytes() >= Threshold::BatchBytes.get();
-        (memory.is_crowded(MemoryUse::SmallCommands)
+        (memory.is_crowded(MemoryUse::ShortCommands)
+            || memory.is_crowded(MemoryUse::SmallCommands)
             || memory.is_crowded(MemoryUse::LargeCommands)
             || has_long_input && !self.reactor.services.coordinator.is_standalone())
             && self.pending_login.is_none()
@@ -95,7 +98,14 @@ impl Connection {
         let value_bytes =
             if value_bytes < large_bytes { value_bytes } else { value_bytes.next_multiple_of(large_bytes) };
         let bytes = state_bytes.min(large_bytes) + value_bytes;
-        Some((if bytes < large_bytes { MemoryUse::SmallCommands } else { MemoryUse::LargeCommands }, bytes))
+        let purpose = if bytes <= (large_bytes / SHORT_BATCH_DIVISOR).max(2 * FREE_BYTES) {
+            MemoryUse::ShortCommands
+        } else if bytes < large_bytes {
+            MemoryUse::SmallCommands
+        } else {
+            MemoryUse::LargeCommands
+        };
+        Some((purpose, bytes))
     }
 
     /// The size of the gathered requests, if they are large and may write.

@@ -115,6 +115,7 @@ impl Connection {
         }
         client.active_ms.store(self.reactor.clock.wall_ms(), Ordering::Relaxed);
         client.unblock();
+        self.share.restart_turn();
         self.time_slice.end();
         Ok(ExecutedBatch { finished_at: self.reactor.clock.monotonic(), share_ns: 0, bulk_bytes: None })
     }

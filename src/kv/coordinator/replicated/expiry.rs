@@ -8,8 +8,9 @@
 use std::collections::BTreeMap;
 use std::pin::pin;
 
-use annulus_base::types::NodeNumber;
-use annulus_model::causality::Time;
+use annulus_base::types::{NodeNumber, ValueKind};
+use annulus_model::causality::{Time, Version};
+use annulus_model::collection::first_expiry;
 use annulus_model::membership::ProtocolLevel;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
@@ -21,7 +22,7 @@ use crate::coordinator::replicated::segment::BatchSegment;
 use crate::coordinator::replicated::{RETRY_PAUSE, SegmentRun};
 use crate::coordinator::{Batch, ConsistencyLevels, Coordinator};
 use crate::grace::GRACE_MS;
-use crate::replica::{Action, Failure, Params, Reach, has_unconfirmed_expiry, has_unconfirmed_field};
+use crate::replica::{Action, Failure, Operation, Params, Reach, has_unconfirmed_expiry, shows_unconfirmed_field};
 
 impl SegmentRun<'_> {
     /// Returns the keys that the reads may not report as expired yet.
@@ -54,7 +55,23 @@ impl SegmentRun<'_> {
         if version.is_expired(now_ms) {
             return has_unconfirmed_expiry(&version, now_ms, GRACE_MS);
         }
-        has_unconfirmed_field(&version, now_ms, GRACE_MS) && self.leaders_confirm_fields()
+        let is_due =
+            version.kind == ValueKind::Hash && first_expiry(version.payload).is_some_and(|first| first <= now_ms);
+        is_due && self.leaders_confirm_fields() && self.shows_unconfirmed_field(read, &version, now_ms)
+    }
+
+    /// Whether an operation of the batch on the key of `read` asks for a field that has just expired. A confirmation aborts a WATCH.
+    #[cold]
+    fn shows_unconfirmed_field(&self, read: &CellRead, version: &Version<'_>, now_ms: u64) -> bool {
+        let key = self.batch.operand(read.key, self.input);
+        let mut operations = (self.batch.done()..self.batch.len()).filter_map(|index| self.batch.cell(index));
+        operations.any(|Operation { database, key: other, action }| {
+            let operand = self.batch.operand(action.params().operand, self.input);
+            database == read.database
+                && !action.is_write()
+                && self.batch.operand(other, self.input) == key
+                && shows_unconfirmed_field(version, &action, operand, now_ms)
+        })
     }
 
     pub(super) fn leaders_confirm_fields(&self) -> bool {

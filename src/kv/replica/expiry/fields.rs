@@ -14,10 +14,13 @@ use annulus_model::collection::{first_expiry, has_field_expired, large_bytes, la
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use crate::grace::GRACE_MS;
 use crate::replica::apply::{Applied, Scratch, Workspace};
 use crate::replica::expiry::reaper::{ClockJumps, PROBATION};
 use crate::replica::key::decode_key;
-use crate::replica::operation::{Action, Answer, Change, Effect, Examine, Operand, Operation, Outcome, Params, Reach};
+use crate::replica::operation::{
+    Action, Answer, Change, Effect, Examine, Inputs, Operand, Operation, Outcome, Params, Reach,
+};
 use crate::replica::{Failure, Replica};
 use crate::thresholds::Threshold;
 
@@ -74,7 +77,23 @@ pub(crate) fn has_unconfirmed_field(version: &Version<'_>, now_ms: u64, window_m
     }
     let since_ms = confirmed_until(version.dot, now_ms, window_ms);
     let is_large = large_count(version.kind, version.payload).is_some();
-    since_ms < now_ms && (is_large || has_field_expired(version.payload, since_ms, now_ms))
+    since_ms < now_ms && (is_large || has_field_expired(version.payload, since_ms, now_ms, &|_| true))
+}
+
+/// Whether the read `action`, with its `operand`, would show such an expiry in an inline hash.
+#[inline]
+pub(crate) fn shows_unconfirmed_field(version: &Version<'_>, action: &Action, operand: &[u8], now_ms: u64) -> bool {
+    if version.kind != ValueKind::Hash || !action.needs_value() {
+        return false;
+    }
+    let is_read = |name: &[u8]| match action {
+        Action::Examine(_, Params { reach: Reach::Name, .. }) => name == operand,
+        Action::Examine(_, Params { reach: Reach::Names, .. }) => {
+            Inputs { operand, ..Inputs::default() }.items().flatten().any(|wanted| wanted == name)
+        }
+        _ => true,
+    };
+    has_field_expired(version.payload, confirmed_until(version.dot, now_ms, GRACE_MS), now_ms, &is_read)
 }
 
 /// The time up to which an expiry in the version `dot` is final: updates of that version run at its time, or later.

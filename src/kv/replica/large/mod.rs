@@ -647,7 +647,7 @@ fn open_window(
             let own_ms = store.confirmed_ms.unwrap_or(request.own_ms);
             let window = large.open(&ElementQuery { own_ms, ..*request }, store);
             let window = window.map_err(|miss| store.error_for(miss))?;
-            if own_ms < request.own_ms && has_field_expired(&window.value, own_ms, request.own_ms) {
+            if own_ms < request.own_ms && has_field_expired(&window.value, own_ms, request.own_ms, &|_| true) {
                 return Err(Failure::Retry(Retry::Confirm).into());
             }
             Ok(window)

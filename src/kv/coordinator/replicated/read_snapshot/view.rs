@@ -9,10 +9,9 @@ use crate::coordinator::replicated::read_snapshot::{
     ReadSnapshot, ReadSnapshotError, SnapshotKey, key_hash, record_at,
 };
 use crate::coordinator::{Batch, Coordinator, TxnView};
-use crate::grace::GRACE_MS;
 use crate::replica::{
     Action, Applied, Failure, Fingerprint, Moment, Operation, Reach, Replica, Retry, WatchState, WatchedKey,
-    chunked_string_len, has_delta, has_unconfirmed_field,
+    chunked_string_len, has_delta, shows_unconfirmed_field,
 };
 
 /// The bytes that one command or script may copy or scan on the reactor.
@@ -58,7 +57,11 @@ impl ReadSnapshot<'_> {
             self.work_bytes += key.record.len as usize + chunked_string_len(&record);
         }
         // An executor confirms it.
-        if record.greatest().is_some_and(|version| has_unconfirmed_field(&version, self.time.own_ms(), GRACE_MS)) {
+        let operand = batch.operand(operation.action.params().operand, input);
+        if record
+            .greatest()
+            .is_some_and(|it| shows_unconfirmed_field(&it, &operation.action, operand, self.time.own_ms()))
+        {
             return None;
         }
         let replica = &self.coordinator.replica;
