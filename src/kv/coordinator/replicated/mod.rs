@@ -8,9 +8,10 @@
 //! 4  wait     until W replicas have acknowledged each write; replicas that never do get a hint
 //! ```
 //!
-//! A batch runs in *segments*. A read that follows a write starts a new segment, so that the operations
-//! on one key take effect in order. So does a plain write after a read-modify-write of the same key, which a
-//! majority has to accept first. One query per key serves all of a segment's writes to it, because all were received
+//! A batch runs in *segments*. A read that follows a write of its key starts a new segment, so that the operations
+//! on one key take effect in order. Those on different keys have no order. A segment also ends before a plain
+//! write that follows a read-modify-write of the same key, which a majority has to accept first.
+//! One query per key serves all of a segment's writes to it, because all were received
 //! before it began. A segment also ends early once it has read [`Threshold::SegmentReadBytes`] or written
 //! [`Threshold::SegmentWrittenBytes`]; the next one queries the remaining keys again.
 //!
@@ -70,7 +71,6 @@ use crate::coordinator::replicated::write_round::{LocalWrite, WriteRound};
 use crate::coordinator::request::BatchRequest;
 use crate::coordinator::{Batch, Coordinator, FETCH_KEYS, StallTimer};
 use crate::peer::CallContext;
-use crate::planted::Bug;
 use crate::replica::{
     Action, Applied, Failure, LeaderContext, LockWaiter, Operation, Outcome, Replica, Replication, Repropose, Retry,
 };
@@ -249,10 +249,6 @@ impl<'a> SegmentRun<'a> {
                 break;
             }
             let Some(operation) = self.batch.cell(index) else { break };
-            debug_assert!(
-                operation.action.is_write() || writes.is_empty() || Bug::ReadOvertakesWrite.is_planted(),
-                "a read has overtaken a write"
-            );
             self.stops_at_lock = index > first || writes.is_shared;
             let outcome = match plan {
                 Ok(OpPlan::Remote(_)) if segment.is_late => Err(self.deadline_error()),
@@ -599,6 +595,8 @@ impl<'a> SegmentRun<'a> {
             match replica.read_outcome(&operation, &record.view(), work) {
                 // Like a lock, it would make the other callers wait.
                 Some(Err(Failure::Retry(Retry::Large))) if self.is_shared => return Err(ALONE),
+                // It would hold up the writes that are not sent yet.
+                Some(Err(Failure::Retry(Retry::Large))) if !writes.is_empty() => return Err(Failure::Locked),
                 // The elements are stored in separate cells.
                 Some(Err(Failure::Retry(Retry::Large))) => {
                     let confirms_expiry = read.is_some_and(|read| segment.reads[read].confirms_expiry);

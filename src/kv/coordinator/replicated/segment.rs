@@ -1,6 +1,6 @@
 //! Planning of a batch segment: which reads its operations need, and which node executes each.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::mem::discriminant;
 use std::sync::Arc;
 
@@ -423,22 +423,21 @@ pub(in crate::coordinator) fn add_majority_hint(failure: Failure) -> Failure {
     }
 }
 
-fn follows_write_of_its_key(batch: &Batch, input: &[u8], index: usize) -> bool {
-    let key = batch.cell(index).map(|read| batch.operand(read.key, input));
-    let mut earlier = (batch.done()..index).filter_map(|earlier| batch.cell(earlier));
-    earlier.any(|other| other.action.is_write() && Some(batch.operand(other.key, input)) == key)
-}
-
 /// Returns the end of the segment that starts at the next operation: before a request about whole databases, and before
-/// a read that follows a write, because a segment reads first.
+/// a read of a key that it writes, because a segment reads first.
 pub(super) fn segment_end(batch: &Batch, input: &[u8], until: usize) -> usize {
-    let mut has_write = false;
+    let mut written = HashSet::with_hasher(FixedState::default());
+    // Writes are collected only when a read follows them.
+    let mut first_write = batch.done();
     for index in batch.done()..until {
-        match batch.cell(index) {
-            Some(operation) if operation.action.is_write() => has_write = true,
-            Some(_) if !has_write => {}
-            Some(_) if Bug::ReadOvertakesWrite.is_planted() && !follows_write_of_its_key(batch, input, index) => {}
-            _ => return index,
+        let Some(operation) = batch.cell(index) else { return index };
+        if operation.action.is_write() {
+            continue;
+        }
+        written.extend((first_write..index).filter_map(|write| batch.key_of(write, input)));
+        first_write = index + 1;
+        if written.contains(&(operation.database, batch.operand(operation.key, input))) {
+            return index;
         }
     }
     until
