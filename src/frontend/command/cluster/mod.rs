@@ -5,6 +5,8 @@
 //! another is shown as master, as after a Redis failover. Every node serves every key, so READONLY, READWRITE and
 //! ASKING have no effect.
 //!
+//! A node that reaches no majority of a slot's replicas may be the one that is cut off, so it shows no failover of that slot.
+//!
 //! If the replicas would split the slots into more than [`MAX_RANGES`] ranges, only the masters are shown.
 //!
 //! With `cluster-mode no` these commands fail as on a standalone Redis, for clients that would otherwise disable
@@ -32,6 +34,7 @@ use crate::command::error::{CommandError, Result};
 use crate::command::help::reply_help;
 use crate::command::inert::finish_replicas;
 use crate::command::table::{Command, CommandFlags, CommandGroup};
+use crate::session::SessionLevels;
 use crate::status::{ClusterStatus, MemberHealth, NodeIdentity};
 
 const COLD: CommandFlags = CommandFlags::UNBATCHED.with(CommandFlags::LOADING).with(CommandFlags::STALE);
@@ -126,17 +129,27 @@ fn is_reachable(status: &ClusterStatus, identity: &NodeIdentity, member: &Member
     member.id == identity.node_id || status.view.is_reachable(member.id)
 }
 
+fn reaches_majority(status: &ClusterStatus, identity: &NodeIdentity, replicas: &[&Member]) -> bool {
+    2 * replicas.iter().filter(|member| is_reachable(status, identity, member)).count() > replicas.len()
+}
+
 /// Returns the ranges of consecutive slots that have the same replicas in the same order: first slot, last slot and
-/// replicas. Reachable replicas come first, and among them those in this node's data centre.
-fn slot_ranges<'a>(topology: &'a Topology, status: &ClusterStatus, identity: &'a NodeIdentity) -> Vec<SlotRange<'a>> {
+/// replicas. Reachable replicas come first if they can serve the client, and among them those in this node's data centre.
+fn slot_ranges<'a>(
+    topology: &'a Topology,
+    status: &ClusterStatus,
+    identity: &'a NodeIdentity,
+    levels: SessionLevels,
+) -> Vec<SlotRange<'a>> {
+    let needs_majority = levels.read().0.is_global_quorum() && levels.write().0.is_global_quorum();
     let layout = topology.layout();
     let mut runs: Vec<SlotRange<'_>> = Vec::new();
     for partition in (0..layout.partitions()).map(PartitionId) {
-        let (first, mut nodes) = (
-            layout.first_slot(partition).0,
-            topology.preference_list_for_dc(partition, &identity.dc).collect::<Vec<_>>(),
-        );
-        nodes.sort_by_key(|member| !is_reachable(status, identity, member));
+        let first = layout.first_slot(partition).0;
+        let mut nodes = Vec::from_iter(topology.preference_list_for_dc(partition, &identity.dc));
+        if !needs_majority || reaches_majority(status, identity, &nodes) {
+            nodes.sort_by_key(|member| !is_reachable(status, identity, member));
+        }
         let last = first + (layout.slots_per_partition() - 1);
         match runs.last_mut().filter(|(_, _, before)| *before == nodes) {
             Some(run) => run.1 = last,
@@ -167,7 +180,7 @@ fn shown_ranges(ranges: Vec<SlotRange<'_>>) -> Vec<SlotRange<'_>> {
 fn finish_slots(finishing: &mut FinishContext<'_>) -> FinishResult {
     let topology = finishing.services.topology.topology();
     let (cluster, identity) = (finishing.services.admin.cluster(), finishing.services.admin.identity());
-    let runs = shown_ranges(slot_ranges(&topology, &cluster, identity));
+    let runs = shown_ranges(slot_ranges(&topology, &cluster, identity, finishing.session.levels));
     finishing.reply.array(runs.len());
     for (first, last, mut nodes) in runs {
         // Omit unreachable replicas, as Redis does, but always keep a master.
@@ -195,7 +208,7 @@ fn finish_shards(finishing: &mut FinishContext<'_>) -> FinishResult {
     // Ranges with the same replicas in the same order form one shard.
     let mut shards: Vec<(Vec<&Member>, Vec<u16>)> = Vec::new();
     let mut positions = BTreeMap::<Vec<NodeNumber>, usize>::new();
-    for (first, last, nodes) in shown_ranges(slot_ranges(&topology, &cluster, identity)) {
+    for (first, last, nodes) in shown_ranges(slot_ranges(&topology, &cluster, identity, finishing.session.levels)) {
         let position = *positions.entry(nodes.iter().map(|member| member.number).collect()).or_insert(shards.len());
         match shards.get_mut(position) {
             Some((_, bounds)) => bounds.extend([first, last]),
@@ -247,7 +260,7 @@ fn finish_nodes(finishing: &mut FinishContext<'_>) -> FinishResult {
     let identity = finishing.services.admin.identity();
     let cluster = finishing.services.admin.cluster();
     let mut ranges = BTreeMap::<NodeNumber, String>::new();
-    for (first, last, masters) in master_ranges(slot_ranges(&topology, &cluster, identity)) {
+    for (first, last, masters) in master_ranges(slot_ranges(&topology, &cluster, identity, finishing.session.levels)) {
         for master in masters {
             ranges.entry(master.number).or_default().push_str(&format!(" {first}-{last}"));
         }
@@ -278,14 +291,10 @@ fn finish_nodes(finishing: &mut FinishContext<'_>) -> FinishResult {
 fn finish_info(finishing: &mut FinishContext<'_>) -> FinishResult {
     let topology = finishing.services.topology.topology();
     let (cluster, identity) = (finishing.services.admin.cluster(), finishing.services.admin.identity());
-    let has_quorum = |replicas: &[&Member]| {
-        let reached = replicas.iter().filter(|member| is_reachable(&cluster, identity, member)).count();
-        2 * reached > replicas.len()
-    };
-    let runs = slot_ranges(&topology, &cluster, identity);
+    let runs = slot_ranges(&topology, &cluster, identity, finishing.session.levels);
     let lost = runs
         .iter()
-        .filter(|(_, _, replicas)| !has_quorum(replicas))
+        .filter(|(_, _, replicas)| !reaches_majority(&cluster, identity, replicas))
         .map(|(first, last, _)| u64::from(last - first) + 1);
     let lost: u64 = lost.sum();
     let size = topology.shares().iter().filter(|share| share.primaries > 0).count();

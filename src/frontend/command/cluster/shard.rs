@@ -1,6 +1,7 @@
 //! With `cluster-mode sharded`, a node answers for its shard only, because cluster clients add up the masters' answers.
 //!
-//! Invariant: the shard consists of the slots whose master this node is in its own reply to `CLUSTER SLOTS`.
+//! Invariant: the shard consists of the slots whose master this node is in its own reply to `CLUSTER SLOTS`,
+//! as long as it reaches a majority of their replicas.
 
 use std::ops::Range;
 use std::sync::Arc;

@@ -90,7 +90,7 @@ pub(super) fn finish(finishing: &mut FinishContext<'_>) -> FinishResult {
     };
     let topology = finishing.services.topology.topology();
     let identity = finishing.services.admin.identity();
-    let mut ranges = slot_ranges(&topology, &finishing.services.admin.cluster(), identity);
+    let mut ranges = slot_ranges(&topology, &finishing.services.admin.cluster(), identity, finishing.session.levels);
     ranges.retain(|(.., nodes)| nodes.first().is_some_and(|master| master.id == identity.node_id));
     let mut counts: Vec<(u16, u64)> = Vec::new();
     for slot in ranges.into_iter().flat_map(|(first, last, _)| first..=last).filter(|slot| slots.contains(slot)) {
