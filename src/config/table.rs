@@ -345,6 +345,14 @@ pub static SPECS: &[Spec] = &[
     )
     .live(),
     Spec::new(
+        "redis-replies",
+        Kind::Choice(&["yes", "no"]),
+        "no",
+        "Whether an outage looks as on Redis: a connection is closed instead of getting UNAVAILABLE or TIMEOUT, so \
+         clients reconnect or turn to another node.",
+    )
+    .live(),
+    Spec::new(
         "shared-client-names",
         Kind::Text,
         "bull:*",

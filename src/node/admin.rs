@@ -307,6 +307,7 @@ impl NodeAdmin {
             (&self.tunables.is_sharded, new.is_sharded),
             (&self.tunables.orders_by_slot, new.orders_by_slot),
             (&self.tunables.exactly_once_updates, new.exactly_once_updates),
+            (&self.tunables.replies_as_redis, new.replies_as_redis),
         ];
         switches.into_iter().for_each(|(old, new)| old.store(new.into_inner(), Ordering::Relaxed));
         self.replica.changes().enable_events(settings.event_classes().is_enabled());
@@ -484,6 +485,7 @@ fn tunables(settings: &Settings) -> Tunables {
         tracking_max_keys: settings.count("tracking-table-max-keys").into(),
         orders_by_slot: (settings.text("ordering") == "slot").into(),
         exactly_once_updates: (settings.text("exactly-once-updates") == "yes").into(),
+        replies_as_redis: (settings.text("redis-replies") == "yes").into(),
     }
 }
 

@@ -193,6 +193,8 @@
 //! | a woken node registers again or cancels | `unused_wakeup_goes_to_a_waiter_on_another_node` |
 //! | registrations move when the leader changes, and expire | `waiter_follows_a_change_of_leader`, `registrations_end_with_their_clients_or_their_node` |
 //! | a blocked client whose attempt meets a change of leader keeps waiting | `each_job_is_delivered_once_and_promptly_while_nodes_join` |
+//! | a blocking command without effect waits through a short outage, even beyond its timeout | `blocked_clients_wait_through_a_short_outage`, `blocked_clients_learn_of_a_long_outage_and_their_errors_count` |
+//! | a connection is closed in an outage only if no later command has had an effect | `with_redis_replies_no_acknowledgement_is_dropped` |
 //! | a woken client leaves its wake-up unused while an earlier key has something | `waiter_is_served_from_the_key_that_a_transaction_wrote_first`, `waiters_drain_the_first_key_in_their_order_of_arrival` |
 //! | a periodic check asks a majority | `check_finds_a_write_that_the_leader_has_missed`, `element_of_a_lost_wakeup_goes_to_another_node` |
 //! | loads and flushes of scripts go to all nodes, and a node fetches a script that it misses | `script_cached_through_one_node_is_known_on_all_until_flushed`, `loaded_script_outlives_its_node_and_reaches_absent_and_new_ones` |

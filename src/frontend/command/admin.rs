@@ -118,6 +118,8 @@ pub struct Tunables {
     pub orders_by_slot: AtomicBool,
     /// `exactly-once-updates`.
     pub exactly_once_updates: AtomicBool,
+    /// `redis-replies`.
+    pub replies_as_redis: AtomicBool,
 }
 
 impl Tunables {

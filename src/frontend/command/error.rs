@@ -8,6 +8,9 @@ use annulus_model::collection::Unreadable;
 use annulus_model::quorum::{NodeNames, QuorumUnavailable};
 use annulus_script::SourceError;
 
+/// How the error of an `EXEC` begins that has been refused for the cause that follows.
+pub(crate) const EXEC_ABORT_PREFIX: &[u8] = b"EXECABORT Transaction discarded because of: ";
+
 /// An error reply. One that Redis would not give must say so by its kind, because it has to abort a transaction or script.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CommandError(pub ErrorReply);
@@ -138,7 +141,7 @@ impl CommandError {
     #[must_use]
     pub(crate) fn as_exec_abort(&self) -> CommandError {
         let why = self.as_bytes().strip_prefix(b"ERR ").unwrap_or(self.as_bytes());
-        CommandError::built(ErrorKind::Redis, [b"EXECABORT Transaction discarded because of: ", why].concat())
+        CommandError::built(ErrorKind::Redis, [EXEC_ABORT_PREFIX, why].concat())
     }
 
     /// The error for a command that needs more replicas than are reachable.

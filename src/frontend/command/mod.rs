@@ -63,6 +63,7 @@ pub use connection::shared_scripts::SharedScripts;
 pub use context::Services;
 pub(crate) use context::{FinishContext, FinishResult, PlanContext};
 pub(crate) use error::CommandError;
+pub(crate) use error::EXEC_ABORT_PREFIX;
 pub(crate) use events::FinishedCommand;
 pub use events::{EventClasses, FeedInbox, answer_feed_request, follow_feeds};
 pub use functions::Libraries;

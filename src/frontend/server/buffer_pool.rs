@@ -111,6 +111,8 @@ pub(super) struct BufferSet {
     pub(super) replies: usize,
     /// Whether the first reply in `output` was already partly sent.
     pub(super) is_partly_sent: bool,
+    /// The number of leading requests that MONITOR has shown, or does not show any more.
+    pub(super) monitored: usize,
     /// Ranges of slow requests in order, with the time per request in nanoseconds.
     pub(super) slow: Vec<(Range<usize>, u64)>,
     /// Cached size of the batch's allocations, valid while the batch has stayed empty.
@@ -125,6 +127,7 @@ impl BufferSet {
         self.batch.use_client_memory();
         self.entries.clear();
         self.slow.clear();
+        self.monitored = 0;
         (self.replies, self.batch_bytes) = (0, None);
     }
 
@@ -168,6 +171,7 @@ impl BufferSet {
             output,
             replies,
             is_partly_sent: is_torn,
+            monitored: _,
             slow: long,
             batch_bytes,
         } = self;

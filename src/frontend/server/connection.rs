@@ -28,6 +28,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use crate::command::Services;
 use crate::server::backlog::Backlog;
 use crate::server::backpressure::{self, PacedWrite};
+use crate::server::blocking::Outage;
 use crate::server::buffer_budget::{BufferBudget, BufferShare};
 use crate::server::buffer_pool::{BufferPool, BufferSet, READ_BYTES};
 use crate::server::forward::{ForwardBatcher, PageQueues};
@@ -90,6 +91,7 @@ pub(super) struct Reactor {
     pub(super) buffers: Arc<BufferBudget>,
     pub(super) spill: Arc<SpillFile>,
     pub(super) last_http_warning: Cell<Option<Duration>>,
+    pub(super) last_outage_warning: Cell<Option<Duration>>,
     pub(super) last_buffers_warning: Cell<Option<Duration>>,
     pub(super) scripting: ScriptRuntime,
     pub(super) forward_batcher: Arc<ForwardBatcher>,
@@ -101,9 +103,7 @@ impl Reactor {
     /// Counts that the client at `address` was evicted to free buffers, and logs it at most once per [`WARNING_INTERVAL`].
     pub(super) fn record_eviction(&self, address: &ClientAddress) {
         self.buffers.count_closed();
-        let now = self.clock.monotonic();
-        if self.last_buffers_warning.get().is_none_or(|before| now.saturating_sub(before) >= WARNING_INTERVAL) {
-            self.last_buffers_warning.set(Some(now));
+        if self.is_warning_due(&self.last_buffers_warning) {
             tracing::warn!(
                 %address,
                 closed = self.buffers.closed(),
@@ -114,15 +114,30 @@ impl Reactor {
 
     /// Logs that the client at `address` sent HTTP, at most once per [`WARNING_INTERVAL`].
     pub(super) fn warn_of_http(&self, address: &ClientAddress) {
-        let now = self.clock.monotonic();
-        if self.last_http_warning.get().is_none_or(|before| now.saturating_sub(before) >= WARNING_INTERVAL) {
-            self.last_http_warning.set(Some(now));
+        if self.is_warning_due(&self.last_http_warning) {
             tracing::warn!(
                 %address,
                 "possible cross-protocol attack: a client sent HTTP (POST or Host:), as a browser does when a web page \
                  targets this port; connection closed"
             );
         }
+    }
+
+    /// Logs the `error` that the client at `address` has not been sent, at most once per [`WARNING_INTERVAL`].
+    pub(super) fn warn_of_outage(&self, address: &ClientAddress, error: &[u8]) {
+        if self.is_warning_due(&self.last_outage_warning) {
+            let error = String::from_utf8_lossy(error.strip_prefix(b"-").unwrap_or(error).trim_ascii_end());
+            tracing::warn!(%address, ?error, "closed a connection instead of replying with an error (redis-replies)");
+        }
+    }
+
+    fn is_warning_due(&self, last: &Cell<Option<Duration>>) -> bool {
+        let now = self.clock.monotonic();
+        let is_due = last.get().is_none_or(|before| now.saturating_sub(before) >= WARNING_INTERVAL);
+        if is_due {
+            last.set(Some(now));
+        }
+        is_due
     }
 }
 
@@ -150,6 +165,8 @@ pub(super) struct Connection {
     pub(super) arrived: Duration,
     // How long it has waited for the client to send the rest of the current request.
     pub(super) request_wait: Duration,
+    // That of the current blocking command.
+    pub(super) outage: Outage,
     pub(super) time_slice: TimeSlice,
     // Of the first key of the last pipelined command that took its own locks.
     pub(super) last_key_hash: Option<u64>,
@@ -179,6 +196,7 @@ impl Connection {
             waited: Duration::ZERO,
             arrived: Duration::ZERO,
             request_wait: Duration::ZERO,
+            outage: Outage::default(),
             time_slice: TimeSlice::default(),
             last_key_hash: None,
             stream,

@@ -146,6 +146,7 @@ impl Server {
                     buffers: options.buffers,
                     spill: options.spill,
                     last_http_warning: Cell::new(None),
+                    last_outage_warning: Cell::new(None),
                     last_buffers_warning: Cell::new(None),
                     scripting,
                 };

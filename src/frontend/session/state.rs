@@ -148,6 +148,10 @@ pub struct Session {
     pub txn_error: Option<Box<ErrorReply>>,
     /// The class of the last error reply. Whatever writes one sets it, and nothing else touches it.
     pub last_error: Option<ErrorClass>,
+    /// Set while a blocking command runs, whose attempts may fail without the client learning of it.
+    pub hides_errors: bool,
+    /// Whether a reply of the current batch reports that replicas are missing.
+    pub has_met_outage: bool,
     /// The watched keys, which `EXEC` checks.
     pub watched: WatchList,
     /// What the scripts of the current command were refused. It is logged once no retry can follow.
@@ -190,6 +194,8 @@ impl Session {
             in_exec: false,
             txn_error: None,
             last_error: None,
+            hides_errors: false,
+            has_met_outage: false,
             watched: WatchList::default(),
             script_denials: Vec::new(),
             flushes: Flushes::default(),

@@ -229,6 +229,12 @@ pub(crate) enum StatsPeriod {
     SinceReset,
 }
 
+/// The first word of an error reply.
+pub(crate) fn error_code(reply: &[u8]) -> &[u8] {
+    let line = reply.strip_prefix(b"-").unwrap_or(reply);
+    line.split(u8::is_ascii_whitespace).next().unwrap_or_default()
+}
+
 impl Stats {
     /// Creates empty statistics for `commands`.
     pub(crate) fn new(commands: impl Iterator<Item = CountedCommand>) -> Self {
@@ -375,22 +381,27 @@ impl Stats {
         self.denials[reason as usize].in_period(period)
     }
 
-    /// Counts an error reply (`ERR syntax error`, with or without the leading `-`), and a failed call of its command if
-    /// that is known.
-    pub(crate) fn count_error(&self, reply: &[u8], command_index: Option<usize>) {
-        if let Some(stats) = command_index.and_then(|index| self.commands.get(index)) {
-            stats.total.failed.fetch_add(1, Ordering::Relaxed);
+    pub(crate) fn count_failed_calls(&self, command_index: usize, count: u64) {
+        if let Some(stats) = self.commands.get(command_index) {
+            stats.total.failed.fetch_add(count, Ordering::Relaxed);
         }
-        let code = reply.strip_prefix(b"-").unwrap_or(reply);
-        let code = code.split(u8::is_ascii_whitespace).next().unwrap_or_default();
+    }
+
+    /// Counts equal error replies (`ERR syntax error`, with or without the leading `-`), and the failed calls of their command if
+    /// that is known.
+    pub(crate) fn count_errors(&self, reply: &[u8], command_index: Option<usize>, count: u64) {
+        if let Some(index) = command_index {
+            self.count_failed_calls(index, count);
+        }
+        let code = error_code(reply);
         let own_code = OWN_ERROR_CODES.into_iter().find(|own| own.as_bytes() == code).unwrap_or(OTHER_ERROR_CODE);
         // A colon would end the name of the INFO field.
         let code = String::from_utf8_lossy(&code[..code.len().min(MAX_ERROR_CODE_BYTES)]).replace(':', "_");
         let mut errors = self.errors.lock();
-        *errors.since_start.entry(own_code).or_default() += 1;
+        *errors.since_start.entry(own_code).or_default() += count;
         let has_room = errors.since_reset.len() < MAX_ERROR_CODES || errors.since_reset.contains_key(&code);
         let shown = if has_room { code } else { own_code.to_owned() };
-        *errors.since_reset.entry(shown).or_default() += 1;
+        *errors.since_reset.entry(shown).or_default() += count;
     }
 
     /// Returns the full name (`config|get`), counters and latencies of every command that was called or refused in the
@@ -523,7 +534,7 @@ mod tests {
             stats.count_batch(calls, BatchTiming { share_ns, wait: Duration::ZERO });
         };
         count(&[GET, GET, SET, GET], 2_000);
-        stats.count_error(b"-WRONGTYPE and more\r\n", Some(SET));
+        stats.count_errors(b"-WRONGTYPE and more\r\n", Some(SET), 1);
         stats.count_rejected(GET);
         let shown = |period| {
             let commands = stats.commands(period).into_iter();

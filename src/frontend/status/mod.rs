@@ -24,7 +24,7 @@ mod summary;
 mod upgrade;
 
 pub use command_stats::Stats;
-pub(crate) use command_stats::{BatchTiming, CallMode, CommandCall, CountedCommand, StatsPeriod};
+pub(crate) use command_stats::{BatchTiming, CallMode, CommandCall, CountedCommand, StatsPeriod, error_code};
 pub(crate) use concerns::Concern;
 pub use concerns::{Remedy, Warning};
 pub use family::CommandFamily;

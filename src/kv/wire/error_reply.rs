@@ -61,10 +61,16 @@ impl ErrorKind {
         matches!(self, ErrorKind::Redis | ErrorKind::WrongType | ErrorKind::NoGroup | ErrorKind::WrongArity)
     }
 
+    /// Whether the replicas that the command needs are missing, or do not answer.
+    #[must_use]
+    pub fn is_outage(self) -> bool {
+        matches!(self, ErrorKind::Unavailable | ErrorKind::LeaderChange | ErrorKind::Timeout)
+    }
+
     /// Whether the cause is the state of a node or of the cluster, not the command.
     #[must_use]
     pub fn is_unavailable(self) -> bool {
-        matches!(self, ErrorKind::Unavailable | ErrorKind::LeaderChange | ErrorKind::Timeout | ErrorKind::Busy)
+        self.is_outage() || self == ErrorKind::Busy
     }
 }
 

@@ -49,3 +49,24 @@ fn calls_take_the_documented_round_trips() {
     });
     assert_eq!(counted, calls.map(|(lines, _, expected)| (lines, expected)));
 }
+
+#[test]
+fn mixed_pipeline_on_different_slots_shares_its_round_trips() {
+    let mut trio = Trio::found_with(99, &[("ordering", "slot")]);
+    move_apart(&mut trio);
+    let pipeline = |commands: &str| Vec::from_iter((0..16).map(|n| commands.replace('%', &n.to_string()))).join("\n");
+    for node in 0..3 {
+        assert_eq!(round_trips(&mut trio, node, &pipeline("SET a% 1\nGET b%"), "+OK\r\n$-1\r\n"), 2);
+        assert!(round_trips(&mut trio, node, &pipeline("INCRBY n% 0\nSET c% 1\nGET d%"), ":0\r\n+OK\r\n$-1\r\n") <= 3);
+    }
+    let replies = trio.ask(0, &pipeline("SET e% 1\nGET f%\nSET g% 2\nGET e%\nSET f% 3\nGET f%"));
+    assert_eq!(replies, "+OK\r\n$-1\r\n+OK\r\n$1\r\n1\r\n+OK\r\n$1\r\n3\r\n".repeat(16));
+}
+
+#[test]
+fn blocking_pop_reads_all_its_keys_at_once() {
+    let mut trio = Trio::found(99);
+    move_apart(&mut trio);
+    let keys = Vec::from_iter((0..270).map(|n| format!("queue{n}"))).join(" ");
+    assert_eq!(round_trips(&mut trio, 0, &format!("BRPOP {keys} 0.001"), "*-1\r\n"), 1);
+}

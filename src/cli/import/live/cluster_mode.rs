@@ -19,6 +19,18 @@ impl Session<'_> {
             Err(error) => self.console.warn(&format!("cannot compare cluster-mode with the source's mode: {error}")),
         }
     }
+
+    /// Recommends `redis-replies` if the node has it switched off.
+    pub(super) async fn recommend_redis_replies(&mut self) {
+        // A user without CONFIG can import too.
+        let Ok(setting) = self.node.call(0, &[b"CONFIG", b"GET", b"redis-replies"]).await else { return };
+        if pairs(setting)["redis-replies"].as_str() == Some("no") {
+            self.console.event(
+                "during an outage, Annulus replies with errors that clients written for Redis do not retry. To have them \
+                 reconnect instead, run this on any node:\n  RING CONFIG SET redis-replies yes",
+            );
+        }
+    }
 }
 
 fn advice(is_source_cluster: bool, is_target_cluster: bool) -> Option<&'static str> {

@@ -229,6 +229,7 @@ impl Session<'_> {
         }
         // This is repeated before the verdict, but by then the clients are waiting.
         self.compare_cluster_mode(primaries.first().map(|primary| &primary.slots)).await;
+        self.recommend_redis_replies().await;
         if self.import.scans {
             return Err(match earlier {
                 None => LiveError::NoReplication("--scan is given".to_owned()),

@@ -13,12 +13,16 @@
 //! then reads sees only the remaining elements.
 //!
 //! In a cluster, the key's leader sends a wake-up (`services/wakeups`). It reads the key when a client is registered,
-//! which replaces the second try. `order.rs` chooses among several keys.
+//! which replaces the second try. `order.rs` chooses among several keys, and `outage.rs` decides what follows an
+//! attempt that lacks replicas.
 
 mod order;
+mod outage;
 pub(crate) mod retry;
 mod stream_ids;
 mod wait;
+
+pub(super) use outage::Outage;
 
 use std::ops::Range;
 use std::pin::Pin;
@@ -28,11 +32,11 @@ use std::time::Duration;
 
 use annulus_base::types::Args;
 use annulus_kv::replica::WaitTicket;
-use annulus_kv::wire::CommandVerdict;
+use annulus_kv::wire::{CommandVerdict, ErrorKind};
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
-use crate::command::{BlockingSpec, CommandError, OwnedArgs, ResolvedCommand};
-use crate::server::blocking::retry::{BlockedCommand, RetryOutcome};
+use crate::command::{BlockingSpec, CommandError, CommandFlags, OwnedArgs, ResolvedCommand};
+use crate::server::blocking::retry::{BlockedCommand, RETRY_DELAY, RetryOutcome};
 use crate::server::buffer_pool::{BufferSet, RequestEntry, RequestStep};
 use crate::server::connection::{Connection, ConnectionClosed};
 use crate::session::{Client, ClientEvent, UnblockReason};
@@ -105,36 +109,74 @@ impl Connection {
     ) -> Result<(), ConnectionClosed> {
         // The reply shows whether an element was found, so it is needed even with CLIENT REPLY OFF.
         let reply_mode = std::mem::take(&mut self.session.replies);
-        let run = self.run_until_served(work, resolved, spans).await;
+        let levels = self.session.levels;
+        self.session.hides_errors = true;
+        let is_answered = self.run_until_served(work, resolved, spans.clone()).await;
+        self.session.hides_errors = false;
         self.session.replies = reply_mode;
-        if !reply_mode.is_on() {
-            work.output.clear();
+        if !is_answered? {
+            self.session.levels = levels;
+            return Box::pin(self.postpone(work, spans)).await;
         }
+        self.outage.end();
+        self.exec_context(work).0.end(0, Some(resolved));
         self.session.replies.end_command();
-        run
+        Ok(())
     }
 
+    /// Leaves a request that has met an outage to the next batch, which admits it anew.
+    async fn postpone(&mut self, work: &mut BufferSet, spans: Range<usize>) -> Result<(), ConnectionClosed> {
+        work.output.clear();
+        work.entries.clear();
+        work.replies = 0;
+        work.defer(spans);
+        self.clear_batch(work);
+        sleep(RETRY_DELAY).await;
+        self.time_slice.end();
+        self.check_connected(work).await
+    }
+
+    /// Runs the command as received. If that finds nothing, returns the result of [`Connection::stream_ids`].
+    async fn try_first(
+        &mut self,
+        work: &mut BufferSet,
+        resolved: ResolvedCommand,
+        spans: Range<usize>,
+    ) -> Result<Option<Vec<u8>>, ConnectionClosed> {
+        let is_standalone = self.reactor.services.coordinator.is_standalone();
+        let finds_nothing = if !is_standalone && Box::pin(self.would_block(work, resolved, spans.clone())).await? {
+            // The bookkeeping of `run_atomic`, which is skipped.
+            self.session.levels.end_next();
+            work.replies += 1;
+            let step = RequestStep::Finish(resolved);
+            work.entries.push(RequestEntry { spans: spans.clone(), operations: 0..0, step });
+            work.output.is_empty()
+        } else {
+            self.run_atomic(work, resolved, spans.clone()).await == CommandVerdict::Nothing
+        };
+        if !finds_nothing {
+            return Ok(None);
+        }
+        self.publish_before_blocking(work).await;
+        Ok(self.stream_ids(work, resolved, spans).await)
+    }
+
+    /// Returns `false` if the command has to start again, because its first attempt has met an outage.
     async fn run_until_served(
         &mut self,
         work: &mut BufferSet,
         resolved: ResolvedCommand,
         spans: Range<usize>,
-    ) -> Result<(), ConnectionClosed> {
-        let is_standalone = self.reactor.services.coordinator.is_standalone();
-        if !is_standalone && Box::pin(self.would_block(work, resolved, spans.clone())).await? {
-            // The bookkeeping of `run_atomic`, which is skipped.
-            self.session.levels.end_next();
-            work.replies += 1;
-            work.entries.push(RequestEntry {
-                spans: spans.clone(),
-                operations: 0..0,
-                step: RequestStep::Finish(resolved),
-            });
-        } else if self.run_atomic(work, resolved, spans.clone()).await != CommandVerdict::Nothing {
-            return Ok(());
-        }
-        self.publish_before_blocking(work).await;
-        let Some(carried) = self.stream_ids(work, resolved, spans.clone()).await else { return Ok(()) };
+    ) -> Result<bool, ConnectionClosed> {
+        let Some(carried) = self.try_first(work, resolved, spans.clone()).await? else {
+            let command = resolved.command;
+            let starts_again = self.outage_error(work, command.flags.has(CommandFlags::READONLY)).is_some()
+                && command.blocking_spec(Args::new(&work.input, &work.spans[spans])).is_some()
+                && self.outage.record_failure();
+            return Ok(!starts_again);
+        };
+        self.outage.end();
+        self.feed_monitors_before_wait(work, spans.clone());
         if self.session.tracking.is_some() {
             let services = &self.reactor.services;
             services.tracking.begin_blocking(self.session.client.id, services.push_limits());
@@ -146,7 +188,7 @@ impl Connection {
         self.waited += elapsed;
         self.arrived += elapsed;
         self.time_slice.end();
-        waited.inspect_err(|_| work.output.clear())
+        waited.map(|()| true).inspect_err(|_| work.output.clear())
     }
 
     async fn wait_for_elements(
@@ -197,11 +239,22 @@ impl Connection {
             if tried.len() >= keys.len() {
                 due = None;
             }
+            let mut reaches_all = tried.len() >= keys.len();
             for (index, key) in tried.into_iter().filter_map(|index| Some((index, *keys.get(index)?))) {
                 let command = BlockedCommand { resolved, args, key, kind, group, stream_ids, is_announced };
-                let outcome = self.retry_as_waiter(work, &command, &client, &waiter, index).await?;
-                let RetryOutcome::Waits(delay) = outcome else { return Ok(()) };
+                let delay = match self.retry_as_waiter(work, &command, &waiter, index, deadline.deadline()).await? {
+                    RetryOutcome::Replied(_) => return Ok(()),
+                    RetryOutcome::Waits(delay) => delay,
+                    RetryOutcome::Outage(_) => {
+                        reaches_all = false;
+                        due = due.or(Some(Instant::now() + RETRY_DELAY));
+                        break;
+                    }
+                };
                 due = due.into_iter().chain(delay.map(|delay| Instant::now() + delay.min(FOREVER))).min();
+            }
+            if reaches_all {
+                self.outage.end();
             }
             // After the first retry, which ignores the queue order: a client listed as blocked is served in order.
             blocked.get_or_insert_with(|| BlockedGuard::new(&client));
@@ -223,18 +276,25 @@ impl Connection {
         &mut self,
         work: &mut BufferSet,
         command: &BlockedCommand<'_>,
-        client: &Client,
         waiter: &WaitTicket<'_>,
         index: usize,
+        deadline: Instant,
     ) -> Result<RetryOutcome, ConnectionClosed> {
-        let outcome = self.retry(work, command).await.inspect_err(|_| waiter.pass_on(index))?;
+        let mut outcome = self.retry(work, command).await.inspect_err(|_| waiter.pass_on(index))?;
+        // A lock or a transfer may take long without being a reason to turn to another node.
+        if let RetryOutcome::Outage(error) = outcome
+            && !self.outage.record_failure()
+            && (error == ErrorKind::Unavailable || Instant::now() >= deadline)
+        {
+            outcome = RetryOutcome::Replied(CommandVerdict::Failed);
+        }
         if let RetryOutcome::Replied(verdict) = &outcome {
             if verdict.is_error() {
                 // The element is still there, so pass the wake-up on to the next waiter.
                 waiter.pass_on(index);
             }
             // Idle time counts from now, not from the start of the wait.
-            client.active_ms.store(work.batch.now_ms(), Ordering::Relaxed);
+            self.session.client.active_ms.store(work.batch.now_ms(), Ordering::Relaxed);
         }
         Ok(outcome)
     }
@@ -249,6 +309,7 @@ impl Connection {
         pause: Option<Duration>,
     ) -> WakeReason {
         client.end_execution();
+        let may_time_out = !self.outage.has_begun();
         tokio::select! {
             biased;
             call = client.next_event() => match call {
@@ -258,7 +319,7 @@ impl Connection {
             release = client.released() => WakeReason::Released(release),
             () = self.closed(work) => WakeReason::Disconnected,
             index = waiter.signalled() => WakeReason::KeyWritten(index),
-            () = deadline => WakeReason::TimedOut,
+            () = deadline, if may_time_out => WakeReason::TimedOut,
             () = sleep(pause.unwrap_or(FOREVER)), if pause.is_some() => WakeReason::RetryDue,
         }
     }

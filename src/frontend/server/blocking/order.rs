@@ -7,8 +7,7 @@
 //! Invariant: a client takes an element only from the key that has woken it, because others may be ahead of it at an earlier key.
 
 use annulus_base::types::{Args, ValueKind};
-use annulus_kv::coordinator::ExecMode;
-use annulus_kv::replica::{Action, WaitTicket};
+use annulus_kv::replica::WaitTicket;
 use annulus_kv::services::are_untouched;
 use annulus_kv::wire::CommandVerdict;
 use annulus_model::causality::Time;
@@ -76,7 +75,7 @@ impl Connection {
             // A list or sorted set that exists has an element.
             if index == woken
                 || order.group.is_none()
-                || self.peek(work, order.keys[index], order.kind, order.group).await == CommandVerdict::Done
+                || self.peek(work, &[order.keys[index]], order.kind, order.group).await == CommandVerdict::Done
             {
                 filled.push((time, index));
             }
@@ -88,18 +87,11 @@ impl Connection {
     /// The time and the index of each key that has the awaited type, and was written since the client has blocked. A key that
     /// cannot be read is left out.
     async fn written_keys(&self, work: &mut BufferSet, order: &KeyOrder<'_>) -> Vec<(Time, usize)> {
-        self.clear_batch(work);
-        work.batch.reset_levels();
-        for key in &order.keys {
-            let key = work.batch.store(key);
-            work.batch.push(self.session.database, key, Action::Stat);
-        }
-        let count = order.keys.len();
-        self.reactor.services.coordinator.execute(ExecMode::Each, &mut work.batch, &[], count).await;
+        self.stat_keys(work, &order.keys).await;
         let written = |index: usize| {
             let found = work.batch.found(index)?;
             (found.kind == order.kind && found.written >= order.since).then_some((found.written, index))
         };
-        (0..count).filter_map(written).collect()
+        (0..order.keys.len()).filter_map(written).collect()
     }
 }

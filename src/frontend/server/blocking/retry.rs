@@ -2,14 +2,16 @@
 //!
 //! A blocking command must not pop an element that was pushed after its client disconnected. In a cluster the pop takes
 //! a round trip, during which both events can happen. The key is therefore read first, then the connection is checked,
-//! and only then does the command run, so the client was still connected when an element was available. The reads are
-//! ordinary commands. A wake-up replaces them, because its sender has read the key.
+//! and only then does the command run, so the client was still connected when an element was available. A wake-up
+//! replaces the read, because its sender has read the key.
 
 use std::ops::Range;
 use std::time::Duration;
 
 use annulus_base::types::{Args, ValueKind};
-use annulus_kv::wire::{CommandVerdict, ErrorClass, ErrorEffect, ErrorKind};
+use annulus_kv::coordinator::ExecMode;
+use annulus_kv::replica::Action;
+use annulus_kv::wire::{CommandVerdict, ErrorKind};
 
 use crate::command::{
     BlockingSpec, CommandError, CommandFlags, GROUP_PROBE, OwnedArgs, ResolvedCommand, resolve_internal,
@@ -23,7 +25,7 @@ const GROUP_GONE: CommandError =
     CommandError::new(ErrorKind::NoGroup, "NOGROUP the consumer group this client was blocked on no longer exists");
 
 /// The pause before a command is retried after a temporary obstacle, whose end causes no wake-up.
-const RETRY_DELAY: Duration = Duration::from_millis(50);
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// A blocked command, and the key at which it is retried.
 pub(crate) struct BlockedCommand<'a> {
@@ -46,10 +48,13 @@ pub(crate) enum RetryOutcome {
     Replied(CommandVerdict),
     /// The client stays blocked. With a delay, it has to retry by then even if nothing is written.
     Waits(Option<Duration>),
+    /// The output has an error of this kind, because replicas are missing. Nothing was taken.
+    Outage(ErrorKind),
 }
 
 impl Connection {
     /// In a cluster, before the first attempt: whether reads show that the command is going to block, so that it need not be run.
+    /// Nor need it if they meet an outage; the output then has their error.
     ///
     /// # Errors
     /// The client has disconnected.
@@ -68,14 +73,16 @@ impl Connection {
         let made = OwnedArgs::copy_of(args);
         let receipt = work.batch.receipt().cloned();
         let args = made.args();
-        let group = group.map(|group| made.args().get(group));
+        let group = group.map(|group| args.get(group));
         let mut would_block = self.may_block(work, &ParsedCommand { resolved, args });
         if would_block {
-            for key in keys {
-                would_block =
-                    would_block && self.peek(work, args.get(key), kind, group).await == CommandVerdict::Nothing;
+            let keys = Vec::from_iter(keys.into_iter().map(|key| args.get(key)));
+            would_block = self.peek(work, &keys, kind, group).await == CommandVerdict::Nothing;
+            if self.outage_error(work, true).is_some() {
+                would_block = true;
+            } else {
+                work.output.clear();
             }
-            work.output.clear();
             self.check_connected(work).await?;
         }
         self.clear_batch(work);
@@ -119,9 +126,12 @@ impl Connection {
                 return Ok(RetryOutcome::Waits(Some(RETRY_DELAY)));
             }
             if !is_standalone && !is_announced {
-                let found = self.peek(work, args.get(key), kind, group).await;
+                let found = self.peek(work, &[args.get(key)], kind, group).await;
                 if matches!(found, CommandVerdict::Nothing | CommandVerdict::WrongType) {
                     return Ok(RetryOutcome::Waits(None));
+                }
+                if let Some(error) = self.outage_error(work, true) {
+                    return Ok(RetryOutcome::Outage(error));
                 }
             }
             self.check_connected(work).await?;
@@ -151,32 +161,58 @@ impl Connection {
                 let is_gone = self.read(work, &[b"EXISTS", key]).await == CommandVerdict::Nothing;
                 self.unblock_with(work, &if is_gone { STREAM_GONE } else { GROUP_GONE })
             }
-            CommandVerdict::Failed if error.is_some_and(is_transient) => RetryOutcome::Waits(Some(RETRY_DELAY)),
-            verdict => RetryOutcome::Replied(verdict),
+            verdict => self.outage_error(work, !pops).map_or(RetryOutcome::Replied(verdict), RetryOutcome::Outage),
         })
     }
 
-    async fn check_connected(&mut self, work: &mut BufferSet) -> Result<(), ConnectionClosed> {
+    pub(super) async fn check_connected(&mut self, work: &mut BufferSet) -> Result<(), ConnectionClosed> {
         // A socket reports a close only after the reactor has polled for events.
         tokio::task::yield_now().await;
         if self.session.client.is_closing() || self.is_closed(work).await { Err(ConnectionClosed) } else { Ok(()) }
     }
 
-    /// Checks whether `key` has an element to pop. Returns `Nothing` if not, and `WrongKind` if the key has another
-    /// type than the expected list or sorted set. After any other verdict the command must run, if only to report its
-    /// own error.
+    /// Checks whether one of `keys` has an element to pop. Returns `Nothing` if not, and otherwise the verdict on the first that
+    /// has one, is of another type than `kind`, or cannot be read. The output then has the error, if any.
     pub(super) async fn peek(
         &mut self,
         work: &mut BufferSet,
-        key: &[u8],
+        keys: &[&[u8]],
         kind: ValueKind,
         group: Option<&[u8]>,
     ) -> CommandVerdict {
-        let Some(group) = group else {
-            let length = if kind == ValueKind::List { &b"LLEN"[..] } else { b"ZCARD" };
-            return self.read(work, &[length, key]).await;
-        };
-        self.read(work, &[GROUP_PROBE.name.as_bytes(), key, group]).await
+        if let Some(group) = group {
+            for key in keys {
+                let verdict = self.read(work, &[GROUP_PROBE.name.as_bytes(), key, group]).await;
+                if verdict != CommandVerdict::Nothing {
+                    return verdict;
+                }
+            }
+            return CommandVerdict::Nothing;
+        }
+        work.output.clear();
+        Box::pin(self.stat_keys(work, keys)).await;
+        for index in 0..keys.len() {
+            if let Some(error) = work.batch.failure(index, index + 1).map(CommandError::from) {
+                self.exec_context(work).0.write_error(&error);
+                return CommandVerdict::Failed;
+            }
+            // A list or sorted set that exists has an element.
+            if let Some(found) = work.batch.found(index) {
+                return if found.kind == kind { CommandVerdict::Done } else { CommandVerdict::WrongType };
+            }
+        }
+        CommandVerdict::Nothing
+    }
+
+    /// Reads the type and the time of each key at `QUORUM`, in one round. The batch then has one outcome for each.
+    pub(super) async fn stat_keys(&self, work: &mut BufferSet, keys: &[&[u8]]) {
+        self.clear_batch(work);
+        work.batch.reset_levels();
+        for key in keys {
+            let key = work.batch.store(key);
+            work.batch.push(self.session.database, key, Action::Stat);
+        }
+        self.reactor.services.coordinator.execute(ExecMode::Each, &mut work.batch, &[], keys.len()).await;
     }
 
     /// BLMOVE got WRONGTYPE. That is its reply only if the source has an element and the destination is of another type.
@@ -252,9 +288,4 @@ impl Connection {
         stage.resume(run, part, NO_LIMIT).await;
         stage.verdict_at(0)
     }
-}
-
-/// Whether a command did nothing because its key was locked, being copied, or changing its leader.
-fn is_transient(error: ErrorClass) -> bool {
-    error.effect == ErrorEffect::None && matches!(error.kind, ErrorKind::Timeout | ErrorKind::LeaderChange)
 }

@@ -35,6 +35,7 @@ impl Connection {
             let begun = self.reactor.clock.monotonic();
             let mut writes = std::mem::take(&mut self.session.writes);
             self.session.client.set_last_command(resolved.index);
+            self.feed_monitors_before_wait(work, spans.clone());
             if let Some(error) = self.block(work, &services, &mut writes, &spec).await? {
                 step = RequestStep::Refuse(error, Some(resolved));
             }

@@ -186,16 +186,27 @@ impl ExecContext<'_> {
     /// Counts the reply at offset `before` if it is an error, and drops it if the client has turned replies off.
     #[inline]
     pub(crate) fn end(&mut self, before: usize, blamed: Option<ResolvedCommand>) {
-        if self.is_counted && self.output.get(before) == Some(&b'-') && !self.will_roll_back() {
-            self.services.stats.count_error(&self.output[before..], blamed.map(|resolved| resolved.index));
-            let is_read = blamed.is_some_and(|it| it.command.flags.has(CommandFlags::READONLY));
-            if !is_read && self.error_at(before).is_some_and(|class| class.kind == ErrorKind::Timeout) {
-                self.session.writes.add_timeout();
-            }
+        if self.output.get(before) == Some(&b'-') && !self.will_roll_back() {
+            self.count_error(before, blamed);
         }
         if !self.session.replies.is_on() {
             self.output.truncate(before);
         }
+    }
+
+    /// Counts the error at offset `start`, if it is a client's reply.
+    #[cold]
+    pub(crate) fn count_error(&mut self, start: usize, blamed: Option<ResolvedCommand>) {
+        if !self.is_counted || self.session.hides_errors {
+            return;
+        }
+        self.services.stats.count_errors(&self.output[start..], blamed.map(|resolved| resolved.index), 1);
+        let kind = self.error_at(start).map(|class| class.kind);
+        let is_read = blamed.is_some_and(|it| it.command.flags.has(CommandFlags::READONLY));
+        if !is_read && kind == Some(ErrorKind::Timeout) {
+            self.session.writes.add_timeout();
+        }
+        self.session.has_met_outage |= kind.is_some_and(ErrorKind::is_outage);
     }
 
     /// Whether the running attempt has met a long operation or an aborting error.

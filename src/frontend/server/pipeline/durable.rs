@@ -223,7 +223,9 @@ impl Connection {
         work.output.clear();
         for _ in 0..work.replies {
             Reply::new(&mut work.output, protocol_of(&self.session)).error(&error);
-            self.reactor.services.stats.count_error(error.as_bytes(), None);
+        }
+        if work.replies > 0 {
+            self.reactor.services.stats.count_errors(error.as_bytes(), None, work.replies as u64);
         }
         drop(work.batch.take_deferred());
         Ok(())

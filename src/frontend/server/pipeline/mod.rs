@@ -18,6 +18,7 @@ pub(crate) mod long;
 mod lookahead;
 mod multi_key;
 mod order;
+mod outage;
 mod partial;
 mod pause;
 pub(crate) mod prefetch;
@@ -148,7 +149,6 @@ impl Connection {
         let is_tracked =
             self.reactor.services.tracking.is_used() && !matches!(gathered, Gathered::Nothing | Gathered::Held);
         let tracked = is_tracked.then(|| self.begin_tracking(work, &gathered));
-        let is_run = matches!(gathered, Gathered::Run(_));
         match gathered {
             Gathered::Nothing => {
                 self.drop_consumed(work);
@@ -183,7 +183,10 @@ impl Connection {
         }
         let at = self.reactor.clock.monotonic();
         self.end_lap(work, &mut laps, at);
-        self.record_batch(work, is_run);
+        self.record_batch(work);
+        if self.session.has_met_outage {
+            self.close_like_redis(work);
+        }
         if work.scanned.is_empty() {
             self.drop_consumed(work);
         }

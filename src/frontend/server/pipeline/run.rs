@@ -241,6 +241,7 @@ impl Connection {
 
     /// Records a run for MONITOR and the ACL log, and counts its queued commands. The others are counted by their entries.
     fn record_run(&mut self, work: &mut BufferSet, run: &Run, elapsed: Duration) {
+        work.monitored = usize::MAX;
         let (mut exec, input, spans) = self.exec_context(work);
         exec.log_flushes();
         if let Some(script) = run.commands().find(|request| request.has(CommandFlags::RUNS_SCRIPT)) {

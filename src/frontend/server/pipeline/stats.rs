@@ -5,6 +5,7 @@
 //! (`unbatched.rs`) has its own lap. SLOWLOG uses lap times; the statistics divide the time of all short laps evenly among
 //! their commands.
 
+use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -104,11 +105,21 @@ impl Connection {
         services.slow_log.record(services.admin.tunables(), &commands, &slow);
     }
 
+    /// Shows the only command of the batch to MONITOR clients, before it waits.
+    pub(crate) fn feed_monitors_before_wait(&self, work: &mut BufferSet, spans: Range<usize>) {
+        work.monitored = 1;
+        if self.reactor.services.monitors.is_active() {
+            let caller = (CommandSource::Client(&self.session.client.address), work.batch.now_ms());
+            let args = Args::new(&work.input, &work.spans[spans]);
+            self.reactor.services.feed_monitors(args, self.session.database, caller);
+        }
+    }
+
     /// Sends the commands of the batch to MONITOR clients.
     #[cold]
     fn feed_monitors(&self, work: &BufferSet) {
         let caller = (CommandSource::Client(&self.session.client.address), work.batch.now_ms());
-        for RequestEntry { spans, step, operations } in &work.entries {
+        for RequestEntry { spans, step, operations } in work.entries.iter().skip(work.monitored) {
             // A script has been shown together with the commands that it called.
             let shown = step.command().filter(|resolved| !resolved.command.flags.has(CommandFlags::RUNS_SCRIPT));
             if shown.is_some_and(|resolved| is_monitored(resolved.command)) {
@@ -122,14 +133,13 @@ impl Connection {
         }
     }
 
-    /// Records the batch's effects, except for its calls, which are counted when their replies are ready. A run has
-    /// already been shown to MONITOR clients.
+    /// Records the batch's effects, except for its calls, which are counted when their replies are ready.
     #[inline]
-    pub(crate) fn record_batch(&mut self, work: &BufferSet, is_run: bool) {
+    pub(crate) fn record_batch(&mut self, work: &BufferSet) {
         let services = &self.reactor.services;
         // A monitor also sets the write notification flag, which is cheaper to check because it is already in the CPU
         // cache.
-        if services.coordinator.replica().waiting().has_observers() && services.monitors.is_active() && !is_run {
+        if services.coordinator.replica().waiting().has_observers() && services.monitors.is_active() {
             self.feed_monitors(work);
         }
         let client = &self.session.client;

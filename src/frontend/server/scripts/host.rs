@@ -12,13 +12,13 @@ use std::time::Duration;
 
 use annulus_base::types::{Args, Database, slot_of};
 use annulus_env::Clock;
-use annulus_kv::coordinator::{Batch, BatchProgress, LookupCounts, ScriptView, TxnView};
+use annulus_kv::coordinator::{Batch, BatchProgress, ScriptView, TxnView};
 use annulus_resp::{Protocol, Reply};
 use annulus_script::{CommandHost, RunningScript, Stopped};
-use smallvec::SmallVec;
 
 use crate::command::{CommandError, CommandFlags, FinishResult, ResolvedCommand, Services, resolve};
 use crate::server::pipeline::command::{ExecContext, NO_LIMIT, ParsedCommand};
+use crate::server::scripts::calls::ScriptCalls;
 use crate::server::txn::MAX_TXN_REPLY_BYTES;
 use crate::session::{Denial, KeyUse, ScriptKeys, ScriptTrace, Session, User};
 
@@ -82,10 +82,7 @@ pub(super) struct ScriptHost<'a, 'l> {
     pub(super) keys: Option<&'a mut ScriptKeys>,
     /// Keys that the script needs, or may need, and that are not locked.
     pub(super) missing: Vec<(Database, Vec<u8>)>,
-    /// The commands called, with their counts.
-    pub(super) calls: SmallVec<[(ResolvedCommand, usize); 4]>,
-    /// Keyspace hits and misses of the read-only commands.
-    pub(super) lookups: LookupCounts,
+    pub(super) calls: ScriptCalls,
 }
 
 impl ScriptHost<'_, '_> {
@@ -110,13 +107,6 @@ impl ScriptHost<'_, '_> {
             return Err(CommandError::text("ERR Write commands are not allowed from read-only scripts."));
         }
         Ok(resolved)
-    }
-
-    fn count(&mut self, called: ResolvedCommand) {
-        match self.calls.iter_mut().find(|(resolved, _)| resolved.index == called.index) {
-            Some((_, count)) => *count += 1,
-            None => self.calls.push((called, 1)),
-        }
     }
 
     /// Executes the operations before `until`.
@@ -179,11 +169,12 @@ impl CommandHost for ScriptHost<'_, '_> {
         let resolved = match self.admit(args) {
             Ok(resolved) => resolved,
             Err(error) => {
+                self.calls.add_error(None, error.as_bytes());
                 Reply::new(reply, protocol).error(error.as_bytes());
                 return Ok(());
             }
         };
-        self.count(resolved);
+        self.calls.add(resolved.index);
         if let Some(trace) = &mut self.trace {
             trace.push(args, self.session.database);
         }
@@ -204,11 +195,14 @@ impl CommandHost for ScriptHost<'_, '_> {
                 }
                 if self.exec_context(reply).step_within(&mut run, &part, MAX_TXN_REPLY_BYTES) == FinishResult::Done {
                     if resolved.command.flags.has(CommandFlags::READONLY) {
-                        self.lookups += self.batch.lookups(run.operations().start, run.operations().end);
+                        self.calls.lookups += self.batch.lookups(run.operations().start, run.operations().end);
                     }
                     break;
                 }
             }
+        }
+        if reply.get(before) == Some(&b'-') {
+            self.calls.add_error(Some(resolved.index), &reply[before..]);
         }
         // The operations point into a buffer that the next command reuses.
         self.batch.drop_done(first);

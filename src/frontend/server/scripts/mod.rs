@@ -8,6 +8,7 @@
 //!
 //! Invariant: a discarded attempt has no effect on any key or on its connection.
 
+mod calls;
 mod host;
 mod program;
 mod thread;
@@ -15,23 +16,20 @@ mod thread;
 pub(super) use thread::{ScriptCall, ScriptThread};
 
 use std::cell::{Cell, OnceCell, RefCell, RefMut};
-use std::iter::repeat_n;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_env::Clock;
-use annulus_kv::coordinator::{LookupCounts, MemoryUse, Reservation, TxnView};
+use annulus_kv::coordinator::{MemoryUse, Reservation, TxnView};
 use annulus_kv::wire::{ErrorClass, ErrorKind, ErrorReply};
 use annulus_resp::{AuthState, Reply};
 use annulus_script::{Interpreter, Options, ScriptLimits, StopReason};
-use smallvec::SmallVec;
 
-use crate::command::{
-    Catalog, CommandError, CommandFlags, CommandRole, REPLY_FULL, ResolvedCommand, Services, USE_LIBRARIES,
-};
+use crate::command::{Catalog, CommandError, CommandFlags, CommandRole, REPLY_FULL, Services, USE_LIBRARIES};
 use crate::server::pipeline::command::{ExecContext, ParsedCommand, protocol_of};
 use crate::server::pipeline::is_monitored;
+use crate::server::scripts::calls::ScriptCalls;
 use crate::server::scripts::host::{ScriptHost, ScriptLocks};
 use crate::server::scripts::program::{FoundFunction, Program, ScriptInput};
 use crate::server::txn::{Abort, MAX_TXN_REPLY_BYTES};
@@ -316,12 +314,11 @@ impl ExecContext<'_> {
             trace: self.session.script_trace.as_deref_mut(),
             keys: self.session.script_keys.as_deref_mut(),
             missing: Vec::new(),
-            calls: SmallVec::new(),
-            lookups: LookupCounts::default(),
+            calls: ScriptCalls::default(),
         };
         let input = ScriptInput::new(part.args, keys, run.seed);
         let result = program.run(interpreter, input, run.limits, &mut caller, &mut Reply::new(self.output, protocol));
-        let ScriptHost { missing, calls, lookups, locks, .. } = caller;
+        let ScriptHost { missing, calls, locks, .. } = caller;
         self.session.flushes.merge(std::mem::take(&mut session.flushes));
         self.session.guessed_channels.append(&mut session.guessed_channels);
         let error = session.txn_error.take().or_else(|| self.classify_script_reply(before, interpreter));
@@ -338,7 +335,10 @@ impl ExecContext<'_> {
         ended?;
         self.session.txn_error = self.session.txn_error.take().or(error);
         let elapsed = clock.monotonic().saturating_sub(run.begun);
-        self.count_script_calls(&calls, lookups, elapsed);
+        // The client's node does not learn what a forwarded script has called.
+        if self.is_counted || self.batch.is_forwarded() {
+            calls.count(&self.services.stats, elapsed, self.output.get(before..).unwrap_or_default());
+        }
         session.write_levels.drain(..).for_each(|level| self.session.record_write(level));
         self.session.writes.take_from(&mut session.writes, self.batch.now());
         self.end(before, Some(part.resolved));
@@ -361,15 +361,5 @@ impl ExecContext<'_> {
         self.session.last_error = Some(ErrorClass::OTHER);
         let class = ErrorClass::no_effect(ErrorKind::Limit);
         interpreter.has_run_out_of_memory().then(|| Box::new(ErrorReply::from_encoded(class, reply)))
-    }
-
-    fn count_script_calls(&self, calls: &[(ResolvedCommand, usize)], lookups: LookupCounts, elapsed: Duration) {
-        if self.is_counted && !calls.is_empty() {
-            self.services.stats.count_lookups(lookups);
-            let share_ns = elapsed.as_nanos() as u64 / calls.iter().map(|(_, count)| *count as u64).sum::<u64>();
-            for (resolved, count) in calls {
-                self.services.stats.count_txn_commands(repeat_n(resolved.index, *count), share_ns);
-            }
-        }
     }
 }

@@ -9,7 +9,7 @@ use annulus_kv::coordinator::{LookupCounts, ReadSnapshot, ReadSnapshotError, Txn
 use tokio::task::yield_now;
 use tokio::time::Instant;
 
-use crate::command::{CommandFlags, CommandRole};
+use crate::command::{CommandFlags, CommandRole, ResolvedCommand};
 use crate::server::pipeline::command::{ExecContext, ParsedCommand};
 use crate::server::scripts::ScriptRuntime;
 use crate::server::txn::cause::{FailureCause, OnFailure};
@@ -130,8 +130,8 @@ struct ReadOnlyTxn<'a> {
     counted_until: usize,
     /// The hits and misses of the attempt's other commands.
     lookups: LookupCounts,
-    /// Their errors: the offset in the output, and the index in the command table.
-    errors: Vec<(usize, usize)>,
+    /// Their errors: the offset in the output, and the command.
+    errors: Vec<(usize, ResolvedCommand)>,
 }
 
 impl ReadOnlyTxn<'_> {
@@ -191,7 +191,7 @@ impl ReadOnlyTxn<'_> {
             if !command.is_script() {
                 self.lookups += exec.batch.lookups(start.operations, exec.batch.done());
                 if exec.output.get(start.output.output_bytes) == Some(&b'-') {
-                    self.errors.push((start.output.output_bytes, command.resolved.index));
+                    self.errors.push((start.output.output_bytes, command.resolved));
                 }
             } else if !self.snapshot.has_unread_keys() {
                 self.counted_until = self.counted_until.max(index + 1);
@@ -222,12 +222,11 @@ impl ReadOnlyTxn<'_> {
         }
     }
 
-    fn count(&self, exec: &ExecContext<'_>) {
+    fn count(&self, exec: &mut ExecContext<'_>) {
         if exec.is_counted {
-            let stats = &exec.services.stats;
-            stats.count_lookups(self.lookups);
-            self.errors.iter().for_each(|(offset, index)| stats.count_error(&exec.output[*offset..], Some(*index)));
+            exec.services.stats.count_lookups(self.lookups);
         }
+        self.errors.iter().for_each(|(offset, command)| exec.count_error(*offset, Some(*command)));
     }
 }
 
