@@ -9,6 +9,7 @@ LEFT_OUT = re.compile(r"```.*?```|<!-- figures: .*?<!-- end -->", re.DOTALL)
 CODE = re.compile(r"`([^`]+)`")
 OURS = re.compile(r"--|annulus ")
 FLAG = re.compile(r"--([a-z][a-z-]*)")
+CARGO_FLAGS = {"release", "test", "all-features"}
 METRIC = re.compile(r"\bannulus_[a-z_]+")
 SETTING = re.compile(r"(?!redis-|annulus-)[a-z]+(?:-[a-z]+)+")
 FIELD = re.compile(r"(?!annulus_)[a-z]+(?:_[a-z]+)+")
@@ -24,7 +25,7 @@ class Known:
 
     def lacks(self, code: str) -> list[str]:
         """The names in a piece of code that are none."""
-        flags = set(FLAG.findall(self.help))
+        flags = set(FLAG.findall(self.help)) | CARGO_FLAGS
         missing = [f"--{name}" for name in FLAG.findall(code) if OURS.match(code) and name not in flags]
         missing += [name for name in METRIC.findall(code) if not re.search(rf"\b{name}\b", self.metrics)]
         if SETTING.fullmatch(code) and code not in flags and not re.search(rf"(?m)\b{code}\b", self.info):
