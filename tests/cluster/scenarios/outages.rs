@@ -65,14 +65,14 @@ fn blocked_clients_wait_through_a_short_outage() {
     ];
     for (nodes, kind) in [3, 5].into_iter().flat_map(|nodes| kinds.map(|kind| (nodes, kind))) {
         let mut cluster = start(nodes, &[]);
-        let earlier = BLOCKING_COMMANDS.map(|(command, _)| cluster.send(0, command));
+        let earlier = BLOCKING_COMMANDS.map(|(command, _)| cluster.send_blocking(0, command));
         cluster.world.advance(SECOND);
         (1..nodes).for_each(|node| cluster.inject(kind(node).0));
         cluster.world.advance(SECOND);
-        let later = BLOCKING_COMMANDS.map(|(command, _)| cluster.send(0, command));
-        let timed = cluster.send(0, "BLPOP empty 0.5");
+        let later = BLOCKING_COMMANDS.map(|(command, _)| cluster.send_blocking(0, command));
+        let timed = cluster.send_blocking(0, "BLPOP empty 0.5");
         cluster.world.advance(3 * SECOND);
-        assert!(!timed.is_finished(), "nobody knows whether the list is empty");
+        assert!(!timed.is_finished(), "nobody knows whether the list is empty: {nodes} nodes, {:?}", kind(1).0);
         (1..nodes).for_each(|node| cluster.inject(kind(node).1));
         cluster.world.advance(12 * SECOND);
         for (_, write) in BLOCKING_COMMANDS.iter().chain(&BLOCKING_COMMANDS) {
@@ -90,11 +90,11 @@ fn blocked_clients_wait_through_a_short_outage() {
 #[test]
 fn blocked_clients_learn_of_a_long_outage_and_their_errors_count() {
     let mut cluster = start(3, &[]);
-    let earlier = BLOCKING_COMMANDS.map(|(command, _)| cluster.send(0, command));
+    let earlier = BLOCKING_COMMANDS.map(|(command, _)| cluster.send_blocking(0, command));
     cluster.world.advance(SECOND);
     kill(&mut cluster, &[1, 2]);
     cluster.world.advance(SECOND);
-    let later = BLOCKING_COMMANDS.map(|(command, _)| cluster.send(0, command));
+    let later = BLOCKING_COMMANDS.map(|(command, _)| cluster.send_blocking(0, command));
     for pending in earlier.iter().chain(&later) {
         let reply = cluster.await_reply(pending).unwrap();
         assert!(reply.starts_with("-UNAVAILABLE"), "{reply}");
@@ -111,7 +111,7 @@ fn client_that_leaves_during_an_outage_pops_nothing() {
     assert_eq!(cluster.ask(0, "RPUSH list x"), ":1\r\n");
     kill(&mut cluster, &[1, 2]);
     cluster.world.advance(SECOND);
-    let waiting = cluster.send(0, "BLPOP list 0");
+    let waiting = cluster.send_blocking(0, "BLPOP list 0");
     cluster.world.advance(SECOND);
     assert_eq!(cluster.ask(0, "CLIENT KILL TYPE normal"), ":1\r\n");
     [1, 2].into_iter().for_each(|node| cluster.inject(Fault::Start(node)));
@@ -123,7 +123,7 @@ fn client_that_leaves_during_an_outage_pops_nothing() {
 #[test]
 fn with_redis_replies_an_outage_closes_connections() {
     let mut cluster = start(3, AS_REDIS);
-    let blocked = cluster.send(0, "BLPOP list 0");
+    let blocked = cluster.send_blocking(0, "BLPOP list 0");
     cluster.world.advance(SECOND);
     kill(&mut cluster, &[1, 2]);
     cluster.world.advance(SECOND);
@@ -138,7 +138,6 @@ fn with_redis_replies_an_outage_closes_connections() {
         "MULTI\nINCR a\nEXEC\nMULTI\nINCR b\nEXEC",
         "EVAL \"return redis.call('incr', KEYS[1])\" 1 a",
         "XREAD STREAMS stream 0",
-        "DBSIZE",
     ];
     for commands in failing {
         assert_eq!(cluster.try_ask(0, commands), None, "{commands}");

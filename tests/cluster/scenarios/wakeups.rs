@@ -418,7 +418,7 @@ fn element_of_a_lost_wakeup_goes_to_another_node() {
     let mut cluster = Cluster::with_nodes(3, 3610, &[]);
     let leader = leader_of(&mut cluster, "jobs");
     let (first, second) = ((leader + 1) % 3, (leader + 2) % 3);
-    let cut_off = cluster.send(first, "BLPOP jobs 0");
+    let cut_off = cluster.send_blocking(first, "BLPOP jobs 0");
     cluster.world.advance(50 * MS);
     let blocked = cluster.send(second, "BLPOP jobs 0");
     cluster.world.advance(50 * MS);
@@ -426,6 +426,7 @@ fn element_of_a_lost_wakeup_goes_to_another_node() {
     let took = time_until(&mut cluster, (leader, "RPUSH jobs x"), || blocked.is_answered());
     assert!(took < 1500 * MS, "{took:?}");
     assert_eq!(cluster.await_reply(&blocked).unwrap(), "*2\r\n$4\r\njobs\r\n$1\r\nx\r\n");
+    cluster.world.advance(9000 * MS);
     let reply = cluster.await_reply(&cut_off).expect("a client learns that its node is cut off");
     assert!(reply.starts_with("-UNAVAILABLE") || reply.starts_with("-TIMEOUT"), "{reply}");
 }

@@ -11,7 +11,7 @@ use tokio::sync::Notify;
 use crate::sim::cluster::{Cluster, PORT, RECONNECT_TIME};
 use crate::sim::faults::node_name;
 use crate::sim::net::ip;
-use crate::sim::raw_replies::{self, bulk_value};
+use crate::sim::raw_replies::{self, CLIENT_TIMEOUT, bulk_value};
 use crate::sim::world::Host;
 
 const HTTP_PORT: u16 = PORT + 2_000;
@@ -26,6 +26,7 @@ struct QueuedRequest {
     port: u16,
     request: String,
     replies: usize,
+    limit: Duration,
     reply: PendingReply,
 }
 
@@ -67,7 +68,7 @@ pub(crate) async fn run_client(host: Host, queue: RequestQueue) {
 async fn execute(host: Rc<Host>, queued: QueuedRequest) {
     let address = SocketAddr::new(ip(node_name(queued.node)), queued.port);
     let answer = match host.boot.env.net.connect(address).await {
-        Ok(mut stream) => raw_replies::ask(&mut *stream, &queued.request, queued.replies).await,
+        Ok(mut stream) => raw_replies::ask_within(queued.limit, &mut *stream, &queued.request, queued.replies).await,
         Err(_) => None,
     };
     let logged: String = answer.iter().flat_map(|answer| answer.chars().take(LOGGED_CHARS)).collect();
@@ -79,6 +80,13 @@ impl Cluster {
     /// Sends `node` one command, or several on separate lines, without waiting.
     pub(crate) fn send(&mut self, node: usize, commands: &str) -> PendingReply {
         self.send_encoded(node, commands.lines().map(|line| format!("{line}\r\n")).collect(), commands.lines().count())
+    }
+
+    /// Sends a blocking command from a client that has no timeout of its own.
+    pub(crate) fn send_blocking(&mut self, node: usize, command: &str) -> PendingReply {
+        let pending = self.send(node, command);
+        self.requests.requests.borrow_mut().back_mut().unwrap().limit = Duration::MAX;
+        pending
     }
 
     /// Sends one command that may be too long for the inline protocol. Spaces separate its arguments.
@@ -99,7 +107,7 @@ impl Cluster {
 
     fn send_to_port(&mut self, node: usize, port: u16, request: String, replies: usize) -> PendingReply {
         let pending = PendingReply::default();
-        let queued = QueuedRequest { node, port, request, replies, reply: pending.clone() };
+        let queued = QueuedRequest { node, port, request, replies, limit: CLIENT_TIMEOUT, reply: pending.clone() };
         self.requests.requests.borrow_mut().push_back(queued);
         self.requests.wakeup.notify_one();
         pending

@@ -7,11 +7,21 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 
 /// Longer than any node takes to report its own timeout.
-const CLIENT_TIMEOUT: Duration = Duration::from_secs(8);
+pub(crate) const CLIENT_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Sends `request`, one or several commands, and returns the given number of replies. Returns `None` if the connection
 /// broke or timed out, which leaves their outcome unknown.
 pub(crate) async fn ask(stream: &mut dyn Stream, request: &str, replies: usize) -> Option<String> {
+    ask_within(CLIENT_TIMEOUT, stream, request, replies).await
+}
+
+/// Like [`ask`], with another timeout.
+pub(crate) async fn ask_within(
+    limit: Duration,
+    stream: &mut dyn Stream,
+    request: &str,
+    replies: usize,
+) -> Option<String> {
     stream.write_all(request.as_bytes()).await.ok()?;
     let mut bytes = Vec::new();
     let read = async {
@@ -25,7 +35,7 @@ pub(crate) async fn ask(stream: &mut dyn Stream, request: &str, replies: usize) 
             }
         }
     };
-    timeout(CLIENT_TIMEOUT, read).await.ok()??;
+    timeout(limit, read).await.ok()??;
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 use annulus_base::types::{Args, ValueKind};
 use annulus_kv::coordinator::ExecMode;
 use annulus_kv::replica::Action;
-use annulus_kv::wire::{CommandVerdict, ErrorKind};
+use annulus_kv::wire::{CommandVerdict, ErrorClass, ErrorKind};
 
 use crate::command::{
     BlockingSpec, CommandError, CommandFlags, GROUP_PROBE, OwnedArgs, ResolvedCommand, resolve_internal,
@@ -78,7 +78,9 @@ impl Connection {
         if would_block {
             let keys = Vec::from_iter(keys.into_iter().map(|key| args.get(key)));
             would_block = self.peek(work, &keys, kind, group).await == CommandVerdict::Nothing;
-            if self.outage_error(work, true).is_some() {
+            if let Some(error) = self.outage_error(work, true) {
+                // Only reads have failed, even if they have timed out.
+                self.session.last_error = Some(ErrorClass::no_effect(error));
                 would_block = true;
             } else {
                 work.output.clear();
