@@ -41,7 +41,7 @@ fn disk_space_is_reclaimed_after_deletes_and_expiry() {
             "{left} bytes of {full} are left, expiry {expires}; an empty store has {least}"
         );
         let stats = node.replica.engine().stats();
-        assert_eq!(stats.levels.iter().map(|level| level.tables).sum::<usize>(), 0);
+        assert_eq!(stats.levels.iter().map(|level| level.keys).sum::<u64>(), 1, "only the expiry index's progress");
     }
 }
 
