@@ -236,25 +236,16 @@ impl Connection {
                 WakeReason::Released(UnblockReason::Error) => return self.reply_unblocked(work),
                 WakeReason::Disconnected => return Err(ConnectionClosed),
             };
-            if tried.len() >= keys.len() {
+            let tries_all = tried.len() >= keys.len();
+            if tries_all {
                 due = None;
             }
-            let mut reaches_all = tried.len() >= keys.len();
-            for (index, key) in tried.into_iter().filter_map(|index| Some((index, *keys.get(index)?))) {
-                let command = BlockedCommand { resolved, args, key, kind, group, stream_ids, is_announced };
-                let delay = match self.retry_as_waiter(work, &command, &waiter, index, deadline.deadline()).await? {
-                    RetryOutcome::Replied(_) => return Ok(()),
-                    RetryOutcome::Waits(delay) => delay,
-                    RetryOutcome::Outage(_) => {
-                        reaches_all = false;
-                        due = due.or(Some(Instant::now() + RETRY_DELAY));
-                        break;
-                    }
-                };
-                due = due.into_iter().chain(delay.map(|delay| Instant::now() + delay.min(FOREVER))).min();
-            }
-            if reaches_all {
-                self.outage.end();
+            let at_key = |key| BlockedCommand { resolved, args, key, kind, group, stream_ids, is_announced };
+            let commands = tried.into_iter().filter_map(|index| Some((index, at_key(*keys.get(index)?))));
+            match self.retry_each(work, commands, &waiter, deadline.deadline(), &mut due).await? {
+                RetryOutcome::Replied(_) => return Ok(()),
+                RetryOutcome::Waits(_) if tries_all => self.outage.end(),
+                RetryOutcome::Waits(_) | RetryOutcome::Outage(_) => {}
             }
             // After the first retry, which ignores the queue order: a client listed as blocked is served in order.
             blocked.get_or_insert_with(|| BlockedGuard::new(&client));
@@ -269,6 +260,26 @@ impl Connection {
                 throttle.admit(asleep).await;
             }
         }
+    }
+
+    /// Retries `commands` until one replies or meets an outage. Brings `due` forward to the time of the next retry.
+    async fn retry_each(
+        &mut self,
+        work: &mut BufferSet,
+        commands: impl Iterator<Item = (usize, BlockedCommand<'_>)>,
+        waiter: &WaitTicket<'_>,
+        deadline: Instant,
+        due: &mut Option<Instant>,
+    ) -> Result<RetryOutcome, ConnectionClosed> {
+        for (index, command) in commands {
+            let outcome = self.retry_as_waiter(work, &command, waiter, index, deadline).await?;
+            let RetryOutcome::Waits(delay) = outcome else {
+                due.get_or_insert_with(|| Instant::now() + RETRY_DELAY);
+                return Ok(outcome);
+            };
+            *due = due.iter().copied().chain(delay.map(|delay| Instant::now() + delay.min(FOREVER))).min();
+        }
+        Ok(RetryOutcome::Waits(None))
     }
 
     /// Retries `command` at the key that `waiter` knows by `index`.

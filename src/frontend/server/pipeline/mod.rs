@@ -184,9 +184,7 @@ impl Connection {
         let at = self.reactor.clock.monotonic();
         self.end_lap(work, &mut laps, at);
         self.record_batch(work);
-        if self.session.has_met_outage {
-            self.close_like_redis(work);
-        }
+        self.close_after_outage(work);
         if work.scanned.is_empty() {
             self.drop_consumed(work);
         }

@@ -15,9 +15,16 @@ use crate::server::buffer_pool::{BufferSet, RequestEntry, RequestStep};
 use crate::server::connection::Connection;
 
 impl Connection {
-    /// Follows a batch that has met an outage. Drops its last replies and ends the connection, if one of them reports that.
+    /// Follows each batch. Drops its last replies and ends the connection, if one of them reports an outage.
+    #[inline]
+    pub(super) fn close_after_outage(&mut self, work: &mut BufferSet) {
+        if self.session.has_met_outage {
+            self.close_like_redis(work);
+        }
+    }
+
     #[cold]
-    pub(super) fn close_like_redis(&mut self, work: &mut BufferSet) {
+    fn close_like_redis(&mut self, work: &mut BufferSet) {
         self.session.has_met_outage = false;
         let is_enabled = self.reactor.services.admin.tunables().replies_as_redis.load(Ordering::Relaxed);
         if !is_enabled || self.knows_error_codes() || work.is_partly_sent {

@@ -335,10 +335,7 @@ impl ExecContext<'_> {
         ended?;
         self.session.txn_error = self.session.txn_error.take().or(error);
         let elapsed = clock.monotonic().saturating_sub(run.begun);
-        // The client's node does not learn what a forwarded script has called.
-        if self.is_counted || self.batch.is_forwarded() {
-            calls.count(&self.services.stats, elapsed, self.output.get(before..).unwrap_or_default());
-        }
+        self.count_script_calls(calls, elapsed, before);
         session.write_levels.drain(..).for_each(|level| self.session.record_write(level));
         self.session.writes.take_from(&mut session.writes, self.batch.now());
         self.end(before, Some(part.resolved));
@@ -361,5 +358,13 @@ impl ExecContext<'_> {
         self.session.last_error = Some(ErrorClass::OTHER);
         let class = ErrorClass::no_effect(ErrorKind::Limit);
         interpreter.has_run_out_of_memory().then(|| Box::new(ErrorReply::from_encoded(class, reply)))
+    }
+
+    /// The script's reply starts at offset `start`.
+    fn count_script_calls(&self, calls: ScriptCalls, elapsed: Duration, start: usize) {
+        // The client's node does not learn what a forwarded script has called.
+        if self.is_counted || self.batch.is_forwarded() {
+            calls.count(&self.services.stats, elapsed, self.output.get(start..).unwrap_or_default());
+        }
     }
 }
