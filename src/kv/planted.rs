@@ -90,6 +90,20 @@ bugs! {
     FenceRejectsCommit,
     /// An executor commits a built version that no other node has staged.
     OnlyExecutorStages,
+    /// An executor commits early on keys that another node leads.
+    EarlyWithoutLeading,
+    /// A replica stores an early entry although its records differ.
+    ConditionIgnoresRecords,
+    /// An executor stores an early entry that no other replica has checked.
+    ExecutorStoresFirst,
+    /// An early entry lists no lock holder but the executor.
+    EntryListsOnlyExecutor,
+    /// An executor gives an early batch up without writing the log.
+    BatchGivenUpWithoutWrite,
+    /// An executor restarts without the locks of its early batch.
+    MarkNotStored,
+    /// An early batch depends on a record that its executor can still lose.
+    GrantsUnsyncedRecord,
 }
 
 impl Bug {

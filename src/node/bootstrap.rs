@@ -151,6 +151,7 @@ impl BootstrapInputs<'_> {
         self.env.random.fill(&mut cluster.0);
         self.env.random.fill(&mut secret.0);
         let topology = self.first_topology(cluster, candidates, self.settings.layout()?)?.with_global_log();
+        let topology = if level >= ProtocolLevel::EARLY_COMMITS { topology.with_one_leader() } else { topology };
         identity::check_levels(self.settings, &topology)?;
         tracing::info!(%cluster, nodes = topology.members().len(), "bootstrapped a new cluster");
         membership_in(own, secret, &topology, level.formats())

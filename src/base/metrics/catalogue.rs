@@ -431,6 +431,16 @@ topics! {
             &[],
             "Writes of a transaction log by this node. Each commits all transactions that were waiting."
         );
+        TXN_EARLY = counter(
+            "annulus_transaction_early_commits_total",
+            &[],
+            "Batches of transactions that this node committed in one round trip."
+        );
+        TXN_GIVEN_UP = counter(
+            "annulus_transaction_early_failures_total",
+            &[],
+            "Batches of transactions that ran again in two round trips, because the other replicas had other values."
+        );
         TXN_LOOKUPS = counter(
             "annulus_transaction_lookups_total",
             &[],

@@ -360,6 +360,8 @@ fn consistency(board: &mut MetricsSnapshot, report: &StatusReport<'_>) {
             "takeovers" => Some(&metrics::TAKEOVERS),
             "journaled" => Some(&metrics::TXN_LOGGED),
             "txn_batches" => Some(&metrics::TXN_BATCHES),
+            "txn_early" => Some(&metrics::TXN_EARLY),
+            "txn_given_up" => Some(&metrics::TXN_GIVEN_UP),
             "txn_lookups" => Some(&metrics::TXN_LOOKUPS),
             "txn_replayed" => Some(&metrics::TXN_REPLAYED),
             "txn_reruns" => Some(&metrics::TXN_RERUNS),

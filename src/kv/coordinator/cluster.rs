@@ -49,6 +49,10 @@ pub trait Members: Send + Sync {
     fn is_connecting_back(&self, _node: NodeNumber) -> bool {
         false
     }
+    /// The process of `node` that has last connected to this node.
+    fn last_inbound(&self, _node: NodeNumber) -> Option<Incarnation> {
+        None
+    }
     /// Sends a request. The returned future fails at the deadline at the latest, unless the message is timed by progress.
     ///
     /// # Errors

@@ -64,7 +64,7 @@ pub(crate) use leader::health::UnfitNodes;
 pub use local::ScriptView;
 pub use locking::{
     AcceptedAttempt, AttemptId, AttemptOutcome, ForwardedAttempt, LockError, LockingTxn, LogRole, SpreadTxn,
-    Transactions, TurnResult, TxnLabel, TxnTurn,
+    Transactions, TurnEnd, TurnResult, TxnLabel, TxnTurn,
 };
 pub use txn_view::TxnView;
 

@@ -58,6 +58,10 @@ pub struct ClusterStats {
     pub txn_recovered: AtomicU64,
     /// Batches of transactions that were committed together.
     pub txn_batches: AtomicU64,
+    /// Those of them that took one round trip.
+    pub txn_early: AtomicU64,
+    /// Batches that had to run again, because they could not commit early after all.
+    pub txn_given_up: AtomicU64,
     /// Attempts at transactions that were repeated with more keys or data.
     pub txn_reruns: AtomicU64,
     /// Transactions that were sent to a log for long ones.
@@ -89,7 +93,7 @@ pub struct ClusterStats {
 impl ClusterStats {
     /// All counters, with their user-visible names.
     #[must_use]
-    pub fn named_counters(&self) -> [(&'static str, u64); 32] {
+    pub fn named_counters(&self) -> [(&'static str, u64); 34] {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         [
             ("reads", load(&self.reads)),
@@ -124,6 +128,8 @@ impl ClusterStats {
             ("read_only_fallbacks", load(&self.read_only_fallbacks)),
             ("txn_lookups", load(&self.txn_lookups)),
             ("txn_replayed", load(&self.txn_replayed)),
+            ("txn_early", load(&self.txn_early)),
+            ("txn_given_up", load(&self.txn_given_up)),
         ]
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use annulus_base::types::{Epoch, NodeId};
+use annulus_base::types::{Epoch, Incarnation, NodeId};
 use annulus_env::{Net, Random};
 use annulus_model::causality::Time;
 use parking_lot::Mutex;
@@ -92,6 +92,8 @@ struct Shared {
     connection: Mutex<ConnectionState>,
     /// Whether the peer has connected to this node since this node started connecting to it.
     has_inbound: AtomicBool,
+    /// The process that has last done so.
+    last_inbound: Mutex<Option<Incarnation>>,
     /// Whether the peer has connected to this node, and the connection back is still being attempted.
     is_connecting_back: AtomicBool,
     /// Cuts the backoff delay short.
@@ -110,10 +112,11 @@ impl Peer {
     pub fn start(parts: PeerParts, target: PeerTarget) -> Peer {
         let queue = Arc::new(SendQueue::new(&parts.options, Arc::clone(&parts.local)));
         let connection = Mutex::default();
-        let has_inbound = AtomicBool::default();
+        let (has_inbound, last_inbound) = Default::default();
         let reconnect = Notify::new();
         let is_connecting_back = AtomicBool::default();
-        let shared = Arc::new(Shared { target, queue, connection, has_inbound, is_connecting_back, reconnect });
+        let shared =
+            Arc::new(Shared { target, queue, connection, has_inbound, last_inbound, is_connecting_back, reconnect });
         let stop = CancellationToken::new();
         let task = Arc::clone(&shared);
         let stopped = stop.clone();
@@ -160,12 +163,19 @@ impl Peer {
     }
 
     /// Records that the peer has connected to this node. It is evidently up, so the backoff delay is skipped.
-    pub(crate) fn on_inbound(&self) {
+    pub(crate) fn on_inbound(&self, incarnation: Option<Incarnation>) {
+        *self.shared.last_inbound.lock() = incarnation;
         self.shared.has_inbound.store(true, Ordering::Relaxed);
         // Set before the check, because another thread may be completing the connection.
         self.shared.is_connecting_back.store(true, Ordering::Relaxed);
         self.shared.is_connecting_back.fetch_and(!self.is_connected(), Ordering::Relaxed);
         self.shared.reconnect.notify_one();
+    }
+
+    /// The peer's process that has last connected to this node.
+    #[must_use]
+    pub fn last_inbound(&self) -> Option<Incarnation> {
+        *self.shared.last_inbound.lock()
     }
 
     /// Whether the peer has just connected to this node, and the connection back is still being attempted.

@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
-use crate::peer::{HandshakeError, Peer, PeerParts, PeerSecurity, PeerStatus, PeerTarget};
+use crate::peer::{HandshakeError, Peer, PeerParts, PeerSecurity, PeerStatus, PeerTarget, RemoteNode};
 
 /// The most idle connections that a node of a large cluster pings per [`crate::peer::Options::ping_after`].
 const PINGS_PER_INTERVAL: usize = 8;
@@ -88,10 +88,10 @@ impl Peers {
         self.known.load().len()
     }
 
-    /// Records that `node` has connected to this node.
-    pub fn on_inbound(&self, node: &NodeId) {
-        if let Some(peer) = self.known.load().get(node) {
-            peer.on_inbound();
+    /// Records that `from` has connected to this node.
+    pub fn on_inbound(&self, from: &RemoteNode) {
+        if let Some(peer) = self.known.load().get(&from.node) {
+            peer.on_inbound(from.incarnation);
         }
     }
 

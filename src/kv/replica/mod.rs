@@ -72,7 +72,7 @@ pub(crate) use eviction::{KeyAccess, Sample, SampleCursors, SampledKey, access_h
 pub(crate) use exclusive::ExclusiveTxn;
 pub(crate) use expiry::ExpiryTracker;
 pub(crate) use expiry::buckets::bucket_of;
-pub(crate) use expiry::fields::shows_unconfirmed_field;
+pub(crate) use expiry::fields::{has_unconfirmed_field, shows_unconfirmed_field};
 pub(crate) use expiry::reaper::Reaper;
 pub(crate) use expiry::timer::ExpiryTimer;
 pub(crate) use failure::Retry;
@@ -110,7 +110,7 @@ pub(crate) use large::{LargeOps, LargeStore};
 pub(crate) use leader::{BaseRule, LeaderContext, Leadership, MajorityRead, Repropose, has_unconfirmed_expiry};
 pub(crate) use locked::LockResult;
 pub use locked::{KeySet, LockedKeys, MAX_TXN_BYTES, WatchState, WatchedKey};
-pub(crate) use locks::{Acquired, BatchLocks, Blockers, DatabaseSet, LockHolder, LockWaiter, Sequence, Unmerged};
+pub(crate) use locks::{Acquired, BatchLocks, Blockers, DatabaseSet, LockHolder, LockWaiter, Mark, Sequence, Unmerged};
 pub use locks::{GLOBAL_LOG, KeyLocks};
 pub(crate) use locks::{
     LEVEL_1_GLOBAL_LOG, VOTER_LOGS, is_global_log, is_voter_log, log_index, voter_log_index, voter_logs,

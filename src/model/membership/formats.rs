@@ -51,6 +51,9 @@ impl ProtocolLevel {
     /// A check has the other members make new handshakes, and report their advisories.
     pub const HANDSHAKE_CHECKS: ProtocolLevel = ProtocolLevel(4);
 
+    /// A lock request may carry the log's entry, and one node leads all partitions of three nodes.
+    pub const EARLY_COMMITS: ProtocolLevel = ProtocolLevel(4);
+
     /// The level as gossip and the ledger store it.
     #[must_use]
     pub fn formats(self) -> u64 {

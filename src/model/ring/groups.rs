@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_base::types::NodeNumber;
 
-use crate::ring::{PartitionPlacement, Topology};
+use crate::ring::{MetadataEdit, PartitionPlacement, Topology, TopologyChange};
 
 /// The groups of all data centres. After those of each comes a list of its spare nodes, if it has any.
 ///
@@ -15,6 +15,12 @@ pub(super) type Groups = Vec<Vec<NodeNumber>>;
 
 /// The metadata key of the setting `cluster-mode`. Its value is a revision, a space and the mode.
 const CLUSTER_MODE_KEY: &[u8] = b"setting/cluster-mode";
+/// The metadata key that is present once all members let one node lead a cluster of three.
+const ONE_LEADER_KEY: &[u8] = b"one-leader";
+
+fn one_leader_edit() -> MetadataEdit {
+    MetadataEdit { key: ONE_LEADER_KEY.to_vec(), expected: None, value: Some(b"yes".to_vec()) }
+}
 
 impl Topology {
     /// Whether the planner places partitions in groups. They may not have moved there yet.
@@ -71,14 +77,36 @@ impl Topology {
 
     /// For each partition, the replica that should lead it instead of the first on its list. Empty if there is no preference.
     ///
-    /// Cluster clients send an update to the first on the list, which would have to forward it. So there is a preference only
-    /// if the cluster-wide settings rule them out. A node's own setting does not count, because all must choose the same leader.
+    /// If the same three nodes store everything, that is the executor of the global log, which can then commit early.
+    ///
+    /// Otherwise there is a preference only if the cluster-wide settings rule out cluster clients, which send an update to the first on
+    /// the list. A node's own setting does not count, because all must choose the same leader.
     #[must_use]
     pub fn preferred_leaders(&self) -> Vec<NodeNumber> {
+        if self.metadata().contains_key(ONE_LEADER_KEY)
+            && self.is_grouped()
+            && let Some([first, _, _]) = self.partitions.first().map(|placement| &placement.replicas[..])
+            && self.replica_sets() == 1
+        {
+            return vec![first.node; self.partitions.len()];
+        }
         match self.metadata().get(CLUSTER_MODE_KEY).is_some_and(|value| value.ends_with(b" no")) {
             true => self.preferred_coordinators(),
             false => Vec::new(),
         }
+    }
+
+    /// The change that lets one node lead a cluster of three, unless it has been made. Release 0.4.0 would choose other leaders.
+    #[must_use]
+    pub fn change_to_one_leader(&self) -> Option<TopologyChange> {
+        (!self.metadata().contains_key(ONE_LEADER_KEY)).then(|| TopologyChange::Metadata(vec![one_leader_edit()]))
+    }
+
+    /// Returns a cluster's first topology with [`Topology::change_to_one_leader`] made.
+    #[must_use]
+    pub fn with_one_leader(mut self) -> Topology {
+        self.edit_metadata(&[one_leader_edit()]).expect("a first topology has no metadata");
+        self
     }
 
     /// Has the planner form groups from its next run on.

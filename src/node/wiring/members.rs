@@ -89,6 +89,10 @@ impl Members for ClusterMembers {
         self.peer(node).is_some_and(|peer| peer.is_connecting_back())
     }
 
+    fn last_inbound(&self, node: NodeNumber) -> Option<Incarnation> {
+        self.peer(node)?.last_inbound()
+    }
+
     fn is_clock_synced(&self) -> bool {
         self.gossip.knows_time()
     }

@@ -57,7 +57,7 @@ impl PeerService for NodeService {
     fn admit(&self, from: &RemoteNode) -> Result<(), String> {
         // A removed node is still admitted, so that it can fetch the topology that records its removal.
         if from.cluster.is_some() && !self.agreement.current().topology().was_removed(from.node) {
-            self.peers.on_inbound(&from.node);
+            self.peers.on_inbound(from);
         }
         Ok(())
     }

@@ -2,7 +2,9 @@
 //! commits the writes through that log. The keys may be in any partitions, and scripts may run for any time.
 
 use annulus_base::types::PartitionId;
-use annulus_kv::coordinator::{LockError, LockingTxn, LogRole, Transactions, TurnResult, TxnTurn, TxnView as _};
+use annulus_kv::coordinator::{
+    LockError, LockingTxn, LogRole, Transactions, TurnEnd, TurnResult, TxnTurn, TxnView as _,
+};
 use annulus_kv::replica::{Failure, GLOBAL_LOG};
 use annulus_kv::thresholds::Threshold;
 use futures_util::FutureExt as _;
@@ -137,8 +139,13 @@ async fn take_turn(
         state.reply = stage.written_keys();
         state.reply.extend_from_slice(stage.output);
     }
-    Ok(match txns.end_turn(state, turn, commits, stage.batch).await? {
-        TurnResult::Committed | TurnResult::RolledBack if matches!(result, Ok(_) | Err(Abort::Refused(_))) => result,
+    let end = match result {
+        _ if commits => TurnEnd::Commit,
+        Ok(_) | Err(Abort::Refused(_)) => TurnEnd::Reply,
+        Err(_) => TurnEnd::Repeat,
+    };
+    Ok(match txns.end_turn(state, turn, end, stage.batch).await? {
+        TurnResult::Committed | TurnResult::RolledBack if end != TurnEnd::Repeat => result,
         _ => {
             stage.batch.discard_from(first);
             if txn.scripts.is_out_of_time() && !state.runs_alone() {

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use annulus_base::types::{Database, PartitionId};
@@ -21,6 +21,8 @@ use crate::coordinator::TxnMessages;
 use crate::coordinator::cluster::ClusterStats;
 use crate::coordinator::large_copy::pause_after_keys;
 use crate::coordinator::locking::completions::{AttemptId, Completion};
+use crate::coordinator::locking::delivery::Delivery;
+use crate::coordinator::locking::early::EarlyBatch;
 use crate::coordinator::locking::executor::{BatchStage, Executor, ExecutorTask, RESEND_PAUSE};
 use crate::coordinator::locking::lagging::LaggingKey;
 use crate::coordinator::locking::locker::{BatchKeys, StringNeed};
@@ -73,8 +75,6 @@ pub(super) struct TurnRequest {
     pub(super) may_defer: bool,
     /// Set if another node has forwarded it.
     pub(super) id: Option<AttemptId>,
-    /// Whether it has a script that has not run yet.
-    pub(super) may_find_keys: bool,
     /// Whether it needs a batch of its own.
     pub(super) runs_alone: bool,
     /// Whether it flushes what it has read, so that a majority does not suffice.
@@ -110,6 +110,8 @@ pub(super) enum BatchOutcome {
     Committed,
     /// Nothing of it takes effect.
     Aborted,
+    /// Like `Aborted`, because it could not commit early. The executor stays.
+    GivenUp,
     /// The write of the log has failed, and the next executor decides.
     Undecided,
     /// It is committed, but its flushes are not complete.
@@ -137,7 +139,6 @@ pub(super) struct OpenBatch {
     pub(super) messages: Mutex<Vec<TxnMessages>>,
     /// The replies of the finished transactions that were forwarded and have an effect.
     pub(super) completions: Mutex<Vec<Completion>>,
-    pub(super) has_undeclared_keys: AtomicBool,
     tickets: AtomicUsize,
     pub(super) outcome: SetOnce<BatchOutcome>,
     /// What the next executor says of an undecided batch.
@@ -224,7 +225,6 @@ impl ExecutorTask {
             retries: Mutex::default(),
             messages: Mutex::default(),
             completions: Mutex::default(),
-            has_undeclared_keys: false.into(),
             tickets: 0.into(),
             outcome: SetOnce::new(),
             decision: OnceCell::new(),
@@ -243,7 +243,7 @@ impl ExecutorTask {
         let mut keys = BatchKeys::default();
         self.txns.replica.locks().set_executing(log, Some(sequence));
         *self.executor.stage.lock() = Some(BatchStage::Open(sequence));
-        self.run_rounds(&batch, &mut keys).await;
+        let early = self.run_transactions(&batch, &mut keys).await;
         if batch.overlay.lock().await.finished > 0 {
             self.await_planned_time(sequence, &keys).await;
             self.await_unseen_writes(sequence, &keys).await;
@@ -256,7 +256,7 @@ impl ExecutorTask {
             self.release();
         }
         *self.executor.stage.lock() = Some(BatchStage::Committing);
-        let mut outcome = self.commit(&batch).await;
+        let mut outcome = self.commit(&batch, early).await;
         *self.executor.stage.lock() = None;
         self.txns.replica.locks().set_executing(log, None);
         drop(batch_guard);
@@ -264,7 +264,6 @@ impl ExecutorTask {
             // Some of the batch's lock holders may be those of an earlier topology.
             term.checked_epoch = None;
         }
-        self.state.expects_undeclared_keys = batch.has_undeclared_keys.load(Ordering::Relaxed);
         self.state.dirty.extend(keys.asked);
         if !keys.databases.is_empty() && matches!(outcome, BatchOutcome::Committed) {
             match self.complete_flushes().await {
@@ -285,22 +284,39 @@ impl ExecutorTask {
         drop(batch.outcome.set(outcome));
     }
 
-    /// Locks keys and runs transactions until none needs further keys.
-    async fn run_rounds(&mut self, batch: &Arc<OpenBatch>, keys: &mut BatchKeys) {
+    /// Takes the next transactions from the queue, and gives them their turns. Returns the batch if it is an early one.
+    async fn run_transactions(&mut self, batch: &Arc<OpenBatch>, keys: &mut BatchKeys) -> Option<EarlyBatch> {
         let mut requests = Vec::new();
         requests.extend(self.executor.queue.lock().waiting.pop_front_if(|request| request.runs_alone));
-        let is_shared = requests.is_empty();
-        keys.is_shared = is_shared;
-        if is_shared && self.state.expects_undeclared_keys {
-            requests = self.guess_keys(batch, keys).await;
+        keys.is_shared = requests.is_empty();
+        if keys.is_shared {
+            self.admit(&mut requests, 0);
+            if let Some(early) = self.begin_early(batch, &requests, &mut keys.asked).await {
+                let now = self.txns.replica.clock().txn_time();
+                let retries = self.run_turns(batch, keys, requests, now).await;
+                self.leave_to_next_batch(retries);
+                return Some(early);
+            }
         }
+        self.run_rounds(batch, keys, requests).await;
+        None
+    }
+
+    fn leave_to_next_batch(&self, requests: Vec<TurnRequest>) {
+        let mut queue = self.executor.queue.lock();
+        requests.into_iter().rev().for_each(|request| queue.waiting.push_front(request));
+    }
+
+    /// Locks keys on a majority and runs transactions until none needs further keys.
+    async fn run_rounds(&mut self, batch: &Arc<OpenBatch>, keys: &mut BatchKeys, mut requests: Vec<TurnRequest>) {
+        let is_shared = keys.is_shared;
         for round in 1.. {
             // Scripts may have found paused keys.
             self.executor.queue.lock().pause.hold_back(&mut requests);
-            requests.iter().for_each(|request| keys.want(request));
-            if is_shared && round <= 2 {
-                self.admit(&mut requests, keys);
+            if is_shared && round == 2 {
+                self.admit(&mut requests, keys.len());
             }
+            requests.iter().for_each(|request| keys.want(request));
             let begun = Instant::now();
             let locked = self.lock(batch.sequence, keys).await;
             let mut overlay = batch.overlay.lock().await;
@@ -320,33 +336,19 @@ impl ExecutorTask {
             }
             requests = self.run_round(batch, keys, requests, round, begun).await;
             if requests.is_empty() || round >= MAX_SHARED_ROUNDS && batch.overlay.lock().await.finished > 0 {
-                let mut queue = self.executor.queue.lock();
-                return requests.into_iter().rev().for_each(|request| queue.waiting.push_front(request));
+                return self.leave_to_next_batch(requests);
             }
         }
     }
 
-    /// Admits transactions, and runs their scripts on this node's copies to find their keys before the first round of locking.
-    async fn guess_keys(&mut self, batch: &Arc<OpenBatch>, keys: &mut BatchKeys) -> Vec<TurnRequest> {
-        let mut requests = Vec::new();
-        let has_current_copies = self.cluster.view().coordinates_all && !self.state.dirty.contains(&self.cluster.me());
-        if has_current_copies {
-            self.admit(&mut requests, keys);
-            let scripts = requests.extract_if(.., |request| request.may_find_keys).collect();
-            let now = self.txns.replica.clock().txn_time();
-            requests.extend(self.run_turns(batch, keys, scripts, now).await);
-        }
-        requests
-    }
-
-    /// Moves waiting transactions to `requests` while the batch has room for their keys.
-    fn admit(&self, requests: &mut Vec<TurnRequest>, keys: &mut BatchKeys) {
+    /// Moves waiting transactions to `requests` while the batch, which has this many `keys`, has room for theirs.
+    fn admit(&self, requests: &mut Vec<TurnRequest>, mut keys: usize) {
         let mut queue = self.executor.queue.lock();
         while let Some(request) =
-            queue.waiting.pop_front_if(|next| !next.runs_alone && keys.len() < Threshold::TxnBatchKeys.get())
+            queue.waiting.pop_front_if(|next| !next.runs_alone && keys < Threshold::TxnBatchKeys.get())
         {
             if !request.reply.is_closed() {
-                keys.want(&request);
+                keys += request.cells.len();
                 requests.push(request);
             }
         }
@@ -389,7 +391,7 @@ impl ExecutorTask {
         retries
     }
 
-    async fn commit(&mut self, batch: &OpenBatch) -> BatchOutcome {
+    async fn commit(&mut self, batch: &OpenBatch, early: Option<EarlyBatch>) -> BatchOutcome {
         let mut overlay = batch.overlay.lock().await;
         if overlay.finished == 0 {
             return BatchOutcome::Aborted;
@@ -397,6 +399,7 @@ impl ExecutorTask {
         if let Some(last_us) = overlay.micros.last_us() {
             self.txns.replica.clock().observe_us(last_us, self.cluster.options().max_skew);
         }
+        let unchecked = early.map(|early| self.unchecked_grants(early, &overlay));
         let spent = std::mem::replace(&mut *overlay, Overlay::new(batch.sequence.ballot));
         drop(overlay);
         let finished = spent.finished;
@@ -406,9 +409,10 @@ impl ExecutorTask {
         } else {
             seal(&self.txns.replica, spent)
         };
-        let outcome = match sealed {
-            Ok(sealed) => self.log_batch(batch, sealed).await,
-            Err(failure) => BatchOutcome::Failed(failure),
+        let outcome = match (sealed, unchecked) {
+            (Ok((section, count, _)), Some(unchecked)) => self.commit_early(batch, unchecked, (section, count)).await,
+            (Ok(sealed), None) => self.log_batch(batch, sealed).await,
+            (Err(failure), _) => BatchOutcome::Failed(failure),
         };
         if matches!(outcome, BatchOutcome::Committed) {
             ClusterStats::add(&self.cluster.stats().txn_logged, finished as u64);
@@ -434,7 +438,11 @@ impl ExecutorTask {
         term.log.history.record(ballot, number);
         term.log.flushes = flushes;
         term.log.completions.add(completions);
-        let mut delivery = self.address(section, None);
+        self.write_batch(self.address(section, None), count, is_read).await
+    }
+
+    /// Writes the log with the `count` records of `delivery`, and queues those.
+    pub(super) async fn write_batch(&mut self, mut delivery: Delivery, count: usize, is_read: bool) -> BatchOutcome {
         let Err(error) = self.write_log(Some(&mut delivery)).await else {
             ClusterStats::add(&self.cluster.stats().writes, count as u64);
             self.deliver(delivery);

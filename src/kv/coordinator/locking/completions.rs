@@ -104,6 +104,11 @@ impl Completions {
         }
     }
 
+    /// Takes back what was added since there were this many [`Completions::sections`].
+    pub(super) fn truncate(&mut self, sections: usize) {
+        self.replies.truncate(sections);
+    }
+
     /// Adds a recovered section, with its `last` unacknowledged attempt. Returns `None` if it is malformed.
     pub(super) fn restore(&mut self, last: AttemptId, section: Section) -> Option<()> {
         // A piece that was lost with its replicas.

@@ -188,6 +188,14 @@ impl Deliveries {
         self.total_cost(|recipient| recipient.node == node && recipient.is_holder)
     }
 
+    /// Those records, in commit order. The log keeps them.
+    pub(super) fn held_records(&self, node: NodeNumber) -> impl Iterator<Item = KeyRecord<'_>> {
+        self.batches.iter().flat_map(move |Delivery { section, recipients }| {
+            let own = recipients.iter().filter(move |recipient| recipient.node == node && recipient.is_holder);
+            own.flat_map(|recipient| recipient.records.iter().map(|offset| section.record(*offset)))
+        })
+    }
+
     fn total_cost(&self, is_counted: impl Fn(&Recipient) -> bool) -> usize {
         self.batches.iter().flat_map(|batch| &batch.recipients).filter(|it| is_counted(it)).map(|it| it.cost).sum()
     }

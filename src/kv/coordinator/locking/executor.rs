@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use crate::coordinator::cluster::ClusterStats;
 use crate::coordinator::locking::batch::{Refusal, TurnRequest};
 use crate::coordinator::locking::completions::{Acknowledgement, AttemptId, Lookup};
+use crate::coordinator::locking::condition::Condition;
 use crate::coordinator::locking::delivery::{DeliveryResult, DueRecords, NextStep, Nodes};
 use crate::coordinator::locking::fairness::KeyPause;
 use crate::coordinator::locking::holder::LastTurn;
@@ -107,8 +108,6 @@ pub(super) struct ExecutorState {
     pub(super) dirty: BTreeSet<NodeNumber>,
     /// The last number given to a message or a batch.
     pub(super) counter: u64,
-    /// Whether the last batch has used keys that were not declared.
-    pub(super) expects_undeclared_keys: bool,
     /// The last epoch in which a lock request has failed, perhaps because it carried an older one.
     failed_epoch: Option<Epoch>,
 }
@@ -128,6 +127,7 @@ pub(super) struct LockRound {
     pub(super) nodes: BTreeSet<NodeNumber>,
     pub(super) keys: Arc<[AskedKey]>,
     pub(super) databases: DatabaseSet,
+    pub(super) condition: Option<Condition>,
 }
 
 /// A lock request that shares its keys with the others of its message, and its records with the log.
@@ -143,9 +143,15 @@ impl Outgoing {
         let mut limits = Vec::with_capacity(self.keys.len());
         for key in self.keys.iter().filter(|key| key.replicas.contains(&node)) {
             keys.push(KeyRequest { cell: &key.cell.0, is_leader: key.leader == Some(node), promise: key.promise });
-            limits.push(key.limits);
+            limits.extend(self.header.condition.is_none().then_some(key.limits));
         }
-        LockRequest { records: self.records.to_vec(), keys, limits, ..self.header }
+        LockRequest {
+            records: self.records.to_vec(),
+            keys,
+            limits,
+            condition: self.header.condition.clone(),
+            ..self.header
+        }
     }
 }
 
@@ -416,7 +422,7 @@ impl ExecutorTask {
         &mut self,
         view: &ClusterView,
         batch: Option<u64>,
-        LockRound { mut nodes, keys, databases }: LockRound,
+        LockRound { nodes: asked, keys, databases, condition }: LockRound,
     ) -> (u64, BTreeSet<NodeNumber>) {
         let cluster = Arc::clone(&self.cluster);
         self.give_up(|node| !cluster.is_responsive(node) || node != cluster.me() && cluster.has_slow_disk(node));
@@ -431,7 +437,8 @@ impl ExecutorTask {
                 .deliveries
                 .retain_replicas(|cell, node| view.placement(replica.partition_of_cell(cell)).includes(node));
         }
-        nodes.append(&mut self.state.dirty);
+        let mut nodes = std::mem::take(&mut self.state.dirty);
+        nodes.extend(&asked);
         let is_too_costly = |node| {
             term.log.deliveries.held_bytes(node) > Threshold::RepeatedReleaseBytes.get() && !cluster.is_responsive(node)
         };
@@ -440,7 +447,8 @@ impl ExecutorTask {
         let sequence = Sequence { ballot: term.ballot, number: message };
         // This node comes last, so that the others work while it does.
         for node in nodes.iter().filter(|node| **node != cluster.me()).chain(nodes.get(&cluster.me())).copied() {
-            let header = LockRequest { batch, databases, ..LockRequest::new(log, sequence) };
+            let condition = if asked.contains(&node) { condition.clone() } else { None };
+            let header = LockRequest { batch, databases, condition, ..LockRequest::new(log, sequence) };
             let request = Outgoing { header, keys: Arc::clone(&keys), records: DueRecords::default() };
             self.dispatch(node, request, view.topology.epoch());
         }

@@ -37,8 +37,12 @@ pub(super) struct KeyPause {
 }
 
 impl KeyPause {
-    fn covers(&self, request: &TurnRequest) -> bool {
+    pub(super) fn is_active(&self) -> bool {
         self.until.is_some_and(|until| Instant::now() < until)
+    }
+
+    fn covers(&self, request: &TurnRequest) -> bool {
+        self.is_active()
             && (!request.databases.is_empty() || request.cells.iter().any(|(_, cell)| self.cells.contains(cell)))
     }
 

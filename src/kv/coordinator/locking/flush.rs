@@ -18,7 +18,7 @@ use crate::coordinator::forward::LONGEST_WAIT;
 use crate::coordinator::locking::executor::ExecutorTask;
 use crate::coordinator::locking::locker::BatchKeys;
 use crate::coordinator::locking::message::{FlushResponse, NoAnswer, TxnRequest};
-use crate::coordinator::locking::{AttemptId, AttemptOutcome, LockError, LockingTxn, TurnResult};
+use crate::coordinator::locking::{AttemptId, AttemptOutcome, LockError, LockingTxn, TurnEnd, TurnResult};
 use crate::coordinator::{Batch, CommitQueue, Transactions};
 use crate::replica::{DatabaseSet, Failure, GLOBAL_LOG, ReadCoverage, Sequence};
 
@@ -115,7 +115,7 @@ impl Transactions {
         let mut attempt = async || {
             let mut turn = self.await_turn(&mut txn, &batch).await?;
             self.replica.flush_overlay(&mut turn.overlay, &databases, time);
-            self.end_turn(&mut txn, turn, true, &batch).await
+            self.end_turn(&mut txn, turn, TurnEnd::Commit, &batch).await
         };
         match Box::pin(attempt()).await {
             Ok(TurnResult::Committed) => FlushResponse::Done,

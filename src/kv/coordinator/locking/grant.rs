@@ -16,7 +16,7 @@ use crate::thresholds::Threshold;
 use crate::wire::append;
 
 /// How long a request waits for the disk before it defers keys. The fsync of its locks runs meanwhile.
-const DISK_WAIT: Duration = Duration::from_millis(2);
+pub(super) const DISK_WAIT: Duration = Duration::from_millis(2);
 /// Room for a grant without its record, and for the end of the response.
 const GRANT_OVERHEAD: usize = 64;
 

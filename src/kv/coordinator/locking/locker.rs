@@ -40,7 +40,7 @@ const LAGGING_AFTER: usize = 3;
 /// in the queue, would time out too.
 const SHARED_TIME_DIVISOR: u32 = 4;
 /// How often the replicas that have not answered are checked for signs of life.
-const CHECK_INTERVAL: Duration = Duration::from_millis(20);
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Whether the grants of a key should carry a long string.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -255,7 +255,7 @@ impl BatchKeys {
             AskedKey { cell: cell.clone(), replicas, leader, promise, limits: key.limits(share) }
         };
         let keys = self.wanted.iter().map(ask).collect();
-        LockRound { nodes, keys, databases: self.wanted_databases }
+        LockRound { nodes, keys, databases: self.wanted_databases, condition: None }
     }
 
     /// Counts the last of the `answers` to the requests that were made under `view`.

@@ -31,8 +31,9 @@ use crate::wire::{Blob, encode_after};
 const VERSION: u8 = 3;
 const VERSION_WITHOUT_PIECES: u8 = 2;
 
-/// The most bytes of sections that a head repeats from its predecessor, and from earlier heads. Nearly all are acknowledged by then.
-const REPEATED_BYTES: [usize; 2] = [64 << 10, 8 << 10];
+/// The most bytes of sections that a head repeats from each of its two predecessors, and from earlier heads. Nearly all are
+/// acknowledged by then.
+const REPEATED_BYTES: [usize; 3] = [64 << 10, 64 << 10, 8 << 10];
 
 /// A committed record, and the replicas whose locks counted for it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -152,7 +153,7 @@ impl LogContents {
         self.deliveries.has_shrunk = false;
         self.completions.has_shrunk = false;
         let mut pieces = BTreeMap::new();
-        let mut room = [Threshold::LogHeadBytes.get(), REPEATED_BYTES[0], REPEATED_BYTES[1]];
+        let mut room = [Threshold::LogHeadBytes.get(), REPEATED_BYTES[0], REPEATED_BYTES[1], REPEATED_BYTES[2]];
         let mut place = |section: &mut Section| {
             let room = &mut room[section.writes.min(REPEATED_BYTES.len())];
             if let Some(left) = room.checked_sub(section.bytes().len())
@@ -299,9 +300,9 @@ mod tests {
     #[test]
     fn records_that_stay_leave_the_head() {
         let mut log = log_with(1000);
-        let images = [(); 4].map(|()| log.encode(None));
-        assert!(images[0].pieces.is_empty() && images[2].head.len() < 32);
-        assert_eq!(images[2].pieces, images[3].pieces);
+        let images = [(); 5].map(|()| log.encode(None));
+        assert!(images[0].pieces.is_empty() && images[3].head.len() < 32);
+        assert_eq!(images[3].pieces, images[4].pieces);
         log.deliveries.take_for(HOLDERS[0], 1);
         log.deliveries.on_result(HOLDERS[0], 1, DeliveryResult::Stored);
         let (_, batches) = LogContents::decode(&log.encode(None)).expect("a log");

@@ -14,6 +14,7 @@ use crate::coordinator::Transactions;
 use crate::coordinator::forward::probe_liveness;
 use crate::coordinator::large_copy::yield_after_copy;
 use crate::coordinator::locking::completions::{Acknowledgement, AttemptId};
+use crate::coordinator::locking::condition::Condition;
 use crate::coordinator::locking::holder::HolderQuery;
 use crate::coordinator::locking::snapshot::OpenRequest;
 use crate::coordinator::locking::staging::StageRequest;
@@ -22,6 +23,7 @@ use crate::coordinator::locking::values::ValueRequest;
 use crate::peer::{CallContext, RequestClass};
 use crate::replica::SourceRequest;
 use crate::replica::{ChunkRequest, DatabaseSet, GLOBAL_LOG, Sequence, is_global_log};
+use crate::thresholds::Threshold;
 use crate::wire::{Blob, PeerMessage, PeerResponse, RefusalReason, encode_after, put_slice, topic};
 
 #[derive(Serialize, Deserialize)]
@@ -149,16 +151,24 @@ pub(super) struct LockRequest<'a> {
     #[serde(borrow)]
     pub(super) keys: Vec<KeyRequest<'a>>,
     pub(super) databases: DatabaseSet,
-    /// One for each of `keys`. Release 0.3.0 neither sends nor reads this last field.
+    /// One for each of `keys`. Release 0.3.0 neither sends nor reads the fields from here on.
     #[serde(deserialize_with = "default_if_absent")]
     pub(super) limits: Vec<ReadLimits>,
+    /// Present if the batch has run already. The response then has no grants. It needs protocol level 4.
+    #[serde(deserialize_with = "default_if_absent")]
+    pub(super) condition: Option<Condition>,
 }
 
 impl LockRequest<'_> {
     /// A request that names no key.
     pub(super) fn new(log: PartitionId, sequence: Sequence) -> Self {
         let (records, keys, databases, limits) = Default::default();
-        LockRequest { log, sequence, records, batch: None, keys, databases, limits }
+        LockRequest { log, sequence, records, batch: None, keys, databases, limits, condition: None }
+    }
+
+    /// Whether the executor's next message can repeat its records at little cost.
+    pub(super) fn has_few_records(&self) -> bool {
+        self.records.iter().map(|it| it.record.len()).sum::<usize>() <= Threshold::DelayedReleaseBytes.get()
     }
 }
 
@@ -205,6 +215,11 @@ pub(super) struct LockResponse {
 }
 
 impl LockResponse {
+    /// The executor's own acknowledgement of what it has stored.
+    pub(super) fn stored(ballot: Ballot) -> LockResponse {
+        LockResponse { counts: true, ballot, grants: Bytes::new() }
+    }
+
     pub(super) fn decode(bytes: &Bytes) -> Option<LockResponse> {
         let ((counts, ballot), rest) = postcard::take_from_bytes(bytes).ok()?;
         Some(LockResponse { counts, ballot, grants: bytes.slice_ref(rest) })
@@ -242,6 +257,9 @@ pub(super) struct Grants<'a> {
     /// Present if the response counts in part. It needs protocol level 4.
     #[serde(deserialize_with = "default_if_absent")]
     pub(super) exceptions: Option<Exceptions>,
+    /// Whether the replica has met the request's [`Condition`], and stores its entry.
+    #[serde(deserialize_with = "default_if_absent")]
+    pub(super) agrees: bool,
 }
 
 pub(super) fn default_if_absent<'de, T: Deserialize<'de> + Default, D: Deserializer<'de>>(

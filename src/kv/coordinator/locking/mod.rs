@@ -12,6 +12,7 @@
 //! release   send the records to the replicas, which then unlock                    delivery.rs
 //! ```
 //!
+//! An early commit merges the second and the fourth step (`early.rs`, `own_grants.rs`, `condition.rs`).
 //! `executor.rs` has the task that drives these steps, `serve.rs` and `grant.rs` the replica's side, and `wait.rs` what other commands do
 //! at a locked key. `fairness.rs` keeps them from starving there.
 //! `time.rs` chooses the time at which transactions run, and `choice.rs` and `spread.rs` their log.
@@ -26,7 +27,9 @@
 mod batch;
 mod choice;
 mod completions;
+mod condition;
 mod delivery;
+mod early;
 mod executor;
 mod fairness;
 mod flush;
@@ -40,6 +43,7 @@ mod message;
 mod origin;
 mod outcome;
 mod own_copy;
+mod own_grants;
 mod prefetch;
 mod quorum;
 mod serve;
@@ -67,7 +71,7 @@ pub use origin::{AcceptedAttempt, AttemptOutcome, ForwardedAttempt};
 pub use spread::SpreadTxn;
 pub(super) use store::is_lock_log;
 pub use turn::TxnTurn;
-pub use txn::{LockError, LockingTxn, TurnResult};
+pub use txn::{LockError, LockingTxn, TurnEnd, TurnResult};
 pub(super) use writer::TxnLogWriter;
 
 use std::sync::{Arc, OnceLock, Weak};

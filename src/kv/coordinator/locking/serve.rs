@@ -8,11 +8,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_base::types::{Epoch, PartitionId};
+use annulus_base::types::{Epoch, Lsn, PartitionId};
 use annulus_model::causality::{RecordView, Time};
 use annulus_model::membership::ProtocolLevel;
 use annulus_storage::Update;
 use futures_util::future::join_all;
+use tokio::sync::MutexGuard;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::coordinator::cell_loader::CellLoader;
@@ -21,10 +22,9 @@ use crate::coordinator::locking::message::{Exceptions, KeyRecord, KeyRequest, Lo
 use crate::coordinator::refusals::{refusal_for, refusal_message};
 use crate::coordinator::{CommitQueue, FETCH_KEYS, StallTimer, Transactions, encode};
 use crate::replica::{
-    Acquired, Committed, Failure, LOOK_AHEAD, MergeResult, OmittedString, RecordOrigin, Sequence, Unmerged,
+    Acquired, Committed, Failure, LOOK_AHEAD, Mark, MergeResult, OmittedString, RecordOrigin, Sequence, Unmerged,
     is_global_log, is_valid_key,
 };
-use crate::thresholds::Threshold;
 use crate::wire::{Blob, PeerMessage, RefusalReason, append, topic};
 
 /// How long the next batch waits for the commands that waited for the last one.
@@ -42,6 +42,78 @@ fn is_valid(request: &LockRequest<'_>) -> bool {
     (request.databases.is_empty() || is_global_log(request.log))
         && request.records.iter().all(|it| is_valid_key(it.cell))
         && request.keys.iter().all(|key| is_valid_key(key.cell))
+}
+
+/// A lock request whose records are merged, and whose locks have replaced earlier ones. No other request of its log is applied meanwhile.
+pub(super) struct AppliedRequest<'a> {
+    /// The log's latest message.
+    last: MutexGuard<'a, Option<Sequence>>,
+    quarantined: BTreeSet<PartitionId>,
+    unmerged: Unmerged,
+    /// `None` if the request was outdated.
+    acquired: Option<Acquired>,
+}
+
+impl<'a> AppliedRequest<'a> {
+    pub(super) async fn new(
+        txns: &'a Transactions,
+        request: &LockRequest<'_>,
+        deadline: Instant,
+    ) -> Result<AppliedRequest<'a>, Failure> {
+        let last = if is_valid(request) { txns.replica.locks().applied(request.log) } else { None };
+        // The mutex is fair, so the requests of one executor are applied in the order of their arrival.
+        let mut last = last.ok_or_else(|| Failure::Refused("invalid lock request".into()))?.lock().await;
+        if Instant::now() >= deadline {
+            return Err(Failure::Busy { waited_ms: 0 });
+        }
+        let quarantined = txns.quarantined_partitions(request);
+        pause_after_keys(request.records.len()).await;
+        let unmerged = txns.merge_committed(request).await?;
+        let mut acquired = None;
+        if *last < Some(request.sequence) {
+            *last = Some(request.sequence);
+            acquired = Some(txns.replace_locks(request, &unmerged).await?);
+        }
+        Ok(AppliedRequest { last, quarantined, unmerged, acquired })
+    }
+
+    /// Whether all its records count as merged, and all its keys are locked.
+    pub(super) fn is_complete(&self) -> bool {
+        let is_granted = self.acquired.as_ref().is_some_and(|it| it.cells.iter().all(|is_granted| *is_granted));
+        is_granted && self.quarantined.is_empty() && self.unmerged.is_empty()
+    }
+}
+
+/// Waits until `position` is durable. If the request `is_delayed`, another fsync gets the chance to do that.
+pub(super) async fn await_release_durable(
+    txns: &Transactions,
+    position: Lsn,
+    is_delayed: bool,
+    queue: Option<&Arc<CommitQueue>>,
+) -> Result<(), Failure> {
+    if is_delayed && txns.replica.engine().durable() < position {
+        sleep(RELEASE_DELAY).await;
+    }
+    txns.io.await_durable(position, queue).await
+}
+
+/// Repeats a `write` of the locks until the store admits it.
+async fn store_until_admitted(
+    txns: &Transactions,
+    write: impl Fn() -> Result<Update, Failure>,
+) -> Result<Lsn, Failure> {
+    let mut stall_timer = StallTimer::default();
+    loop {
+        match write()? {
+            Update::Done(position) => return Ok(position),
+            Update::Cold | Update::Stalled => txns.io.await_admission(&mut stall_timer).await?,
+        }
+    }
+}
+
+/// Writes or removes the mark of `log`, and returns the WAL position.
+pub(super) async fn store_mark(txns: &Transactions, log: PartitionId, mark: Option<Arc<Mark>>) -> Result<Lsn, Failure> {
+    store_until_admitted(txns, || txns.replica.locks().store_mark(txns.replica.engine(), log, mark.clone())).await
 }
 
 impl Transactions {
@@ -118,25 +190,20 @@ impl Transactions {
         epoch: Epoch,
         deadline: Instant,
     ) -> Result<Vec<u8>, Failure> {
-        let applied = if is_valid(request) { self.replica.locks().applied(request.log) } else { None };
-        // The mutex is fair, so the requests of one executor are applied in the order of their arrival.
-        let mut applied = applied.ok_or_else(|| Failure::Refused("invalid lock request".into()))?.lock().await;
-        if Instant::now() >= deadline {
-            return Err(Failure::Busy { waited_ms: 0 });
+        let is_delayed =
+            request.batch.is_none() && !self.replica.locks().has_databases(request.log) && request.has_few_records();
+        let mut applied = AppliedRequest::new(self, request, deadline).await?;
+        let mut agrees = false;
+        if let Some(condition) = &request.condition {
+            if applied.is_complete() {
+                self.prepare_ballots(&request.keys, queue, deadline).await?;
+                agrees = condition.apply(self, request, epoch).await?;
+            }
+            applied.acquired = None;
         }
-        let quarantined = self.quarantined_partitions(request);
-        let is_delayed = request.batch.is_none()
-            && !self.replica.locks().has_databases(request.log)
-            && request.records.iter().map(|it| it.record.len()).sum::<usize>() <= Threshold::DelayedReleaseBytes.get();
-        pause_after_keys(request.records.len()).await;
-        let unmerged = self.merge_committed(request).await?;
-        let mut acquired = None;
-        if *applied < Some(request.sequence) {
-            *applied = Some(request.sequence);
-            acquired = Some(self.replace_locks(request, &unmerged).await?);
-        }
-        let ballot = applied.unwrap_or(request.sequence).ballot;
-        drop(applied);
+        let AppliedRequest { last, quarantined, unmerged, acquired } = applied;
+        let ballot = last.unwrap_or(request.sequence).ballot;
+        drop(last);
         if !is_delayed && let Some(queue) = queue {
             self.replica.engine().expedite(self.replica.visible_lsn());
             queue.start_commit(self.replica.visible_lsn());
@@ -159,11 +226,7 @@ impl Transactions {
             return Err(Failure::Moved);
         }
         let disk_full = self.replica.engine().check_space().err().map(|error| error.to_string());
-        let position = self.replica.visible_lsn();
-        if is_delayed && self.replica.engine().durable() < position {
-            sleep(RELEASE_DELAY).await;
-        }
-        self.io.await_durable(position, queue).await?;
+        await_release_durable(self, self.replica.visible_lsn(), is_delayed, queue).await?;
         append(&mut response, &(databases, disk_full, self.closed_until(&request.keys).0));
         if !self.quarantined_partitions(request).is_subset(&quarantined) {
             return Ok(response);
@@ -171,6 +234,7 @@ impl Transactions {
         let is_executor = request.sequence.ballot.node() == self.cluster.me();
         if quarantined.is_empty() && unmerged.is_empty() {
             response[0] = u8::from(true);
+            append(&mut response, &(None::<Exceptions>, agrees));
         } else if is_executor || self.cluster.level() >= ProtocolLevel::PARTIAL_GRANTS {
             let unmerged = unmerged.keys().map(|cell| Blob::from(&**cell)).collect();
             append(&mut response, &Some(Exceptions { quarantined, unmerged }));
@@ -179,7 +243,7 @@ impl Transactions {
     }
 
     /// The latest time of a purge round that has begun for one of `keys`. Call it once they are locked: later rounds wait for that.
-    fn closed_until(&self, keys: &[KeyRequest<'_>]) -> Time {
+    pub(super) fn closed_until(&self, keys: &[KeyRequest<'_>]) -> Time {
         let gc = self.replica.gc();
         let partitions = keys.iter().map(|key| self.replica.partition_of_cell(key.cell));
         partitions.map(|partition| gc.closed_until(partition).max(gc.fence(partition))).max().unwrap_or_default()
@@ -262,18 +326,15 @@ impl Transactions {
             self.store_locks(log, request.sequence).await?;
         }
         self.replica.large_store().staged.release(log, batch);
+        if locks.has_unused_mark(log, |mark| mark.ballot < next.ballot) {
+            store_mark(self, log, None).await?;
+        }
         Ok(acquired)
     }
 
     /// Writes the locks of `log`, which `message` has set, to the WAL.
     pub(super) async fn store_locks(&self, log: PartitionId, message: Sequence) -> Result<(), Failure> {
-        let mut stall_timer = StallTimer::default();
-        loop {
-            match self.replica.store_locks(log, message)? {
-                Update::Done(_) => return Ok(()),
-                Update::Cold | Update::Stalled => self.io.await_admission(&mut stall_timer).await?,
-            }
-        }
+        store_until_admitted(self, || self.replica.store_locks(log, message)).await.map(drop)
     }
 
     /// Promises the requested ballots, and takes over the partitions that this node is asked to lead.

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use crate::coordinator::global::shortfall;
 use crate::coordinator::locking::flush::flushed_databases;
 use crate::coordinator::locking::message::{NoAnswer, TxnRequest};
-use crate::coordinator::locking::{LockError, LockingTxn, TurnResult};
+use crate::coordinator::locking::{LockError, LockingTxn, TurnEnd, TurnResult};
 use crate::coordinator::{BackupStart, BackupToken, Batch, Cluster, Coordinator, Transactions};
 use crate::replica::{DatabaseSet, Failure, GLOBAL_LOG, Sequence};
 
@@ -128,7 +128,7 @@ impl Transactions {
             let sequence = txn.batch().ok_or_else(|| later("the leader has changed"))?;
             let start = self.open_views(id, sequence).await?;
             // The commit proves that no successor has released the lock on one node before another had opened its view.
-            match self.end_turn(&mut txn, turn, true, &batch).await? {
+            match self.end_turn(&mut txn, turn, TurnEnd::Commit, &batch).await? {
                 TurnResult::Committed => Ok(start),
                 TurnResult::RolledBack | TurnResult::Retry => Err(later("the leader has changed")),
             }

@@ -17,6 +17,7 @@ use crate::coordinator::cluster::ClusterStats;
 use crate::coordinator::large_copy::yield_after_copy;
 use crate::coordinator::locking::completions::{AttemptId, Lookup};
 use crate::coordinator::locking::delivery::{Delivery, Nodes};
+use crate::coordinator::locking::early::EarlyCommits;
 use crate::coordinator::locking::executor::{ExecutorTask, Outgoing, RESEND_PAUSE};
 use crate::coordinator::locking::log::{LogContents, Section};
 use crate::coordinator::locking::store::{LogAccess, WriteError};
@@ -30,6 +31,7 @@ pub(super) struct Term {
     pub(super) checked_epoch: Option<Epoch>,
     /// For each node, the latest lock request if it waits for records that are in flight, with its epoch.
     pub(super) deferred: BTreeMap<NodeNumber, (Outgoing, Epoch)>,
+    pub(super) early: EarlyCommits,
 }
 
 impl ExecutorTask {
@@ -51,7 +53,7 @@ impl ExecutorTask {
     }
 
     /// Leaves the undelivered records to the next executor, and to hints.
-    fn end_term(&mut self) {
+    pub(super) fn end_term(&mut self) {
         self.give_up(|_| true);
         self.state.term = None;
         // Running them here would depose the rightful leader.
@@ -67,7 +69,8 @@ impl ExecutorTask {
             let (log, batches) = LogContents::decode(&image)
                 .ok_or_else(|| Failure::Storage("the transaction log cannot be decoded".into()))?;
             *self.executor.recovered.lock() = Some((ballot, log.history.clone()));
-            self.state.term = Some(Term { ballot, log, checked_epoch: None, deferred: BTreeMap::new() });
+            let (deferred, early) = Default::default();
+            self.state.term = Some(Term { ballot, log, checked_epoch: None, deferred, early });
             for (section, waiting) in batches {
                 ClusterStats::add(&self.cluster.stats().txn_recovered, section.records(waiting.clone()).count() as u64);
                 if !Bug::RecoveryDropsRecords.is_planted() {
@@ -177,6 +180,7 @@ impl ExecutorTask {
     pub(super) async fn clean_up(&mut self) {
         self.give_up(|_| true);
         self.drop_replies();
+        self.remove_mark().await;
         let has_shrunk = self.state.term.as_ref().is_some_and(|term| term.log.has_shrunk());
         if has_shrunk && self.is_leading() && !self.cluster.background().is_closed() {
             drop(self.write_log(None).await);

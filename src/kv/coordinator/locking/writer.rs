@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use annulus_base::types::{Lsn, PartitionId};
-use annulus_model::causality::Ballot;
+use annulus_model::causality::{Ballot, Context};
 
 use crate::coordinator::cluster::Cluster;
 use crate::coordinator::{CommitQueue, ReplicaIo, StallTimer};
@@ -26,13 +26,14 @@ impl TxnLogWriter<'_> {
         self,
         cell: &[u8],
         leader: LeaderContext<'_>,
+        drafts: &Context,
         value: &[u8],
     ) -> Result<(Vec<u8>, Lsn), Failure> {
         let mut record = Vec::new();
         let mut fetched = Vec::new();
         let mut stall_timer = StallTimer::default();
         loop {
-            match self.io.replica.write_txn_log(cell, leader, value, &fetched, &mut record)? {
+            match self.io.replica.write_txn_log(cell, (leader, drafts), value, &fetched, &mut record)? {
                 Applied::Done { position, .. } => return Ok((record, position)),
                 Applied::Failed { failure, .. } => return Err(failure),
                 Applied::Cold => fetched = self.io.fetch_some(vec![cell.to_vec()]).await?,

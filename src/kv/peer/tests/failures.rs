@@ -123,7 +123,7 @@ fn inbound_connection_skips_the_backoff() {
         sleep(Duration::from_secs(60)).await;
         assert!(client.peer.is_state_known(), "it cannot be reached");
         let _server = TestServer::start(&net, "10.0.0.2:1", identity(2), Options::default()).await;
-        client.peer.on_inbound();
+        client.peer.on_inbound(None);
         let begun = Instant::now();
         wait_until(|| client.peer.is_connected()).await;
         assert!(begun.elapsed() <= Duration::from_millis(2), "{:?}", begun.elapsed());

@@ -7,7 +7,10 @@
 //! Invariant: locks are checked under the key's shard lock. A lock is added before the key is read for its transaction,
 //! and removed after the transaction's record is merged. If that record cannot be merged, the lock passes to the log's next batch.
 
+mod mark;
 mod store;
+
+pub(crate) use mark::Mark;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -251,18 +254,27 @@ struct LockTable {
     executing: BTreeMap<PartitionId, Sequence>,
     /// Oldest first.
     released: Vec<Released>,
+    /// The marks that are in the WAL.
+    marks: BTreeMap<PartitionId, Arc<Mark>>,
+    /// Those that a restart has turned into locks.
+    restored_marks: BTreeMap<PartitionId, Arc<Mark>>,
 }
 
 type Logs = SmallVec<[PartitionId; 4]>;
 
 impl LockTable {
-    /// The logs that have locked `cell` or its database.
+    /// The logs that have locked `cell`, its database or its partition.
     fn logs_at(&self, cell: &[u8]) -> Logs {
         let mut logs = self.logs_by_cell.get(cell).cloned().unwrap_or_default();
         for log in [GLOBAL_LOG, LEVEL_1_GLOBAL_LOG] {
             let has_database = self.held.get(&log).is_some_and(|held| held.databases.has_cell(cell));
             if has_database && !logs.contains(&log) && !Bug::FlushLocksNothing.is_planted() {
                 logs.push(log);
+            }
+        }
+        for (log, mark) in &self.restored_marks {
+            if mark.covers(cell) && !logs.contains(log) {
+                logs.push(*log);
             }
         }
         logs
@@ -386,6 +398,7 @@ impl KeyLocks {
         let mut table = self.table.lock();
         table.held.get(&log).filter(|held| held.locks.batch != next)?;
         let held = table.held.remove(&log)?;
+        table.restored_marks.remove(&log);
         if held.locks.progress.lock().is_some() {
             let cells = held.cells().map(Box::from).collect();
             table.released.push(Released { log, at: Instant::now(), cells, databases: held.databases });
@@ -433,6 +446,7 @@ impl KeyLocks {
         let mut grant = |cell: &[u8]| {
             let logs = table.logs_by_cell.get(cell).map_or(&[][..], Logs::as_slice);
             let is_free = logs.iter().all(|other| *other == log)
+                && !table.restored_marks.values().any(|mark| mark.covers(cell))
                 && (!taken.has_cell(cell) || Bug::FlushLocksNothing.is_planted());
             let is_free = is_free || Bug::LockGrantedTwice.is_planted();
             if logs.contains(&log) {
@@ -449,8 +463,10 @@ impl KeyLocks {
         own.databases = own.databases.union(databases);
         own.locks.has_databases.store(!own.databases.is_empty(), Ordering::Release);
         let others = || table.held.values().flat_map(Held::cells);
-        let databases =
-            !databases.is_empty() && taken.0 & databases.0 == 0 && !others().any(|cell| databases.has_cell(cell));
+        let databases = !databases.is_empty()
+            && taken.0 & databases.0 == 0
+            && table.restored_marks.is_empty()
+            && !others().any(|cell| databases.has_cell(cell));
         if !own.cells.is_empty() || !own.databases.is_empty() {
             table.held.insert(log, own);
         }
@@ -474,10 +490,13 @@ impl Replica {
         if self.locks.holders() == 0 {
             return Blockers::new();
         }
+        let table = self.locks.table.lock();
         let has_keys = |held: &&Held| {
-            !held.databases.is_empty() || held.cells().any(|cell| self.partition_of_cell(cell) == partition)
+            !held.databases.is_empty()
+                || table.restored_marks.get(&held.locks.log).is_some_and(|mark| mark.partitions.contains(&partition))
+                || held.cells().any(|cell| self.partition_of_cell(cell) == partition)
         };
-        self.locks.table.lock().held.values().filter(has_keys).map(|held| Arc::clone(&held.locks)).collect()
+        table.held.values().filter(has_keys).map(|held| Arc::clone(&held.locks)).collect()
     }
 
     /// Whether the batch of `log` that holds locks here has staged a version of `cell`.

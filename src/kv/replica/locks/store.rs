@@ -21,10 +21,11 @@ use annulus_model::collection::chunks::CHUNK_TAG;
 use annulus_storage::{ScanLimit, ScanRange, Update};
 
 use crate::replica::large::staged::StoredVersion;
+use crate::replica::locks::mark::{Mark, mark_cell};
 use crate::replica::locks::{BatchLocks, DatabaseSet, GLOBAL_LOG, Held, InlineCell, Sequence, Unmerged};
 use crate::replica::{Failure, Replica};
 
-const PREFIX: [u8; 2] = [CHUNK_TAG, 1];
+pub(super) const PREFIX: [u8; 2] = [CHUNK_TAG, 1];
 const STAGED_PREFIX: [u8; 2] = [CHUNK_TAG, 2];
 
 /// The contents of a lock cell.
@@ -69,18 +70,18 @@ impl<'a> StoredLocks<'a> {
     }
 }
 
-impl Replica {
-    /// The engine key under which the locks of `log` are stored.
-    fn lock_cell(log: PartitionId) -> Vec<u8> {
-        [&SLOTS.to_be_bytes()[..], &[Database::TXN_LOGS.0], &log.0.to_be_bytes()].concat()
-    }
+/// The engine key under which the locks of `log` are stored.
+pub(super) fn lock_cell(log: PartitionId) -> Vec<u8> {
+    [&SLOTS.to_be_bytes()[..], &[Database::TXN_LOGS.0], &log.0.to_be_bytes()].concat()
+}
 
+impl Replica {
     /// Writes the current locks of `log`, which `message` has set, to the WAL.
     ///
     /// # Errors
     /// Returns storage errors.
     pub(crate) fn store_locks(&self, log: PartitionId, message: Sequence) -> Result<Update, Failure> {
-        let key = Replica::lock_cell(log);
+        let key = lock_cell(log);
         let mut value = PREFIX.to_vec();
         if let Some(held) = self.locks.table.lock().held.get(&log) {
             let batch = held.locks.batch.number;
@@ -102,24 +103,28 @@ impl Replica {
     /// Fails if they cannot be read.
     pub(crate) fn load_locks(&self, timeout: Duration) -> Result<(), Failure> {
         self.locks.old_answers_until_ms.store((self.clock.monotonic() + timeout).as_millis() as u64, Ordering::Relaxed);
-        self.for_each_stored(|log, locks| self.restore_locks(log, locks))?;
+        let restore_mark = |log, bytes: &[u8]| self.locks.restore_mark(log, Mark::decode(bytes, self.layout())?);
+        self.for_each_stored(|log, locks| self.restore_locks(log, locks), restore_mark)?;
         self.large().check_restored_versions()
     }
 
     /// Keeps the chunks of the versions that were staged when the node stopped. Blocks on disk.
     pub(in crate::replica) fn restore_staged_versions(&self) -> Result<(), Failure> {
-        self.for_each_stored(|log, StoredLocks { message, batch, staged, .. }| {
+        let restore = |log, StoredLocks { message, batch, staged, .. }: StoredLocks<'_>| {
             let batch = Sequence { number: batch, ..message };
             staged.into_iter().for_each(|version| self.large().restore_staged(log, batch, version));
             Some(())
-        })
+        };
+        self.for_each_stored(restore, |_, _| Some(()))
     }
 
-    fn for_each_stored(&self, visit: impl Fn(PartitionId, StoredLocks<'_>) -> Option<()>) -> Result<(), Failure> {
-        let mut range = ScanRange {
-            from: Replica::lock_cell(PartitionId(0)),
-            to: [&Replica::lock_cell(GLOBAL_LOG)[..], &[0]].concat(),
-        };
+    /// Visits each log's locks, and then its mark.
+    fn for_each_stored(
+        &self,
+        visit: impl Fn(PartitionId, StoredLocks<'_>) -> Option<()>,
+        visit_mark: impl Fn(PartitionId, &[u8]) -> Option<()>,
+    ) -> Result<(), Failure> {
+        let mut range = ScanRange { from: lock_cell(PartitionId(0)), to: [&mark_cell(GLOBAL_LOG)[..], &[0]].concat() };
         let limit = ScanLimit { entries: 1024, bytes: 1 << 20 };
         let mut found = Vec::new();
         while let Some(next) = self.engine.scan(&range, limit, &mut |key, value| {
@@ -128,8 +133,12 @@ impl Replica {
             range.from = next;
         }
         for (key, value) in &found {
-            let log = key.last_chunk().map(|log| PartitionId(u16::from_be_bytes(*log)));
-            let restored = log.zip(StoredLocks::decode(value)).and_then(|(log, locks)| visit(log, locks));
+            let log = |high, low| PartitionId(u16::from_be_bytes([high, low]));
+            let restored = match key[..] {
+                [_, _, _, high, low] => StoredLocks::decode(value).and_then(|locks| visit(log(high, low), locks)),
+                [_, _, _, high, low, 0] => visit_mark(log(high, low), value),
+                _ => None,
+            };
             restored.ok_or_else(|| Failure::Storage("the locks of a transaction cannot be decoded".into()))?;
         }
         Ok(())

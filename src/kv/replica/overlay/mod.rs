@@ -175,6 +175,9 @@ pub(crate) enum ReadCoverage {
     Incomplete,
 }
 
+/// Locks and reads an engine key on the executor's own replica, if that is possible at once.
+pub(crate) type OwnGrantFn = Box<dyn Fn(&[u8]) -> Option<LockedKey> + Send + Sync>;
+
 /// The state of one batch of transactions.
 pub(crate) struct Overlay {
     /// The executor's own ballot, which guesses are computed under.
@@ -183,6 +186,8 @@ pub(crate) struct Overlay {
     pub(crate) time: Moment,
     pub(crate) micros: BatchMicros,
     pub(crate) coverage: ReadCoverage,
+    /// Set in an early batch, whose grants no other replica has checked yet. It locks keys at their first use.
+    pub(crate) own_grants: Option<OwnGrantFn>,
     /// The time up to which the replicas' fences may reject records.
     closed_until: Time,
     keys: KeyTable,
@@ -226,6 +231,7 @@ impl Overlay {
             time: Moment::default(),
             micros: BatchMicros::default(),
             coverage: ReadCoverage::Majority,
+            own_grants: None,
             closed_until: Time::ZERO,
             keys,
             omitted_keys: 0,
@@ -286,6 +292,10 @@ impl Overlay {
 
     pub(crate) fn key(&self, cell: &[u8]) -> Option<&LockedKey> {
         self.keys.get(cell)
+    }
+
+    pub(crate) fn locked_keys(&self) -> impl Iterator<Item = (&Arc<[u8]>, &LockedKey)> {
+        self.keys.rows.iter().filter_map(|row| Some((&row.cell, row.key.as_ref()?)))
     }
 
     /// Bytes of records and chunks in memory.
@@ -425,6 +435,12 @@ impl Replica {
     /// Records that the attempt uses `cell`. Returns the authority to compute from it, and the last execution unit that has used it.
     fn use_key(&self, overlay: &mut Overlay, cell: &[u8]) -> (LeaderContext<'static>, Option<u32>) {
         let flushed = overlay.flush_time(key_head(cell).unwrap_or_default().1);
+        if let Some(grant) = &overlay.own_grants
+            && overlay.keys.row(cell).is_none()
+            && let Some(key) = grant(cell)
+        {
+            overlay.add_keys([(cell.into(), key)].into_iter());
+        }
         let last_user = overlay.attempt.use_cell(&mut overlay.keys, cell);
         let locked = overlay.keys.get(cell).map(|key| (key.ballot, key.floor));
         let (ballot, floor) = locked.unwrap_or((overlay.ballot, Time::ZERO));

@@ -86,7 +86,11 @@ fn round_does_not_close_past_the_txn_log() {
         let value = TxnLogCell::encode(&TxnHistory::default(), &changes);
         let cell = node.replica.txn_log().txn_log_cell(partition);
         let leader = LeaderContext::without_quorum(ballot);
-        drop(node.replica.write_txn_log(&cell, leader, &value, &[], &mut Vec::new()).expect("a sound disk"));
+        drop(
+            node.replica
+                .write_txn_log(&cell, (leader, &Default::default()), &value, &[], &mut Vec::new())
+                .expect("a sound disk"),
+        );
         assert_eq!(run_steps(&node, &[PurgeStep::Close]), [may_close]);
     }
 }

@@ -65,21 +65,21 @@ impl TxnLog {
 
 impl Replica {
     /// Writes `value` to the txn log at the engine key `cell`, and appends the log's record to `record`. Only leaders
-    /// write a log, so only the first write under a ballot has a quorum's record to merge.
+    /// write a log, so only the first write under a ballot has a quorum's record to merge. It also supersedes the `drafts` of early commits.
     ///
     /// # Errors
     /// Returns storage errors.
     pub(crate) fn write_txn_log(
         &self,
         cell: &[u8],
-        leader: LeaderContext<'_>,
+        (leader, drafts): (LeaderContext<'_>, &Context),
         value: &[u8],
         fetched: &[Fetched],
         record: &mut Vec<u8>,
     ) -> Result<Applied, Failure> {
         let nothing = &Context::new();
         let others = Replication {
-            context: nothing,
+            context: drafts,
             digest: None,
             acknowledged: nothing,
             record,

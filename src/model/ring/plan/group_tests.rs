@@ -178,6 +178,17 @@ fn one_node_leads_a_replica_set_only_without_cluster_clients() {
     assert_eq!(BTreeSet::from_iter(with_mode("2 no").preferred_leaders()).len(), 2);
 }
 
+#[test]
+fn one_node_leads_a_cluster_of_three_once_all_members_agree() {
+    let leaders = |topology: &Topology| BTreeSet::from_iter(topology.preferred_leaders());
+    let three = founded(equal_nodes(3, 1), 3);
+    assert!(leaders(&three).is_empty());
+    let agreed = three.apply(&three.change_to_one_leader().expect("it is due")).expect("it is allowed");
+    assert_eq!(leaders(&agreed), BTreeSet::from([three.partitions()[0].replicas[0].node]));
+    assert!(agreed.change_to_one_leader().is_none());
+    assert!(leaders(&founded(equal_nodes(4, 1), 3).with_one_leader()).is_empty());
+}
+
 proptest! {
     #![proptest_config(ProptestConfig {
         cases: 24,

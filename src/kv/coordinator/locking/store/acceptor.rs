@@ -109,10 +109,25 @@ impl<'a> LogAccess<'a> {
     }
 
     pub(super) async fn accept(self, entry: &Entry, parts: &[(PartId, Blob)]) -> Result<StoreResponse, Failure> {
+        let position = match self.append_entry(entry, parts).await? {
+            Ok(position) => position,
+            Err(refusal) => return Ok(refusal),
+        };
+        self.txns.replica.engine().expedite(position);
+        self.txns.io.await_durable(position, self.queue).await?;
+        Ok(StoreResponse::Done)
+    }
+
+    /// Like [`LogAccess::accept`], without waiting for the disk. Returns the WAL position, or the refusal.
+    pub(super) async fn append_entry(
+        self,
+        entry: &Entry,
+        parts: &[(PartId, Blob)],
+    ) -> Result<Result<Lsn, StoreResponse>, Failure> {
         let sequence = entry.sequence;
         let mut acceptor = self.acceptor().await?;
         if let Some(refusal) = acceptor.refusal(sequence.ballot) {
-            return Ok(refusal);
+            return Ok(Err(refusal));
         }
         if acceptor.sequence() < Some(sequence) {
             for (id, bytes) in parts {
@@ -120,7 +135,7 @@ impl<'a> LogAccess<'a> {
             }
             let missing: Vec<_> = entry.parts().filter(|id| !acceptor.parts.contains_key(id)).collect();
             if !missing.is_empty() {
-                return Ok(StoreResponse::Missing(missing));
+                return Ok(Err(StoreResponse::Missing(missing)));
             }
             acceptor.position = self.write_cell(Cell::Entry, Some(&encode_after(Vec::new(), entry))).await?;
             acceptor.accepted = Some(entry.clone());
@@ -130,9 +145,7 @@ impl<'a> LogAccess<'a> {
         let position = acceptor.position;
         drop(acceptor);
         self.txns.observe_log_ballot(self.log, sequence.ballot);
-        self.txns.replica.engine().expedite(position);
-        self.txns.io.await_durable(position, self.queue).await?;
-        Ok(StoreResponse::Done)
+        Ok(Ok(position))
     }
 
     pub(super) async fn put_part(self, sequence: Sequence, id: PartId, bytes: &Blob) -> Result<StoreResponse, Failure> {

@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering;
 
 use annulus_base::types::{Epoch, NodeNumber};
 use annulus_model::causality::Ballot;
+use annulus_model::membership::ProtocolLevel;
 use annulus_model::ring::TopologyChange;
 use futures_util::future::join_all;
 
@@ -27,8 +28,9 @@ impl Transactions {
             let _guard = FlagGuard(&access.stores().is_maintaining);
             let moved = access.finish_move().await;
             let repaired = access.track_repair().await;
+            let led = access.prefer_one_leader().await;
             let maintained = join_all(voter_logs().map(|log| LogAccess { log, ..access }.maintain_acceptor())).await;
-            if let Some(failure) = maintained.into_iter().chain([moved, repaired]).find_map(Result::err) {
+            if let Some(failure) = maintained.into_iter().chain([moved, repaired, led]).find_map(Result::err) {
                 tracing::debug!(%failure, "cannot maintain the voters' transaction logs now");
             }
             join_all(voter_logs().map(|log| LogAccess { log, ..access }.resend_last_write())).await;
@@ -49,6 +51,19 @@ impl LogAccess<'_> {
             return Ok(());
         }
         self.cluster.members().propose(TopologyChange::LogMoved(epoch)).await
+    }
+
+    /// Ends an upgrade to early commits. All members have to change their choice of leaders in the same epoch.
+    async fn prefer_one_leader(self) -> Result<(), Failure> {
+        let change = self.cluster.view().topology.change_to_one_leader();
+        match change {
+            Some(change)
+                if self.cluster.level() >= ProtocolLevel::EARLY_COMMITS && self.txns.is_log_leader(self.log) =>
+            {
+                self.cluster.members().propose(change).await
+            }
+            _ => Ok(()),
+        }
     }
 
     async fn maintain_acceptor(self) -> Result<(), Failure> {

@@ -4,6 +4,7 @@
 //! ```text
 //! a partition's log   hidden keys of the partition, under its leader's ballot   partition.rs
 //! a voters' log       local cells of the voters, under ballots of its own       proposer.rs, acceptor.rs, maintenance.rs
+//! an early commit     a write of either that travels with a lock request        early.rs
 //! ```
 //!
 //! Invariant: the log that a new executor finds is written again under its ballot before it is returned. *Breaks
@@ -11,6 +12,7 @@
 
 mod acceptor;
 mod cells;
+mod early;
 mod leaders;
 mod maintenance;
 mod message;
@@ -21,6 +23,7 @@ mod round;
 mod tests;
 mod votes;
 
+pub(super) use early::EarlyEntry;
 pub(super) use leaders::{rotated_logs, voter_log_candidates};
 pub(super) use message::StoreRequest;
 pub(in crate::coordinator) use partition::is_lock_log;
@@ -30,7 +33,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use annulus_base::types::{NodeNumber, PartitionId};
-use annulus_model::causality::Ballot;
+use annulus_model::causality::{Ballot, Dot};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 
@@ -78,6 +81,8 @@ impl WriteError {
 pub(super) struct LogStores {
     /// The logs of partitions that have had pieces in their current term.
     part_cells: Mutex<BTreeMap<PartitionId, PartCells>>,
+    /// The dot of the last early entry for each partition's log.
+    drafts: Mutex<BTreeMap<PartitionId, Dot>>,
     voter_logs: [VoterLog; VOTER_LOGS as usize],
     is_maintaining: AtomicBool,
 }

@@ -9,10 +9,11 @@
 //!
 //! Invariant: a majority stores a part before any head refers to it, and a head without it before its cell changes.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_base::types::{Database, PartitionId, PartitionLayout, slot_of};
-use annulus_model::causality::Ballot;
+use annulus_model::causality::{Ballot, Context};
 use annulus_model::ring::PreferenceList;
 use futures_util::future::{BoxFuture, try_join_all};
 use serde::{Deserialize, Serialize};
@@ -95,7 +96,7 @@ fn value_of(found: &LeaderRead) -> &[u8] {
 
 impl<'a> LogAccess<'a> {
     /// A leading zero does not change the CRC, so the key has the slot of its last two bytes.
-    fn head_key(self) -> [u8; HEAD_KEY_BYTES] {
+    pub(super) fn head_key(self) -> [u8; HEAD_KEY_BYTES] {
         let [high, low] = self.txns.replica.txn_log().txn_log_key(self.log);
         [0, high, low]
     }
@@ -142,6 +143,16 @@ impl<'a> LogAccess<'a> {
             return self.write_key(&self.head_key(), LeaderContext::without_quorum(ballot), &image.head).await;
         }
         Box::pin(self.write_with_pieces(ballot, image, cells.unwrap_or_default())).await
+    }
+
+    /// The value of the head's key for `image`, if no part has to be written or emptied.
+    pub(super) fn head_with_same_pieces(self, image: &LogImage) -> Option<Cow<'_, [u8]>> {
+        match self.stores().part_cells.lock().get(&self.log) {
+            None => image.pieces.is_empty().then(|| Cow::from(&image.head)),
+            Some(PartCells { index, .. }) => {
+                index.pieces.keys().eq(image.pieces.keys()).then(|| index.encode_with(&image.head).into())
+            }
+        }
     }
 
     async fn write_with_pieces(self, ballot: Ballot, image: &LogImage, mut cells: PartCells) -> Result<(), WriteError> {
@@ -238,8 +249,9 @@ impl<'a> LogAccess<'a> {
         let LogAccess { txns, cluster, queue, log: partition } = self;
         let writer = TxnLogWriter { io: &txns.io, cluster, queue, partition, ballot: leader.ballot };
         let cell = Replica::cell(Database::TXN_LOGS, key);
+        let drafts = if key == self.head_key() { self.drafted() } else { Context::new() };
         yield_after_copy(value.len()).await;
-        let written = match writer.store_log(&cell, leader, value).await {
+        let written = match writer.store_log(&cell, leader, &drafts, value).await {
             Ok(_) if Bug::LogNotReplicated.is_planted() => Ok(()),
             Ok((record, position)) => {
                 yield_after_copy(record.len()).await;

@@ -41,8 +41,10 @@ pub(super) struct Proposer {
 /// The last write of this node's term.
 #[derive(Clone)]
 pub(super) struct WrittenLog {
-    sets: [NodeList; 2],
+    pub(super) sets: [NodeList; 2],
     pub(super) entry: Entry,
+    /// The number of that entry, or of a later draft.
+    pub(super) last_number: u64,
     pub(super) pieces: BTreeMap<u64, Blob>,
     /// The acceptors that are not known to have it.
     pub(super) behind: NodeList,
@@ -68,7 +70,7 @@ impl Proposer {
         self.term = None;
     }
 
-    fn term(&self, ballot: Ballot) -> Result<&WrittenLog, Failure> {
+    pub(super) fn term(&self, ballot: Ballot) -> Result<&WrittenLog, Failure> {
         self.term.as_ref().filter(|term| term.entry.sequence.ballot == ballot).ok_or(Failure::Deposed)
     }
 }
@@ -170,8 +172,9 @@ impl LogAccess<'_> {
 
     pub(super) async fn write_to_voters(self, ballot: Ballot, image: &LogImage) -> Result<(), WriteError> {
         let quorum = self.term_quorum(ballot).map_err(WriteError::not_written)?;
-        let last = self.voter_log().proposer.lock().term(ballot).map_err(WriteError::not_written)?.entry.clone();
-        let sequence = Sequence { ballot, number: last.sequence.number + 1 };
+        let term = self.voter_log().proposer.lock().term(ballot).map(|term| (term.entry.clone(), term.last_number));
+        let (last, last_number) = term.map_err(WriteError::not_written)?;
+        let sequence = Sequence { ballot, number: last_number + 1 };
         let mut entry = Entry { sequence, pieces: BTreeMap::new(), head: Blob::from(&image.head[..]) };
         // Small new pieces travel with the entry, which saves two round trips.
         let mut attached = Vec::new();
@@ -198,15 +201,27 @@ impl LogAccess<'_> {
         attached: Vec<(PartId, Blob)>,
         pieces: &BTreeMap<u64, Blob>,
     ) -> Result<(), Failure> {
-        let ballot = entry.sequence.ballot;
         let votes = self.gather(&quorum, StoreRequest::Accept(entry.clone(), attached), pieces).await?;
         let Quorum { sets, nodes: mut behind, .. } = quorum;
         behind.retain(|node| !votes.granted.contains(node));
+        self.record_write(sets, entry, pieces, behind);
+        Ok(())
+    }
+
+    /// Records that a majority stores `entry`.
+    pub(super) fn record_write(
+        self,
+        sets: [NodeList; 2],
+        entry: Entry,
+        pieces: &BTreeMap<u64, Blob>,
+        behind: NodeList,
+    ) {
+        let Sequence { ballot, number: last_number } = entry.sequence;
         let mut proposer = self.voter_log().proposer.lock();
         proposer.written_in = ballot.epoch();
         if proposer.highest == Some(ballot) {
-            proposer.term = Some(WrittenLog { sets, entry, pieces: pieces.clone(), behind, is_idle: false });
+            proposer.term =
+                Some(WrittenLog { sets, entry, last_number, pieces: pieces.clone(), behind, is_idle: false });
         }
-        Ok(())
     }
 }

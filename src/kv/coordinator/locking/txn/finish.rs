@@ -15,7 +15,7 @@ use crate::coordinator::locking::batch::{Admission, BatchOutcome, OpenBatch, Tic
 use crate::coordinator::locking::completions::Completion;
 use crate::coordinator::locking::long::LogRole;
 use crate::coordinator::locking::outcome::timed_out;
-use crate::coordinator::locking::txn::{FetchPermit, LockError, LockingTxn, Position, TurnResult};
+use crate::coordinator::locking::txn::{FetchPermit, LockError, LockingTxn, Position, TurnEnd, TurnResult};
 use crate::coordinator::locking::values::FetchedValues;
 use crate::coordinator::replicated::is_at_most_a_majority;
 use crate::coordinator::{Batch, Cluster, Transactions, TxnMessages};
@@ -74,6 +74,37 @@ impl LockingTxn {
         Ok(TurnResult::Retry)
     }
 
+    /// Ends a valid attempt without effect.
+    async fn roll_back(
+        &mut self,
+        txns: &Transactions,
+        mut overlay: OwnedMutexGuard<Overlay>,
+        ticket: Ticket,
+        end: TurnEnd,
+    ) -> Result<TurnResult, LockError> {
+        if end == TurnEnd::Reply && overlay.own_grants.is_some() {
+            // What it has read holds only once another replica has agreed.
+            overlay.attempt = Attempt::default();
+            overlay.finished += 1;
+            let open = Arc::clone(&ticket.0);
+            drop((overlay, ticket));
+            return match txns.await_commit(&open, self, &[]).await {
+                Ok(TurnResult::Committed) => Ok(TurnResult::RolledBack),
+                Err(LockError::Unknown(_)) => self.after_abort(txns),
+                result => result,
+            };
+        }
+        self.position = Position::Admitted(Admission::unordered(ticket));
+        // A watched key may expire only at the attempt's time, which can lie ahead.
+        let now_ms = txns.replica.clock().txn_time().own_ms().max(overlay.time.chosen_ms());
+        let early_ms = overlay.time.own_ms().saturating_sub(now_ms);
+        drop(overlay);
+        if early_ms > 0 {
+            sleep(Duration::from_millis(early_ms)).await;
+        }
+        Ok(TurnResult::RolledBack)
+    }
+
     /// Retries in another batch, which may have other lock holders, after a source or a result could not be copied.
     fn after_failed_copy(&mut self, cluster: &Cluster, cause: Option<Failure>) -> Result<TurnResult, LockError> {
         self.failed_copies += 1;
@@ -96,7 +127,6 @@ impl LockingTxn {
         AttemptResult {
             completion: id.map(|id| Completion { id, reply: reply[..].into(), unconfirmed: self.unconfirmed(attempt) }),
             messages: self.messages.take(),
-            has_undeclared_keys: self.has_scripts && !attempt.cells().all(|cell| self.is_declared(cell)),
             used_us,
         }
     }
@@ -138,7 +168,6 @@ impl LockingTxn {
 struct AttemptResult {
     completion: Option<Completion>,
     messages: Option<TxnMessages>,
-    has_undeclared_keys: bool,
     used_us: Range<u64>,
 }
 
@@ -155,13 +184,12 @@ impl AttemptResult {
         overlay.micros.record_finished(&self.used_us);
         open.completions.lock().extend(self.completion);
         open.messages.lock().extend(self.messages);
-        open.has_undeclared_keys.fetch_or(self.has_undeclared_keys, Ordering::Relaxed);
         Ok(Some(attempt))
     }
 }
 
 impl Transactions {
-    /// Ends a turn. If the attempt had all that it needs, commits it or rolls it back, as `commits` says.
+    /// Ends a turn. If the attempt had all that it needs, commits it or rolls it back, as `end` says.
     ///
     /// # Errors
     /// Why the transaction cannot go on here, or was not acknowledged.
@@ -169,10 +197,10 @@ impl Transactions {
         &self,
         txn: &mut LockingTxn,
         turn: TxnTurn,
-        commits: bool,
+        end: TurnEnd,
         batch: &Batch,
     ) -> Result<TurnResult, LockError> {
-        match self.finish_turn(txn, turn, commits, batch).await {
+        match self.finish_turn(txn, turn, end, batch).await {
             // Other transactions of the batch may have used up the room.
             Err(LockError::Failed(failure)) if failure.is_txn_too_large() && !txn.runs_alone => {
                 txn.run_alone();
@@ -187,7 +215,7 @@ impl Transactions {
         &self,
         txn: &mut LockingTxn,
         TxnTurn { mut overlay, ticket, .. }: TxnTurn,
-        commits: bool,
+        end: TurnEnd,
         batch: &Batch,
     ) -> Result<TurnResult, LockError> {
         let Position::Admitted(mut admission) = std::mem::replace(&mut txn.position, Position::Outside) else {
@@ -205,7 +233,7 @@ impl Transactions {
         }
         let used_us = batch.assigned_us.clone().unwrap_or_default();
         overlay.micros.record_attempt(&used_us);
-        if is_valid && commits {
+        if is_valid && end == TurnEnd::Commit {
             let written_bytes = overlay.attempt.written_bytes() + overlay.rewritten_bytes();
             if written_bytes > Threshold::ShortTxnBytes.get() && overlay.attempt.databases.is_empty() {
                 txn.leave_ordinary_log(self).inspect_err(|_| overlay.attempt = Attempt::default())?;
@@ -232,15 +260,8 @@ impl Transactions {
             }
         } else if is_valid {
             self.fill_receipt(batch, &overlay, &overlay.attempt, txn.level);
-            txn.position = Position::Admitted(Admission::unordered(ticket));
-            // A watched key may expire only at the attempt's time, which can lie ahead.
-            let now_ms = self.replica.clock().txn_time().own_ms().max(overlay.time.chosen_ms());
-            let early_ms = overlay.time.own_ms().saturating_sub(now_ms);
-            drop((overlay, permit));
-            if early_ms > 0 {
-                sleep(Duration::from_millis(early_ms)).await;
-            }
-            return Ok(TurnResult::RolledBack);
+            drop(permit);
+            return txn.roll_back(self, overlay, ticket, end).await;
         }
         self.prepare_rerun(txn, overlay, ticket, permit).await.map(|()| TurnResult::Retry)
     }
@@ -349,6 +370,10 @@ impl Transactions {
         let outcome = match open.outcome.wait().await {
             BatchOutcome::Committed => TxnOutcome::Committed,
             BatchOutcome::Aborted => TxnOutcome::Aborted,
+            BatchOutcome::GivenUp => {
+                txn.deadline = Instant::now() + self.cluster.options().timeout;
+                return Ok(TurnResult::Retry);
+            }
             BatchOutcome::Undecided if Bug::UndecidedBatchRetried.is_planted() => TxnOutcome::Aborted,
             BatchOutcome::Undecided if Bug::UndecidedBatchAcked.is_planted() => TxnOutcome::Committed,
             BatchOutcome::Undecided => self.decide_batch(open).await,

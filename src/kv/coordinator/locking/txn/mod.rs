@@ -53,6 +53,17 @@ impl From<Failure> for LockError {
     }
 }
 
+/// What a transaction does with its attempt, if that has had all that it needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TurnEnd {
+    /// It commits the attempt.
+    Commit,
+    /// It rolls the attempt back, and tells its client why.
+    Reply,
+    /// It rolls the attempt back, and makes another.
+    Repeat,
+}
+
 /// How a turn has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TurnResult {
@@ -286,7 +297,6 @@ impl LockingTxn {
             whole_cells: self.whole_cells.clone(),
             may_defer: is_ordinary && !self.has_prefetched,
             id: self.id,
-            may_find_keys: self.has_scripts && self.used.is_empty(),
             reads_all_replicas: self.reads_all_replicas,
             runs_alone,
             has_replaced_keys: self.has_replaced_keys,

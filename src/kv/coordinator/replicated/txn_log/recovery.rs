@@ -236,7 +236,8 @@ impl TxnLogWriter<'_> {
     async fn write_log(self, history: &TxnHistory, changes: &TxnRecords) -> Result<(), Failure> {
         let cell = self.io.replica.txn_log().txn_log_cell(self.partition);
         let leader = LeaderContext::without_quorum(self.ballot);
-        let (record, position) = self.store_log(&cell, leader, &TxnLogCell::encode(history, changes)).await?;
+        let (record, position) =
+            self.store_log(&cell, leader, &Default::default(), &TxnLogCell::encode(history, changes)).await?;
         self.replicate([(&cell[..], &record[..])], position).await
     }
 
