@@ -127,12 +127,15 @@ def key_locks() -> list[timeseries.Panel]:
         lines(
             Text(
                 "Transactions and lock waits",
-                "Many transactions share one log write. Reruns: a script used undeclared keys, or had to fetch elements. "
+                "Many transactions share one log write. An early one takes one round trip; a failed early one runs again. "
+                "Reruns: a script used undeclared keys, or had to fetch elements. "
                 "Lock waits: reads and writes that waited for a transaction; some are normal.",
                 units.OpsPerSecond,
             ),
             Query(f"sum({rate('annulus_journaled_commands_total')})", "transactions"),
             Query(f"sum({rate('annulus_transaction_batches_total')})", "log writes"),
+            Query(f"sum({rate('annulus_transaction_early_commits_total')})", "early"),
+            Query(f"sum({rate('annulus_transaction_early_failures_total')})", "early, failed"),
             Query(f"sum({rate('annulus_transaction_reruns_total')})", "reruns"),
             Query(f"sum({rate('annulus_lock_waits_total')})", "lock waits"),
         ).no_value(ALONE),

@@ -28,6 +28,7 @@ const OFF_ON_ONE_NODE: &[Feature] = &[
     Feature::GroupLeaders,
     Feature::FileDamage,
     Feature::Pairs,
+    Feature::EarlyCommits,
 ];
 /// The long events of a pair, repeated by their frequency. Here, a node that is killed or stopped stays down for a while.
 fn paired_events() -> &'static [Feature] {
@@ -171,6 +172,8 @@ pub(crate) enum Feature {
     Regroups,
     /// A cluster-wide `cluster-mode no`, with which one node leads all partitions of a group.
     GroupLeaders,
+    /// An early commit is interrupted.
+    EarlyCommits,
     /// BITOP, whose sources are long with `Uploads`.
     Bitmaps,
     /// A bit flips in any other file than the store's SSTables.
@@ -226,7 +229,7 @@ fn frequencies() -> [(u64, &'static [Feature]); 21] {
         (50, &[Bitmaps, Pairs]),
         (20, &[FileDamage]),
         (100, &[Availability]),
-        (0, &[Backups]),
+        (0, &[Backups, EarlyCommits]),
     ]
 }
 

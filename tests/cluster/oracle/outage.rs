@@ -42,6 +42,7 @@ const SCHEDULED_FAULTS: &[Feature] = &[
     Feature::Damage,
     Feature::StrandedSets,
     Feature::FileDamage,
+    Feature::EarlyCommits,
 ];
 /// Longest time from SHUTDOWN until the process exits.
 const STOP_LIMIT: Duration = Duration::from_secs(30);

@@ -44,6 +44,9 @@ fn mix_for(bug: Bug, seed: u64) -> Mix {
         ReadOvertakesWrite => (3, &[Pipelines]),
         KeysExpireInsideTxn => (3, &[Multi, Scripts, UnevenLinks, Ttls]),
         FenceRejectsCommit => (5, &[Backlog, Purges]),
+        EarlyWithoutLeading => (3, &[Multi, Pipelines, UnevenLinks]),
+        ConditionIgnoresRecords | ExecutorStoresFirst | EntryListsOnlyExecutor => (3, &[Groups, EarlyCommits]),
+        BatchGivenUpWithoutWrite | MarkNotStored | GrantsUnsyncedRecord => (3, &[Groups, EarlyCommits]),
         OnlyExecutorStages => (5, &[SizeLimits, Uploads, Multi, ReadBack]),
     };
     Mix::focus(seed, nodes, features)

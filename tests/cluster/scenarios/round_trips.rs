@@ -2,14 +2,15 @@
 
 use std::time::Duration;
 
+use crate::scenarios::early_commits::GROUPS;
 use crate::sim::faults::Fault;
 use crate::sim::trio::Trio;
 
 const ROUND_TRIP_MS: u64 = 100;
 
 pub(crate) fn move_apart(trio: &mut Trio) {
-    for (one, other) in [(0, 1), (0, 2), (1, 2)] {
-        trio.inject(Fault::Delay(one, other, ROUND_TRIP_MS / 2));
+    for one in trio.nodes() {
+        (0..one).for_each(|other| trio.inject(Fault::Delay(one, other, ROUND_TRIP_MS / 2)));
     }
     trio.world.advance(Duration::from_secs(10));
 }
@@ -29,7 +30,7 @@ pub(crate) fn round_trips(trio: &mut Trio, node: usize, lines: &str, ending: &st
 
 #[test]
 fn calls_take_the_documented_round_trips() {
-    let mut trio = Trio::found(99);
+    let mut trio = Trio::found_with(99, GROUPS);
     move_apart(&mut trio);
     let script = "EVAL \"redis.call('incr', KEYS[1]) return 1\" 1 n";
     let calls = [
@@ -37,10 +38,10 @@ fn calls_take_the_documented_round_trips() {
         ("GET a", "1\r\n", (1, 1)),
         ("MGET b c a", "1\r\n", (1, 1)),
         ("INCRBY counter 0", ":0\r\n", (2, 2)),
-        ("SET a 1\nSET b 1", "+OK\r\n", (2, 3)),
-        ("MULTI\nINCR x\nSET y 1\nEXEC", "+OK\r\n", (2, 3)),
-        (script, ":1\r\n", (2, 3)),
-        ("MULTI\nINCR x\nSET y 1\nPUBLISH news x\nEXEC", ":0\r\n", (3, 4)),
+        ("SET a 1\nSET b 1", "+OK\r\n", (1, 2)),
+        ("MULTI\nINCR x\nSET y 1\nEXEC", "+OK\r\n", (1, 2)),
+        (script, ":1\r\n", (1, 2)),
+        ("MULTI\nINCR x\nSET y 1\nPUBLISH news x\nEXEC", ":0\r\n", (2, 3)),
     ];
     let counted = calls.map(|(lines, ending, _)| {
         let mut counts = [0, 1, 2].map(|node| round_trips(&mut trio, node, lines, ending));

@@ -253,7 +253,7 @@ impl ExecutorTask {
         self.drop_replies();
         let me = self.cluster.me();
         let listed = Bug::EntryListsOnlyExecutor.is_planted().then(|| Nodes::from_slice(&[me]));
-        let mut delivery = self.address(section, listed);
+        let mut delivery = self.address(section, listed.clone());
         let Some(term) = &mut self.state.term else { return BatchOutcome::Aborted };
         let completions = std::mem::take(&mut *batch.completions.lock());
         let is_read = count == 0 && completions.is_empty();
@@ -277,7 +277,7 @@ impl ExecutorTask {
             }
             return self.give_batch_up(is_read).await;
         };
-        let delivery = self.address(delivery.section, Some(Nodes::from_slice(&[me, holder])));
+        let delivery = self.address(delivery.section, listed.or(Some(Nodes::from_slice(&[me, holder]))));
         self.end_early(entry.is_some(), delivery, count, is_read).await
     }
 

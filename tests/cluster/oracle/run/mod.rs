@@ -2,6 +2,7 @@
 
 mod availability;
 mod backups;
+mod early;
 mod events;
 mod pairs;
 mod replicas;
@@ -135,7 +136,7 @@ impl Run {
         use Feature::*;
         self.begin_fault();
         // These overload or disturb more than a minority.
-        if matches!(kind, Backlog | SlowWriters | ClosedConnections) {
+        if matches!(kind, Backlog | SlowWriters | ClosedConnections | EarlyCommits) {
             self.impair([Impairment::Cluster]);
         }
         match kind {
@@ -147,6 +148,7 @@ impl Run {
             SlowWriters => self.slow_writer_round(),
             ClosedConnections => self.closing_round(),
             StrandedSets => self.stranded_round(),
+            EarlyCommits => self.early_commit_round(),
             kind => self.fault_round(kind),
         }
         self.impairments.end_all(self.now() + QUIET_TIME);
