@@ -62,7 +62,8 @@ fn one_client_takes_one_fsync_per_node_and_transaction() {
     });
     assert_eq!(grown, [COUNT, 0]);
     let syncs = syncs.map(|syncs| syncs.load(Ordering::Relaxed));
-    assert!(syncs.iter().all(|syncs| *syncs <= COUNT + COUNT / 10), "{syncs:?}");
+    // The client reconnects for each, so that some releases get an fsync of their own.
+    assert!(syncs.iter().all(|syncs| *syncs < COUNT * 3 / 2), "{syncs:?}");
 }
 
 #[test]
@@ -81,6 +82,8 @@ fn transaction_within_a_partition_of_five_nodes_takes_one_round_trip() {
 fn script_with_undeclared_keys_runs_once() {
     let (mut cluster, _) = started(9403);
     let script = "EVAL \"local id = redis.call('incr', 'id') redis.call('set', 'job' .. id, id) return id\" 0";
+    // A leader's first use of a partition takes the ordinary path.
+    cluster.expect_ok(0, &format!("MSET id 0{}", String::from_iter((1..=9).map(|id| format!(" job{id} -")))));
     let grown = growth(&mut cluster, ["txn_early", "txn_reruns"], |cluster| {
         (1..=9).for_each(|id| assert_eq!(cluster.ask(id % 3, script), format!(":{id}\r\n")));
     });

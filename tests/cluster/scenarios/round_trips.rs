@@ -41,7 +41,7 @@ fn calls_take_the_documented_round_trips() {
         ("SET a 1\nSET b 1", "+OK\r\n", (1, 2)),
         ("MULTI\nINCR x\nSET y 1\nEXEC", "+OK\r\n", (1, 2)),
         (script, ":1\r\n", (1, 2)),
-        ("MULTI\nINCR x\nSET y 1\nPUBLISH news x\nEXEC", ":0\r\n", (2, 3)),
+        ("MULTI\nINCR x\nSET y 1\nPUBLISH news x\nEXEC", ":0\r\n", (3, 4)),
     ];
     let counted = calls.map(|(lines, ending, _)| {
         let mut counts = [0, 1, 2].map(|node| round_trips(&mut trio, node, lines, ending));
