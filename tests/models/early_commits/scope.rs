@@ -1,0 +1,156 @@
+//! What one search covers: the commands, the events, and perhaps a broken rule.
+
+use crate::early_commits::small_set::SmallSet;
+use crate::early_commits::version::{Value, X, Y};
+
+/// The replicas, which also store the log. `A` is its first executor.
+pub(super) const A: usize = 0;
+pub(super) const B: usize = 1;
+pub(super) const C: usize = 2;
+/// The incoming replica of a move.
+pub(super) const D: usize = 3;
+
+/// What a client does, once and at any time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Command {
+    Set(usize),
+    Delete(usize),
+    /// Asks one replica after the other, and writes back what it has found.
+    Get(usize),
+    /// Asks a quorum in one step, and replies only if that agrees. It takes far fewer states.
+    AtomicGet(usize),
+    Incr { key: usize, leader: usize },
+    /// An update that changes nothing, and so writes a delete marker if the key has expired.
+    ConfirmExpiry { key: usize, leader: usize },
+    /// Finds that the TTL has ended, by `TIME` or from another key that expires at the same moment.
+    Time,
+    /// It writes only keys that it reads.
+    Txn { reads: SmallSet, writes: SmallSet },
+}
+
+pub(super) const UPDATE_X: Command = Command::Txn { reads: SmallSet::of(&[X]), writes: SmallSet::of(&[X]) };
+pub(super) const UPDATE_BOTH: Command = Command::Txn { reads: SmallSet::of(&[X, Y]), writes: SmallSet::of(&[X, Y]) };
+pub(super) const COPY_X_TO_Y: Command = Command::Txn { reads: SmallSet::of(&[X, Y]), writes: SmallSet::of(&[Y]) };
+
+impl Command {
+    /// What `client` writes to `key` with this command.
+    pub(super) fn written_value(self, client: usize, key: usize) -> Option<Value> {
+        let is_written = match self {
+            Command::Delete(own) => return (own == key).then_some(Value::Nothing),
+            Command::Set(own) | Command::Incr { key: own, .. } => own == key,
+            Command::Txn { writes, .. } => writes.contains(key),
+            Command::Get(_) | Command::AtomicGet(_) | Command::ConfirmExpiry { .. } | Command::Time => false,
+        };
+        is_written.then_some(Value::WrittenBy(client as u8))
+    }
+}
+
+/// What happens to the cluster, once and at any time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Event {
+    /// The node restarts without what it has not fsynced.
+    Crash(usize),
+    CleanStop(usize),
+    /// The node restarts with the initial records and nothing else, and is quarantined.
+    Restore(usize),
+    /// The node becomes the log's executor. The previous one may go on.
+    TakeOver(usize),
+    /// The node takes a ballot for the keys.
+    Lead(usize),
+    /// An executor gives its early batch up, whether or not a replica has stored it.
+    GiveUp,
+    /// The partition begins to move from this node to `D`.
+    Replace(usize),
+    /// The clock goes on to its next stage.
+    Tick,
+    /// No transaction begins before this event, in a scope that has it.
+    Submit,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Scope {
+    pub(super) commands: &'static [Command],
+    pub(super) events: &'static [Event],
+    /// Whether the events may also happen in another order.
+    pub(super) has_any_order: bool,
+    /// The initial value of `X`. `Nothing` is a tombstone.
+    pub(super) x: Value,
+    pub(super) first_leader: usize,
+    /// Whether a batch may also wait for a majority's grants, as the product does today.
+    pub(super) has_ordinary_commits: bool,
+    /// Whether the log is the partition's own, and not one that the voters store.
+    pub(super) has_partition_log: bool,
+    /// The replica that runs a purge round.
+    pub(super) purge_runner: Option<usize>,
+}
+
+impl Scope {
+    pub(super) const fn new(commands: &'static [Command], events: &'static [Event]) -> Scope {
+        Scope {
+            commands,
+            events,
+            has_any_order: false,
+            x: Value::Initial,
+            first_leader: A,
+            has_ordinary_commits: false,
+            has_partition_log: false,
+            purge_runner: None,
+        }
+    }
+
+    pub(super) fn initial_values(&self) -> [Value; 2] {
+        [self.x, Value::Initial]
+    }
+
+    pub(super) fn outgoing_replica(&self) -> Option<usize> {
+        self.events.iter().find_map(|event| if let Event::Replace(node) = event { Some(*node) } else { None })
+    }
+}
+
+/// A way to break one of the rules in the documentation of `early_commits`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Mutant {
+    // E1
+    AnotherNodeLeads,
+    PartitionMoves,
+    ExecutorIsQuarantined,
+    // E2
+    IgnoresRecords,
+    IgnoresPromises,
+    NeedsNoLocks,
+    IgnoresQuarantine,
+    /// A replica asks whether it is quarantined when the entry arrives, and not when it locks.
+    ChecksQuarantineLate,
+    // E3
+    ExecutorStoresFirst,
+    OneCopyCommits,
+    // E4
+    ListsOnlyExecutor,
+    // E5
+    GivesUpWithoutWrite,
+    // E6
+    MarkIsNotStored,
+    MarkAllowsReads,
+    MarkAllowsAcknowledgements,
+    MarkAllowsSyncs,
+    /// The restored mark covers a partition only while its replicas are those of the log.
+    MarkFollowsTopology,
+    /// Under the restored mark, a committed record is merged like one of a key that is not locked.
+    MarkRejectsLateRecords,
+    AnyMessageEndsMark,
+    CleanStopEndsRestoredMark,
+    // E7
+    GrantsUnsyncedRecords,
+    AcknowledgesUnsyncedRecords,
+    // E8
+    DotsIgnoreClosedTime,
+    /// A replica refuses only if its purge floor or its fence is later than the executor's.
+    ComparesFloorsAndFences,
+    // E9
+    IgnoresExpiry,
+    // E10
+    ServesEndedProcess,
+    // E11
+    HeadBecomesHint,
+    AcknowledgesRepairedHead,
+}
