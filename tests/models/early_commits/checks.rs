@@ -6,7 +6,7 @@ use crate::search::find_counterexample;
 #[test]
 fn drive() {
     use Mutant::*;
-    let all = [AnotherNodeLeads,PartitionMoves,ExecutorIsQuarantined,IgnoresRecords,IgnoresPromises,NeedsNoLocks,IgnoresQuarantine,ChecksQuarantineLate,ExecutorStoresFirst,OneCopyCommits,ListsOnlyExecutor,GivesUpWithoutWrite,MarkIsNotStored,MarkAllowsReads,MarkAllowsAcknowledgements,MarkAllowsSyncs,MarkFollowsTopology,MarkRejectsLateRecords,AnyMessageEndsMark,CleanStopEndsRestoredMark,GrantsUnsyncedRecords,AcknowledgesUnsyncedRecords,DotsIgnoreClosedTime,ComparesFloorsAndFences,IgnoresExpiry,SyncsBeforePromise,HeadBecomesHint,AcknowledgesRepairedHead];
+    let all = [AnotherNodeLeads,PartitionMoves,ExecutorIsQuarantined,IgnoresRecords,IgnoresPromises,IgnoresQuarantine,ExecutorStoresFirst,OneCopyCommits,ListsOnlyExecutor,GivesUpWithoutWrite,MarkIsNotStored,MarkAllowsReads,MarkAllowsAcknowledgements,MarkAllowsSyncs,MarkFollowsTopology,MarkRejectsLateRecords,AnyMessageEndsMark,RemovesMarkBeforeRecords,GrantsUnsyncedRecords,AcknowledgesUnsyncedRecords,IgnoresClosedTime,XOnlyExecutorClosed,XOnlyReplicaClosed,IgnoresExpiry,ServesEndedProcess,HeadBecomesHint,AcknowledgesRepairedHead,CommitsSupersededHead];
     let max: usize = std::env::var("MAX").map_or(400000, |m| m.parse().unwrap());
     std::panic::set_hook(Box::new(|i| if !i.to_string().contains("LIMIT") { println!("{i}") }));
     for line in std::env::var("S").unwrap().lines().filter(|l| !l.trim().is_empty()) {
@@ -20,7 +20,7 @@ fn drive() {
                 "both" => cs.push(UPDATE_BOTH), "copy" => cs.push(COPY_X_TO_Y), "one" => cs.push(UPDATE_X),
                 "set" => cs.push(Command::Set(n)), "del" => cs.push(Command::Delete(n)), "get" => cs.push(Command::Get(n)), "aget" => cs.push(Command::AtomicGet(n)),
                 "incr" => cs.push(Command::Incr{key:X,leader:n}), "confirm" => cs.push(Command::ConfirmExpiry{key:X,leader:n}), "time" => cs.push(Command::Time),
-                "crash" => es.push(Event::Crash(n)), "stop" => es.push(Event::CleanStop(n)), "restore" => es.push(Event::Restore(n)), "take" => es.push(Event::TakeOver(n)), "lead" => es.push(Event::Lead(n)),
+                "crash" => es.push(Event::Crash(n)), "unmark" => es.push(Event::RemoveMark), "reprop" => es.push(Event::ReproposeHead), "pieces" => s.has_pieces = true, "restore" => es.push(Event::Restore(n)), "take" => es.push(Event::TakeOver(n)), "lead" => es.push(Event::Lead(n)),
                 "giveup" => es.push(Event::GiveUp), "replace" => es.push(Event::Replace(n)), "tick" => es.push(Event::Tick), "submit" => es.push(Event::Submit),
                 "any" => s.has_any_order = true, "ttl" => s.x = Value::Expiring, "tomb" => s.x = Value::Nothing, "leader" => s.first_leader = n, "ord" => s.has_ordinary_commits = true, "part" => s.has_partition_log = true, "purge" => s.purge_runner = Some(n),
                 "show" => show = true, "only" => base = false,

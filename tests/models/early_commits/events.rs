@@ -2,7 +2,7 @@
 
 use crate::early_commits::clients::Progress;
 use crate::early_commits::replica::{Mark, Replica};
-use crate::early_commits::scope::{A, Command, D, Event, Mutant};
+use crate::early_commits::scope::{A, Command, D, Event};
 use crate::early_commits::small_set::SmallSet;
 use crate::early_commits::state::State;
 use crate::early_commits::version::{Ballot, Clock, Epoch, Value, Version, X};
@@ -27,7 +27,6 @@ impl State {
             let first = next.len();
             match event {
                 Event::Crash(node) => next.push(self.crash(node)),
-                Event::CleanStop(node) => next.push(self.stop(node)),
                 Event::Restore(node) => next.push(self.restore(node)),
                 Event::TakeOver(node) => self.add_takeovers(node, next),
                 Event::Lead(node) => {
@@ -36,6 +35,8 @@ impl State {
                     next.push(state);
                 }
                 Event::GiveUp => next.extend((0..self.terms.len()).filter_map(|term| self.give_up(term))),
+                Event::RemoveMark => next.extend((0..self.terms.len()).filter_map(|term| self.remove_mark(term))),
+                Event::ReproposeHead => (0..self.terms.len()).for_each(|term| self.add_reproposals(term, next)),
                 Event::Replace(_) => {
                     let mut state = self.step(D, "becomes a pending replica");
                     state.epoch = Epoch::Moving;
@@ -57,41 +58,32 @@ impl State {
         self.replicas[node].is_leader = true;
     }
 
-    fn restart(&mut self, node: usize) {
-        let replica = &mut self.replicas[node];
+    /// An executor's own locks are lost even after an fsync, so only the mark can stand in for them.
+    fn crash(&self, node: usize) -> State {
+        let mut state = self.step(node, "crashes");
+        let replica = &mut state.replicas[node];
+        if let Mark::Stored(ballot) = replica.disk.mark {
+            replica.disk.mark = Mark::Restored(ballot);
+        }
+        if !replica.disk.locks.keys.is_empty() && replica.disk.locks.sequence.ballot.node() == node {
+            replica.disk.locks.keys = SmallSet::EMPTY;
+        }
         replica.memory = replica.disk;
         replica.logged_keys = SmallSet::EMPTY;
         replica.grant = None;
+        replica.agrees = false;
         replica.is_leader = false;
         replica.purge.is_quiet = false;
-        self.end_terms(node);
-    }
-
-    fn crash(&self, node: usize) -> State {
-        let mut state = self.step(node, "crashes");
-        if let Mark::Stored(ballot) = self.replicas[node].mark {
-            state.replicas[node].mark = if self.has(Mutant::MarkIsNotStored) { Mark::None } else { Mark::Restored(ballot) };
-        }
-        state.restart(node);
+        state.end_terms(node);
         state
     }
 
-    fn stop(&self, node: usize) -> State {
-        let mut state = self.step(node, "stops and starts");
-        state.replicas[node].fsync();
-        if matches!(self.replicas[node].mark, Mark::Stored(_)) || self.has(Mutant::CleanStopEndsRestoredMark) {
-            state.replicas[node].mark = Mark::None;
-        }
-        state.restart(node);
-        state
-    }
-
-    /// The replica refuses all ballots that were issued so far, for the keys and for the log.
+    /// The replica refuses all ballots of a voters' log at once, and those of the keys when its quarantine ends.
     fn restore(&self, node: usize) -> State {
         let mut state = self.step(node, "is restored");
         state.replicas[node] = Replica {
             epoch: self.epoch,
-            promised: Ballot::below(self.epoch, self.ballots.len()),
+            promised: self.ballots[0],
             voter_promise: Ballot::below(Epoch::Old, self.terms.len()),
             is_quarantined: true,
             is_suspect: !self.scope().has_partition_log,

@@ -4,12 +4,11 @@
 //! reply is the hardest to explain.
 
 use crate::early_commits::clients::Progress;
-use crate::early_commits::log::{Condition, Entry, Grant, LockRequest, LogWrite, LoggedRecord};
-use crate::early_commits::replica::Mark;
+use crate::early_commits::log::{Condition, Entry, Grant, LockRequest, LogWrite, LoggedRecord, RequestKind};
 use crate::early_commits::scope::{Command, Event, Mutant};
 use crate::early_commits::small_set::SmallSet;
 use crate::early_commits::state::{FIRST_THREE, State};
-use crate::early_commits::version::{Ballot, Epoch, KEYS, Sequence, Value};
+use crate::early_commits::version::{Ballot, Epoch, KEYS, Sequence};
 
 /// A batch that waits for its grants.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -17,6 +16,8 @@ pub(super) struct Batch {
     client: usize,
     keys: SmallSet,
     pub(super) sequence: Sequence,
+    /// Whether the other replicas have been asked for their grants.
+    is_ordinary: bool,
     pub(super) grants: [Option<Grant>; 4],
 }
 
@@ -36,6 +37,8 @@ pub(super) struct Round {
     /// The keys whose records are new in the entry.
     new_keys: SmallSet,
     pub(super) copies: SmallSet,
+    /// The first replica that has accepted an early batch.
+    pub(super) first_copy: usize,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -82,7 +85,7 @@ impl State {
         for (term, own) in self.terms.iter().enumerate() {
             match &own.phase {
                 Phase::Idle if !self.is_to_come(Event::Submit) => {
-                    next.extend((0..self.clients.len()).filter_map(|client| self.begin_batch(term, client)));
+                    (0..self.clients.len()).for_each(|client| self.add_batches(term, client, next));
                 }
                 Phase::Locking(batch) if self.scope().has_ordinary_commits => self.add_runs(term, batch, next),
                 Phase::Writing(round) if self.is_complete(term, round) => {
@@ -112,28 +115,66 @@ impl State {
         }
     }
 
-    fn send_lock_request(&mut self, term: usize, keys: SmallSet) -> Sequence {
+    fn send_lock_request(&mut self, term: usize, keys: SmallSet, kind: RequestKind) -> LockRequest {
         let replicas = self.replicas_in(self.terms[term].epoch);
         let own = &mut self.terms[term];
         own.records.iter_mut().for_each(|record| record.retain_holders(replicas));
-        let sequence = own.next_sequence();
-        self.lock_requests.push(LockRequest { sequence, epoch: own.epoch, records: own.records, keys });
+        let request = LockRequest { sequence: own.next_sequence(), epoch: own.epoch, records: own.records, keys, kind };
+        self.lock_requests.push(request);
         self.lock_requests.sort_by_key(|request| request.sequence);
-        sequence
+        request
+    }
+
+    /// Sends the lock request of `batch` to the other replicas.
+    fn forward_lock_request(&mut self, term: usize, batch: &Batch, kind: RequestKind) {
+        let Term { epoch, records, .. } = self.terms[term];
+        self.lock_requests.retain(|request| request.sequence != batch.sequence);
+        self.lock_requests.push(LockRequest { sequence: batch.sequence, epoch, records, keys: batch.keys, kind });
+        self.lock_requests.sort_by_key(|request| request.sequence);
     }
 
     fn release(&mut self, term: usize) {
         self.terms[term].phase = Phase::Idle;
-        self.send_lock_request(term, SmallSet::EMPTY);
+        self.send_lock_request(term, SmallSet::EMPTY, RequestKind::Ordinary);
     }
 
-    fn write_log(&mut self, term: usize, purpose: Purpose, records: [LoggedRecord; 2], condition: Option<Condition>) {
+    fn write_log(&mut self, term: usize, purpose: Purpose, records: [LoggedRecord; 2], request: Option<Sequence>) {
         let own = &mut self.terms[term];
         let entry = Entry { sequence: own.next_sequence(), records };
         let new_keys = KEYS.into_iter().filter(|key| records[*key].version != own.records[*key].version).collect();
-        own.phase = Phase::Writing(Round { purpose, entry, new_keys, copies: SmallSet::EMPTY });
-        self.log_writes.push(LogWrite { entry, condition });
+        own.phase = Phase::Writing(Round { purpose, entry, new_keys, copies: SmallSet::EMPTY, first_copy: 0 });
+        self.send_entry(LogWrite { entry, request });
+    }
+
+    /// The leader of a partition's log stores each head before it sends it, except an early one.
+    fn send_entry(&mut self, write: LogWrite) {
+        let ballot = write.entry.sequence.ballot;
+        if self.scope().has_partition_log && write.request.is_none() {
+            let leader = &mut self.replicas[ballot.node()];
+            if leader.promised != ballot {
+                return;
+            }
+            leader.merge_entry(write.entry);
+        }
+        self.log_writes.push(write);
         self.log_writes.sort_by_key(|write| write.entry.sequence);
+    }
+
+    /// The result has a later dot than all heads that the leader has built. A peer's answer may be older than the leader's own copy.
+    pub(super) fn add_reproposals(&self, term: usize, next: &mut Vec<State>) {
+        let ballot = self.terms[term].ballot;
+        let leader = &self.replicas[ballot.node()];
+        let is_recovering = matches!(self.terms[term].phase, Phase::Writing(Round { purpose: Purpose::Recovery, .. }));
+        if !leader.is_leader || leader.promised != ballot || is_recovering {
+            return;
+        }
+        for peer in self.replicas.iter().filter(|peer| peer.promised == ballot) {
+            let found = std::cmp::max_by_key(leader.entry(), peer.entry(), |entry| entry.sequence);
+            let mut state = self.step(ballot.node(), "reproposes the head");
+            let entry = Entry { sequence: state.terms[term].next_sequence(), ..found };
+            state.send_entry(LogWrite { entry, request: None });
+            next.push(state);
+        }
     }
 
     fn abort(&mut self, term: usize, client: usize) {
@@ -142,17 +183,19 @@ impl State {
         self.release(term);
     }
 
-    fn begin_batch(&self, term: usize, client: usize) -> Option<State> {
-        let Command::Txn { reads: keys, .. } = self.scope().commands[client] else { return None };
+    /// Begins a batch, and locks its keys on the executor's own replica.
+    fn add_batches(&self, term: usize, client: usize, next: &mut Vec<State>) {
+        let Command::Txn { reads: keys, .. } = self.scope().commands[client] else { return };
         let may_run = self.terms[term].epoch == Epoch::Old || self.scope().has_ordinary_commits;
         if self.clients[client].progress > Progress::Aborted || !may_run {
-            return None;
+            return;
         }
-        let mut state = self.step(self.terms[term].ballot.node(), "asks for locks");
+        let mut state = self.clone();
         state.begin(client);
-        let sequence = state.send_lock_request(term, keys);
-        state.terms[term].phase = Phase::Locking(Batch { client, keys, sequence, grants: [None; 4] });
-        Some(state)
+        let request = state.send_lock_request(term, keys, RequestKind::Local);
+        let batch = Batch { client, keys, sequence: request.sequence, is_ordinary: false, grants: [None; 4] };
+        state.terms[term].phase = Phase::Locking(batch);
+        state.add_deliveries(&request, request.sequence.ballot.node(), next);
     }
 
     /// The executor of a voters' log goes on in a new epoch, and asks the replicas again.
@@ -171,12 +214,10 @@ impl State {
         Some(state)
     }
 
-    /// E1, and the first part of E6.
+    /// E1.
     fn may_run_early(&self, batch: &Batch) -> bool {
-        let ballot = batch.sequence.ballot;
-        batch.grants[ballot.node()].is_some_and(|grant| {
-            self.replicas[ballot.node()].mark == Mark::Stored(ballot)
-                && (grant.is_leader || self.has(Mutant::AnotherNodeLeads))
+        batch.grants[batch.sequence.ballot.node()].is_some_and(|grant| {
+            (grant.is_leader || self.has(Mutant::AnotherNodeLeads))
                 && (grant.promised.epoch() == Epoch::Old || self.has(Mutant::PartitionMoves))
                 && (!grant.is_quarantined || self.has(Mutant::ExecutorIsQuarantined))
         })
@@ -186,12 +227,18 @@ impl State {
     fn add_runs(&self, term: usize, batch: &Batch, next: &mut Vec<State>) {
         let executor = batch.sequence.ballot.node();
         let epoch = self.terms[term].epoch;
+        if !batch.is_ordinary {
+            let mut state = self.step(executor, "asks for grants");
+            state.terms[term].phase = Phase::Locking(Batch { is_ordinary: true, ..*batch });
+            state.forward_lock_request(term, batch, RequestKind::Ordinary);
+            next.push(state);
+        }
         let mut run = |holders, action| {
             let mut state = self.step(executor, action);
             state.run(term, batch, holders);
             next.push(state);
         };
-        if self.may_run_early(batch) {
+        if !batch.is_ordinary && self.may_run_early(batch) {
             run(SmallSet::of(&[executor]), "runs the batch early");
         }
         let counted = |node: usize| batch.grants[node].filter(|grant| !grant.is_quarantined);
@@ -220,7 +267,7 @@ impl State {
         let holders = if is_early && !self.has(Mutant::ListsOnlyExecutor) { FIRST_THREE } else { nodes };
         let floor = grants.iter().map(|grant| grant.floor).max().unwrap_or_default();
         let closed = grants.iter().map(|grant| grant.closed).max().unwrap_or_default();
-        let closed = if self.has(Mutant::DotsIgnoreClosedTime) { 0 } else { closed };
+        let closed = if self.has(Mutant::IgnoresClosedTime) || self.has(Mutant::XOnlyReplicaClosed) { 0 } else { closed };
         let mut records = self.terms[term].records;
         let mut first_dot = u8::MAX;
         for key in keys.iter() {
@@ -238,9 +285,10 @@ impl State {
         }
         self.clients[client].progress = Progress::Writing;
         if is_early {
-            let needs_ttl = self.clients[client].seen.contains(&Some(Value::Expiring));
-            let condition = Condition { batch: batch.sequence, keys, grant: grants[0], first_dot, needs_ttl };
-            self.write_log(term, Purpose::EarlyCommit { client }, records, Some(condition));
+            let has_expired = self.has_expired(grants[0].records);
+            let condition = Condition { records: grants[0].records, promised: ballot, has_expired, first_dot };
+            self.forward_lock_request(term, batch, RequestKind::Early(condition));
+            self.write_log(term, Purpose::EarlyCommit { client }, records, Some(batch.sequence));
         } else {
             self.write_log(term, Purpose::OrdinaryCommit { client }, records, None);
         }
@@ -248,22 +296,29 @@ impl State {
 
     /// The second part of E3.
     fn is_complete(&self, term: usize, round: &Round) -> bool {
-        if self.has(Mutant::OneCopyCommits) && matches!(round.purpose, Purpose::EarlyCommit { .. }) {
+        let needs_one = self.scope().has_pieces || self.has(Mutant::OneCopyCommits);
+        if needs_one && matches!(round.purpose, Purpose::EarlyCommit { .. }) {
             return !round.copies.is_empty();
         }
         self.is_quorum(self.terms[term].ballot.epoch(), round.copies)
     }
 
     fn end_round(&mut self, term: usize, round: &Round) {
-        let own = &mut self.terms[term];
+        let own = &self.terms[term];
+        let mut records = own.records;
         for key in round.new_keys.iter() {
-            let mut record = round.entry.records[key];
+            records[key] = round.entry.records[key];
             if matches!(round.purpose, Purpose::EarlyCommit { .. }) {
                 // The second part of E4.
-                record.holders = own.records[key].holders.union(round.copies).with(own.ballot.node());
+                records[key].holders = own.records[key].holders.with(own.ballot.node()).with(round.first_copy);
             }
-            own.records[key] = record;
         }
+        if let Purpose::EarlyCommit { client } = round.purpose
+            && self.scope().has_pieces
+        {
+            return self.write_log(term, Purpose::OrdinaryCommit { client }, records, None);
+        }
+        self.terms[term].records = records;
         match round.purpose {
             Purpose::GivingUp { client } => return self.abort(term, client),
             Purpose::EarlyCommit { client } | Purpose::OrdinaryCommit { client } => self.clients[client].reply(),
@@ -277,7 +332,7 @@ impl State {
         let own = &self.terms[term];
         let Phase::Writing(Round { purpose: Purpose::EarlyCommit { client }, .. }) = own.phase else { return None };
         let mut state = self.step(own.ballot.node(), "gives the batch up");
-        if self.has(Mutant::GivesUpWithoutWrite) {
+        if self.scope().has_pieces || self.has(Mutant::GivesUpWithoutWrite) {
             state.abort(term, client);
         } else {
             state.write_log(term, Purpose::GivingUp { client }, own.records, None);
@@ -302,7 +357,7 @@ impl State {
             if has_partition_log {
                 state.lead(node);
             }
-            let entries = quorum.iter().map(|acceptor| self.replicas[acceptor].entry);
+            let entries = quorum.iter().map(|acceptor| self.replicas[acceptor].entry());
             let records = entries.max_by_key(|entry| entry.sequence).unwrap_or_default().records;
             state.terms.push(Term { records, ..Term::new(ballot, self.epoch) });
             state.write_log(self.terms.len(), Purpose::Recovery, records, None);

@@ -1,7 +1,7 @@
 //! The log's entries and the executor's messages. A message stays in the network, so it may arrive late, again or never.
 
 use crate::early_commits::small_set::SmallSet;
-use crate::early_commits::version::{Ballot, Clock, Epoch, Sequence, Version};
+use crate::early_commits::version::{Ballot, Epoch, Sequence, Version};
 
 /// The last committed record of a key, and the lock holders that may lack it.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
@@ -35,9 +35,7 @@ pub(super) struct Grant {
     pub(super) is_leader: bool,
     pub(super) is_quarantined: bool,
     pub(super) closed: u8,
-    pub(super) fence: u8,
     pub(super) floor: u8,
-    pub(super) clock: Clock,
 }
 
 /// Delivers committed records, ends all earlier locks, and locks `keys`. Without keys, it is a release.
@@ -47,23 +45,31 @@ pub(super) struct LockRequest {
     pub(super) epoch: Epoch,
     pub(super) records: [LoggedRecord; 2],
     pub(super) keys: SmallSet,
+    pub(super) kind: RequestKind,
 }
 
-/// What a replica checks before it stores the entry of an early batch.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) enum RequestKind {
+    /// Only the executor's own replica gets it.
+    Local,
+    Ordinary,
+    /// Only the other replicas get it.
+    Early(Condition),
+}
+
+/// What a replica compares with its own grants. The product sends a hash of the first three.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Condition {
-    pub(super) batch: Sequence,
-    pub(super) keys: SmallSet,
-    /// The executor's own.
-    pub(super) grant: Grant,
+    pub(super) records: [Version; 2],
+    pub(super) promised: Ballot,
+    pub(super) has_expired: bool,
     /// The earliest time of the batch's dots.
     pub(super) first_dot: u8,
-    /// Whether the batch has found a key with a TTL alive.
-    pub(super) needs_ttl: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct LogWrite {
     pub(super) entry: Entry,
-    pub(super) condition: Option<Condition>,
+    /// The early request that it is part of. A replica stores it in a later step than that in which it locks.
+    pub(super) request: Option<Sequence>,
 }

@@ -4,7 +4,6 @@ use crate::early_commits::executor::Phase;
 use crate::early_commits::log::Entry;
 use crate::early_commits::scope::Event;
 use crate::early_commits::state::State;
-use crate::early_commits::version::Sequence;
 
 impl State {
     pub(super) fn forget_unused_parts(&mut self) {
@@ -13,7 +12,9 @@ impl State {
             self.forget_messages();
         }
         for node in self.nodes() {
-            if self.replicas[node].grant.is_some() && !self.may_use_grants(self.replicas[node].memory.locks.sequence) {
+            let batch = self.replicas[node].memory.locks.sequence;
+            self.replicas[node].agrees &= self.log_writes.iter().any(|write| write.request == Some(batch));
+            if !self.terms.iter().any(|term| matches!(term.phase, Phase::Locking(waiting) if waiting.sequence == batch)) {
                 self.replicas[node].grant = None;
             }
         }
@@ -25,7 +26,10 @@ impl State {
         self.lock_requests = lock_requests;
         let may_be_read = self.may_read_log();
         if !may_be_read {
-            self.replicas.iter_mut().for_each(|replica| replica.entry = Entry::default());
+            for replica in &mut self.replicas {
+                replica.memory.entry = Entry::default();
+                replica.disk.entry = Entry::default();
+            }
         }
         let mut log_writes = std::mem::take(&mut self.log_writes);
         log_writes.retain(|write| may_be_read || self.round_of(write).is_some());
@@ -37,10 +41,5 @@ impl State {
     fn may_read_log(&self) -> bool {
         self.scope().has_partition_log
             || self.coming_events().any(|(_, event)| matches!(event, Event::TakeOver(_)))
-    }
-
-    fn may_use_grants(&self, batch: Sequence) -> bool {
-        matches!(&self.terms[self.term_of(batch)].phase, Phase::Locking(waiting) if waiting.sequence == batch)
-            || self.log_writes.iter().any(|write| write.condition.is_some_and(|condition| condition.batch == batch))
     }
 }

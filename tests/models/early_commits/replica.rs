@@ -18,6 +18,8 @@ pub(super) struct Locks {
 pub(super) struct Store {
     pub(super) records: [Version; 2],
     pub(super) locks: Locks,
+    pub(super) mark: Mark,
+    pub(super) entry: Entry,
 }
 
 /// The mark of E6, with the ballot of its term.
@@ -56,14 +58,14 @@ pub(super) struct Replica {
     pub(super) logged_keys: SmallSet,
     /// What it has granted with its locks, for as long as that can matter.
     pub(super) grant: Option<Grant>,
-    pub(super) mark: Mark,
+    /// Whether its grants meet the condition of the early request whose locks it holds.
+    pub(super) agrees: bool,
     pub(super) epoch: Epoch,
     pub(super) promised: Ballot,
     /// Whether it leads the keys under that ballot.
     pub(super) is_leader: bool,
     /// A partition's log uses `promised` instead.
     pub(super) voter_promise: Ballot,
-    pub(super) entry: Entry,
     /// Whether it has lost a voters' log, and has not stored it again.
     pub(super) is_suspect: bool,
     pub(super) is_quarantined: bool,
@@ -82,6 +84,17 @@ impl Replica {
 
     pub(super) fn record(&self, key: usize) -> Version {
         self.memory.records[key]
+    }
+
+    pub(super) fn entry(&self) -> Entry {
+        self.memory.entry
+    }
+
+    /// Keeps the later of the two heads, without an fsync.
+    pub(super) fn merge_entry(&mut self, entry: Entry) {
+        if entry.sequence > self.entry().sequence {
+            self.memory.entry = entry;
+        }
     }
 
     pub(super) fn is_locked(&self, key: usize) -> bool {

@@ -50,7 +50,6 @@ impl Command {
 pub(super) enum Event {
     /// The node restarts without what it has not fsynced.
     Crash(usize),
-    CleanStop(usize),
     /// The node restarts with the initial records and nothing else, and is quarantined.
     Restore(usize),
     /// The node becomes the log's executor. The previous one may go on.
@@ -59,6 +58,10 @@ pub(super) enum Event {
     Lead(usize),
     /// An executor gives its early batch up, whether or not a replica has stored it.
     GiveUp,
+    /// An idle executor removes its mark.
+    RemoveMark,
+    /// The leader writes the head of a partition's log again, as it does for any key of which a replica has refused a record.
+    ReproposeHead,
     /// The partition begins to move from this node to `D`.
     Replace(usize),
     /// The clock goes on to its next stage.
@@ -78,6 +81,8 @@ pub(super) struct Scope {
     pub(super) first_leader: usize,
     /// Whether a batch may also wait for a majority's grants, as the product does today.
     pub(super) has_ordinary_commits: bool,
+    /// Whether entries have new pieces, so that early requests go without them.
+    pub(super) has_pieces: bool,
     /// Whether the log is the partition's own, and not one that the voters store.
     pub(super) has_partition_log: bool,
     /// The replica that runs a purge round.
@@ -93,6 +98,7 @@ impl Scope {
             x: Value::Initial,
             first_leader: A,
             has_ordinary_commits: false,
+            has_pieces: false,
             has_partition_log: false,
             purge_runner: None,
         }
@@ -117,10 +123,7 @@ pub(super) enum Mutant {
     // E2
     IgnoresRecords,
     IgnoresPromises,
-    NeedsNoLocks,
     IgnoresQuarantine,
-    /// A replica asks whether it is quarantined when the entry arrives, and not when it locks.
-    ChecksQuarantineLate,
     // E3
     ExecutorStoresFirst,
     OneCopyCommits,
@@ -138,14 +141,14 @@ pub(super) enum Mutant {
     /// Under the restored mark, a committed record is merged like one of a key that is not locked.
     MarkRejectsLateRecords,
     AnyMessageEndsMark,
-    CleanStopEndsRestoredMark,
+    RemovesMarkBeforeRecords,
     // E7
     GrantsUnsyncedRecords,
     AcknowledgesUnsyncedRecords,
     // E8
-    DotsIgnoreClosedTime,
-    /// A replica refuses only if its purge floor or its fence is later than the executor's.
-    ComparesFloorsAndFences,
+    IgnoresClosedTime,
+    XOnlyExecutorClosed,
+    XOnlyReplicaClosed,
     // E9
     IgnoresExpiry,
     // E10
@@ -153,4 +156,5 @@ pub(super) enum Mutant {
     // E11
     HeadBecomesHint,
     AcknowledgesRepairedHead,
+    CommitsSupersededHead,
 }

@@ -72,14 +72,13 @@ pub(super) struct State {
 }
 
 impl State {
-    /// `A` has recovered the log and stored its mark.
+    /// `A` has recovered the log.
     pub(super) fn new(scope: &'static Scope, mutant: Option<Mutant>) -> State {
         let ballot = Ballot::new(Epoch::Old, 0, scope.first_leader);
         let term = Ballot::new(Epoch::Old, 0, A);
         let records = scope.initial_values().map(Version::initial);
         let mut replicas = vec![Replica { promised: ballot, ..Replica::new(records) }; 3];
         replicas[scope.first_leader].is_leader = true;
-        replicas[A].mark = Mark::Stored(term);
         replicas.extend(scope.outgoing_replica().map(|_| Replica::default()));
         let new_list = scope.outgoing_replica().map_or(FIRST_THREE, |node| FIRST_THREE.without(node).with(D));
         State {
@@ -150,7 +149,7 @@ impl State {
         for replica in &self.replicas {
             let [x, y] = replica.memory.records.map(|record| record.value);
             let lock = if replica.memory.locks.keys.is_empty() { "" } else { " locked" };
-            let mark = if matches!(replica.mark, Mark::Restored(_)) { " marked" } else { "" };
+            let mark = if matches!(replica.memory.mark, Mark::Restored(_)) { " marked" } else { "" };
             write!(text, " | {x:?} {y:?}{lock}{mark}").expect("a string takes any text");
         }
         let replies = Vec::from_iter(self.clients.iter().map(|client| (client.progress, client.seen)));

@@ -7,7 +7,7 @@ use crate::early_commits::replica::Sender;
 use crate::early_commits::scope::{D, Mutant};
 use crate::early_commits::small_set::SmallSet;
 use crate::early_commits::state::{FIRST_THREE, State};
-use crate::early_commits::version::{Epoch, KEYS, Version};
+use crate::early_commits::version::{Ballot, Epoch, KEYS, Version};
 
 impl State {
     pub(super) fn add_sync_steps(&self, next: &mut Vec<State>) {
@@ -37,9 +37,9 @@ impl State {
             return None;
         }
         // Only the first source may send results of old ballots.
-        let has_new_head = self.scope().has_partition_log && theirs.entry.sequence > own.entry.sequence;
+        let has_new_head = self.scope().has_partition_log && theirs.entry().sequence > own.entry().sequence;
         let is_refused = |key: usize| !own.covers(key, theirs.record(key)) && !own.accepts(key, theirs.record(key), Sender::Repair);
-        let is_head_refused = has_new_head && theirs.entry.sequence.ballot < own.promised;
+        let is_head_refused = has_new_head && theirs.entry().sequence.ballot < own.promised;
         if !own.synced.is_empty() && (is_head_refused || KEYS.into_iter().any(is_refused)) {
             return None;
         }
@@ -49,10 +49,10 @@ impl State {
             return None;
         }
         state.replicas[source].fsync();
-        state.copy_partition(node, source);
         if has_new_head {
-            state.replicas[node].entry = theirs.entry;
+            state.replicas[node].merge_entry(theirs.entry());
         }
+        state.copy_partition(node, source);
         if own.is_quarantined {
             state.time_out_answers(node);
             state.replicas[source].ended_terms = theirs.ended_terms.union(self.ended_terms_of(node));
@@ -101,6 +101,8 @@ impl State {
         state.replicas[node].is_quarantined = false;
         if node == D {
             state.epoch = Epoch::New;
+        } else {
+            state.replicas[node].promise(Ballot::below(self.epoch, self.ballots.len()));
         }
         Some(state)
     }
@@ -109,14 +111,14 @@ impl State {
     fn repair_head(&self, node: usize, source: usize) -> Option<State> {
         let own = &self.replicas[node];
         let theirs = &self.replicas[source];
-        let sequence = theirs.entry.sequence;
+        let sequence = theirs.entry().sequence;
         let is_replica = self.replicas_in(theirs.epoch).contains(node);
-        if !is_replica || sequence <= own.entry.sequence || sequence.ballot < own.promised {
+        if !is_replica || sequence <= own.entry().sequence || sequence.ballot < own.promised {
             return None;
         }
         let mut state = self.step(node, "gets the head by repair");
         state.replicas[node].adopt(sequence.ballot.epoch());
-        state.replicas[node].entry = theirs.entry;
+        state.replicas[node].merge_entry(theirs.entry());
         state.replicas[node].fsync();
         Some(state)
     }
