@@ -28,7 +28,9 @@ impl Fingerprint {
 
 impl Hasher for Fingerprint {
     fn write(&mut self, bytes: &[u8]) {
-        bytes.iter().for_each(|byte| self.write_u8(*byte));
+        for byte in bytes {
+            self.write_u8(*byte);
+        }
     }
 
     #[inline]
@@ -46,6 +48,7 @@ impl Hasher for Fingerprint {
         self.0 = (self.0 ^ word).wrapping_mul(Fingerprint::MULTIPLIER).rotate_left(64);
     }
 
+    #[expect(clippy::cast_possible_truncation, reason = "a hash table needs only a part")]
     fn finish(&self) -> u64 {
         self.0 as u64
     }

@@ -75,7 +75,8 @@ impl State {
     /// The fsync makes the locks durable too. The head of a partition's log is merged like any record, without a promise.
     fn accept(&self, write: &LogWrite, node: usize) -> State {
         let ballot = write.entry.sequence.ballot;
-        let mut state = self.step(node, if write.request.is_some() { "accepts the early batch" } else { "stores an entry" });
+        let mut state =
+            self.step(node, if write.request.is_some() { "accepts the early batch" } else { "stores an entry" });
         let replica = &mut state.replicas[node];
         if write.request.is_none() || !self.scope().has_pieces {
             replica.adopt(ballot.epoch());

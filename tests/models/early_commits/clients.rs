@@ -50,8 +50,8 @@ impl Client {
 
 impl State {
     pub(super) fn add_client_steps(&self, next: &mut Vec<State>) {
-        for (client, command) in self.scope().commands.iter().enumerate() {
-            match (*command, self.clients[client].progress) {
+        for client in self.submitted_clients() {
+            match (self.scope().commands[client], self.clients[client].progress) {
                 (Command::Set(key) | Command::Delete(key), Progress::NotBegun) => self.add_queries(client, key, next),
                 (Command::Incr { key, leader } | Command::ConfirmExpiry { key, leader }, Progress::NotBegun) => {
                     self.add_leader_reads(client, key, leader, next);
@@ -97,8 +97,9 @@ impl State {
 
     /// The replicas that would answer a read of `key` now.
     pub(super) fn readable_replicas(&self, key: usize, epoch: Epoch, ballot: Ballot) -> SmallSet {
-        let answers =
-            |node: &usize| self.replicas[*node].epoch <= epoch && self.counts(*node, key, ballot, Mutant::MarkAllowsReads);
+        let answers = |node: &usize| {
+            self.replicas[*node].epoch <= epoch && self.counts(*node, key, ballot, Mutant::MarkAllowsReads)
+        };
         self.replicas_in(epoch).iter().filter(answers).collect()
     }
 
@@ -132,9 +133,10 @@ impl State {
         let own = &self.clients[client];
         for epoch in self.epochs().filter(|epoch| own.progress == Progress::NotBegun || *epoch == own.epoch) {
             for node in self.replicas_in(epoch).iter().filter(|node| self.replicas[*node].epoch <= epoch) {
-                let state = match self.is_quorum(epoch, own.answers) {
-                    true => self.write_back(client, key, node),
-                    false => self.answer_get(client, key, node, epoch),
+                let state = if self.is_quorum(epoch, own.answers) {
+                    self.write_back(client, key, node)
+                } else {
+                    self.answer_get(client, key, node, epoch)
                 };
                 next.extend(state.map(|state| state.end_get(client, key)));
             }
@@ -142,7 +144,8 @@ impl State {
     }
 
     fn answer_get(&self, client: usize, key: usize, node: usize, epoch: Epoch) -> Option<State> {
-        if self.clients[client].answers.contains(node) || !self.counts(node, key, Ballot::NONE, Mutant::MarkAllowsReads) {
+        if self.clients[client].answers.contains(node) || !self.counts(node, key, Ballot::NONE, Mutant::MarkAllowsReads)
+        {
             return None;
         }
         let record = self.replicas[node].record(key);
@@ -241,7 +244,9 @@ impl State {
     /// A write may reach a replica after its reply too. A plain one may be sent again in a later epoch.
     fn add_writes(&self, client: usize, key: usize, next: &mut Vec<State>) {
         let own = &self.clients[client];
-        for epoch in self.epochs().filter(|epoch| *epoch == own.epoch || *epoch > own.epoch && own.ballot == Ballot::NONE) {
+        for epoch in
+            self.epochs().filter(|epoch| *epoch == own.epoch || *epoch > own.epoch && own.ballot == Ballot::NONE)
+        {
             for node in self.replicas_in(epoch).iter() {
                 let replica = &self.replicas[node];
                 if replica.epoch > epoch || !replica.accepts(key, own.version, Sender::Client) {

@@ -16,6 +16,10 @@ impl State {
         self.coming_events().any(|(_, coming)| coming == event)
     }
 
+    pub(super) fn submitted_clients(&self) -> impl Iterator<Item = usize> {
+        (0..self.clients.len()).filter(|client| !self.is_to_come(Event::Submit(*client)))
+    }
+
     /// A node that will not crash fsyncs everything at once, which saves states.
     pub(super) fn may_crash(&self, node: usize) -> bool {
         self.is_to_come(Event::Crash(node))
@@ -44,7 +48,7 @@ impl State {
                     next.push(state);
                 }
                 Event::Tick => next.extend(self.tick()),
-                Event::Submit => next.push(self.step(A, "may begin transactions")),
+                Event::Submit(_) => next.push(self.step(A, "lets a client begin")),
             }
             next[first..].iter_mut().for_each(|state| state.past_events = self.past_events.with(index));
         }

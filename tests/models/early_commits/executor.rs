@@ -84,9 +84,7 @@ impl State {
     pub(super) fn add_executor_steps(&self, next: &mut Vec<State>) {
         for (term, own) in self.terms.iter().enumerate() {
             match &own.phase {
-                Phase::Idle if !self.is_to_come(Event::Submit) => {
-                    (0..self.clients.len()).for_each(|client| self.add_batches(term, client, next));
-                }
+                Phase::Idle => self.submitted_clients().for_each(|client| self.add_batches(term, client, next)),
                 Phase::Locking(batch) if self.scope().has_ordinary_commits => self.add_runs(term, batch, next),
                 Phase::Writing(round) if self.is_complete(term, round) => {
                     let mut state = self.step(own.ballot.node(), "hears that the log is written");
@@ -106,7 +104,8 @@ impl State {
                 self.run(term, &batch, SmallSet::of(&[batch.sequence.ballot.node()]));
             }
             Phase::Writing(round) if self.is_complete(term, &round) => {
-                let may_give_up = matches!(round.purpose, Purpose::EarlyCommit { .. }) && self.is_to_come(Event::GiveUp);
+                let may_give_up =
+                    matches!(round.purpose, Purpose::EarlyCommit { .. }) && self.is_to_come(Event::GiveUp);
                 if !may_give_up {
                     self.end_round(term, &round);
                 }
@@ -186,7 +185,9 @@ impl State {
     /// Begins a batch, and locks its keys on the executor's own replica.
     fn add_batches(&self, term: usize, client: usize, next: &mut Vec<State>) {
         let Command::Txn { reads: keys, .. } = self.scope().commands[client] else { return };
-        let may_run = self.terms[term].epoch == Epoch::Old || self.scope().has_ordinary_commits;
+        let Term { ballot, epoch, .. } = self.terms[term];
+        let leads = self.replicas[ballot.node()].is_leader || self.has(Mutant::AnotherNodeLeads);
+        let may_run = leads && epoch == Epoch::Old || self.scope().has_ordinary_commits;
         if self.clients[client].progress > Progress::Aborted || !may_run {
             return;
         }
@@ -201,7 +202,10 @@ impl State {
     /// The executor of a voters' log goes on in a new epoch, and asks the replicas again.
     fn follow_topology(&self, term: usize) -> Option<State> {
         let own = &self.terms[term];
-        if own.epoch == self.epoch || self.scope().has_partition_log || matches!(own.phase, Phase::Writing(_) | Phase::Over) {
+        if own.epoch == self.epoch
+            || self.scope().has_partition_log
+            || matches!(own.phase, Phase::Writing(_) | Phase::Over)
+        {
             return None;
         }
         let mut state = self.step(own.ballot.node(), "learns of the topology");
@@ -258,7 +262,7 @@ impl State {
     /// Runs the transaction on the grants of `nodes`. A key that it only reads is written again if they differ, or if it has expired.
     fn run(&mut self, term: usize, batch: &Batch, nodes: SmallSet) {
         let Batch { client, keys, .. } = *batch;
-        let grants = Vec::from_iter(nodes.iter().filter_map(|node| batch.grants[node]));
+        let grants: Vec<Grant> = nodes.iter().filter_map(|node| batch.grants[node]).collect();
         let ballot = grants[0].promised;
         if grants.iter().flat_map(|grant| grant.records).any(|record| record.ballot > ballot) {
             return;
@@ -267,7 +271,7 @@ impl State {
         let holders = if is_early && !self.has(Mutant::ListsOnlyExecutor) { FIRST_THREE } else { nodes };
         let floor = grants.iter().map(|grant| grant.floor).max().unwrap_or_default();
         let closed = grants.iter().map(|grant| grant.closed).max().unwrap_or_default();
-        let closed = if self.has(Mutant::IgnoresClosedTime) || self.has(Mutant::XOnlyReplicaClosed) { 0 } else { closed };
+        let closed = if self.has(Mutant::IgnoresClosedTime) { 0 } else { closed };
         let mut records = self.terms[term].records;
         let mut first_dot = u8::MAX;
         for key in keys.iter() {
@@ -344,9 +348,9 @@ impl State {
     pub(super) fn add_takeovers(&self, node: usize, next: &mut Vec<State>) {
         let has_partition_log = self.scope().has_partition_log;
         let ballot = self.next_log_ballot(node);
-        let counts = |node: &usize| match has_partition_log {
-            true => !self.replicas[*node].is_quarantined,
-            false => !self.replicas[*node].is_suspect,
+        let counts = |node: &usize| {
+            let replica = &self.replicas[*node];
+            if has_partition_log { !replica.is_quarantined } else { !replica.is_suspect }
         };
         let quorums = self.quorums(ballot.epoch(), self.nodes().filter(counts).collect());
         for quorum in quorums.filter(|quorum| !has_partition_log || quorum.contains(node)) {
@@ -366,9 +370,10 @@ impl State {
     }
 
     fn next_log_ballot(&self, node: usize) -> Ballot {
-        match self.scope().has_partition_log {
-            true => Ballot::new(self.epoch, self.ballots.len(), node),
-            false => Ballot::new(Epoch::Old, self.terms.len(), node),
+        if self.scope().has_partition_log {
+            Ballot::new(self.epoch, self.ballots.len(), node)
+        } else {
+            Ballot::new(Epoch::Old, self.terms.len(), node)
         }
     }
 

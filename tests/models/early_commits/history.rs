@@ -16,7 +16,8 @@ struct Prefix {
 
 impl State {
     pub(super) fn is_strictly_serializable(&self) -> bool {
-        let start = Prefix { clients: SmallSet::EMPTY, values: self.scope().initial_values(), clock: Clock::BeforeExpiry };
+        let start =
+            Prefix { clients: SmallSet::EMPTY, values: self.scope().initial_values(), clock: Clock::BeforeExpiry };
         let replied = self.replied_clients();
         let values_of_y = self.readable_values(Y);
         self.readable_values(X).into_iter().all(|x| values_of_y.iter().all(|y| self.extends(start, replied, [x, *y])))
@@ -62,7 +63,7 @@ impl State {
 }
 
 impl Prefix {
-    fn matches(&self, seen: [Option<Value>; 2]) -> bool {
+    fn matches(self, seen: [Option<Value>; 2]) -> bool {
         KEYS.into_iter().all(|key| seen[key].is_none_or(|value| value == self.values[key]))
     }
 }

@@ -31,7 +31,8 @@ impl State {
 
     pub(super) fn is_locked_by_mark(&self, node: usize) -> bool {
         let replica = &self.replicas[node];
-        matches!(replica.memory.mark, Mark::Restored(_)) && (replica.epoch == Epoch::Old || !self.has(Mutant::MarkFollowsTopology))
+        matches!(replica.memory.mark, Mark::Restored(_))
+            && (replica.epoch == Epoch::Old || !self.has(Mutant::MarkFollowsTopology))
     }
 
     /// A call to the executor's own node ends with its process.
@@ -55,7 +56,9 @@ impl State {
             return true;
         }
         let applied = replica.disk.locks.sequence;
-        if applied < request.sequence || KEYS.iter().any(|key| replica.disk.records[*key] < request.records[*key].version) {
+        if applied < request.sequence
+            || KEYS.iter().any(|key| replica.disk.records[*key] < request.records[*key].version)
+        {
             return true;
         }
         let term = &self.terms[self.term_of(request.sequence)];
@@ -96,7 +99,7 @@ impl State {
         (records == condition.records || self.has(Mutant::IgnoresRecords))
             && (replica.promised == condition.promised || self.has(Mutant::IgnoresPromises))
             && (!replica.is_quarantined || self.has(Mutant::IgnoresQuarantine))
-            && (replica.purge.closed < condition.first_dot || self.has(Mutant::IgnoresClosedTime) || self.has(Mutant::XOnlyExecutorClosed))
+            && (replica.purge.closed < condition.first_dot || self.has(Mutant::IgnoresClosedTime))
             && (self.has_expired(records) == condition.has_expired || self.has(Mutant::IgnoresExpiry))
             && (!has_ended || self.has(Mutant::ServesEndedProcess))
     }
@@ -133,7 +136,7 @@ impl State {
     fn replace_locks(&mut self, request: &LockRequest, node: usize) {
         let sequence = request.sequence;
         let keys = if self.replicas_in(request.epoch).contains(node) { request.keys } else { SmallSet::EMPTY };
-        let stores_mark = !self.has(Mutant::MarkIsNotStored);
+        let fsyncs_mark = !self.has(Mutant::MarkIsNotFsynced);
         let replica = &mut self.replicas[node];
         if sequence <= replica.memory.locks.sequence || matches!(replica.memory.mark, Mark::Restored(_)) {
             return;
@@ -147,7 +150,7 @@ impl State {
         replica.memory.locks = Locks { sequence, keys, ballot: replica.promised };
         if request.kind == RequestKind::Local && replica.memory.mark == Mark::None {
             replica.memory.mark = Mark::Stored(sequence.ballot);
-            if stores_mark {
+            if fsyncs_mark {
                 replica.fsync();
             }
         }
@@ -192,9 +195,10 @@ impl State {
         let replica = &self.replicas[node];
         let Some(grant) = replica.grant else { return };
         let is_executor = node == batch.ballot.node();
-        let is_ready = match is_executor {
-            true => self.has(Mutant::GrantsUnsyncedRecords) || self.survives_crash(node, &grant),
-            false => replica.memory == replica.disk,
+        let is_ready = if is_executor {
+            self.has(Mutant::GrantsUnsyncedRecords) || self.survives_crash(node, &grant)
+        } else {
+            replica.memory == replica.disk
         };
         if is_ready
             && replica.memory.locks.sequence == batch

@@ -14,7 +14,8 @@ impl State {
         for node in self.nodes() {
             let batch = self.replicas[node].memory.locks.sequence;
             self.replicas[node].agrees &= self.log_writes.iter().any(|write| write.request == Some(batch));
-            if !self.terms.iter().any(|term| matches!(term.phase, Phase::Locking(waiting) if waiting.sequence == batch)) {
+            if !self.terms.iter().any(|term| matches!(term.phase, Phase::Locking(waiting) if waiting.sequence == batch))
+            {
                 self.replicas[node].grant = None;
             }
         }
@@ -39,7 +40,6 @@ impl State {
 
     /// Whether it still matters which entries the replicas store.
     fn may_read_log(&self) -> bool {
-        self.scope().has_partition_log
-            || self.coming_events().any(|(_, event)| matches!(event, Event::TakeOver(_)))
+        self.scope().has_partition_log || self.coming_events().any(|(_, event)| matches!(event, Event::TakeOver(_)))
     }
 }

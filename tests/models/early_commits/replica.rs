@@ -51,6 +51,7 @@ pub(super) enum Sender {
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(super) struct Replica {
     pub(super) memory: Store,
     pub(super) disk: Store,
@@ -133,7 +134,9 @@ impl Replica {
             // A lesser version would be an unknown sibling.
             Sender::Client => version.time > self.purge.closed || version == self.record(key),
             Sender::Log { is_locked: false } => version.time > self.purge.closed || self.covers(key, version),
-            Sender::Log { is_locked: true } | Sender::Repair => version.time > self.purge.fence || self.covers(key, version),
+            Sender::Log { is_locked: true } | Sender::Repair => {
+                version.time > self.purge.fence || self.covers(key, version)
+            }
         }
     }
 

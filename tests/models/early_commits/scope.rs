@@ -1,7 +1,7 @@
 //! What one search covers: the commands, the events, and perhaps a broken rule.
 
 use crate::early_commits::small_set::SmallSet;
-use crate::early_commits::version::{Value, X, Y};
+use crate::early_commits::version::{Value, X, Y, to_byte};
 
 /// The replicas, which also store the log. `A` is its first executor.
 pub(super) const A: usize = 0;
@@ -19,16 +19,26 @@ pub(super) enum Command {
     Get(usize),
     /// Asks a quorum in one step, and replies only if that agrees. It takes far fewer states.
     AtomicGet(usize),
-    Incr { key: usize, leader: usize },
+    Incr {
+        key: usize,
+        leader: usize,
+    },
     /// An update that changes nothing, and so writes a delete marker if the key has expired.
-    ConfirmExpiry { key: usize, leader: usize },
+    ConfirmExpiry {
+        key: usize,
+        leader: usize,
+    },
     /// Finds that the TTL has ended, by `TIME` or from another key that expires at the same moment.
     Time,
     /// It writes only keys that it reads.
-    Txn { reads: SmallSet, writes: SmallSet },
+    Txn {
+        reads: SmallSet,
+        writes: SmallSet,
+    },
 }
 
 pub(super) const UPDATE_X: Command = Command::Txn { reads: SmallSet::of(&[X]), writes: SmallSet::of(&[X]) };
+pub(super) const UPDATE_Y: Command = Command::Txn { reads: SmallSet::of(&[Y]), writes: SmallSet::of(&[Y]) };
 pub(super) const UPDATE_BOTH: Command = Command::Txn { reads: SmallSet::of(&[X, Y]), writes: SmallSet::of(&[X, Y]) };
 pub(super) const COPY_X_TO_Y: Command = Command::Txn { reads: SmallSet::of(&[X, Y]), writes: SmallSet::of(&[Y]) };
 
@@ -41,7 +51,7 @@ impl Command {
             Command::Txn { writes, .. } => writes.contains(key),
             Command::Get(_) | Command::AtomicGet(_) | Command::ConfirmExpiry { .. } | Command::Time => false,
         };
-        is_written.then_some(Value::WrittenBy(client as u8))
+        is_written.then_some(Value::WrittenBy(to_byte(client)))
     }
 }
 
@@ -66,11 +76,12 @@ pub(super) enum Event {
     Replace(usize),
     /// The clock goes on to its next stage.
     Tick,
-    /// No transaction begins before this event, in a scope that has it.
-    Submit,
+    /// The command with this index does not begin earlier, which saves states.
+    Submit(usize),
 }
 
 #[derive(Clone, Copy)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(super) struct Scope {
     pub(super) commands: &'static [Command],
     pub(super) events: &'static [Event],
@@ -79,7 +90,7 @@ pub(super) struct Scope {
     /// The initial value of `X`. `Nothing` is a tombstone.
     pub(super) x: Value,
     pub(super) first_leader: usize,
-    /// Whether a batch may also wait for a majority's grants, as the product does today.
+    /// Whether a batch may also wait for a majority's grants, without the rules for early commits.
     pub(super) has_ordinary_commits: bool,
     /// Whether entries have new pieces, so that early requests go without them.
     pub(super) has_pieces: bool,
@@ -90,7 +101,7 @@ pub(super) struct Scope {
 }
 
 impl Scope {
-    pub(super) const fn new(commands: &'static [Command], events: &'static [Event]) -> Scope {
+    pub(super) fn new(commands: &'static [Command], events: &'static [Event]) -> Scope {
         Scope {
             commands,
             events,
@@ -102,6 +113,30 @@ impl Scope {
             has_partition_log: false,
             purge_runner: None,
         }
+    }
+
+    pub(super) fn in_any_order(self) -> Scope {
+        Scope { has_any_order: true, ..self }
+    }
+
+    pub(super) fn with_x(self, x: Value) -> Scope {
+        Scope { x, ..self }
+    }
+
+    pub(super) fn with_ordinary_commits(self) -> Scope {
+        Scope { has_ordinary_commits: true, ..self }
+    }
+
+    pub(super) fn with_pieces(self) -> Scope {
+        Scope { has_pieces: true, ..self }
+    }
+
+    pub(super) fn with_partition_log(self) -> Scope {
+        Scope { has_partition_log: true, ..self }
+    }
+
+    pub(super) fn with_purge_by(self, runner: usize) -> Scope {
+        Scope { purge_runner: Some(runner), ..self }
     }
 
     pub(super) fn initial_values(&self) -> [Value; 2] {
@@ -132,7 +167,7 @@ pub(super) enum Mutant {
     // E5
     GivesUpWithoutWrite,
     // E6
-    MarkIsNotStored,
+    MarkIsNotFsynced,
     MarkAllowsReads,
     MarkAllowsAcknowledgements,
     MarkAllowsSyncs,
@@ -147,8 +182,6 @@ pub(super) enum Mutant {
     AcknowledgesUnsyncedRecords,
     // E8
     IgnoresClosedTime,
-    XOnlyExecutorClosed,
-    XOnlyReplicaClosed,
     // E9
     IgnoresExpiry,
     // E10

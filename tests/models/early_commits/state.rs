@@ -72,13 +72,15 @@ pub(super) struct State {
 }
 
 impl State {
-    /// `A` has recovered the log.
+    /// `A` has recovered the log, and has stored its mark.
     pub(super) fn new(scope: &'static Scope, mutant: Option<Mutant>) -> State {
         let ballot = Ballot::new(Epoch::Old, 0, scope.first_leader);
         let term = Ballot::new(Epoch::Old, 0, A);
         let records = scope.initial_values().map(Version::initial);
         let mut replicas = vec![Replica { promised: ballot, ..Replica::new(records) }; 3];
         replicas[scope.first_leader].is_leader = true;
+        replicas[A].memory.mark = Mark::Stored(term);
+        replicas[A].fsync();
         replicas.extend(scope.outgoing_replica().map(|_| Replica::default()));
         let new_list = scope.outgoing_replica().map_or(FIRST_THREE, |node| FIRST_THREE.without(node).with(D));
         State {
@@ -152,7 +154,7 @@ impl State {
             let mark = if matches!(replica.memory.mark, Mark::Restored(_)) { " marked" } else { "" };
             write!(text, " | {x:?} {y:?}{lock}{mark}").expect("a string takes any text");
         }
-        let replies = Vec::from_iter(self.clients.iter().map(|client| (client.progress, client.seen)));
+        let replies: Vec<_> = self.clients.iter().map(|client| (client.progress, client.seen)).collect();
         format!("{text} | {replies:?}")
     }
 }

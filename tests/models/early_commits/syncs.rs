@@ -38,7 +38,8 @@ impl State {
         }
         // Only the first source may send results of old ballots.
         let has_new_head = self.scope().has_partition_log && theirs.entry().sequence > own.entry().sequence;
-        let is_refused = |key: usize| !own.covers(key, theirs.record(key)) && !own.accepts(key, theirs.record(key), Sender::Repair);
+        let is_refused =
+            |key: usize| !own.covers(key, theirs.record(key)) && !own.accepts(key, theirs.record(key), Sender::Repair);
         let is_head_refused = has_new_head && theirs.entry().sequence.ballot < own.promised;
         if !own.synced.is_empty() && (is_head_refused || KEYS.into_iter().any(is_refused)) {
             return None;

@@ -7,6 +7,10 @@ pub(super) const X: usize = 0;
 pub(super) const Y: usize = 1;
 pub(super) const KEYS: [usize; 2] = [X, Y];
 
+pub(super) fn to_byte(index: usize) -> u8 {
+    u8::try_from(index).expect("scopes are small")
+}
+
 /// The epochs of the partition: before, during and after its move.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum Epoch {
@@ -29,11 +33,11 @@ impl Ballot {
 
     /// Belongs to no node, and is less than the ballots of all nodes in `round`.
     pub(super) fn below(epoch: Epoch, round: usize) -> Ballot {
-        Ballot((epoch as u8) << 6 | (round as u8) << 3)
+        Ballot((epoch as u8) << 6 | to_byte(round) << 3)
     }
 
     pub(super) fn new(epoch: Epoch, round: usize, node: usize) -> Ballot {
-        Ballot(Ballot::below(epoch, round).0 | (node as u8 + 1))
+        Ballot(Ballot::below(epoch, round).0 | (to_byte(node) + 1))
     }
 
     pub(super) fn epoch(self) -> Epoch {
@@ -79,7 +83,7 @@ impl Value {
         if self == Value::Expiring && clock > Clock::BeforeExpiry { Value::Nothing } else { self }
     }
 
-    fn to_byte(self) -> u8 {
+    fn encode(self) -> u8 {
         match self {
             Value::Initial => 0,
             Value::Expiring => 1,
@@ -91,7 +95,7 @@ impl Value {
 
 impl Hash for Value {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
-        hasher.write_u8(self.to_byte());
+        hasher.write_u8(self.encode());
     }
 }
 
@@ -116,12 +120,13 @@ impl Version {
 
     /// A plain write with a time after `latest`.
     pub(super) fn plain(client: usize, latest: u8, value: Value) -> Version {
-        Version { base_time: latest + 1, base_writer: client as u8, ballot: Ballot::NONE, time: latest + 1, value }
+        Version { base_time: latest + 1, base_writer: to_byte(client), ballot: Ballot::NONE, time: latest + 1, value }
     }
 
     /// An update of this version with a time after `latest`. That of an absent key has its base just above the purge `floor`.
     pub(super) fn updated(self, ballot: Ballot, latest: u8, floor: u8, value: Value) -> Version {
-        let base = if self == Version::ABSENT { Version { base_time: floor, base_writer: u8::MAX, ..self } } else { self };
+        let base =
+            if self == Version::ABSENT { Version { base_time: floor, base_writer: u8::MAX, ..self } } else { self };
         Version { ballot, time: latest.max(self.time) + 1, value, ..base }
     }
 
@@ -140,7 +145,7 @@ impl Version {
 /// Hashing takes most of a search's time, and versions are most of a state.
 impl Hash for Version {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
-        let bytes = [self.base_time, self.base_writer, self.ballot.0, self.time, self.value.to_byte(), 0, 0, 0];
+        let bytes = [self.base_time, self.base_writer, self.ballot.0, self.time, self.value.encode(), 0, 0, 0];
         hasher.write_u128(u64::from_le_bytes(bytes).into());
     }
 }
