@@ -70,6 +70,7 @@ fn entry_with_pieces_follows_the_agreement() {
     check(Scope::new(&[UPDATE_BOTH], &[GiveUp, TakeOver(B)]).with_pieces(), &[]);
     check(Scope::new(&[UPDATE_BOTH], &[Crash(A), TakeOver(B)]).with_pieces(), &[]);
     check_large(Scope::new(&[UPDATE_BOTH, Set(X)], &[GiveUp, TakeOver(B)]).with_pieces());
+    check_large(Scope::new(&[UPDATE_BOTH, Set(X)], &[Crash(A), TakeOver(B)]).with_pieces());
 }
 
 #[test]
@@ -97,6 +98,9 @@ fn move_copies_every_committed_record() {
     let scope = Scope::new(&[UPDATE_X], &[Replace(C), Lead(A), Submit(0)]);
     check(scope.with_ordinary_commits(), &[Mutant::PartitionMoves]);
     check(Scope::new(&[UPDATE_BOTH], &[Replace(C), TakeOver(A)]).with_partition_log(), &[]);
+    check(Scope::new(&[UPDATE_BOTH, Set(X)], &[Replace(C)]).with_partition_log(), &[]);
+    check(Scope::new(&[UPDATE_BOTH], &[Restore(A), Replace(C), TakeOver(B)]), &[]);
+    check_large(Scope::new(&[UPDATE_BOTH], &[Replace(B), TakeOver(B)]));
 }
 
 #[test]
@@ -121,6 +125,8 @@ fn purge_round_rejects_no_committed_record() {
     check(after_delete(&[Restore(B)]).with_purge_by(A), &[]);
     check(after_delete(&[Restore(A), TakeOver(B)]).with_purge_by(B), &[]);
     check(Scope::new(&[UPDATE_X, Delete(X)], &[]).with_purge_by(B), &[]);
+    check(after_delete(&[Replace(C)]).with_purge_by(B).with_partition_log(), &[]);
+    check_large(after_delete(&[Replace(C)]).with_purge_by(B));
     check_large(after_delete(&[TakeOver(B)]).with_purge_by(B).with_partition_log());
 }
 
@@ -130,6 +136,7 @@ fn batch_does_not_revive_an_expired_key() {
     check(with_ttl(&[UPDATE_BOTH, AtomicGet(X)], &[Tick, Tick]), &[Mutant::IgnoresExpiry]);
     check(with_ttl(&[UPDATE_BOTH, Time, AtomicGet(Y)], &[Tick]), &[Mutant::IgnoresExpiry]);
     check(with_ttl(&[COPY_X_TO_Y, Get(X)], &[Tick, Tick]), &[]);
+    check(with_ttl(&[UPDATE_BOTH, Set(X), AtomicGet(X)], &[Tick, Tick]), &[]);
     check(with_ttl(&[UPDATE_BOTH, ConfirmExpiry { key: X, leader: A }, AtomicGet(X)], &[Tick]), &[]);
     check(with_ttl(&[UPDATE_BOTH, ConfirmExpiry { key: X, leader: C }, AtomicGet(X)], &[Tick, Lead(C)]), &[]);
     check(with_ttl(&[UPDATE_BOTH, AtomicGet(X)], &[Tick, Tick, Crash(A), TakeOver(B)]), &[]);
@@ -144,6 +151,8 @@ fn head_of_a_partition_log_spreads_only_after_an_agreement() {
     check(scope(&[UPDATE_BOTH], &[ReproposeHead, TakeOver(B)]), &[Mutant::CommitsSupersededHead]);
     check(scope(&[UPDATE_BOTH, Set(X)], &[GiveUp]), &[]);
     check(scope(&[UPDATE_BOTH], &[Crash(A), TakeOver(A)]), &[]);
+    check(scope(&[UPDATE_BOTH], &[ReproposeHead, TakeOver(B)]).with_pieces(), &[]);
+    check_large(scope(&[UPDATE_BOTH, Set(X)], &[TakeOver(B)]));
     check_large(scope(&[UPDATE_BOTH], &[GiveUp, ReproposeHead, TakeOver(B)]));
     check_large(scope(&[UPDATE_BOTH], &[ReproposeHead, Crash(A), TakeOver(B)]));
     check_large(scope(&[COPY_X_TO_Y, Set(X)], &[Crash(A), TakeOver(B)]));
