@@ -284,6 +284,8 @@
 //! | a replica defers the grant of a cold key | `cold_keys_delay_only_their_own_transaction` |
 //! | the lookup of subscribers takes place during the round of locking | `publish_adds_one_round_trip_to_multi` |
 //! | a script waits only for the numbers of receivers that it uses | `publish_adds_one_round_trip_to_a_script_that_discards_the_count` |
+//! | an early commit holds only if another replica has the executor's records | `batch_that_has_missed_a_set_runs_again_and_later_ones_back_off`, `transaction_that_only_reads_sees_a_set_that_its_executor_lacks` |
+//! | a restart turns an executor's mark into locks | `executor_that_crashes_after_a_commit_hides_no_write`, `executor_that_was_idle_restarts_without_locks` |
 //! | **13 Backups** | |
 //! | views are opened under a lock on all databases, and read from a majority | `backups_show_one_moment_under_faults`, `backups_show_one_moment_under_churn` |
 //! | a range is skipped only if every replica of the earlier snapshot reports no change | `backup_has_a_write_that_its_own_node_has_missed`, `backup_reads_everything_while_a_replica_cannot_report_its_changes` |
