@@ -1,8 +1,9 @@
-//! The load generator of the benchmarks. It has one thread, and parses replies only to find their end.
+//! The load generator of the benchmarks. A load has one thread, and parses replies only to find their end.
 
 mod calls;
 mod closed;
 mod count;
+mod delay;
 mod etcd;
 mod gap;
 mod null_server;
@@ -21,12 +22,15 @@ const USAGE: &str = "usage:
       unlock deletes each key of fill with a script, and needs RESP.
   load open PORT set|get RATE SECONDS CONNECTIONS KEYS VALUE_BYTES KEY_PREFIX
       Sends requests at a fixed rate, however slow the replies are.
-  load calls PORT CONNECTIONS CALLERS SECONDS KEYS wait|no-wait < CALL
+  load calls PORT[+DELAY_US],... CONNECTIONS CALLERS|RATE/s SECONDS KEYS wait|no-wait < CALL
       Repeats any commands. Each __rand_int__ becomes a number below KEYS, or one of KEYS if that is a list with commas.
+      The connections take the ports in turn, and hold each call back for the port's delay.
   load ycsb CONNECTIONS KEYS VALUE_BYTES PORT [READ_PERCENT SECONDS SEED]
       Runs a YCSB workload. Without the last three arguments, writes every key once.
   load gap PROTOCOL CONNECTIONS SECONDS VALUE_BYTES PID PORT...
       Kills PID halfway through, and measures for how long no write succeeds.
+  load delay PORT:TARGET...
+      Forwards connections until standard input ends. Each line of that sets the delay in each direction, in microseconds.
   load null-server PORT NAP_US
       Answers every read with a null, which shows the limit of a client.
 
@@ -83,6 +87,7 @@ fn main() -> Outcome<()> {
         }
         ["open", rest @ ..] if let Ok(words) = rest.try_into() => println!("{}", open::run(words)?),
         ["calls", rest @ ..] if let Ok(words) = rest.try_into() => println!("{}", calls::run(words)?),
+        ["delay", routes @ ..] if !routes.is_empty() => delay::run(routes)?,
         ["null-server", port, nap_us] => null_server::run(port.parse()?, Duration::from_micros(nap_us.parse()?))?,
         _ => {
             eprintln!("{USAGE}");
