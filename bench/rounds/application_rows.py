@@ -1,4 +1,4 @@
-"""The loads of `bench/applications`, what each is compared with, and its goal."""
+"""The loads of `bench/applications`, and what each is compared with."""
 
 import dataclasses
 from collections.abc import Iterator
@@ -33,7 +33,7 @@ class Row:
 
     name: str
     load: Load
-    goal: float | None
+    goal: float | None = None
     ours: str = ANNULUS
     peer: str = VALKEY
     peer_load: Load | None = None
@@ -41,15 +41,14 @@ class Row:
 
 # BullMQ makes the commands of this one.
 ADD_BULK = Load([])
-# Each load with its goals for 50 clients and for one.
 CALLS = {
-    "SET": (Load([PUT]), 1.3, 0.9),
-    "INCR": (Load([INCR]), 0.95, 0.7),
-    "Pipeline of six different writes": (Load([HSET, ("EXPIRE", HASH, "86400"), INCR, SADD, ("ZADD", SORTED, "1", "member"), PUT]), 1.0, 0.7),
-    "MULTI of three writes": (Load([("MULTI",), HSET, INCR, SADD, ("EXEC",)]), 1.0, 0.7),
-    "Script on two keys": (Load([TRANSFER]), 1.0, 0.7),
-    "Script with an undeclared key": (Load([("EVAL", ENQUEUE, "2", "last-id", "waiting", VALUE)]), 1.0, 0.7),
-    "MULTI of two reads": (Load([("MULTI",), ("GET", STRING), ("HGETALL", HASH), ("EXEC",)], writes=False), 0.3, 0.15),
+    "SET": Load([PUT]),
+    "INCR": Load([INCR]),
+    "Pipeline of six different writes": Load([HSET, ("EXPIRE", HASH, "86400"), INCR, SADD, ("ZADD", SORTED, "1", "member"), PUT]),
+    "MULTI of three writes": Load([("MULTI",), HSET, INCR, SADD, ("EXEC",)]),
+    "Script on two keys": Load([TRANSFER]),
+    "Script with an undeclared key": Load([("EVAL", ENQUEUE, "2", "last-id", "waiting", VALUE)]),
+    "MULTI of two reads": Load([("MULTI",), ("GET", STRING), ("HGETALL", HASH), ("EXEC",)], writes=False),
 }
 HEADLINES = [f"MULTI of three writes, {CLIENTS} clients", "MULTI of three writes, one client"]
 
@@ -68,13 +67,13 @@ def groups(has_other_build: bool) -> dict[str, list[Row]]:
     """The rows by group. The flushes come last, because the reads need data."""
     flushes = {"FLUSHALL of an empty cluster": [("FLUSHALL",)], "MSET of 10 keys, then FLUSHDB": [("MSET", *[STRING, VALUE] * 10), ("FLUSHDB",)]}
     return {
-        "many": [Row(f"{name}, {CLIENTS} clients", dataclasses.replace(load, connections=CLIENTS), goal) for name, (load, goal, _) in CALLS.items()],
-        "one": [Row(f"{name}, one client", load, goal) for name, (load, _, goal) in CALLS.items()],
-        "multiplexed": [Row(f"{name}, {CLIENTS} multiplexed", dataclasses.replace(load, callers=CLIENTS), None) for name, (load, *_) in CALLS.items()],
+        "many": [Row(f"{name}, {CLIENTS} clients", dataclasses.replace(load, connections=CLIENTS)) for name, load in CALLS.items()],
+        "one": [Row(f"{name}, one client", load) for name, load in CALLS.items()],
+        "multiplexed": [Row(f"{name}, {CLIENTS} multiplexed", dataclasses.replace(load, callers=CLIENTS)) for name, load in CALLS.items()],
         "pipelines": [
-            Row(f"Pipeline of {LONG_PIPELINE:,} scripts on two keys", Load([TRANSFER] * LONG_PIPELINE), 0.25, peer=REDIS),
-            Row(f"Pipeline of {LONG_PIPELINE:,} pairs of SET and SADD", Load([PUT, ("SADD", "index", STRING)] * LONG_PIPELINE), 0.25, peer=REDIS),
-            Row(f"BullMQ's addBulk of {LONG_PIPELINE:,} jobs", ADD_BULK, 0.25, peer=REDIS),
+            Row(f"Pipeline of {LONG_PIPELINE:,} scripts on two keys", Load([TRANSFER] * LONG_PIPELINE), peer=REDIS),
+            Row(f"Pipeline of {LONG_PIPELINE:,} pairs of SET and SADD", Load([PUT, ("SADD", "index", STRING)] * LONG_PIPELINE), peer=REDIS),
+            Row(f"BullMQ's addBulk of {LONG_PIPELINE:,} jobs", ADD_BULK, peer=REDIS),
         ],
         "ordering": list(ordering(has_other_build)),
         "exactly-once": [

@@ -1,4 +1,5 @@
-"""What is recorded in bench/results, brought to where people read it: its README.md, the project's README, and two pictures.
+"""What is recorded in bench/results, brought to where people read it: its README.md, the project's README,
+docs/performance.md, and two pictures.
 
 A page has places for it, between `<!-- figures: NAME -->` and `<!-- end -->`; all else on it is written by hand.
 The text of bench/results/README.md is in bench/results.md.in.
@@ -17,7 +18,7 @@ from rounds import chosen, plot, summary
 
 RESULTS = ROOT / "bench" / "results"
 # Each page, and the file that has its text.
-PAGES = {ROOT / "README.md": ROOT / "README.md", RESULTS / "README.md": ROOT / "bench" / "results.md.in"}
+PAGES = {page: page for page in (ROOT / "README.md", ROOT / "docs" / "performance.md")} | {RESULTS / "README.md": ROOT / "bench" / "results.md.in"}
 PLACE = re.compile(r"(?<=<!-- figures: )(\S+)( -->\n).*?(?=<!-- end -->)", re.DOTALL)
 
 

@@ -3,11 +3,13 @@
 Every function takes all records by name and depends on nothing else, so the same records give the same text.
 """
 
+import functools
 import re
 import statistics
 
 from rounds import application_rows, chosen, consumers, engine_rows, nodes_table, operations_tables, plot, scaling_table, ycsb_table
 from rounds.complexity import report as complexity
+from rounds.machines import tables as emulated
 from rounds.markdown import Records, markdown
 
 # Durability, load as recorded, label.
@@ -185,7 +187,7 @@ def applications(records: Records) -> str:
 
 
 def scaling(records: Records) -> str:
-    """How throughput grows with nodes and cores."""
+    """What a call costs with more nodes and cores."""
     results = records["scaling"]["results"]
     return "\n".join([*(markdown(*table) for table in scaling_table.tables(results)), scaling_table.autoscaling(results)])
 
@@ -282,7 +284,10 @@ def method(records: Records) -> str:
         "pressure": ("Compaction", "bench/pressure"),
         "cluster": ("Three nodes", "bench/cluster"),
         "leads": ("Script, failover of updates and transactions", "bench/leads"),
-        "scaling": ("More nodes and cores", "bench/scaling"),
+        "machines-latency": ("Emulated latency", "bench/machines latency"),
+        "machines-peak": ("Emulated peak rates", "bench/machines peak"),
+        "machines-scaling": ("Emulated scaling", "bench/machines scaling"),
+        "scaling": ("Costs of more nodes and cores", "bench/scaling"),
         "jobs": ("Job queues", "bench/jobs"),
         "wakeups": ("Blocked clients", "bench/wakeups"),
         "types": ("Collections", records["types"]["command"]),
@@ -329,7 +334,9 @@ def headline(records: Records) -> str:
     beyond_memory = {store: statistics.median(one["A"]["rate"] for one in rounds) for store, rounds in ycsb.items()}
     pause = medians(cluster, "kill", "SET while a node is killed", "gap_ms")
     slowest = {"Annulus": max(one["slowest_ms"] for kills in records["leads"]["results"]["failovers"].values() for one in kills)}
-    gains = {(row["nodes"], row["load"]): row["gain"] for row in records["scaling"]["results"]["quota"]}
+    multi_rounds = records["machines-latency"]["cases"]["multi"]
+    multi_ms = {"Annulus": emulated.median(multi_rounds, "3 nodes", "p50_ms"), "Valkey": emulated.median(multi_rounds, emulated.VALKEY, "p50_ms")}
+    gain = statistics.median(emulated.gains(records)["9 nodes"])
     rows = [
         ("1 node: SET, fsync before each reply; every second", both_durabilities(redis, "SET -P 1"), "/s"),
         ("1 node: pipelined SET, likewise", both_durabilities(redis, "SET -P 16"), "/s"),
@@ -340,7 +347,8 @@ def headline(records: Records) -> str:
         ("3 nodes: pipelined SET, likewise", both_durabilities(cluster, "SET -P 16"), "/s"),
         ("3 nodes: MULTI of three writes, with fsync, 50 clients; one client", multi, "/s"),
         ("3 nodes, one killed (etcd: the leader): longest time without any SET; slowest command", [pause, slowest], "ms"),
-        ("9 nodes: SET rate relative to 3 nodes, equal CPU per node", [{"Annulus": gains[9, "SET"]}], "times"),
+        ("3 emulated zones: median MULTI latency", [multi_ms], "ms"),
+        ("9 emulated machines: SET rate relative to 3", [{"Annulus": gain}], "times"),
     ]
 
     def cell(store: str, cases: list[dict[str, float]], unit: str) -> str:
@@ -363,6 +371,9 @@ BLOCKS = {
     "transactions": transactions,
     "applications": applications,
     "scaling": scaling,
+    **{f"machines-{part}": functools.partial(emulated.block, part) for part in ("latency", "peak", "scaling")},
+    "emulated-latency": emulated.latency,
+    "emulated-scaling": emulated.scaling,
     "wakeups": wakeups,
     "consumers": consumers.summary,
     "complexity": complexity.summary,
