@@ -35,7 +35,9 @@ pub fn with_cluster_check_flags(status: Command) -> Command {
     let strict = strict.requires("check").conflicts_with("can-stop");
     status
         .arg(check.help("List the problems of all nodes; exit with 0 if there are none, otherwise with 1"))
-        .arg(strict.help("Let --check also fail on advisories: too few replicas, or a node at max-clients"))
+        .arg(
+            strict.help("Let --check also fail on advisories: too few replicas, a slow disk, or a node at max-clients"),
+        )
         .arg(can_stop.help("Exit with 0 if all quorums hold without these nodes now [default: the queried node]"))
         .arg(reserve.help("If --can-stop succeeds, count the nodes as stopped for this long, or until they restart"))
         .arg(wait.requires("question").help("Repeat --check or --can-stop for this long, until it succeeds"))

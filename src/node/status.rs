@@ -151,6 +151,8 @@ fn advisories(admin: &NodeAdmin, redundancy: &[Redundancy]) -> Vec<Warning> {
     });
     let mut advisories = Remedy::RaiseClientLimit.warnings(full);
     advisories.extend(redundancy.iter().filter_map(Redundancy::advisory));
+    let slow = admin.cluster.get().into_iter().flat_map(|cluster| cluster.names_with_slow_disk());
+    advisories.extend(Remedy::CheckDisk.warnings(slow.map(|name| format!("{name} has a slow disk"))));
     advisories
 }
 

@@ -51,8 +51,8 @@ pub use count_delta::{Bucket, CountDelta};
 pub use detect::has_store;
 pub use engine::SavedHashes;
 pub use engine::{
-    Change, ChangedRanges, DueChanges, DueEntry, DuePage, DueTime, DurableHook, Engine, ExclusiveLock, PrefetchHandle,
-    RangeView, ReadView, ReadablePage, SelectRanges, Stats, TableRepair, TableScrub, Visit, VisitEntry,
+    Change, ChangedRanges, DiskProbe, DueChanges, DueEntry, DuePage, DueTime, DurableHook, Engine, ExclusiveLock,
+    PrefetchHandle, RangeView, ReadView, ReadablePage, SelectRanges, Stats, TableRepair, TableScrub, Visit, VisitEntry,
     release_reserve,
 };
 pub use error::Error;

@@ -12,7 +12,7 @@ const METHODS: [(&str, usize); 3] = [("Replica", 270), ("Coordinator", 136), ("T
 const LOCKING_TXN_FIELDS: usize = 34;
 const THRESHOLDS: usize = 69;
 /// Constants that are a `Duration`, or whose name ends in `_MS`.
-const DURATIONS: usize = 226;
+const DURATIONS: usize = 227;
 /// The rows of the tables of rules in `docs/architecture`. This limit has some slack, because editing can split a rule.
 const PROTOCOL_RULES: usize = 365;
 

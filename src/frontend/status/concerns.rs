@@ -14,6 +14,7 @@ const SALVAGE: &str = "check the disk; with three or more replicas the node repa
 #[derive(Clone, Copy, Debug)]
 pub enum Remedy {
     FreeDisk,
+    CheckDisk,
     EnlargeBlockCache,
     RestoreReplicas,
     MatchPeers,
@@ -42,6 +43,7 @@ impl Remedy {
     fn text(self) -> &'static str {
         match self {
             Remedy::FreeDisk => "free or add disk space, delete keys, or add a node",
+            Remedy::CheckDisk => "look for a failing, throttled or shared device; other replicas lead meanwhile",
             Remedy::EnlargeBlockCache => "raise `cache-bytes` or add memory, then restart the node; or add a node",
             Remedy::RestoreReplicas => {
                 "start or reconnect the missing replicas; if they are lost for good, use `annulus recover`"

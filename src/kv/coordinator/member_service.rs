@@ -150,6 +150,7 @@ impl MemberService {
                 Ok(Vec::new())
             }
             Ok(LeaderRequest::Probe(targets)) => Ok(encode(&cluster.serve_probe(targets).await)),
+            Ok(LeaderRequest::ProbeDisk) => Ok(encode(&leader.serve_disk_probe().await)),
             Ok(LeaderRequest::DrainWrites) => {
                 coordinator.io.stalled_writes.drain(cluster.options().timeout).await;
                 Ok(Vec::new())

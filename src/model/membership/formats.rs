@@ -51,6 +51,9 @@ impl ProtocolLevel {
     /// A check has the other members make new handshakes, and report their advisories.
     pub const HANDSHAKE_CHECKS: ProtocolLevel = ProtocolLevel(4);
 
+    /// A member probes its disk for another that compares its own.
+    pub const DISK_PROBES: ProtocolLevel = ProtocolLevel(4);
+
     /// The level as gossip and the ledger store it.
     #[must_use]
     pub fn formats(self) -> u64 {

@@ -15,6 +15,7 @@ mod changed_ranges;
 mod commit;
 mod commit_delay;
 mod corruption;
+mod disk_probe;
 mod drop_ranges;
 mod due_damage;
 mod due_index;
@@ -72,6 +73,7 @@ pub(crate) use crate::engine::open::LOCK;
 pub(crate) use crate::engine::reserve::NAME as RESERVE_FILE;
 
 pub use crate::engine::changed_ranges::ChangedRanges;
+pub use crate::engine::disk_probe::DiskProbe;
 pub use crate::engine::drop_ranges::SelectRanges;
 pub use crate::engine::due_index::{DueChanges, DueEntry, DuePage, DueTime};
 pub use crate::engine::exclusive::ExclusiveLock;
@@ -133,6 +135,8 @@ pub(crate) struct EngineShared {
     pub(crate) staged_bytes: Arc<AtomicUsize>,
     stalls: AtomicU64,
     slow_downs: AtomicU64,
+    /// See [`Engine::take_longest_disk_wait`].
+    longest_fetch_us: AtomicU64,
     background: pacing::BackgroundWork,
     due: DueIndex,
     /// How often [`Engine::drop_ranges`] has blocked all writes. It changes only while they are blocked.

@@ -75,6 +75,7 @@ impl Engine {
             _lock: lock,
             wakers: OnceLock::new(),
             drops: AtomicU64::new(0),
+            longest_fetch_us: AtomicU64::new(0),
             marked_lsn: AtomicU64::new(begun.appended()),
             wal: begun,
             tables,

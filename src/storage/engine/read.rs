@@ -1,5 +1,7 @@
 //! Point reads: the non-blocking `read`, the blocking `fetch`, and CPU prefetching for both reads and writes.
 
+use std::sync::atomic::Ordering;
+
 use annulus_base::types::{Lsn, PartitionId};
 
 use crate::engine::Engine;
@@ -129,6 +131,7 @@ impl Engine {
     /// A table could not be read.
     pub fn fetch_prefix(&self, keys: &[Vec<u8>], max_bytes: usize) -> Result<Vec<Fetched>, Error> {
         let (view, mut fetched, mut bytes) = (self.shared.view(), Vec::with_capacity(keys.len()), 0);
+        let begun = self.shared.env.clock.monotonic();
         for key in keys {
             let value = view.get(key)?;
             let one = Fetched { key: key.clone(), value: value.map(|value| value.to_vec()), view: view.id() };
@@ -138,6 +141,8 @@ impl Engine {
                 break;
             }
         }
+        let time = self.shared.env.clock.monotonic().saturating_sub(begun);
+        self.shared.longest_fetch_us.fetch_max(time.as_micros() as u64, Ordering::Relaxed);
         Ok(fetched)
     }
 }

@@ -33,6 +33,7 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use annulus_base::metrics::{BucketedDuration, DurationHistogram, HistogramSnapshot};
 use annulus_env::{Clock, Disk, Env};
@@ -84,6 +85,7 @@ pub(crate) struct Wal {
     written: AtomicU64,
     synced: AtomicU64,
     syncs: DurationHistogram,
+    longest_sync_us: AtomicU64,
     stalls: StallTracker,
     /// Whether a write found no space and is waiting to be retried.
     is_out_of_space: AtomicBool,
@@ -154,6 +156,7 @@ impl Wal {
             written: AtomicU64::new(end),
             synced: AtomicU64::new(end),
             syncs: DurationHistogram::default(),
+            longest_sync_us: AtomicU64::new(0),
             stalls: StallTracker::default(),
             is_out_of_space: AtomicBool::new(false),
             wants_preallocation: AtomicBool::new(false),
@@ -299,6 +302,11 @@ impl Wal {
         self.syncs.read()
     }
 
+    /// The longest fsync since the last call.
+    pub(crate) fn take_longest_sync(&self) -> Duration {
+        Duration::from_micros(self.longest_sync_us.swap(0, Ordering::Relaxed))
+    }
+
     /// How often and how long writes were stalled.
     pub(crate) fn stalled(&self) -> Stalled {
         self.stalls.read(self.clock.monotonic())
@@ -393,7 +401,9 @@ impl Wal {
         for segment in &segments {
             segment.sync().map_err(|error| self.poison_with(&error))?;
         }
-        self.syncs.add(BucketedDuration::from(self.clock.monotonic().saturating_sub(begun)), 1);
+        let time = self.clock.monotonic().saturating_sub(begun);
+        self.syncs.add(BucketedDuration::from(time), 1);
+        self.longest_sync_us.fetch_max(time.as_micros() as u64, Ordering::Relaxed);
         self.advance(&self.synced, end)?;
         Ok(self.synced())
     }

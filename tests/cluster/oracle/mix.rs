@@ -117,7 +117,7 @@ pub(crate) enum Feature {
     Restores,
     /// A leader's messages arrive after others have taken over.
     Stalls,
-    /// Some nodes take long to fsync during faults.
+    /// Some nodes take long to fsync during faults, and one always, so that it is avoided.
     SlowDisks,
     /// In every round, some links are much slower than others.
     UnevenLinks,

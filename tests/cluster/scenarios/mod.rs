@@ -107,6 +107,7 @@ mod scrub;
 mod several_executors;
 pub(crate) mod shared_scripts;
 mod shared_writes;
+mod slow_disks;
 mod slow_links;
 mod slow_uploads;
 mod staged_versions;

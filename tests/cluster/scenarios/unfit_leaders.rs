@@ -33,7 +33,7 @@ fn info(cluster: &mut Cluster, node: usize, name: &str) -> String {
     info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).unwrap().to_owned()
 }
 
-fn info_of_all(cluster: &mut Cluster, name: &str) -> Vec<String> {
+pub(super) fn info_of_all(cluster: &mut Cluster, name: &str) -> Vec<String> {
     cluster.nodes().into_iter().map(|node| info(cluster, node, name)).collect()
 }
 
@@ -46,7 +46,7 @@ fn takes_over(cluster: &mut Cluster, node: usize) -> bool {
 }
 
 /// Writes through `node` until it has noticed that its disk is full, and returns the replies.
-fn fill_disk(cluster: &mut Cluster, node: usize) -> String {
+pub(super) fn fill_disk(cluster: &mut Cluster, node: usize) -> String {
     let disk = cluster.world.machine(node_name(node)).disk();
     disk.set_capacity(Some(disk.used_bytes()));
     let fill = format!("SET {{count0}}filler {}", "x".repeat(30_000));

@@ -3,13 +3,18 @@
 //! A script on a reactor reads the clock every few hundred instructions, so readings serve as the measure of work: many in
 //! one tick put the machine's clocks ahead of the world. Its process and its messages then wait until the world has caught
 //! up. A script on its own thread reads no clock, and takes a fixed time.
+//!
+//! A disk call cannot block here. On a disk with latency, every job or commit waits that long before it runs instead, and its own
+//! readings of the clock show the latency of each call.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use annulus_env::sim::SteppedPool;
+use annulus_env::sim::{OperationKind, SteppedPool};
 use annulus_env::{Pool, PoolFull, Priority, Step, Wake};
+use parking_lot::Mutex;
+use tokio::time::Instant;
 
 const FREE_READINGS_PER_TICK: u64 = 200;
 const READING_NS: u64 = 40_000;
@@ -21,6 +26,10 @@ pub(crate) struct Cpu {
     readings: AtomicU64,
     ahead_ns: AtomicU64,
     has_stopped_hash_checks: AtomicBool,
+    disk_latency_ns: AtomicU64,
+    has_slow_syncs: AtomicBool,
+    /// The latency of the disk calls that the running job or commit has made, if one runs.
+    disk_time: Mutex<Option<Duration>>,
 }
 
 impl Cpu {
@@ -37,6 +46,30 @@ impl Cpu {
     /// Sets how long it takes to flush 64 KB of a memtable.
     pub(crate) fn set_flush_step_ms(&self, ms: u64) {
         self.flush_step_ms.store(ms, Ordering::Relaxed);
+    }
+
+    pub(crate) fn set_disk_latency(&self, kind: OperationKind, latency: Duration) {
+        self.disk_latency_ns.store(latency.as_nanos() as u64, Ordering::Relaxed);
+        self.has_slow_syncs.store(kind == OperationKind::Sync, Ordering::Relaxed);
+    }
+
+    fn disk_latency(&self) -> Duration {
+        Duration::from_nanos(self.disk_latency_ns.load(Ordering::Relaxed))
+    }
+
+    pub(crate) fn count_slow_disk_call(&self) {
+        self.disk_time.lock().iter_mut().for_each(|time| *time += self.disk_latency());
+    }
+
+    pub(crate) fn disk_time(&self) -> Duration {
+        self.disk_time.lock().unwrap_or_default()
+    }
+
+    fn with_disk_time<T>(&self, work: impl FnOnce() -> T) -> T {
+        *self.disk_time.lock() = Some(Duration::ZERO);
+        let result = work();
+        *self.disk_time.lock() = None;
+        result
     }
 
     /// How far the machine's clocks are ahead of the world.
@@ -74,7 +107,21 @@ fn timed_flush(cpu: Arc<Cpu>, mut step: Box<dyn FnMut() -> Step + Send>) -> impl
     }
 }
 
-/// A pool in which flushes and the thread of a script take time.
+/// Pauses for the latency of an fsync before each step of the commit thread.
+fn timed_commit(cpu: Arc<Cpu>, mut step: Box<dyn FnMut() -> Step + Send>) -> impl FnMut() -> Step + Send {
+    let mut begun = None;
+    move || {
+        let latency = if cpu.has_slow_syncs.load(Ordering::Relaxed) { cpu.disk_latency() } else { Duration::ZERO };
+        let left = latency.saturating_sub(begun.get_or_insert_with(Instant::now).elapsed());
+        if !left.is_zero() {
+            return Step::After(left);
+        }
+        begun = None;
+        cpu.with_disk_time(&mut step)
+    }
+}
+
+/// A pool in which flushes, the thread of a script and a slow disk take time.
 pub(crate) struct TimedPool {
     pub(crate) pool: SteppedPool,
     pub(crate) cpu: Arc<Cpu>,
@@ -82,7 +129,19 @@ pub(crate) struct TimedPool {
 
 impl Pool for TimedPool {
     fn run(&self, job: Box<dyn FnOnce() + Send>) -> Result<(), PoolFull> {
-        self.pool.run(job)
+        let (cpu, latency) = (Arc::clone(&self.cpu), self.cpu.disk_latency());
+        if latency.is_zero() {
+            return self.pool.run(job);
+        }
+        let (mut delay, mut job) = (Some(latency), Some(job));
+        let step = move || {
+            delay.take().map(Step::After).unwrap_or_else(|| {
+                job.take().into_iter().for_each(|job| cpu.with_disk_time(job));
+                Step::Done
+            })
+        };
+        self.pool.drive("job", Priority::Normal, Box::new(step));
+        Ok(())
     }
 
     fn drive(
@@ -93,6 +152,9 @@ impl Pool for TimedPool {
     ) -> Arc<dyn Wake> {
         if name == "flush" {
             return self.pool.drive(name, priority, Box::new(timed_flush(Arc::clone(&self.cpu), step)));
+        }
+        if name == "commit" {
+            return self.pool.drive(name, priority, Box::new(timed_commit(Arc::clone(&self.cpu), step)));
         }
         if name == "sums" {
             let cpu = Arc::clone(&self.cpu);

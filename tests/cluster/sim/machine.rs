@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
 use annulus::node::Resources;
-use annulus_env::sim::{Jobs, SeededRandom, SimDisk, SteppedPool};
+use annulus_env::sim::{Jobs, OperationKind, SeededRandom, SimDisk, SteppedPool};
 use annulus_env::{Clock, Disk as _, Effort, Env, LocalFuture, MakeReactor, OpenMode, Reactors};
 use tokio::time::Instant;
 
@@ -121,6 +121,18 @@ impl Machine {
     /// Sets how long jobs and background steps, including fsyncs, wait to run.
     pub(crate) fn slow_down(&mut self, pool_delay: Duration) {
         self.pool_delay.set(pool_delay);
+    }
+
+    /// Sets how long the disk takes for each fsync or each read, in place of any other latency or injected failure.
+    pub(crate) fn set_disk_latency(&mut self, kind: OperationKind, latency: Duration) {
+        let cpu = Arc::clone(&self.clock.cpu);
+        cpu.set_disk_latency(kind, latency);
+        self.disk.fail_where(move |call| {
+            if call.kind == kind {
+                cpu.count_slow_disk_call();
+            }
+            None
+        });
     }
 
     /// The machine's disk, for use while nothing runs on it.
@@ -264,7 +276,7 @@ impl Clock for SimClock {
 
     fn monotonic(&self) -> Duration {
         self.cpu.count_reading();
-        Duration::from_nanos(self.monotonic_ns.load(Ordering::Relaxed) + self.cpu.ahead_ns())
+        Duration::from_nanos(self.monotonic_ns.load(Ordering::Relaxed) + self.cpu.ahead_ns()) + self.cpu.disk_time()
     }
 
     fn asleep(&self) -> Duration {

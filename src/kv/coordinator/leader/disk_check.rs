@@ -23,7 +23,7 @@ pub enum DiskState {
     Ok,
     /// It has no space for new values.
     Full,
-    /// Writes wait for a second or more.
+    /// Writes wait for a second or more, or it is much slower than the disks of the other replicas.
     Slow,
     /// Errors keep the store from writing, or commands meet damage.
     Failing,

@@ -46,9 +46,11 @@ impl Cluster {
         *self.health.stall_progress.lock()
     }
 
-    /// Whether this node's disk is bad for another reason than a stall that makes progress.
+    /// Whether this node's disk is bad for another reason than faster peers, or a stall that makes progress.
     pub(in crate::coordinator) fn may_have_hung_disk(&self) -> bool {
-        self.has_bad_disk(self.me()) && self.stall_progress().is_none_or(|last| last.elapsed() > STALL_AFTERMATH)
+        self.has_bad_disk(self.me())
+            && !self.health.is_only_slower.load(Ordering::Relaxed)
+            && self.stall_progress().is_none_or(|last| last.elapsed() > STALL_AFTERMATH)
     }
 
     /// When a transfer to or from any member, or a stall on any, last made progress that this node can use.

@@ -1,7 +1,8 @@
 //! Which members are unfit to lead: those with a bad disk, and those at either end of a cut link.
 //!
-//! Each node checks itself (`disk_check.rs`, `link_check.rs`) and publishes a report by gossip. All nodes derive the same
-//! order of leaders from the reports (`ranking.rs`). While all is well there are none, and commands read only one flag.
+//! Each node checks itself (`disk_check.rs`, `disk_comparison.rs`, `link_check.rs`) and publishes a report by gossip. All nodes
+//! derive the same order of leaders from the reports (`ranking.rs`). While all is well there are none, and commands read only
+//! one flag.
 //!
 //! Lock order: the reports come before the leaf locks.
 
@@ -14,14 +15,15 @@ use annulus_base::types::{NodeNumber, PartitionId};
 use annulus_model::membership::SMALL_CLUSTER_MEMBERS;
 use annulus_model::ring::{PartitionPlacement, PreferenceList};
 use arc_swap::ArcSwap;
-use futures_util::future::{BoxFuture, join};
+use futures_util::future::{BoxFuture, join3};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 use crate::coordinator::cluster::{Cluster, NodeOrder};
 use crate::coordinator::encode;
 use crate::coordinator::leader::disk_check::{DiskCheck, DiskState, damage, write_refusal};
+use crate::coordinator::leader::disk_comparison::{DiskComparison, SharedProbe};
 use crate::coordinator::leader::link_check::{LinkCheck, PROBE_INTERVAL};
 use crate::coordinator::leader::{Leader, other_members};
 
@@ -98,6 +100,15 @@ impl UnfitNodes {
     pub(in crate::coordinator) fn has_bad_disk(&self, node: NodeNumber) -> bool {
         self.health(node).has_bad_disk()
     }
+
+    /// Zero for a good disk. A slow one still stores writes, so it is better than one that refuses them.
+    pub(super) fn disk_rank(&self, node: NodeNumber) -> u8 {
+        match self.health(node).disk {
+            DiskState::Ok => 0,
+            DiskState::Slow => 1,
+            DiskState::Full | DiskState::Failing => 2,
+        }
+    }
 }
 
 /// The results of the checks, which [`Leader`] publishes for all users of the cluster.
@@ -107,6 +118,8 @@ pub(in crate::coordinator) struct ClusterHealth {
     unfit: ArcSwap<UnfitNodes>,
     /// See [`Cluster::stall_progress`].
     pub(super) stall_progress: Mutex<Option<Instant>>,
+    /// Whether this node's disk is reported only because others are faster.
+    pub(super) is_only_slower: AtomicBool,
 }
 
 #[derive(Default)]
@@ -115,6 +128,9 @@ pub(super) struct HealthState {
     reports: Mutex<Reports>,
     /// Why a write was refused since the last check of the disk, if one was.
     refusal: Mutex<Option<DiskState>>,
+    /// The result of the comparison with other disks.
+    is_slower: AtomicBool,
+    pub(super) probe: SharedProbe,
     is_suppressed: AtomicBool,
 }
 
@@ -122,7 +138,7 @@ fn nodes_of(list: &PreferenceList) -> NodeOrder {
     list.iter().map(|replica| replica.node).collect()
 }
 
-fn is_majority(nodes: &[NodeNumber], is_counted: impl Fn(NodeNumber) -> bool) -> bool {
+pub(super) fn is_majority(nodes: &[NodeNumber], is_counted: impl Fn(NodeNumber) -> bool) -> bool {
     2 * nodes.iter().filter(|node| is_counted(**node)).count() > nodes.len()
 }
 
@@ -140,6 +156,14 @@ impl Cluster {
         self.unfit_nodes().is_some_and(|unfit| unfit.has_bad_disk(node))
     }
 
+    /// The names of the live members that report a slow disk, which may include this node.
+    #[must_use]
+    pub fn names_with_slow_disk(&self) -> Vec<String> {
+        let unfit = self.unfit_nodes().unwrap_or_default();
+        let slow = unfit.nodes.iter().filter(|(_, health)| health.disk == DiskState::Slow);
+        slow.map(|(node, _)| self.node_name(*node)).collect()
+    }
+
     /// Whether this node is at either end of a cut link.
     pub(in crate::coordinator) fn has_cut_links(&self) -> bool {
         self.unfit_nodes().is_some_and(|unfit| unfit.health(self.me()).cut_links > 0)
@@ -155,7 +179,7 @@ impl Cluster {
         node != self.me() && (self.members().pace(node).is_unresponsive() || self.has_slow_disk(node))
     }
 
-    /// Whether this node has a bad disk, and leaves the partition to a majority of healthy replicas.
+    /// Whether this node has a bad disk, and leaves the partition to a majority of replicas with better ones.
     #[inline]
     pub(in crate::coordinator) fn avoids_own_disk(&self, placement: &PartitionPlacement) -> bool {
         self.has_bad_disk(self.me()) && self.avoids_own_disk_among(&nodes_of(&placement.replicas))
@@ -163,7 +187,9 @@ impl Cluster {
 
     /// Like [`Cluster::avoids_own_disk`], for any set of replicas.
     pub(in crate::coordinator) fn avoids_own_disk_among(&self, nodes: &[NodeNumber]) -> bool {
-        self.has_bad_disk(self.me()) && is_majority(nodes, |node| !self.has_bad_disk(node) && self.can_stand_in(node))
+        let Some(unfit) = self.unfit_nodes() else { return false };
+        let own_rank = unfit.disk_rank(self.me());
+        is_majority(nodes, |node| unfit.disk_rank(node) < own_rank && self.can_stand_in(node))
     }
 
     /// Whether `node` answers and, as far as this node knows, counts towards all its quorums.
@@ -284,7 +310,7 @@ impl Leader {
     /// Keeps this node's report, and its view of the others', up to date. Never returns.
     pub fn run_health_checks(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            join(self.keep_checking_disk(), self.keep_checking_links()).await;
+            join3(self.keep_checking_disk(), self.keep_comparing_disk(), self.keep_checking_links()).await;
         })
     }
 
@@ -311,11 +337,24 @@ impl Leader {
                 }
                 self.update_own_report(|report| {
                     let refusal = self.health.refusal.lock().take();
-                    report.disk = refusal.map_or(disk, |state| check.record_refusal(state));
+                    let disk = refusal.map_or(disk, |state| check.record_refusal(state));
+                    let is_only_slower = disk == DiskState::Ok && self.health.is_slower.load(Ordering::Relaxed);
+                    self.cluster.health.is_only_slower.store(is_only_slower, Ordering::Relaxed);
+                    report.disk = if is_only_slower { DiskState::Slow } else { disk };
                     report.is_behind = check.was_recently_behind();
                 });
             }
             self.read_reports();
+        }
+    }
+
+    async fn keep_comparing_disk(&self) {
+        let mut comparison = DiskComparison::default();
+        let mut rounds = interval(PROBE_INTERVAL);
+        rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            rounds.tick().await;
+            self.health.is_slower.store(comparison.run(self).await, Ordering::Relaxed);
         }
     }
 

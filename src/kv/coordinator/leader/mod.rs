@@ -18,6 +18,7 @@
 //! have promised.
 
 mod disk_check;
+mod disk_comparison;
 mod flow_control;
 pub(crate) mod handover;
 pub(super) mod health;
@@ -93,6 +94,8 @@ pub(super) enum LeaderRequest {
     DrainWrites,
     /// Send the records of these keys with the elements of small collections, as far as they fit a page.
     SmallCollections(Vec<OwnedKey>),
+    /// Measure the latency of your disk.
+    ProbeDisk,
 }
 
 /// Clears a flag on drop. Used for tasks of which only one may run at a time.

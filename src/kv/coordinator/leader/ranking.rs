@@ -8,6 +8,7 @@ use annulus_model::ring::PartitionPlacement;
 use smallvec::SmallVec;
 
 use crate::coordinator::cluster::{Cluster, NodeOrder, coordinates};
+use crate::coordinator::leader::health::is_majority;
 use crate::peer::Responsiveness;
 
 impl Cluster {
@@ -64,9 +65,12 @@ impl Cluster {
             }
         }
         if let Some(unfit) = self.unfit_nodes() {
-            // Without a majority of good disks, another leader would only turn refusals into timeouts.
-            let disks_count = 2 * nodes.iter().filter(|node| unfit.has_bad_disk(**node)).count() < nodes.len();
-            ranked.sort_by_key(|(_, node)| (disks_count && unfit.has_bad_disk(*node), unfit.health(*node).cut_links));
+            ranked.sort_by_key(|(_, node)| {
+                let disk_rank = unfit.disk_rank(*node);
+                // Without a majority of better disks, another leader would only turn refusals into timeouts.
+                let disk_counts = is_majority(nodes, |other| unfit.disk_rank(other) < disk_rank);
+                (if disk_counts { disk_rank } else { 0 }, unfit.health(*node).cut_links)
+            });
         }
         ranked.sort_by_key(|(is_last, _)| *is_last);
         ranked.into_iter().map(|(_, node)| node).collect()

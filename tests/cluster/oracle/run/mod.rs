@@ -13,6 +13,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
+use annulus_env::sim::OperationKind;
 use annulus_kv::thresholds::Threshold;
 use tokio::task::JoinHandle;
 
@@ -240,6 +241,10 @@ impl Run {
         // Uneven latencies let a request overtake the replication of an earlier one.
         let longest_ms = self.rng.pick(if self.mix.has(Feature::UnevenLinks) { &[8, 12] } else { &[0, 0, 3, 8] });
         self.draw_latencies(&[0, longest_ms]);
+        if self.mix.has(Feature::SlowDisks) && self.mix.nodes > 1 {
+            let slower = node_name(self.mix.seed as usize % self.mix.nodes);
+            self.cluster.world.machine(slower).set_disk_latency(OperationKind::Sync, Duration::from_millis(25));
+        }
         if self.mix.has(Feature::Publish) {
             let subscriber = Rc::clone(&round).subscribe(self.random_node());
             let task = self.cluster.world.spawn(CLIENTS, subscriber);
