@@ -255,3 +255,57 @@ fn slow_disk_is_not_left_for_distant_ones() {
     test.run(6 * SECOND);
     assert_eq!(test.states(), ["ok"; 3]);
 }
+
+/// Writes until `node` reports its disk as slow.
+fn slow_down(cluster: &mut Cluster, node: usize) {
+    cluster.world.machine(node_name(node)).set_disk_latency(OperationKind::Sync, 25 * MS);
+    for _ in 0..16 {
+        cluster.expect_ok(node, "SET load 1");
+        cluster.world.advance(SECOND / 4);
+    }
+    assert_eq!(info_of_all(cluster, "cluster_disk_state")[node], "slow");
+}
+
+/// While it is cut off, the node promises a ballot that the leader does not know. It refuses the leader's results until a
+/// reproposal reads it too.
+#[test]
+fn slow_disk_is_repaired_after_a_failed_takeover() {
+    let mut cluster = Cluster::with_nodes(3, 9412, &[]);
+    cluster.world.advance(SETTLE_TIME);
+    slow_down(&mut cluster, 2);
+    assert_eq!(cluster.ask(0, "INCR {n}count"), ":1\r\n");
+    let takeovers = info_of_all(&mut cluster, "coordinated_takeovers");
+    cluster.isolate(2);
+    for _ in 0..8 {
+        drop(cluster.send(2, "INCR {n}other"));
+        cluster.world.advance(SECOND / 4);
+    }
+    assert_eq!(cluster.ask(0, "INCR {n}count"), ":2\r\n");
+    cluster.world.advance(3 * SECOND);
+    assert_ne!(info_of_all(&mut cluster, "coordinated_takeovers")[2], takeovers[2]);
+    assert_ne!(info_of_all(&mut cluster, "hints_bytes")[..2], ["0"; 2]);
+
+    cluster.inject(Fault::Heal);
+    cluster.world.advance(12 * SECOND);
+    assert_eq!(info_of_all(&mut cluster, "cluster_disk_state"), ["ok", "ok", "slow"]);
+    assert_eq!(info_of_all(&mut cluster, "hints_bytes"), ["0"; 3]);
+    assert_eq!(cluster.ask_at(0, "ALL", "INCR {n}count"), ":3\r\n");
+}
+
+#[test]
+fn slow_disk_is_preferred_to_a_hung_one() {
+    for (slow, hung) in [(0, 1), (1, 0)] {
+        let mut cluster = Cluster::with_nodes(3, 9413, &[]);
+        cluster.world.advance(SETTLE_TIME);
+        slow_down(&mut cluster, slow);
+        cluster.world.slow_down(node_name(hung), 60 * SECOND);
+        cluster.world.advance(10 * MS);
+        cluster.expect_ok(2, "SET unsynced 1");
+        cluster.world.advance(2 * SECOND);
+        for (node, key) in cluster.nodes().into_iter().cycle().zip(0..9) {
+            assert_eq!(cluster.ask(node, &format!("INCR n{key}")), ":1\r\n", "through node {node}");
+            let reply = cluster.ask(node, &format!("MULTI\nINCR a{key}\nINCR b{key}\nEXEC"));
+            assert!(reply.ends_with(":1\r\n:1\r\n"), "through node {node}: {reply}");
+        }
+    }
+}

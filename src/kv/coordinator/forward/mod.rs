@@ -625,7 +625,7 @@ async fn await_while_alive(
             // A short stall must not end the wait for a command that has already run for long.
             None => cluster.options().timeout / 2,
         };
-        if pace.ping_overdue >= limit || hang_timeout.is_some() && cluster.has_slow_disk(node) {
+        if pace.ping_overdue >= limit || hang_timeout.is_some() && cluster.has_hung_disk(node) {
             return Err(CallError::TimedOut);
         }
         // It cannot count as hung any sooner, and under overload thousands of commands wait here.

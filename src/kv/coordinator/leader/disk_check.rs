@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::replica::Replica;
 
-/// A disk is slow once a write has waited for this many checks.
-const SLOW_CHECKS: u32 = 10;
+/// A disk is hung once a write has waited for this many checks.
+const HUNG_CHECKS: u32 = 10;
 /// A bad disk has recovered after this many checks in which no write was refused or waited for half as long.
 const RECOVERY_CHECKS: u32 = 100;
 
@@ -23,10 +23,12 @@ pub enum DiskState {
     Ok,
     /// It has no space for new values.
     Full,
-    /// Writes wait for a second or more, or it is much slower than the disks of the other replicas.
-    Slow,
+    /// Writes wait for a second or more.
+    Hung,
     /// Errors keep the store from writing, or commands meet damage.
     Failing,
+    /// It works, but is much slower than the disks of the other replicas. Reported only once all members probe their disks.
+    Slow,
 }
 
 impl DiskState {
@@ -36,7 +38,7 @@ impl DiskState {
         match self {
             DiskState::Ok => "ok",
             DiskState::Full => "full",
-            DiskState::Slow => "slow",
+            DiskState::Hung | DiskState::Slow => "slow",
             DiskState::Failing => "failing",
         }
     }
@@ -109,11 +111,11 @@ impl DiskCheck {
 
     fn record(&mut self, refusal: Option<DiskState>, is_waiting: bool) -> DiskState {
         self.waiting_checks = if is_waiting { self.waiting_checks.saturating_add(1) } else { 0 };
-        let is_good = refusal.is_none() && self.waiting_checks < SLOW_CHECKS / 2;
+        let is_good = refusal.is_none() && self.waiting_checks < HUNG_CHECKS / 2;
         self.good_checks = if is_good { self.good_checks.saturating_add(1) } else { 0 };
         self.state = match refusal {
             Some(state) => state,
-            None if self.waiting_checks >= SLOW_CHECKS => DiskState::Slow,
+            None if self.waiting_checks >= HUNG_CHECKS => DiskState::Hung,
             None if self.good_checks >= RECOVERY_CHECKS => DiskState::Ok,
             None => self.state,
         };
@@ -123,7 +125,7 @@ impl DiskCheck {
 
 #[cfg(test)]
 mod tests {
-    use super::{DiskCheck, DiskState, RECOVERY_CHECKS, SLOW_CHECKS};
+    use super::{DiskCheck, DiskState, HUNG_CHECKS, RECOVERY_CHECKS};
 
     /// The state after a write that has waited for this many checks.
     fn write(check: &mut DiskCheck, checks: u32) -> DiskState {
@@ -145,10 +147,10 @@ mod tests {
     #[test]
     fn latency_near_the_threshold_changes_the_state_once() {
         let check = &mut DiskCheck::default();
-        assert!((0..100).all(|_| write(check, SLOW_CHECKS - 1) == DiskState::Ok));
-        assert_eq!(write(check, SLOW_CHECKS), DiskState::Slow);
-        assert!((0..100).all(|_| write(check, SLOW_CHECKS - 1) == DiskState::Slow));
-        assert!((2..RECOVERY_CHECKS).all(|_| write(check, 0) == DiskState::Slow));
+        assert!((0..100).all(|_| write(check, HUNG_CHECKS - 1) == DiskState::Ok));
+        assert_eq!(write(check, HUNG_CHECKS), DiskState::Hung);
+        assert!((0..100).all(|_| write(check, HUNG_CHECKS - 1) == DiskState::Hung));
+        assert!((2..RECOVERY_CHECKS).all(|_| write(check, 0) == DiskState::Hung));
         assert_eq!(write(check, 0), DiskState::Ok);
     }
 }

@@ -1,4 +1,4 @@
-//! Finds out whether this node's disk is much slower than those of the other replicas, for `disk_check.rs`.
+//! Finds out whether this node's disk is much slower than those of the other replicas, for `health.rs`.
 //!
 //! The latency of commands' own fsyncs and reads depends on a node's load, and an idle or avoided node has none. So a long one only
 //! starts the comparison: this node probes its disk, and if that is slow too, has other replicas probe theirs.
@@ -79,7 +79,10 @@ impl DiskComparison {
         let latency = if is_suspect { leader.latency_if_slower(self.is_reported()).await } else { None };
         let was_reported = self.is_reported();
         self.record(latency.is_some());
-        if let Some(DiskLatency { sync, read }) = latency.filter(|_| self.is_reported() && !was_reported) {
+        if let Some(DiskLatency { sync, read }) = latency
+            && self.is_reported()
+            && !was_reported
+        {
             let fsync_ms = sync.map(|time| time.as_millis() as u64);
             let read_ms = read.as_millis() as u64;
             tracing::warn!(fsync_ms, read_ms, "this node's disk takes much longer than those of the other replicas");

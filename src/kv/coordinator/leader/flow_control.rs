@@ -4,8 +4,8 @@
 //! would time out behind them, and so would everyone's once a second replica falls behind.
 //!
 //! Such a replica says so in its health report. After each [`Threshold::FlowWindowBytes`] that another node has sent to it, that node
-//! holds back its replies to writes until the replica has worked off its queue. Replicas that hang, or are in another
-//! data centre, are not awaited; they get hints.
+//! holds back its replies to writes until the replica has worked off its queue. Replicas that hang, have a slow disk, or are
+//! in another data centre, are not awaited; they get hints.
 //!
 //! Writes that are stalled nevertheless do not time out while flushes or compaction make progress. A node reports that progress to
 //! its peers like that of a transfer (`peer/progress.rs`).
@@ -23,6 +23,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
 use crate::coordinator::cluster::{Cluster, ClusterStats};
+use crate::coordinator::leader::health::DiskRank;
 use crate::coordinator::leader::{Leader, LeaderRequest};
 use crate::thresholds::Threshold;
 
@@ -48,8 +49,7 @@ impl Cluster {
 
     /// Whether this node's disk is bad for another reason than faster peers, or a stall that makes progress.
     pub(in crate::coordinator) fn may_have_hung_disk(&self) -> bool {
-        self.has_bad_disk(self.me())
-            && !self.health.is_only_slower.load(Ordering::Relaxed)
+        self.unfit_nodes().is_some_and(|unfit| unfit.disk_rank(self.me()) == DiskRank::Unusable)
             && self.stall_progress().is_none_or(|last| last.elapsed() > STALL_AFTERMATH)
     }
 
@@ -95,7 +95,8 @@ impl Leader {
         let sent = cluster.members().sent_bytes(node);
         // The count restarts if the member's address changes.
         *drained = sent.min(*drained);
-        if position <= *drained + Threshold::FlowWindowBytes.get() as u64 || cluster.is_hung(node) {
+        let is_awaited = !cluster.is_hung(node) && !cluster.has_slow_disk(node);
+        if position <= *drained + Threshold::FlowWindowBytes.get() as u64 || !is_awaited {
             return;
         }
         ClusterStats::add(&cluster.stats().flow_control_waits, 1);

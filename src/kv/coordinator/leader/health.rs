@@ -67,11 +67,20 @@ impl NodeHealth {
     }
 }
 
+/// How well a disk serves commands, from best to worst.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum DiskRank {
+    Good,
+    Slow,
+    /// It refuses some commands, or lets them time out.
+    Unusable,
+}
+
 /// The members that are unfit to lead.
 #[derive(Default, PartialEq, Eq)]
 pub(crate) struct UnfitNodes {
     nodes: BTreeMap<NodeNumber, NodeHealth>,
-    /// Those with a slow or failing disk that no majority depends on.
+    /// Those with a slow, hung or failing disk that no majority depends on.
     dispensable: BTreeSet<NodeNumber>,
 }
 
@@ -101,12 +110,11 @@ impl UnfitNodes {
         self.health(node).has_bad_disk()
     }
 
-    /// Zero for a good disk. A slow one still stores writes, so it is better than one that refuses them.
-    pub(super) fn disk_rank(&self, node: NodeNumber) -> u8 {
+    pub(super) fn disk_rank(&self, node: NodeNumber) -> DiskRank {
         match self.health(node).disk {
-            DiskState::Ok => 0,
-            DiskState::Slow => 1,
-            DiskState::Full | DiskState::Failing => 2,
+            DiskState::Ok => DiskRank::Good,
+            DiskState::Slow => DiskRank::Slow,
+            DiskState::Hung | DiskState::Full | DiskState::Failing => DiskRank::Unusable,
         }
     }
 }
@@ -118,8 +126,6 @@ pub(in crate::coordinator) struct ClusterHealth {
     unfit: ArcSwap<UnfitNodes>,
     /// See [`Cluster::stall_progress`].
     pub(super) stall_progress: Mutex<Option<Instant>>,
-    /// Whether this node's disk is reported only because others are faster.
-    pub(super) is_only_slower: AtomicBool,
 }
 
 #[derive(Default)]
@@ -160,7 +166,7 @@ impl Cluster {
     #[must_use]
     pub fn names_with_slow_disk(&self) -> Vec<String> {
         let unfit = self.unfit_nodes().unwrap_or_default();
-        let slow = unfit.nodes.iter().filter(|(_, health)| health.disk == DiskState::Slow);
+        let slow = unfit.nodes.iter().filter(|(_, health)| matches!(health.disk, DiskState::Slow | DiskState::Hung));
         slow.map(|(node, _)| self.node_name(*node)).collect()
     }
 
@@ -174,9 +180,16 @@ impl Cluster {
         self.unfit_nodes().is_some_and(|unfit| unfit.dispensable.contains(&node))
     }
 
-    /// Whether `node` is another member whose process or disk hangs.
+    /// Like [`Cluster::has_slow_disk`], but only for a disk that may not answer at all.
+    pub(in crate::coordinator) fn has_hung_disk(&self, node: NodeNumber) -> bool {
+        self.unfit_nodes()
+            .is_some_and(|unfit| unfit.dispensable.contains(&node) && unfit.disk_rank(node) == DiskRank::Unusable)
+    }
+
+    /// Whether `node` is another member whose process or disk hangs. Repairs leave it out. A disk can stay slow for good, so that
+    /// does not count.
     pub(in crate::coordinator) fn is_hung(&self, node: NodeNumber) -> bool {
-        node != self.me() && (self.members().pace(node).is_unresponsive() || self.has_slow_disk(node))
+        node != self.me() && (self.members().pace(node).is_unresponsive() || self.has_hung_disk(node))
     }
 
     /// Whether this node has a bad disk, and leaves the partition to a majority of replicas with better ones.
@@ -289,20 +302,20 @@ impl Leader {
     }
 
     fn dispensable_nodes(&self, unfit: &UnfitNodes) -> BTreeSet<NodeNumber> {
-        let is_slow = |node: &NodeNumber| matches!(unfit.health(*node).disk, DiskState::Slow | DiskState::Failing);
+        let is_slow = |node: &NodeNumber| !matches!(unfit.health(*node).disk, DiskState::Ok | DiskState::Full);
         let mut slow: BTreeSet<_> = unfit.nodes.keys().copied().filter(is_slow).collect();
         if slow.is_empty() {
             return slow;
         }
         let live = self.cluster.responsive_peers().into_iter().chain([self.cluster.me()]);
-        let healthy: BTreeSet<_> =
-            live.filter(|node| !unfit.has_bad_disk(*node) && self.cluster.can_stand_in(*node)).collect();
+        let usable: BTreeSet<_> = live.filter(|node| self.cluster.can_stand_in(*node)).collect();
         let view = self.cluster.view();
         let lists = view.topology.partitions().iter().flat_map(|it| std::iter::once(&it.replicas).chain(&it.next));
         for nodes in lists.map(nodes_of).chain([NodeOrder::from_slice(view.topology.voters())]) {
-            if !is_majority(&nodes, |node| healthy.contains(&node)) {
-                slow.retain(|node| !nodes.contains(node));
-            }
+            slow.retain(|node| {
+                let is_better = |other| usable.contains(&other) && unfit.disk_rank(other) < unfit.disk_rank(*node);
+                !nodes.contains(node) || is_majority(&nodes, is_better)
+            });
         }
         slow
     }
@@ -339,7 +352,6 @@ impl Leader {
                     let refusal = self.health.refusal.lock().take();
                     let disk = refusal.map_or(disk, |state| check.record_refusal(state));
                     let is_only_slower = disk == DiskState::Ok && self.health.is_slower.load(Ordering::Relaxed);
-                    self.cluster.health.is_only_slower.store(is_only_slower, Ordering::Relaxed);
                     report.disk = if is_only_slower { DiskState::Slow } else { disk };
                     report.is_behind = check.was_recently_behind();
                 });

@@ -8,7 +8,7 @@ use annulus_model::ring::PartitionPlacement;
 use smallvec::SmallVec;
 
 use crate::coordinator::cluster::{Cluster, NodeOrder, coordinates};
-use crate::coordinator::leader::health::is_majority;
+use crate::coordinator::leader::health::{DiskRank, is_majority};
 use crate::peer::Responsiveness;
 
 impl Cluster {
@@ -69,7 +69,7 @@ impl Cluster {
                 let disk_rank = unfit.disk_rank(*node);
                 // Without a majority of better disks, another leader would only turn refusals into timeouts.
                 let disk_counts = is_majority(nodes, |other| unfit.disk_rank(other) < disk_rank);
-                (if disk_counts { disk_rank } else { 0 }, unfit.health(*node).cut_links)
+                (if disk_counts { disk_rank } else { DiskRank::Good }, unfit.health(*node).cut_links)
             });
         }
         ranked.sort_by_key(|(is_last, _)| *is_last);
