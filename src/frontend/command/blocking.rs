@@ -4,7 +4,7 @@
 //! with null if no element is available. A blocked client runs the same non-blocking command again whenever an element
 //! may have arrived.
 
-use std::collections::BTreeSet;
+use std::collections::HashSet;
 use std::time::Duration;
 
 use annulus_base::codec::Items;
@@ -75,7 +75,7 @@ impl Command {
             false if self.numkeys_index > 0 => parse_timeout(args.get(1)).unwrap_or_default(),
             false => parse_timeout(args.get(args.count() - 1)).unwrap_or_default(),
         };
-        let mut known = BTreeSet::new();
+        let mut known = HashSet::with_capacity(args.count());
         let mut keys: Vec<usize> = self.key_indexes(args).filter(|key| known.insert(args.get(*key))).collect();
         if !self.flags.has(CommandFlags::FIRST_NON_EMPTY) && !self.flags.has(CommandFlags::STREAMS) {
             keys.truncate(1);

@@ -64,7 +64,7 @@ pub struct ReadQuorum {
     /// The reachable members, nearest first.
     order: NodeList,
     phase: ReadPhase,
-    responses: SmallVec<[MemberResponse; 4]>,
+    responses: SmallVec<[MemberResponse; 3]>,
     /// Members that were asked for a record or a digest and have not failed.
     asked: MemberSet,
     /// Members whose record is awaited.

@@ -163,28 +163,33 @@ impl BlockedClients {
         let mut queues = self.queues.lock();
         let numbers: Vec<u64> = queues.queue(&interest.cell, &interest.awaited).take(most).collect();
         if numbers.is_empty() {
-            self.mark_changed(&mut queues, interest.clone());
+            self.mark_changed(&mut queues, &interest.cell, &interest.awaited);
         }
         let tasks = queues.signal_each(numbers, &interest.cell, None, &self.signalled);
         drop(queues);
         tasks.into_iter().for_each(Waker::wake);
     }
 
-    /// Marks the interests that the waiter `number` represents as changed: at its key with index `only`, or at all.
-    pub(super) fn mark_waiter_changed(&self, queues: &mut Queues, number: u64, only: Option<usize>) {
+    /// Marks the interest at the key with index `key` of the waiter `number` as changed, if that waiter represents it.
+    pub(super) fn mark_tried(&self, queues: &mut Queues, number: u64, key: usize) {
+        let Some(Waiter { keys, awaited, .. }) = queues.waiters.get(&number) else { return };
+        if let Some(cell) = keys.get(key)
+            && self.uses_wakeups()
+            && (!awaited.is_consumed() || queues.queue(cell, awaited).next() == Some(number))
+        {
+            let cell = cell.clone();
+            let awaited = awaited.clone();
+            self.mark_changed(queues, &cell, &awaited);
+        }
+    }
+
+    pub(super) fn mark_changed(&self, queues: &mut Queues, cell: &[u8], awaited: &Awaited) {
         if !self.uses_wakeups() {
             return;
         }
-        let Some(Waiter { keys, awaited, .. }) = queues.waiters.get(&number) else { return };
-        let is_first = |cell: &[u8]| queues.queue(cell, awaited).next() == Some(number);
-        let cells = keys.get(only.map_or(0..keys.len(), |index| index..index + 1)).unwrap_or_default();
-        let cells = cells.iter().filter(|cell| !awaited.is_consumed() || is_first(cell));
-        let changed: Vec<_> = cells.map(|cell| Interest { cell: cell.clone(), awaited: awaited.clone() }).collect();
-        changed.into_iter().for_each(|interest| self.mark_changed(queues, interest));
-    }
-
-    fn mark_changed(&self, queues: &mut Queues, interest: Interest) {
-        queues.changed.insert(interest);
-        self.interests_changed.notify_one();
+        if queues.changed.is_empty() {
+            self.interests_changed.notify_one();
+        }
+        queues.changed.insert(Interest { cell: cell.to_vec(), awaited: awaited.clone() });
     }
 }

@@ -207,7 +207,9 @@ impl BlockedClients {
         let number = queues.last_waiter;
         let awaited = Awaited::new(kind, group);
         for key in &keys {
-            queues.keys.entry(key.clone()).or_default().entry(awaited.clone()).or_default().insert(number);
+            if queues.enter(key, &awaited, number) {
+                self.mark_changed(&mut queues, key, &awaited);
+            }
         }
         let waiter = Waiter {
             awaited,
@@ -221,7 +223,6 @@ impl BlockedClients {
             task: None,
         };
         queues.waiters.insert(number, waiter);
-        self.mark_waiter_changed(&mut queues, number, None);
         self.count.fetch_add(1, Ordering::Relaxed);
         self.set_monitoring(true);
         WaitTicket { waiting: self, id: number }
@@ -263,6 +264,10 @@ impl BlockedClients {
     }
 }
 
+fn is_next_in_turn(queue: &BTreeSet<u64>, awaited: &Awaited, number: u64) -> bool {
+    !awaited.is_consumed() || queue.first() == Some(&number)
+}
+
 impl Queues {
     /// The numbers of the waiters in one queue, in arrival order.
     fn queue(&self, key: &[u8], awaited: &Awaited) -> impl Iterator<Item = u64> + use<'_> {
@@ -274,15 +279,30 @@ impl Queues {
         self.queue(key, awaited).take(if awaited.is_consumed() { 1 } else { usize::MAX })
     }
 
-    fn leave(&mut self, key: &[u8], awaited: &Awaited, number: u64) {
-        let Some(queues) = self.keys.get_mut(key) else { return };
-        if queues.get_mut(awaited).is_some_and(|queue| queue.remove(&number) && queue.is_empty()) {
+    /// Adds a waiter to a queue, and returns whether it is next in turn.
+    fn enter(&mut self, key: &[u8], awaited: &Awaited, number: u64) -> bool {
+        let queues = match self.keys.get_mut(key) {
+            Some(queues) => queues,
+            None => self.keys.entry(key.to_vec()).or_default(),
+        };
+        let queue = queues.entry(awaited.clone()).or_default();
+        queue.insert(number);
+        is_next_in_turn(queue, awaited, number)
+    }
+
+    /// Removes a waiter from a queue, and returns whether it was next in turn.
+    fn leave(&mut self, key: &[u8], awaited: &Awaited, number: u64) -> bool {
+        let Some(queues) = self.keys.get_mut(key) else { return false };
+        let Some(queue) = queues.get_mut(awaited) else { return false };
+        let was_next = is_next_in_turn(queue, awaited, number);
+        if queue.remove(&number) && queue.is_empty() {
             queues.remove(awaited);
         }
         if queues.is_empty() {
             self.keys.remove(key);
             self.filled_at.remove(key);
         }
+        was_next
     }
 
     /// Signals the waiters with these numbers, and returns the tasks to wake. A signal that is passed on already has a
@@ -385,7 +405,7 @@ impl WaitTicket<'_> {
         let mut queues = self.waiting.queues.lock();
         let mut tasks = Vec::new();
         if let Some(tried) = queues.end_try(self.id) {
-            self.waiting.mark_waiter_changed(&mut queues, self.id, Some(tried));
+            self.waiting.mark_tried(&mut queues, self.id, tried);
             tasks = queues.resume_deferred();
         }
         let polled = self.next_signal(&mut queues, context);
@@ -419,9 +439,12 @@ impl Drop for WaitTicket<'_> {
     fn drop(&mut self) {
         let waiting = self.waiting;
         let mut queues = waiting.queues.lock();
-        waiting.mark_waiter_changed(&mut queues, self.id, None);
         let Some(waiter) = queues.waiters.remove(&self.id) else { return };
-        waiter.keys.iter().for_each(|key| queues.leave(key, &waiter.awaited, self.id));
+        for key in &waiter.keys {
+            if queues.leave(key, &waiter.awaited, self.id) {
+                waiting.mark_changed(&mut queues, key, &waiter.awaited);
+            }
+        }
         // Pass unused signals to the next waiter before this one stops counting as signalled. Each XREAD has had its own.
         let mut tasks = queues.resume_deferred();
         if !waiting.uses_wakeups() {
