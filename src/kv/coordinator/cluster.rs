@@ -148,7 +148,7 @@ impl RepairTransport for Arc<dyn Members> {
 /// How long a node waits before it asks again a member that had another epoch. No event tells when that member has caught up.
 pub(super) const EPOCH_PAUSE: Duration = Duration::from_millis(3);
 /// How far past its usual response time a member counts as slow.
-const TIMER_RESOLUTION: Duration = Duration::from_millis(1);
+pub(crate) const TIMER_RESOLUTION: Duration = Duration::from_millis(1);
 
 /// Flag: this node has not yet learned the time from other members.
 const AWAITS_TIME: u8 = 1;

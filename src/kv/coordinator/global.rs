@@ -15,7 +15,9 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 use crate::coordinator::cluster::EPOCH_PAUSE;
-use crate::coordinator::{Batch, Cluster, ClusterView, CommitQueue, Coordinator, GlobalRequest, TxnMessages};
+use crate::coordinator::{
+    Batch, BroadcastKind, Cluster, ClusterView, CommitQueue, Coordinator, GlobalRequest, TxnMessages,
+};
 use crate::peer::CallContext;
 use crate::replica::{Answer, Failure, Operand, Outcome, PageConsumer, PageQuery, PageRequest};
 use crate::wire::{BODY_LIMIT, MessageBuilder as Items, MessageKind, PeerMessage};
@@ -27,7 +29,7 @@ impl Coordinator {
     /// Executes the next request of `batch`, which concerns whole databases.
     pub(super) async fn run_global(&self, batch: &mut Batch, input: &[u8], database: Database, global: GlobalRequest) {
         let outcome = match global {
-            GlobalRequest::Broadcast(read) => return self.scatter_gather(batch, input, read).await,
+            GlobalRequest::Broadcast(kind, read) => return self.scatter_gather(batch, input, kind, read).await,
             GlobalRequest::Page(request) => self.page(batch, input, database, request).await,
             GlobalRequest::RandomKey => self.random_key(batch, database).await,
             GlobalRequest::Snapshot(path) => self.snapshot(batch, input, path).await,
@@ -62,12 +64,12 @@ impl Coordinator {
     }
 
     /// Sends `read` to all other members. The outcome is a list with one item per answer.
-    async fn scatter_gather(&self, batch: &mut Batch, input: &[u8], read: Operand) {
+    async fn scatter_gather(&self, batch: &mut Batch, input: &[u8], kind: BroadcastKind, read: Operand) {
         if batch.operand(read, input).len() >= BODY_LIMIT {
             return batch.fail_operation(Failure::Refused("too much data to send to other nodes at once".into()));
         }
         let answers = match &self.roles {
-            Some(roles) => roles.hooks.broadcaster.ask_all(batch.operand(read, input)).await,
+            Some(roles) => roles.hooks.broadcaster.ask_all(kind, batch.operand(read, input)).await,
             None => Vec::new(),
         };
         let start = batch.arena.len();

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use annulus_model::ring::Topology;
 use futures_util::future::BoxFuture;
 
+use crate::coordinator::request::BroadcastKind;
 use crate::coordinator::{Cluster, ReplicaIo};
 use crate::replica::{Failure, WriteTraces};
 
@@ -35,7 +36,7 @@ pub trait Broadcaster: Send + Sync {
     /// Delivers the messages of `transactions` on all members, in order, and waits until the responsive ones have them.
     fn publish(&self, transactions: Vec<TxnMessages>) -> BoxFuture<'_, ()>;
     /// Sends `request` to all other members. Returns an encoded list with one item per answer.
-    fn ask_all<'a>(&'a self, request: &'a [u8]) -> BoxFuture<'a, Vec<u8>>;
+    fn ask_all<'a>(&'a self, kind: BroadcastKind, request: &'a [u8]) -> BoxFuture<'a, Vec<u8>>;
 }
 
 /// Keeps the views of this node's replica that backups read.

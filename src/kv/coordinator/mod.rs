@@ -56,6 +56,7 @@ pub use cluster::{Cluster, ClusterOptions, ClusterParts, ClusterStats, ClusterVi
 #[cfg(test)]
 pub(crate) use cluster::HintSink;
 pub(crate) use cluster::NodeOrder;
+pub(crate) use cluster::TIMER_RESOLUTION;
 pub use commit_queue::{CommitQueue, DurabilityError};
 pub use forward::{ForwardReplies, ForwardRetry, ForwardTarget, ForwardedReply, OutboundCommand};
 pub use hooks::{Broadcaster, ClusterHooks, SnapshotViews, TxnMessages};
@@ -76,7 +77,7 @@ pub use quarantine::Quarantine;
 pub use receipt::{KeyReceipt, Receipt, ReplicaReceipt};
 pub use replica_io::ReplicaIo;
 pub use replicated::{ReadSnapshot, ReadSnapshotError};
-pub use request::GlobalRequest;
+pub use request::{BroadcastKind, GlobalRequest};
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use annulus_base::types::NodeNumber;
 use annulus_model::causality::Time;
+use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -124,6 +125,19 @@ impl Cluster {
         }
         PeerCalls { cluster: self, topic, decode: |bytes| Some(bytes.to_vec()), unanswered, calls }
     }
+}
+
+/// Returns those of `nodes` that answer a ping. The others count as unresponsive afterwards.
+pub(super) async fn ping_all(cluster: &Cluster, nodes: impl Iterator<Item = NodeNumber>) -> Vec<NodeNumber> {
+    let ping = async |node| {
+        let pace = cluster.members().pace_if_reachable(node).filter(|pace| !pace.is_unresponsive())?;
+        let epoch = cluster.view().topology.epoch();
+        let now = Instant::now();
+        let context = CallContext { epoch, time: Time::ZERO, now, deadline: now + pace.liveness_timeout() };
+        let pong = cluster.members().request(node, &PeerMessage::ping(), &context).ok()?;
+        pong.await.is_ok().then_some(node)
+    };
+    join_all(nodes.map(ping)).await.into_iter().flatten().collect()
 }
 
 impl<Response> PeerCalls<'_, Response> {

@@ -59,7 +59,16 @@ pub enum GlobalRequest {
     /// Writes a snapshot into the directory with this path.
     Snapshot(Operand),
     /// Sends this query to all other members and collects their answers.
-    Broadcast(Operand),
+    Broadcast(BroadcastKind, Operand),
     /// Awaits the future given to [`crate::coordinator::BatchPlan::wait_for`]. Touches no local data.
     External,
+}
+
+/// What a pub/sub request is for, which decides how long its sender waits for a silent member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BroadcastKind {
+    /// A message, which that member delivers even if nobody waits for it.
+    Message,
+    /// A question, whose result would be incomplete without that member.
+    Query,
 }

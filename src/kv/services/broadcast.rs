@@ -1,6 +1,6 @@
 //! Broadcasts to all other members, for pub/sub: messages for their clients, and queries about their subscribers.
 //!
-//! A member that is unreachable or does not answer within its usual time is skipped.
+//! A member that is unreachable is skipped. One that is silent gets its requests, in order, but is not awaited for long.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,13 +11,13 @@ use annulus_model::causality::Time;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::task::yield_now;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::coordinator::{Broadcaster, Cluster, PendingResponse, TxnMessages};
+use crate::coordinator::{BroadcastKind, Broadcaster, Cluster, PendingResponse, TIMER_RESOLUTION, TxnMessages};
 use crate::peer::CallContext;
 use crate::replica::Replica;
 use crate::thresholds::Threshold;
-use crate::wire::{self, BODY_LIMIT, PeerMessage, topic};
+use crate::wire::{self, BODY_LIMIT, Frame, PeerMessage, topic};
 
 /// What a request takes of a window beside its bytes, so that a window of short ones fits into a peer's queue too.
 const REQUEST_BYTES: usize = 256;
@@ -71,8 +71,8 @@ impl Broadcaster for Broadcasts {
         Box::pin(self.send_messages(transactions))
     }
 
-    fn ask_all<'a>(&'a self, request: &'a [u8]) -> BoxFuture<'a, Vec<u8>> {
-        Box::pin(self.gather_answers(request))
+    fn ask_all<'a>(&'a self, kind: BroadcastKind, request: &'a [u8]) -> BoxFuture<'a, Vec<u8>> {
+        Box::pin(self.gather_answers(kind, request))
     }
 }
 
@@ -107,15 +107,22 @@ impl Broadcasts {
         window.await_answers(cluster, &mut slow_nodes).await;
     }
 
-    async fn gather_answers(&self, request: &[u8]) -> Vec<u8> {
+    async fn gather_answers(&self, kind: BroadcastKind, request: &[u8]) -> Vec<u8> {
         let cluster = &*self.cluster;
         let mut answers = Vec::new();
         let message = PeerMessage::cold(topic::BROADCAST, request);
         let terms = self.broadcast_terms(cluster);
-        let ask = |node| cluster.members().request(node, &message, &terms).ok();
+        // A member is silent while it receives a long message.
+        let is_brief = kind == BroadcastKind::Message && request.len() <= Threshold::FrameBytes.get();
+        let ask = |node| {
+            let answer = cluster.members().request(node, &message, &terms).ok()?;
+            cluster.is_responsive(node).then_some(async move {
+                if is_brief { await_unless_silent(cluster, node, answer).await } else { answer.await.ok() }
+            })
+        };
         let mut asked: FuturesUnordered<_> = reachable_peers(cluster).filter_map(ask).collect();
         while let Ok(Some(answer)) = timeout_at(terms.deadline, asked.next()).await {
-            let Ok(frame) = answer else { continue };
+            let Some(frame) = answer else { continue };
             if let Ok(wire::PeerResponse::Cold { topic: topic::BROADCAST, bytes }) = wire::PeerResponse::decode(&frame)
             {
                 put_item(&mut answers, bytes);
@@ -132,6 +139,24 @@ impl Broadcasts {
         let timeout = timeout.max().unwrap_or_default().min(cluster.options().timeout);
         let time = if cluster.trusts_clock() { self.replica.clock().hlc_now() } else { Time::ZERO };
         CallContext { epoch: cluster.view().topology.epoch(), time, now, deadline: now + timeout }
+    }
+}
+
+/// Waits for `answer` until `node` has sent nothing for twice the time after which it counts as stalled.
+async fn await_unless_silent(cluster: &Cluster, node: NodeNumber, mut answer: PendingResponse) -> Option<Frame> {
+    let begun = Instant::now();
+    loop {
+        let pace = cluster.members().pace(node);
+        if pace.median.is_none() || pace.is_transferring() {
+            return answer.await.ok();
+        }
+        let left = (2 * pace.stall_timeout()).saturating_sub(pace.silence.min(begun.elapsed()));
+        // If this process was the one that paused, the last wait lets it read the answer.
+        match timeout(left.max(TIMER_RESOLUTION), &mut answer).await {
+            Ok(answer) => return answer.ok(),
+            Err(_) if left.is_zero() => return None,
+            Err(_) => {}
+        }
     }
 }
 

@@ -32,6 +32,7 @@ pub(crate) mod flush_cost;
 pub(crate) mod forced_recovery;
 pub(crate) mod former_leaders;
 pub(crate) mod forward_batches;
+mod frozen_members;
 pub(crate) mod gossip;
 pub(crate) mod groups;
 pub(crate) mod hangs;

@@ -27,7 +27,7 @@ async fn connect(host: &Host, node: usize) -> Box<dyn Stream> {
 }
 
 /// Subscribes on `node` and logs the messages.
-async fn subscriber(host: Host, node: usize) {
+pub(super) async fn subscriber(host: Host, node: usize) {
     let mut stream = connect(&host, node).await;
     ask(&mut *stream, "SUBSCRIBE news\r\n", 1).await.unwrap();
     host.log("listens");

@@ -14,7 +14,7 @@ pub(crate) use deferred::{publish_deferred, take_messages};
 
 use annulus_base::codec::{Items, put_item};
 use annulus_base::types::Args;
-use annulus_kv::coordinator::GlobalRequest;
+use annulus_kv::coordinator::{BroadcastKind, GlobalRequest};
 use annulus_kv::replica::{Answer, FeedTopics};
 use annulus_resp::Reply;
 
@@ -188,14 +188,16 @@ fn query_all_nodes<'a>(finishing: &mut FinishContext<'_>, query: impl Iterator<I
         let query = pack_items(query);
         let own = answer_pubsub_query(services, &query, finishing.batch.now_ms()).unwrap_or_default();
         let own = pack_items([own.as_slice()].into_iter());
-        let is_local = services.admin.tunables().is_sharded() && finishing.args.get(0).eq_ignore_ascii_case(b"PUBSUB");
+        let is_query = finishing.args.get(0).eq_ignore_ascii_case(b"PUBSUB");
+        let is_local = services.admin.tunables().is_sharded() && is_query;
         // Other nodes cannot be awaited while locks are held.
         if is_local || finishing.is_isolated || services.coordinator.is_standalone() {
             return Some(own);
         }
         finishing.batch.phase_state().bytes = own;
         let query = finishing.batch.store(&query);
-        finishing.batch.push_global(finishing.session.database, GlobalRequest::Broadcast(query));
+        let kind = if is_query { BroadcastKind::Query } else { BroadcastKind::Message };
+        finishing.batch.push_global(finishing.session.database, GlobalRequest::Broadcast(kind, query));
         return None;
     }
     let mut answers = std::mem::take(&mut finishing.batch.phase_state().bytes);

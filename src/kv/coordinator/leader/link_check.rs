@@ -8,14 +8,12 @@ use std::ops::Range;
 use std::time::Duration;
 
 use annulus_base::types::NodeNumber;
-use annulus_model::causality::Time;
 use futures_util::future::{BoxFuture, join_all};
 use tokio::time::{Instant, sleep};
 
 use crate::coordinator::cluster::Cluster;
 use crate::coordinator::leader::{Leader, LeaderRequest};
-use crate::peer::CallContext;
-use crate::wire::PeerMessage;
+use crate::coordinator::peer_calls::ping_all;
 
 pub(super) const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// How long others must have reached a member in every round. One that starts connects to all nodes sooner.
@@ -118,16 +116,6 @@ impl Cluster {
 
     /// Returns those of `targets` that answer a ping.
     pub(in crate::coordinator) async fn serve_probe(&self, targets: Vec<NodeNumber>) -> Vec<NodeNumber> {
-        let pings = targets.into_iter().take(MAX_TARGETS).map(|node| self.ping_for_peer(node));
-        join_all(pings).await.into_iter().flatten().collect()
-    }
-
-    async fn ping_for_peer(&self, node: NodeNumber) -> Option<NodeNumber> {
-        let pace = self.members().pace_if_reachable(node).filter(|pace| !pace.is_unresponsive())?;
-        let epoch = self.view().topology.epoch();
-        let now = Instant::now();
-        let context = CallContext { epoch, time: Time::ZERO, now, deadline: now + pace.liveness_timeout() };
-        let pong = self.members().request(node, &PeerMessage::ping(), &context).ok()?;
-        pong.await.is_ok().then_some(node)
+        ping_all(self, targets.into_iter().take(MAX_TARGETS)).await
     }
 }

@@ -129,7 +129,7 @@ impl Coordinator {
                 self.replica.flush_exclusive(&held, &databases);
                 return self.finish_global(batch, Outcome::Written);
             }
-            GlobalRequest::Broadcast(_) | GlobalRequest::CountRange { .. } | GlobalRequest::External => {
+            GlobalRequest::Broadcast(..) | GlobalRequest::CountRange { .. } | GlobalRequest::External => {
                 Err(Failure::Refused("cannot wait for replicas under the exclusive lock".into()))
             }
             GlobalRequest::Snapshot(_) => {

@@ -15,6 +15,7 @@ use crate::coordinator::global::shortfall;
 use crate::coordinator::locking::flush::flushed_databases;
 use crate::coordinator::locking::message::{NoAnswer, TxnRequest};
 use crate::coordinator::locking::{LockError, LockingTxn, TurnResult};
+use crate::coordinator::peer_calls::ping_all;
 use crate::coordinator::{BackupStart, BackupToken, Batch, Cluster, Coordinator, Transactions};
 use crate::replica::{DatabaseSet, Failure, GLOBAL_LOG, Sequence};
 
@@ -118,6 +119,8 @@ impl Transactions {
         let cluster = &self.cluster;
         let coordinator = self.coordinator()?;
         coordinator.roles().hooks.views.check_room()?;
+        // Clients would otherwise wait behind the lock until a frozen member is noticed.
+        ping_all(cluster, cluster.responsive_peers().into_iter()).await;
         let id = self.replica.next_random();
         let batch = Batch::default();
         let mut txn = LockingTxn::new(self, GLOBAL_LOG, ConsistencyLevel::Quorum, []);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use annulus_model::ring::Topology;
 use futures_util::future::BoxFuture;
 
-use crate::coordinator::{Broadcaster, Cluster, ClusterHooks, ReplicaIo, SnapshotViews, TxnMessages};
+use crate::coordinator::{BroadcastKind, Broadcaster, Cluster, ClusterHooks, ReplicaIo, SnapshotViews, TxnMessages};
 use crate::replica::Failure;
 
 struct Unused;
@@ -19,7 +19,7 @@ impl Broadcaster for Unused {
         unreachable!()
     }
 
-    fn ask_all(&self, _: &[u8]) -> BoxFuture<'_, Vec<u8>> {
+    fn ask_all(&self, _: BroadcastKind, _: &[u8]) -> BoxFuture<'_, Vec<u8>> {
         unreachable!()
     }
 }
