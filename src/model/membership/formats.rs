@@ -54,6 +54,9 @@ impl ProtocolLevel {
     /// A lock request may carry the log's entry, and one node leads all partitions of three nodes.
     pub const EARLY_COMMITS: ProtocolLevel = ProtocolLevel(4);
 
+    /// A member probes its disk for another that compares its own.
+    pub const DISK_PROBES: ProtocolLevel = ProtocolLevel(4);
+
     /// The level as gossip and the ledger store it.
     #[must_use]
     pub fn formats(self) -> u64 {
