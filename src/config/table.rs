@@ -330,7 +330,7 @@ pub static SPECS: &[Spec] = &[
         "exactly-once-updates",
         Kind::Choice(&["yes", "no"]),
         "no",
-        "Whether single updates such as INCR and LPOP run as transactions. They are then slower, but get their reply \
+        "Whether updates such as INCR, and forwarded SETs, run as transactions. They are slower, but get their reply \
          instead of TIMEOUT when another node fails.",
     )
     .live(),

@@ -1,8 +1,9 @@
-//! Tests that a forwarded transaction is answered exactly once when its executor dies or hangs.
+//! Tests that a command is answered exactly once when another node dies, hangs or is cut off.
 
 use std::time::Duration;
 
 use crate::scenarios::anti_entropy::coordinator_counter;
+use crate::scenarios::expiry::fill_disks;
 use crate::scenarios::key_locks_cluster::{KEY_IN_FIRST_SLOT, MS, SECOND, incr_both, preference_list};
 use crate::sim::cluster::{Cluster, Overrides};
 use crate::sim::cluster_shape::SETTLE_TIME;
@@ -167,4 +168,195 @@ fn transaction_in_a_large_batch_runs_once_if_its_connection_closes() {
         plant(None);
         assert_ne!(with_bug.as_deref(), Some("8"), "no connection has closed at the critical stage");
     }
+}
+
+/// Requests on a key of their own, for which `%` stands.
+struct Case {
+    setup: &'static str,
+    /// Each has a connection of its own, and comes with the end of its replies.
+    requests: &'static [(&'static str, &'static str)],
+    /// A read with its reply, which shows that each request has taken effect once.
+    audit: (&'static str, &'static str),
+}
+
+impl Case {
+    const fn new(
+        setup: &'static str,
+        requests: &'static [(&'static str, &'static str)],
+        audit: (&'static str, &'static str),
+    ) -> Case {
+        Case { setup, requests, audit }
+    }
+}
+
+const OK: &str = "+OK\r\n";
+const POPPED: &str = "\r\nx\r\n";
+const PUSH_TWICE: &str = "EVAL \"return redis.call('rpush', KEYS[1], 'x', 'x')\" 1 %";
+
+/// Kills, freezes and cuts off a leader, while the requests of another node's clients are at every stage.
+fn answer_once(nodes: usize, overrides: Overrides, cases: &[Case]) {
+    let Counter { mut cluster, executor, origin, .. } = Counter::new(nodes, overrides, KEY_IN_FIRST_SLOT, "");
+    let others = Vec::from_iter((0..nodes).filter(|node| *node != executor));
+    let outages = [
+        (vec![Fault::Die(executor, CrashKind::Kill)], Fault::Start(executor)),
+        (vec![Fault::Pause(executor, PauseKind::Process)], Fault::GoOn(executor)),
+        (others.iter().map(|other| Fault::Cut(executor, *other)).collect(), Fault::Heal),
+    ];
+    for (round, (faults, recovery)) in outages.into_iter().enumerate() {
+        let keys = (0..120).map(|number| format!("k{round}-{number}"));
+        let keyed_cases = Vec::from_iter(keys.zip(cases.iter().cycle()));
+        let setup = Vec::from_iter(keyed_cases.iter().map(|(key, case)| case.setup.replace('%', key)));
+        assert!(!cluster.ask(origin, &setup.join("\n")).contains('-'));
+        others.iter().for_each(|other| cluster.inject(Fault::Delay(executor, *other, 10)));
+        let mut calls = Vec::new();
+        for (key, case) in &keyed_cases {
+            for (request, end) in case.requests {
+                let request = request.replace('%', key);
+                calls.push((cluster.send(origin, &request), request, end));
+            }
+            cluster.world.advance(MS);
+        }
+        assert!(calls.iter().any(|(pending, ..)| !pending.is_finished()));
+        faults.iter().for_each(|fault| cluster.inject(*fault));
+        for (pending, request, end) in &calls {
+            let reply = cluster.await_reply(pending).unwrap_or_default();
+            let has_error = reply.lines().any(|line| line.starts_with('-'));
+            assert!(reply.ends_with(*end) && !has_error, "{nodes} nodes, {:?}, {request}: {reply}", faults[0]);
+        }
+        cluster.inject(recovery);
+        cluster.inject(Fault::Heal);
+        cluster.world.advance(4 * SECOND);
+        for (key, Case { audit: (read, reply), .. }) in &keyed_cases {
+            let read = read.replace('%', key);
+            assert_eq!(cluster.ask(origin, &read), *reply, "{nodes} nodes, {:?}, {read}", faults[0]);
+        }
+    }
+}
+
+#[test]
+fn blocking_pops_run_once_without_the_setting() {
+    const ONE_IN_LIST: (&str, &str) = ("LLEN %", ":1\r\n");
+    const ONE_IN_SET: (&str, &str) = ("ZCARD %", ":1\r\n");
+    let cases = [
+        Case::new("RPUSH % x y", &[("BLPOP % 0", POPPED)], ONE_IN_LIST),
+        Case::new("RPUSH % y x", &[("BRPOP % 0", POPPED)], ONE_IN_LIST),
+        Case::new("RPUSH % x y", &[("BLMPOP 0 1 % LEFT", POPPED)], ONE_IN_LIST),
+        Case::new("ZADD % 1 x 2 y", &[("BZPOPMIN % 0", "\r\n1\r\n")], ONE_IN_SET),
+        Case::new("ZADD % 1 x 2 y", &[("BZPOPMAX % 0", "\r\n2\r\n")], ONE_IN_SET),
+        Case::new("PING", &[("BRPOP empty % 0", POPPED), (PUSH_TWICE, ":2\r\n")], ONE_IN_LIST),
+    ];
+    for nodes in [3, 5] {
+        answer_once(nodes, &[], &cases);
+    }
+}
+
+const WRITES: &[Case] = &[
+    Case::new("PING", &[("SET % v", OK)], ("STRLEN %", ":1\r\n")),
+    Case::new("PING", &[("SETEX % 1000 v", OK)], ("STRLEN %", ":1\r\n")),
+    Case::new("PING", &[("SET %a v\nSET %b v PX 1000000\nSET %c v", OK)], ("EXISTS %a %b %c", ":3\r\n")),
+    Case::new("PING", &[("MSET %a v %b v %c v", OK)], ("EXISTS %a %b %c", ":3\r\n")),
+    Case::new("MSET %a v %b v", &[("DEL %a %b %c", ":2\r\n")], ("EXISTS %a %b", ":0\r\n")),
+    Case::new("PING", &[("INCR %\nGET %", "\r\n1\r\n"), ("GET %", "\r\n")], ("INCR %", ":2\r\n")),
+    Case::new("PING", &[("INCR %", "\r\n"), ("SET % 5", OK)], ("EXISTS %", ":1\r\n")),
+    Case::new("PING", &[("VSET % '' v", ":1\r\n")], ("VSET % '' w", "*2\r\n$-1\r\n:2\r\n")),
+    Case::new("SET % v", &[("VDEL % ''", ":1\r\n")], ("STRLEN %", ":1\r\n")),
+];
+
+#[test]
+fn all_writes_run_once_with_the_setting() {
+    for nodes in [3, 5] {
+        answer_once(nodes, EXACTLY_ONCE, WRITES);
+    }
+}
+
+#[test]
+fn all_writes_run_once_under_weaker_orderings() {
+    answer_once(5, &[("exactly-once-updates", "yes"), ("ordering", "slot")], WRITES);
+    let by_key = [
+        Case::new("PING", &[("CONSISTENCY ORDERING KEY\nSET %a v\nSET %b v", OK)], ("EXISTS %a %b", ":2\r\n")),
+        Case::new("PING", &[("CONSISTENCY ORDERING KEY\nMSET %a v %b v", OK)], ("EXISTS %a %b", ":2\r\n")),
+    ];
+    answer_once(5, EXACTLY_ONCE, &by_key);
+}
+
+/// While someone listens to keyspace events, even a replica forwards a plain write to the leader.
+#[test]
+fn set_runs_once_with_keyspace_events() {
+    const SETTINGS: Overrides = &[("exactly-once-updates", "yes"), ("notify-keyspace-events", "KA")];
+    let Counter { mut cluster, executor, origin, .. } = Counter::new(3, SETTINGS, "k", "");
+    let subscriber = cluster.converse(origin, "SUBSCRIBE __keyspace@0__:k");
+    cluster.world.advance(SECOND);
+    cluster.inject(Fault::Delay(executor, origin, 10));
+    let pending = cluster.send(origin, "SET k v");
+    cluster.world.advance(8 * MS);
+    cluster.inject(Fault::Die(executor, CrashKind::Kill));
+    assert_eq!(cluster.await_reply(&pending).as_deref(), Some(OK));
+    assert!(!subscriber.is_finished());
+}
+
+fn logged_txns(cluster: &mut Cluster) -> u64 {
+    cluster.nodes().into_iter().map(|node| coordinator_counter(cluster, node, "journaled")).sum()
+}
+
+#[test]
+fn weak_levels_and_sets_on_a_replica_need_no_transaction() {
+    let mut cluster = Cluster::with_nodes(5, 5361, EXACTLY_ONCE);
+    cluster.world.advance(SETTLE_TIME);
+    for node in preference_list(&mut cluster, "k") {
+        cluster.expect_ok(node, "SET k v");
+    }
+    for (node, level) in (0..5).flat_map(|node| [(node, "ONE"), (node, "LOCAL_QUORUM")]) {
+        assert_eq!(cluster.ask_at(node, level, "SET k v"), OK);
+        assert_eq!(cluster.ask_at(node, level, "RPUSH list x"), ":1\r\n");
+        assert!(cluster.ask_at(node, level, "BLPOP list 0").ends_with(POPPED));
+    }
+    assert_eq!(logged_txns(&mut cluster), 0);
+}
+
+/// Transactions on large values share a log with long scripts.
+#[test]
+fn large_updates_and_pops_are_not_refused_beside_a_busy_script() {
+    const SETTINGS: Overrides =
+        &[("exactly-once-updates", "yes"), ("busy-reply-threshold", "500"), ("memtable-bytes", "64MB")];
+    let Counter { mut cluster, executor, origin, .. } = Counter::new(3, SETTINGS, "t", "");
+    let value = "x".repeat(4_300_000);
+    let push = cluster.send_long(origin, &format!("RPUSH {{t}}list {value}"));
+    assert_eq!(cluster.await_reply(&push).unwrap(), ":1\r\n");
+    cluster.world.machine(node_name(executor)).cpu().set_script_time(7 * SECOND);
+    let script = cluster.send(origin, "EVAL \"redis.call('incr', KEYS[1]) for i = 1, 400000 do end\" 1 {t}other");
+    cluster.world.advance(SECOND);
+    let append = cluster.send_long(origin, &format!("APPEND {{t}}string {value}"));
+    let pop = cluster.send(origin, "BLPOP {t}list 0");
+    assert_eq!(cluster.await_reply(&append).unwrap(), ":4300000\r\n");
+    let popped = cluster.await_reply(&pop).unwrap();
+    assert!(popped.ends_with("xxx\r\n"), "{popped:.200}");
+    assert!(!script.is_finished());
+    assert!(!cluster.ask(origin, "INFO errorstats").contains("BUSY"));
+}
+
+#[test]
+fn full_disks_refuse_no_more_updates_as_transactions() {
+    let commands = [
+        "LPOP list",
+        "BLPOP list 0",
+        "LTRIM list 0 0",
+        "BLPOP last 0",
+        "HDEL hash a",
+        "SPOP set",
+        "BZPOPMIN sorted 0",
+        "GETDEL string",
+        "PEXPIREAT expiring 1",
+        "UNLINK a b",
+        "INCR n",
+    ];
+    let [on_leaders, as_txns] = ["LOCAL_QUORUM", "QUORUM"].map(|level| {
+        let mut cluster = Cluster::with_nodes(3, 5362, &[("exactly-once-updates", "yes"), ("ordering", "slot")]);
+        cluster.world.advance(SETTLE_TIME);
+        cluster.ask(0, "RPUSH list a b c d\nRPUSH last a\nHSET hash a 1 b 2\nSADD set a\nZADD sorted 1 a 2 b");
+        cluster.expect_ok(0, "MSET string v expiring v a v b v");
+        fill_disks(&mut cluster);
+        commands.map(|command| (command, cluster.ask_at(0, level, command).split(' ').next().unwrap().to_owned()))
+    });
+    assert_eq!(on_leaders[commands.len() - 1].1, "-MISCONF");
+    assert_eq!(as_txns, on_leaders);
 }

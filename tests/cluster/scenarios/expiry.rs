@@ -152,7 +152,7 @@ fn relative_ttl_counts_from_the_end_of_a_wait_for_a_lock() {
 }
 
 /// Returns a write that all nodes now refuse.
-fn fill_disks(trio: &mut Trio) -> String {
+pub(crate) fn fill_disks(trio: &mut Trio) -> String {
     for node in 0..3 {
         let disk = trio.world.machine(node_name(node)).disk();
         disk.set_capacity(Some(disk.used_bytes()));

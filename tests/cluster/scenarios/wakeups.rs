@@ -142,17 +142,16 @@ fn idle_blocked_clients_cause_few_messages_and_no_reads() {
 }
 
 #[test]
-fn pop_from_one_key_is_a_transaction_only_with_exactly_once_updates() {
+fn pop_from_one_key_is_a_transaction_only_from_quorum_up() {
     let mut cluster = Cluster::with_nodes(5, 3630, &[]);
     cluster.world.advance(5 * SECOND);
     cluster.ask(0, &format!("RPUSH k{}", " x".repeat(10)));
-    for (setting, expected) in [("no", 0), ("yes", 5)] {
+    for (level, expected) in [("ONE", 0), ("QUORUM", 5)] {
         for node in 0..5 {
-            cluster.expect_ok(node, &format!("CONFIG SET exactly-once-updates {setting}"));
-            assert_eq!(cluster.ask(node, "BLPOP k 0"), "*2\r\n$1\r\nk\r\n$1\r\nx\r\n");
+            assert_eq!(cluster.ask_at(node, level, "BLPOP k 0"), "*2\r\n$1\r\nk\r\n$1\r\nx\r\n");
         }
         let logged: u64 = (0..5).map(|node| coordinator_counter(&mut cluster, node, "journaled")).sum();
-        assert_eq!(logged, expected, "{setting}");
+        assert_eq!(logged, expected, "{level}");
     }
     assert_eq!(cluster.ask(0, "LLEN k"), ":0\r\n");
 }

@@ -26,6 +26,7 @@ struct QueuedRequest {
     port: u16,
     request: String,
     replies: usize,
+    reads_to_end: bool,
     limit: Duration,
     reply: PendingReply,
 }
@@ -68,6 +69,7 @@ pub(crate) async fn run_client(host: Host, queue: RequestQueue) {
 async fn execute(host: Rc<Host>, queued: QueuedRequest) {
     let address = SocketAddr::new(ip(node_name(queued.node)), queued.port);
     let answer = match host.boot.env.net.connect(address).await {
+        Ok(mut stream) if queued.reads_to_end => raw_replies::ask_until_closed(&mut *stream, &queued.request).await,
         Ok(mut stream) => raw_replies::ask_within(queued.limit, &mut *stream, &queued.request, queued.replies).await,
         Err(_) => None,
     };
@@ -89,6 +91,13 @@ impl Cluster {
         pending
     }
 
+    /// Sends commands on separate lines. The reply is all that arrives until the node closes the connection.
+    pub(crate) fn converse(&mut self, node: usize, commands: &str) -> PendingReply {
+        let pending = self.send(node, commands);
+        self.requests.requests.borrow_mut().back_mut().unwrap().reads_to_end = true;
+        pending
+    }
+
     /// Sends one command that may be too long for the inline protocol. Spaces separate its arguments.
     pub(crate) fn send_long(&mut self, node: usize, command: &str) -> PendingReply {
         let args = Vec::from_iter(command.split(' ').map(|arg| format!("${}\r\n{arg}\r\n", arg.len())));
@@ -107,7 +116,15 @@ impl Cluster {
 
     fn send_to_port(&mut self, node: usize, port: u16, request: String, replies: usize) -> PendingReply {
         let pending = PendingReply::default();
-        let queued = QueuedRequest { node, port, request, replies, limit: CLIENT_TIMEOUT, reply: pending.clone() };
+        let queued = QueuedRequest {
+            node,
+            port,
+            request,
+            replies,
+            reads_to_end: false,
+            limit: CLIENT_TIMEOUT,
+            reply: pending.clone(),
+        };
         self.requests.requests.borrow_mut().push_back(queued);
         self.requests.wakeup.notify_one();
         pending

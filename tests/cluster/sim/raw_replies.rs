@@ -39,6 +39,14 @@ pub(crate) async fn ask_within(
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 
+/// Sends `request`, and returns all that arrives until the connection is closed.
+pub(crate) async fn ask_until_closed(stream: &mut dyn Stream, request: &str) -> Option<String> {
+    stream.write_all(request.as_bytes()).await.ok()?;
+    let mut text = String::new();
+    stream.read_to_string(&mut text).await.ok()?;
+    Some(text)
+}
+
 /// The offset at which the given number of RESP2 replies end, if all are complete.
 pub(crate) fn end_of(bytes: &[u8], replies: usize) -> Option<usize> {
     let (mut at, mut left) = (0, replies as i64);

@@ -6,6 +6,7 @@
 use std::sync::atomic::Ordering;
 
 use annulus_base::types::slot_of;
+use annulus_kv::replica::FeedTopics;
 use annulus_kv::thresholds::Threshold;
 
 use crate::command::{CommandFlags, CommandRole, ResolvedCommand};
@@ -34,13 +35,13 @@ pub(in crate::server) struct RunLimits {
     pub(super) max_units: usize,
     /// How many more units execute without sharing a transaction.
     pub(super) separate_units: usize,
-    /// Whether the next command is too large for a transaction, and runs key by key.
-    pub(super) is_next_in_parts: bool,
+    /// Whether the next command has failed as a transaction, and runs without one.
+    pub(super) is_next_without_txn: bool,
 }
 
 impl Default for RunLimits {
     fn default() -> Self {
-        RunLimits { max_units: Threshold::BatchCommands.get(), separate_units: 0, is_next_in_parts: false }
+        RunLimits { max_units: Threshold::BatchCommands.get(), separate_units: 0, is_next_without_txn: false }
     }
 }
 
@@ -55,7 +56,7 @@ impl Connection {
     /// Groups at most `max_commands` of the next requests.
     #[inline(never)]
     pub(super) fn next_group(&mut self, work: &mut BufferSet, max_commands: usize) -> RequestGroup {
-        if std::mem::take(&mut self.run_limits.is_next_in_parts) {
+        if std::mem::take(&mut self.run_limits.is_next_without_txn) {
             return RequestGroup::Batch(1);
         }
         if !self.session.is_authenticated() || self.busy_script.is_some() || self.session.client.is_on_sentinel_port() {
@@ -164,6 +165,14 @@ impl Connection {
 
     /// Whether a command has to be a run even if it is alone.
     fn needs_txn(&self, command: &ParsedCommand<'_>) -> bool {
+        self.requires_txn(command)
+            || self.reactor.services.admin.tunables().exactly_once_updates.load(Ordering::Relaxed)
+                && self.ordering_of(command.resolved).is_some()
+                && self.may_lose_reply(command)
+    }
+
+    /// Whether a command gives the right result only as a transaction.
+    pub(super) fn requires_txn(&self, command: &ParsedCommand<'_>) -> bool {
         let resolved = command.resolved;
         let Some(ordering) = self.ordering_of(resolved) else { return false };
         // Only a transaction reports the versions that another node has written, which NOLOOP has to know.
@@ -178,10 +187,22 @@ impl Connection {
         if resolved.command.role == CommandRole::Delete && command.args.count() == 2 {
             return true;
         }
-        if has_independent_keys(command) {
-            return self.is_atomic_under(ordering, command);
+        has_independent_keys(command) && self.is_atomic_under(ordering, command)
+    }
+
+    /// Whether a command is a write whose outcome, without a transaction, another node's failure can leave unknown.
+    fn may_lose_reply(&self, command: &ParsedCommand<'_>) -> bool {
+        let ParsedCommand { resolved, args } = *command;
+        let is_write = resolved.command.flags.has(CommandFlags::WRITE);
+        if !is_write || !is_batchable(command) && !has_independent_keys(command) {
+            return false;
         }
-        self.reactor.services.admin.tunables().exactly_once_updates.load(Ordering::Relaxed) && is_update(command)
+        let coordinator = &self.reactor.services.coordinator;
+        let is_forwarded = |index| !coordinator.coordinates_key(self.session.database, args.get(index));
+        // For keyspace events, plain writes go to their leaders too.
+        !is_plain_write(command)
+            || coordinator.replica().changes().active().has(FeedTopics::EVENTS)
+            || resolved.command.key_indexes(args).any(is_forwarded)
     }
 
     /// Whether `ordering` promises that a command with independent keys is atomic.
@@ -208,15 +229,14 @@ pub(in crate::server) fn has_independent_keys(parsed: &ParsedCommand<'_>) -> boo
         && command.key_indexes(parsed.args).nth(1).is_some()
 }
 
-/// Whether a command on one key would run on that key's leader, without a transaction log.
-fn is_update(command: &ParsedCommand<'_>) -> bool {
+/// Whether any replica can coordinate a write, because it does not depend on the old value.
+fn is_plain_write(command: &ParsedCommand<'_>) -> bool {
     let ParsedCommand { resolved, args } = *command;
     let is_ttl_option = |word: &str| args.get(3).eq_ignore_ascii_case(word.as_bytes());
-    let is_plain_write = match resolved.command.role {
+    match resolved.command.role {
         CommandRole::Set => {
             args.count() == 3 || args.count() == 5 && ["EX", "PX", "EXAT", "PXAT"].into_iter().any(is_ttl_option)
         }
         _ => resolved.command.flags.has(CommandFlags::PLAIN_WRITE),
-    };
-    resolved.command.flags.has(CommandFlags::WRITE) && is_batchable(command) && !is_plain_write
+    }
 }

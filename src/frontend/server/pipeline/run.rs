@@ -8,6 +8,7 @@
 //! | slow, because some keys do not answer | their commands get the error, and the others run again |
 //! | slow for any other reason, or the values are large | the requests stay in the input, and execute without sharing a transaction |
 //! | a size limit of a lone `MGET`, `MSET`, `DEL` or the like | it stays in the input, and runs in parts |
+//! | a limit or `BUSY`, of a lone command under `exactly-once-updates` | it stays in the input, and runs as without that setting |
 //! | `SCRIPT KILL` | the scripts get the error, and the other commands run again |
 
 use std::time::Duration;
@@ -45,6 +46,7 @@ const SLOT_ADVICE: &[u8] =
 /// The result of a run's transaction.
 struct Attempt {
     outcome: TxnOutcome,
+    on_failure: OnFailure,
     /// One for each of [`Run::commands`].
     replies: Vec<u8>,
     /// The class of their error, if the transaction has failed.
@@ -55,6 +57,11 @@ impl Attempt {
     fn error(&self) -> CommandError {
         let reply = split_replies(&self.replies).next().unwrap_or_default();
         CommandError(ErrorReply::from_encoded(self.error.unwrap_or(ErrorClass::OTHER), reply))
+    }
+
+    fn is_repeated_without_txn(&self) -> bool {
+        self.on_failure != OnFailure::Split
+            && matches!(self.outcome, TxnOutcome::Failed(cause) if !self.on_failure.replies(cause))
     }
 
     /// Adds to the error of a command such as MSET how to do without atomicity, if its size is the cause.
@@ -80,12 +87,11 @@ impl Connection {
         let mut attempt = self.attempt_run(work, run).await?;
         if matches!(attempt.outcome, TxnOutcome::Failed(_) | TxnOutcome::Killed) {
             let first = run.requests[0].parsed(&work.input, &work.spans);
-            if run.units.len() == 1
-                && attempt.outcome == TxnOutcome::Failed(FailureCause::TooLarge)
-                && has_independent_keys(&first)
-            {
-                self.reactor.services.stats.count_command_in_parts();
-                self.run_limits.is_next_in_parts = true;
+            if attempt.is_repeated_without_txn() {
+                if attempt.on_failure == OnFailure::RunInParts {
+                    self.reactor.services.stats.count_command_in_parts();
+                }
+                self.run_limits.is_next_without_txn = true;
                 self.session.script_trace = None;
                 return Ok(());
             } else if run.units.len() == 1 {
@@ -117,6 +123,7 @@ impl Connection {
         if writes && was_paused && self.is_closed(work).await {
             return Err(ConnectionClosed);
         }
+        let on_failure = self.on_failure_of(work, run);
         let settings = self.session.settings();
         let read = self.session.levels.read().0;
         let write = if writes { self.session.levels.write().0 } else { ConsistencyLevel::Quorum };
@@ -134,18 +141,10 @@ impl Connection {
             is_isolated: false,
             is_counted: true,
         };
-        let may_run_in_parts = matches!(&run.requests[..], [_]) && commands.iter().any(has_independent_keys);
-        let on_failure = if may_run_in_parts {
-            OnFailure::RunInParts
-        } else if run.was_killed {
-            OnFailure::Reply
-        } else {
-            OnFailure::Split
-        };
         let outcome = match reactor.prepare_run(exec.session.database, &commands, read).await {
             Ok(()) => Box::pin(reactor.run_pipelined(&mut exec, &commands, &run.unit_starts(), on_failure)).await,
             Err((error, cause)) => {
-                exec.is_counted = commands.len() == 1 && !(may_run_in_parts && cause == FailureCause::TooLarge);
+                exec.is_counted = commands.len() == 1 && (on_failure == OnFailure::Split || on_failure.replies(cause));
                 commands.iter().for_each(|command| exec.refuse(command, &error));
                 TxnOutcome::Failed(cause)
             }
@@ -157,7 +156,21 @@ impl Connection {
         work.batch.discard_from(0);
         work.batch.set_levels(ConsistencyLevels { read, write });
         work.batch.record_written(writes && matches!(outcome, TxnOutcome::Done));
-        Ok(Attempt { outcome, replies, error: self.session.last_error })
+        Ok(Attempt { outcome, on_failure, replies, error: self.session.last_error })
+    }
+
+    fn on_failure_of(&self, work: &BufferSet, run: &Run) -> OnFailure {
+        let [only] = &run.requests[..] else {
+            return if run.was_killed { OnFailure::Reply } else { OnFailure::Split };
+        };
+        let command = only.parsed(&work.input, &work.spans);
+        if !self.requires_txn(&command) {
+            OnFailure::RunWithoutTxn
+        } else if has_independent_keys(&command) {
+            OnFailure::RunInParts
+        } else {
+            OnFailure::Split
+        }
     }
 
     /// Follows an attempt that has had no effect. Returns the attempt without the units that are to blame, or `None` if the
@@ -236,7 +249,7 @@ impl Connection {
             return self.attempt_run(work, run).await;
         }
         run.units.iter_mut().filter(|unit| !unit.has_keys()).for_each(|unit| unit.kind = UnitKind::Local);
-        Ok(Attempt { outcome: TxnOutcome::Done, replies: Vec::new(), error: None })
+        Ok(Attempt { outcome: TxnOutcome::Done, on_failure: OnFailure::Reply, replies: Vec::new(), error: None })
     }
 
     /// Records a run for MONITOR and the ACL log, and counts its queued commands. The others are counted by their entries.

@@ -1,5 +1,5 @@
-//! Why a transaction has failed without effect. That decides how a run of a pipeline is split, and whether a multi-key
-//! command runs in parts.
+//! Why a transaction has failed without effect. That decides how a run of a pipeline is split, and whether a lone
+//! command runs without a transaction instead.
 
 use annulus_kv::replica::Failure;
 use annulus_kv::wire::{CommandVerdict, ErrorKind};
@@ -29,12 +29,20 @@ pub(in crate::server) enum OnFailure {
     Split,
     /// Runs its only command key by key if it is too large, and otherwise replies.
     RunInParts,
+    /// Runs its only command without a transaction, unless replicas are missing. It was one only to survive a node's failure,
+    /// so the limits of transactions must not refuse it.
+    RunWithoutTxn,
 }
 
 impl OnFailure {
     /// Whether the client sees the errors. Only then are they counted.
-    pub(super) fn replies(self, cause: FailureCause) -> bool {
-        self == OnFailure::Reply || self == OnFailure::RunInParts && cause != FailureCause::TooLarge
+    pub(in crate::server) fn replies(self, cause: FailureCause) -> bool {
+        match self {
+            OnFailure::Reply => true,
+            OnFailure::Split => false,
+            OnFailure::RunInParts => cause != FailureCause::TooLarge,
+            OnFailure::RunWithoutTxn => cause == FailureCause::Unavailable,
+        }
     }
 }
 

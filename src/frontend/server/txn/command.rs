@@ -1,13 +1,13 @@
 //! Chooses the node and the scope for one atomic command (MSETNX, RENAME, COPY, RESTORE, BITOP, LMOVE, LMPOP, EVAL).
 //!
-//! In a cluster it is a transaction like any other (`route.rs`), except for a pop from one key, which is an update.
+//! In a cluster it is a transaction like any other (`route.rs`). A blocking pop from one key can also be an update, which
+//! is cheaper, but loses its element if the leader fails.
 
 use std::ops::Range;
 use std::slice;
-use std::sync::atomic::Ordering;
 
 use annulus_base::types::{Epoch, NodeNumber};
-use annulus_kv::coordinator::{ExecMode, ForwardRetry};
+use annulus_kv::coordinator::{Cluster, ExecMode, ForwardRetry};
 use annulus_kv::replica::Failure;
 use annulus_kv::wire::CommandVerdict;
 
@@ -18,6 +18,7 @@ use crate::server::pipeline::command::{ExecContext, NO_LIMIT, ParsedCommand, Run
 use crate::server::pipeline::group::has_independent_keys;
 use crate::server::pipeline::receipts::record_forward;
 use crate::server::txn::cause::{FailureCause, OnFailure};
+use crate::server::txn::route::{ClusterTxn, TxnKind};
 use crate::server::txn::runner::{Txn, TxnOutcome, TxnScope};
 
 impl Reactor {
@@ -29,12 +30,11 @@ impl Reactor {
     ) -> CommandVerdict {
         let before = stage.output.len();
         if let Some(cluster) = self.services.coordinator.cluster() {
-            if part.resolved.command.is_single_pop(part.args)
-                && !self.services.admin.tunables().exactly_once_updates.load(Ordering::Relaxed)
-            {
+            if !part.resolved.command.is_single_pop(part.args) {
+                Box::pin(self.run_command_in_cluster(stage, cluster, part)).await;
+            } else if !Box::pin(self.try_pop_as_txn(stage, cluster, part)).await {
                 return Box::pin(self.run_single_pop(stage, part)).await;
             }
-            Box::pin(self.run_command_in_cluster(stage, cluster, part)).await;
         } else {
             let commands = slice::from_ref(part);
             Txn::new(commands, &[], &self.scripting).run(stage, TxnScope::standalone(commands)).await;
@@ -62,6 +62,31 @@ impl Reactor {
         // The client sees the error after all, so it is counted.
         stage.end(before, Some(part.resolved));
         true
+    }
+
+    /// Runs a blocking pop from one key exactly once. Returns `false`, without effect or reply, if it has to be an update instead.
+    async fn try_pop_as_txn(&self, exec: &mut ExecContext<'_>, cluster: &Cluster, command: &ParsedCommand<'_>) -> bool {
+        let levels = exec.session_levels();
+        if !levels.write.is_global_quorum() {
+            return false;
+        }
+        let before = exec.output.len();
+        let first = exec.batch.len();
+        let session_levels = exec.session.levels;
+        if !exec.validate(command) {
+            return true;
+        }
+        let mut txn = ClusterTxn::new(slice::from_ref(command), TxnKind::Command, levels);
+        txn.on_lone_failure = OnFailure::RunWithoutTxn;
+        match self.run_in_cluster(exec, cluster, txn).await {
+            TxnOutcome::Failed(cause) if !txn.on_failure().replies(cause) => {
+                exec.output.truncate(before);
+                exec.batch.discard_from(first);
+                exec.session.levels = session_levels;
+                false
+            }
+            _ => true,
+        }
     }
 
     /// Runs a blocking pop from one key on that key's leader, without a transaction log.

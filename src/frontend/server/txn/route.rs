@@ -66,8 +66,8 @@ pub(super) struct ClusterTxn<'a> {
     /// For each command of a pipeline, whether it begins an execution unit: a `MULTI` block, or a command outside one. Empty
     /// if all commands are one unit.
     pub(super) unit_starts: &'a [bool],
-    /// Whether it is a lone MGET, MSET, DEL or the like.
-    pub(super) may_run_in_parts: bool,
+    /// What follows a failure, unless it is a pipeline that can be split.
+    pub(super) on_lone_failure: OnFailure,
     /// That of its current attempt.
     pub(super) role: LogRole,
 }
@@ -80,7 +80,7 @@ impl<'a> ClusterTxn<'a> {
             levels,
             kind,
             unit_starts: &[],
-            may_run_in_parts: false,
+            on_lone_failure: OnFailure::Reply,
             role: LogRole::Only,
         }
     }
@@ -120,8 +120,7 @@ impl<'a> ClusterTxn<'a> {
     pub(super) fn on_failure(self) -> OnFailure {
         match self.kind {
             TxnKind::Pipeline if self.commands.len() > 1 => OnFailure::Split,
-            _ if self.may_run_in_parts => OnFailure::RunInParts,
-            _ => OnFailure::Reply,
+            _ => self.on_lone_failure,
         }
     }
 
@@ -159,7 +158,7 @@ impl Reactor {
         let kind = if on_failure == OnFailure::Reply { TxnKind::Command } else { TxnKind::Pipeline };
         let mut txn = ClusterTxn {
             unit_starts,
-            may_run_in_parts: on_failure == OnFailure::RunInParts,
+            on_lone_failure: if on_failure == OnFailure::Split { OnFailure::Reply } else { on_failure },
             ..ClusterTxn::new(commands, kind, exec.session_levels())
         };
         if commands.iter().all(|command| command.resolved.command.flags.has(CommandFlags::READONLY)) {
