@@ -181,9 +181,11 @@ pub(crate) enum Feature {
     Pairs,
     /// A backup is open during the other event of a pair.
     Backups,
+    /// The setting `redis-replies`.
+    RedisReplies,
 }
 
-/// All features, by the percentage of seeds that have them.
+/// The features by the percentage of seeds that have them.
 fn frequencies() -> [(u64, &'static [Feature]); 21] {
     use Feature::*;
     [
@@ -230,10 +232,14 @@ fn frequencies() -> [(u64, &'static [Feature]); 21] {
     ]
 }
 
+/// Like [`frequencies`]. These have a generator of their own, so that a further one changes no other draw of a seed.
+const LATER_FREQUENCIES: [(u64, Feature); 1] = [(20, Feature::RedisReplies)];
+
 /// The features that an environment variable names.
 fn named_in(variable: &str) -> Vec<Feature> {
     let find = |name: &str| {
-        let mut all = frequencies().into_iter().flat_map(|(_, features)| features);
+        let later = LATER_FREQUENCIES.iter().map(|(_, feature)| feature);
+        let mut all = frequencies().into_iter().flat_map(|(_, features)| features).chain(later);
         *all.find(|feature| format!("{feature:?}") == name).unwrap_or_else(|| panic!("{variable}: no feature {name}"))
     };
     std::env::var(variable).unwrap_or_default().split_whitespace().map(find).collect()
@@ -283,6 +289,12 @@ impl Mix {
         let mut features = BTreeSet::new();
         for (percent, group) in frequencies() {
             features.extend(group.iter().copied().filter(|_| rng.below(100) < percent));
+        }
+        let mut later_rng = Rng(seed ^ 0x6c61_7465);
+        for (percent, feature) in LATER_FREQUENCIES {
+            if later_rng.below(100) < percent {
+                features.insert(feature);
+            }
         }
         let is_restricted = std::env::var("ANNULUS_CLUSTER_ONLY").is_ok();
         if is_restricted {
@@ -373,6 +385,9 @@ impl Mix {
         }
         if self.has(Feature::ExactlyOnce) {
             settings.push(("exactly-once-updates", "yes"));
+        }
+        if self.has(Feature::RedisReplies) {
+            settings.push(("redis-replies", "yes"));
         }
         if self.nodes >= 5 {
             settings.push(("replicas", self.replicas().to_string().leak()));

@@ -175,3 +175,33 @@ fn a_script_cannot_close_its_connection_with_an_error() {
         assert_eq!(reply, "-TIMEOUT of my own\r\n");
     }
 }
+
+#[test]
+fn with_redis_replies_only_an_error_that_is_due_closes_a_connection() {
+    let mut cluster = start(3, AS_REDIS);
+    kill(&mut cluster, &[1, 2]);
+    cluster.world.advance(SECOND);
+    for (commands, expected) in [
+        ("CLIENT REPLY SKIP\nINCR a\nCLIENT GETNAME\nGET a\nECHO never", "$-1\r\n"),
+        ("ECHO before\nCLIENT REPLY SKIP\nGET a\nGET a\nECHO never", "$6\r\nbefore\r\n"),
+        ("CLIENT REPLY OFF\nINCR a\nMULTI\nINCR a\nEXEC\nCLIENT REPLY ON\nINCR a\nECHO never", "+OK\r\n"),
+    ] {
+        let pending = cluster.converse(0, commands);
+        assert_eq!(cluster.await_reply(&pending).as_deref(), Some(expected), "{commands}");
+    }
+}
+
+#[test]
+fn with_redis_replies_push_messages_arrive_whole_before_the_close() {
+    const MESSAGE: &str = ">3\r\n$7\r\nmessage\r\n$1\r\nc\r\n$12\r\n-TIMEOUT not\r\n";
+    let mut cluster = start(3, AS_REDIS);
+    let blocked = cluster.converse(0, "HELLO 3\nSUBSCRIBE c\nBLPOP list 0\nECHO never");
+    cluster.world.advance(SECOND);
+    kill(&mut cluster, &[1, 2]);
+    cluster.world.advance(SECOND);
+    let publisher = cluster.converse(0, "HELLO 3\nSUBSCRIBE c\nPUBLISH c '-TIMEOUT not'\nGET a\nECHO never");
+    let published = cluster.await_reply(&publisher).unwrap();
+    assert!(published.ends_with(&format!("{MESSAGE}:2\r\n")), "{published}");
+    let received = cluster.await_reply(&blocked).unwrap();
+    assert!(received.ends_with(MESSAGE), "{received}");
+}

@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use annulus_kv::wire::ErrorClass;
 use annulus_resp::split_replies;
 
-use crate::command::{CommandFlags, CommandRole, EXEC_ABORT_PREFIX};
+use crate::command::{Command, CommandFlags, CommandRole, EXEC_ABORT_PREFIX};
 use crate::server::buffer_pool::{BufferSet, RequestEntry, RequestStep};
 use crate::server::connection::Connection;
 
@@ -75,6 +75,7 @@ fn outage_error<'a>(entry: &RequestEntry, reply: &'a [u8]) -> Option<&'a [u8]> {
 fn has_no_effect(entry: &RequestEntry) -> bool {
     matches!(entry.step, RequestStep::Queued)
         || entry.step.command().is_some_and(|resolved| {
-            resolved.command.flags.has(CommandFlags::READONLY) || resolved.command.role == CommandRole::Multi
+            let Command { flags, role, .. } = resolved.command;
+            flags.has(CommandFlags::READONLY) || flags.has(CommandFlags::CONSTANT) || *role == CommandRole::Multi
         })
 }

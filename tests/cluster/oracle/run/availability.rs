@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use annulus::types::{PartitionLayout, hash_slot};
 
 use crate::oracle::clients::Round;
-use crate::oracle::history::{Command, Operation, PADDING};
+use crate::oracle::history::{Command, NEVER, Operation, PADDING};
 use crate::oracle::impairments::{Conditions, Impairment};
+use crate::oracle::mix::Feature;
 use crate::oracle::run::Run;
 use crate::oracle::run::replicas::names_node;
 
@@ -26,7 +27,8 @@ impl Run {
         let recent = round.history.borrow()[round.judged.replace(length)..length].to_vec();
         for operation in recent.iter().filter(|operation| operation.outcome.is_failure()) {
             let conditions = self.impairments.during(operation);
-            if !conditions.excuse(operation) && self.has_majorities(round, &conditions) {
+            let is_excused = conditions.excuse(operation) || self.is_closed_by_other(operation, &recent);
+            if !is_excused && self.has_majorities(round, &conditions) {
                 let lines = Vec::from_iter(recent.iter().map(Operation::to_string)).join("\n");
                 let problem = format!(
                     "a command has failed despite a sound majority:\n{operation}\nunder {conditions:?}\n{lines}"
@@ -34,6 +36,14 @@ impl Run {
                 self.fail(&problem.replace(PADDING, ""));
             }
         }
+    }
+
+    /// Whether `operation` has lost its reply because `redis-replies` has closed its connection at another request, which may fail.
+    fn is_closed_by_other(&self, operation: &Operation, recent: &[Operation]) -> bool {
+        let is_unanswered = |other: &Operation| other.connection == operation.connection && other.return_ms == NEVER;
+        self.mix.has(Feature::RedisReplies)
+            && is_unanswered(operation)
+            && recent.iter().any(|other| is_unanswered(other) && self.impairments.during(other).excuse(other))
     }
 
     /// Whether the voters and all keys of the round had a sound majority. A command also depends on the keys of its
