@@ -13,13 +13,15 @@ import pathlib
 import signal
 import sys
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-URL = f"redis://127.0.0.1:{os.environ['JOBS_PORT']}/{os.environ['JOBS_DATABASE']}"
+HOST, PORT = os.environ["JOBS_HOST"], int(os.environ["JOBS_PORT"])
+URL = f"redis://{HOST}:{PORT}/{os.environ['JOBS_DATABASE']}"
+USES_DEFAULTS = "JOBS_DEFAULTS" in os.environ
 SENTINELS = [("127.0.0.1", int(port)) for port in os.environ.get("JOBS_SENTINELS", "").split(",") if port]
 
 
@@ -34,14 +36,21 @@ def job(number: int) -> None:
     log("done", number)
 
 
+@contextlib.contextmanager
+def logging_errors() -> Iterator[None]:
+    """Records an exception, and goes on."""
+    try:
+        yield
+    except Exception:  # each library has its own errors
+        traceback.print_exc(limit=0)
+        log("error", 0)
+
+
 def produce(enqueue: Callable[[int], object]) -> None:
     """Queues a job for each number on the input. One that fails is not repeated."""
     for number in map(int, sys.stdin):
-        try:
+        with logging_errors():
             enqueue(number)
-        except Exception:  # each library has its own errors
-            traceback.print_exc(limit=0)
-        else:
             log("queued", number)
 
 
@@ -57,7 +66,7 @@ def celery(mode: str) -> None:
     if mode == "produce":
         produce(task.delay)
     elif mode == "work":
-        app.worker_main(["worker", "--pool=solo", "--without-mingle"])
+        app.worker_main(["worker", *([f"--hostname={os.getpid()}"] if USES_DEFAULTS else ["--pool=solo", "--without-mingle"])])
     else:
         for entry in redis.Redis.from_url(URL).hvals("unacked"):
             [number], *_ = json.loads(base64.b64decode(json.loads(entry)[0]["body"]))
@@ -116,5 +125,49 @@ def redis_py(mode: str) -> None:
             job(int(client.blpop("redis-py")[1]))
 
 
+def use_keys(client: redis.Redis | redis.RedisCluster, key: str) -> None:
+    """Sends each kind of write to keys that are new, and raises unless each has taken effect once."""
+    replies = [
+        client.set(key, 1), client.incr(key), client.get(key),
+        *client.pipeline().incr(key).expire(key, 600).execute(),
+        *client.pipeline(transaction=False).set(f"{key}:a", 1).set(f"{key}:b", 1).execute(),
+        client.delete(f"{key}:a"),
+    ]
+    if replies != [True, 2, b"2", 3, True, True, True, 1]:
+        raise ValueError(f"the replies for {key} are {replies}")
+
+
+def redis_py_plain(mode: str) -> None:
+    """A list as a queue, with further commands for each job."""
+    client = redis.Redis(HOST, PORT)
+    if mode == "produce":
+        produce(lambda number: (use_keys(client, f"redis-py-plain:{number}"), client.rpush("{celery}redis-py-plain", number)))
+        return
+    while True:
+        with logging_errors():
+            if popped := client.blpop("{celery}redis-py-plain", 1):
+                job(int(popped[1]))
+
+
+def redis_py_cluster(mode: str) -> None:
+    """The same for the cluster client. Its own node may fail, so it moves each job to a second list."""
+    client = redis.RedisCluster(HOST, PORT)
+    queue, taken = "{celery}redis-py-cluster", "{celery}redis-py-cluster:taken"
+    if mode == "produce":
+        produce(lambda number: (use_keys(client, f"redis-py-cluster:{number}"), client.rpush(queue, number)))
+    elif mode == "held":
+        for number in client.lrange(taken, 0, -1):
+            log("held", int(number))
+    while mode == "work":
+        with logging_errors():
+            if number := client.blmove(queue, taken, 1):
+                job(int(number))
+
+
+LIBRARIES = {
+    "celery": celery, "rq": rq, "dramatiq": dramatiq, "huey": huey,
+    "redis-py": redis_py, "redis-py-plain": redis_py_plain, "redis-py-cluster": redis_py_cluster,
+}
+
 if __name__ == "__main__":
-    {"celery": celery, "rq": rq, "dramatiq": dramatiq, "huey": huey, "redis-py": redis_py}[sys.argv[1]](sys.argv[2])
+    LIBRARIES[sys.argv[1]](sys.argv[2])

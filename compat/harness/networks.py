@@ -16,6 +16,8 @@ MOVED = "COMPAT_NETWORK"
 BRIDGE = "town"
 NUMBERS = itertools.count(2)
 START_SECONDS = 10
+# No device has this address. Packets to it vanish, whereas a missing route would give their sender an error.
+NOWHERE = "02:00:00:00:00:02"
 
 
 def ip(*words: str) -> None:
@@ -84,6 +86,16 @@ class Network:
     def join(self) -> None:
         """What was cut goes through again."""
         ip("link", "set", self.link, "up")
+
+    def cut_from(self, other: "Network") -> None:
+        """From now on the packets between these two are lost."""
+        for source, target in ((self, other), (other, self)):
+            subprocess.run([*source.inside(), "ip", "neighbour", "replace", target.address, "lladdr", NOWHERE, "dev", "eth0"], check=True)
+
+    def join_with(self, other: "Network") -> None:
+        """Undoes `cut_from`."""
+        for source, target in ((self, other), (other, self)):
+            subprocess.run([*source.inside(), "ip", "neighbour", "delete", target.address, "dev", "eth0"], check=True)
 
     def end(self) -> None:
         """The network is gone once its last process is."""

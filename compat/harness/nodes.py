@@ -26,14 +26,16 @@ class Node(ClusterMember):
 
 
 @contextlib.contextmanager
-def running_nodes(directory: pathlib.Path, count: int, is_reference: bool, options: Sequence[str] = ()) -> Iterator[list[Server]]:
+def running_nodes(
+    directory: pathlib.Path, count: int, is_reference: bool, options: Sequence[str] = (), kind: type[Node] = Node
+) -> Iterator[list[Server]]:
     """Runs `count` nodes until the block ends, or as the reference one real Redis that fsyncs before each reply."""
     if is_reference:
         nodes: list[Server] = [Redis(directory / "redis", "sync")]
     else:
         build_annulus()
-        founder = Node(directory / "node-1", count, None)
-        nodes = [founder, *(Node(directory / f"node-{number}", count, founder) for number in range(2, count + 1))]
+        founder = kind(directory / "node-1", count, None)
+        nodes = [founder, *(kind(directory / f"node-{number}", count, founder) for number in range(2, count + 1))]
     try:
         for node in nodes:
             node.options += options
@@ -55,7 +57,7 @@ def wait_until_whole(nodes: list[Server]) -> None:
     """Waits until each node has the protocol level of its release, and can write to all replicas."""
     deadline = time.monotonic() + START_SECONDS
     for node in nodes:
-        with contextlib.closing(Connection(node.port)) as connection:
+        with contextlib.closing(Connection(node.port, host=node.host)) as connection:
             connection.call("CONSISTENCY", "WRITE", "ALL")
             while not has_own_level(connection) or connection.call("SET", "whole", 1)[0] != "+":
                 if time.monotonic() > deadline:
