@@ -29,7 +29,7 @@ use crate::coordinator::leader::health::ClusterHealth;
 use crate::coordinator::quarantine::{Quarantine, SharedQuarantine};
 use crate::grace::MAX_REQUEST_TIMEOUT;
 use crate::hints::HintStore;
-use crate::peer::{CallContext, CallError, Responsiveness};
+use crate::peer::{CallContext, CallError, Inbound, Responsiveness};
 use crate::repair::RepairTransport;
 use crate::replica::Failure;
 use crate::wire::{KeyIndexesFn, PeerMessage};
@@ -49,8 +49,8 @@ pub trait Members: Send + Sync {
     fn is_connecting_back(&self, _node: NodeNumber) -> bool {
         false
     }
-    /// The process of `node` that has last connected to this node.
-    fn last_inbound(&self, _node: NodeNumber) -> Option<Incarnation> {
+    /// The last connection of `node` to this node.
+    fn last_inbound(&self, _node: NodeNumber) -> Option<Inbound> {
         None
     }
     /// Sends a request. The returned future fails at the deadline at the latest, unless the message is timed by progress.

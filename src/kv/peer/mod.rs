@@ -64,7 +64,7 @@ pub use identity::{LocalIdentity, PeerIdentity, RemoteNode};
 pub(crate) use latency::LatencyHistogram;
 pub use options::Options;
 pub use pacing::Pacing;
-pub use peer::{Peer, PeerParts, PeerStatus, PeerTarget};
+pub use peer::{Inbound, Peer, PeerParts, PeerStatus, PeerTarget};
 pub use peers::Peers;
 pub use responsiveness::Responsiveness;
 pub use security::{ClusterSecrets, PeerSecurity, PeerTls};

@@ -80,6 +80,15 @@ impl PeerStatus {
     }
 }
 
+/// A connection that a peer has made to this node.
+#[derive(Clone, Copy, Debug)]
+pub struct Inbound {
+    /// The peer's process.
+    pub incarnation: Option<Incarnation>,
+    /// When its handshake ended.
+    pub at: Instant,
+}
+
 /// A node that this one sends requests to. Dropping it closes the connection and fails its requests.
 pub struct Peer {
     shared: Arc<Shared>,
@@ -92,8 +101,7 @@ struct Shared {
     connection: Mutex<ConnectionState>,
     /// Whether the peer has connected to this node since this node started connecting to it.
     has_inbound: AtomicBool,
-    /// The process that has last done so.
-    last_inbound: Mutex<Option<Incarnation>>,
+    last_inbound: Mutex<Option<Inbound>>,
     /// Whether the peer has connected to this node, and the connection back is still being attempted.
     is_connecting_back: AtomicBool,
     /// Cuts the backoff delay short.
@@ -164,7 +172,7 @@ impl Peer {
 
     /// Records that the peer has connected to this node. It is evidently up, so the backoff delay is skipped.
     pub(crate) fn on_inbound(&self, incarnation: Option<Incarnation>) {
-        *self.shared.last_inbound.lock() = incarnation;
+        *self.shared.last_inbound.lock() = Some(Inbound { incarnation, at: Instant::now() });
         self.shared.has_inbound.store(true, Ordering::Relaxed);
         // Set before the check, because another thread may be completing the connection.
         self.shared.is_connecting_back.store(true, Ordering::Relaxed);
@@ -172,9 +180,9 @@ impl Peer {
         self.shared.reconnect.notify_one();
     }
 
-    /// The peer's process that has last connected to this node.
+    /// The peer's last connection to this node.
     #[must_use]
-    pub fn last_inbound(&self) -> Option<Incarnation> {
+    pub fn last_inbound(&self) -> Option<Inbound> {
         *self.shared.last_inbound.lock()
     }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use annulus_base::types::{DATABASES, Database, Epoch, Incarnation, NodeNumber, PartitionId};
 use annulus_kv::coordinator::{ExternalFuture, Members, PendingResponse};
 use annulus_kv::gossip::Gossip;
-use annulus_kv::peer::{CallContext, CallError, Peer, Peers, Responsiveness};
+use annulus_kv::peer::{CallContext, CallError, Inbound, Peer, Peers, Responsiveness};
 use annulus_kv::topology::Agreement;
 use annulus_kv::wire::PeerMessage;
 use annulus_model::causality::Time;
@@ -89,7 +89,7 @@ impl Members for ClusterMembers {
         self.peer(node).is_some_and(|peer| peer.is_connecting_back())
     }
 
-    fn last_inbound(&self, node: NodeNumber) -> Option<Incarnation> {
+    fn last_inbound(&self, node: NodeNumber) -> Option<Inbound> {
         self.peer(node)?.last_inbound()
     }
 

@@ -360,3 +360,30 @@ fn full_disks_refuse_no_more_updates_as_transactions() {
     assert_eq!(on_leaders[commands.len() - 1].1, "-MISCONF");
     assert_eq!(as_txns, on_leaders);
 }
+
+/// After a cut, a leader reaches the client's node before it reaches a majority.
+#[test]
+fn returning_leader_fails_no_command() {
+    let mut cluster = Cluster::with_nodes(5, 5363, EXACTLY_ONCE);
+    cluster.world.advance(SETTLE_TIME);
+    let replicas = preference_list(&mut cluster, KEY_IN_FIRST_SLOT);
+    let leader = replicas[0];
+    let origin = (0..5).find(|node| !replicas.contains(node)).unwrap();
+    cluster.isolate(leader);
+    cluster.world.advance(10 * SECOND);
+    cluster.inject(Fault::Heal);
+    for other in (0..5).filter(|node| ![leader, origin].contains(node)) {
+        cluster.inject(Fault::Delay(leader, other, 100));
+    }
+    let mut calls = Vec::new();
+    for number in 0..100 {
+        let key = format!("{{{KEY_IN_FIRST_SLOT}}}{number}");
+        for command in [format!("GET {key}"), format!("INCR {key}"), format!("MSET {key}a 1 other{number} 1")] {
+            calls.push((cluster.send(origin, &command), command));
+        }
+        cluster.world.advance(50 * MS);
+    }
+    let replies = calls.iter().map(|(pending, command)| (command, cluster.await_reply(pending).unwrap()));
+    let errors = Vec::from_iter(replies.filter(|(_, reply)| reply.starts_with('-')));
+    assert!(errors.is_empty(), "{errors:#?}");
+}

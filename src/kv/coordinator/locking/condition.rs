@@ -94,7 +94,7 @@ impl Condition {
     /// can have expired.
     fn is_recent(&self, txns: &Transactions, request: &LockRequest<'_>) -> bool {
         let age_ms = txns.replica.clock().hlc_now().wall_ms().saturating_sub(Time(self.begun).wall_ms());
-        let process = txns.cluster.members().last_inbound(request.sequence.ballot.node());
+        let process = txns.cluster.members().last_inbound(request.sequence.ballot.node()).and_then(|it| it.incarnation);
         u128::from(age_ms) < txns.cluster.options().timeout.as_millis()
             && process.is_none_or(|process| Some(process) == self.incarnation)
     }

@@ -129,7 +129,7 @@ impl DcView<'_> {
         if self.rules.max_nodes > 0 { least.min(self.rules.max_nodes) } else { least }
     }
 
-    /// The number of nodes that `load` calls for. Spare nodes add disk space, but no capacity for writes, because they make
+    /// The number of nodes that `load` calls for. Spare nodes add disk space, but little capacity for writes, because they make
     /// the batches of every group smaller. A busy data centre therefore completes a group.
     fn nodes_to_add(&self, load: &DcLoad) -> u32 {
         let step = if self.topology.is_grouped() && load.is_busy() { self.replicas() } else { 1 };

@@ -44,7 +44,9 @@ impl LockingTxn {
             }
             // Only the origin of a forwarded attempt has other links.
             _ if self.id.is_none() => false,
-            Failure::Unavailable(_) => cluster.has_cut_links() && !txns.is_log_leader(self.log),
+            Failure::Unavailable(_) => {
+                cluster.has_cut_links() && !txns.is_log_leader(self.log) || self.has_origin_just_connected(cluster)
+            }
             // Cut links are reported only a little later.
             _ if failure.is_timeout() => {
                 self.has_missed_release(txns)
@@ -53,6 +55,12 @@ impl LockingTxn {
             _ => false,
         };
         LockError::Failed(if has_substitute { Failure::NotFirst } else { failure })
+    }
+
+    /// After a cut, the other links may need a moment to return, or to be reported as cut.
+    fn has_origin_just_connected(&self, cluster: &Cluster) -> bool {
+        let inbound = self.id.and_then(|id| cluster.members().last_inbound(id.origin));
+        inbound.is_some_and(|inbound| inbound.at.elapsed() < cluster.options().timeout / 2)
     }
 
     /// Whether this replica keeps one of the keys locked for a batch that its executor, when asked, no longer runs.
