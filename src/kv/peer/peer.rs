@@ -104,7 +104,7 @@ struct Shared {
     last_inbound: Mutex<Option<Inbound>>,
     /// Whether the peer has connected to this node, and the connection back is still being attempted.
     is_connecting_back: AtomicBool,
-    /// Cuts the backoff delay short.
+    /// Cuts the backoff delay short, or an attempt that takes long.
     reconnect: Notify,
 }
 
@@ -177,6 +177,11 @@ impl Peer {
         // Set before the check, because another thread may be completing the connection.
         self.shared.is_connecting_back.store(true, Ordering::Relaxed);
         self.shared.is_connecting_back.fetch_and(!self.is_connected(), Ordering::Relaxed);
+        self.reconnect();
+    }
+
+    /// Connects without delay, unless connected, because the peer is known to be up.
+    pub fn reconnect(&self) {
         self.shared.reconnect.notify_one();
     }
 
@@ -298,7 +303,17 @@ async fn keep_connected(parts: &PeerParts, shared: &Shared) {
     let mut backoff = ReconnectBackoff::new(&parts.options);
     loop {
         let is_connecting_back = shared.is_connecting_back.load(Ordering::Relaxed);
-        match connect(parts, shared.target).await {
+        // After a cut, an attempt whose packets were lost would hold up the next until its timeout.
+        let is_outdated = async {
+            sleep(parts.options.connect_timeout / 4).await;
+            shared.reconnect.notified().await;
+        };
+        let attempt = tokio::select! {
+            biased;
+            attempt = connect(parts, shared.target) => attempt,
+            () = is_outdated => continue,
+        };
+        match attempt {
             Ok((stream, remote)) => {
                 let since = Instant::now();
                 // The responder to a node without a cluster may have proved nothing.

@@ -27,7 +27,11 @@ impl GossipListener for NodeAdmin {
 
     fn on_event(&self, event: &GossipEvent) {
         match event {
-            GossipEvent::Reachable { .. } | GossipEvent::Back { .. } => self.deliver_hints(),
+            GossipEvent::Reachable { .. } => self.deliver_hints(),
+            GossipEvent::Back { node } => {
+                self.peers.get(node).iter().for_each(|peer| peer.reconnect());
+                self.deliver_hints();
+            }
             GossipEvent::DuplicateId { .. } => self.stop_as_duplicate(),
             // No action is needed: requests to such a node fail by themselves, and no data moves because of it.
             GossipEvent::Down { .. } | GossipEvent::NoPassword { .. } => {}

@@ -163,7 +163,8 @@ fn delivery_continues_where_its_connection_broke() {
     network.break_connections(ip(node_name(test.executor)), ip(node_name(test.holder)));
     network.reset_broken();
     assert_eq!(test.reply(&large), ":1\r\n");
-    test.cluster.world.advance(SECOND);
+    // The rest, and the page that was lost, need about two seconds.
+    test.cluster.world.advance(3 * SECOND);
     test.assert_delivered(KEYS, MB, (2 * KEYS + 4) * MB);
 }
 

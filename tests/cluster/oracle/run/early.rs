@@ -72,7 +72,13 @@ impl Run {
     }
 
     fn interrupt_commit(&mut self, Roles { executor, near, far }: Roles) {
-        let kind = self.rng.below(4);
+        let kind = self.rng.below(5);
+        if kind == 4 {
+            // The executor still learns of the commit, but its release is lost, and nobody can take over.
+            let cuts = [Fault::CutOneWay(executor, near), Fault::CutOneWay(executor, far), Fault::Cut(near, far)];
+            cuts.into_iter().for_each(|cut| self.cluster.inject(cut));
+            return self.advance_up_to(3000);
+        }
         if kind == 0 {
             // The executor waits in vain for answers, while the others take over or not.
             self.cluster.world.log(&format!("{} hears nothing", node_name(executor)));
@@ -91,7 +97,7 @@ impl Run {
         self.cluster.inject(Fault::Start(executor));
     }
 
-    /// Reads the written key, and then both through a majority that lacks one of the replicas.
+    /// Reads the written key, and then both mostly through a majority that lacks one of the replicas.
     fn read_without_one(&mut self, round: &Rc<Round>, keys: &[String], Roles { executor, near, far }: Roles) {
         let reads = [1, 0].map(|key| Request::parse(Form::Plain, &format!("GET {}", keys[key])));
         if self.rng.one_in(2) {
@@ -99,10 +105,10 @@ impl Run {
             self.advance_up_to(1500);
         }
         self.cluster.inject(Fault::Heal);
-        let absent = self.rng.pick(&[near, near, executor]);
-        self.cluster.isolate(absent);
+        let absent = self.rng.pick(&[Some(near), Some(near), Some(executor), None]);
+        absent.into_iter().for_each(|node| self.cluster.isolate(node));
         for _ in 0..20 {
-            let node = if absent == executor { near } else { self.rng.pick(&[executor, far]) };
+            let node = self.rng.pick(&if absent == Some(near) { [executor, far] } else { [near, far] });
             self.spawn(Rc::clone(round).try_all(node_name(node), reads.to_vec()));
             self.advance_up_to(40);
         }

@@ -60,7 +60,7 @@ impl LockingTxn {
     /// After a cut, the other links may need a moment to return, or to be reported as cut.
     fn has_origin_just_connected(&self, cluster: &Cluster) -> bool {
         let inbound = self.id.and_then(|id| cluster.members().last_inbound(id.origin));
-        inbound.is_some_and(|inbound| inbound.at.elapsed() < cluster.options().timeout / 2)
+        inbound.is_some_and(|inbound| inbound.at.elapsed() < cluster.options().timeout)
     }
 
     /// Whether this replica keeps one of the keys locked for a batch that its executor, when asked, no longer runs.
