@@ -83,17 +83,21 @@ impl Topology {
     /// the list. A node's own setting does not count, because all must choose the same leader.
     #[must_use]
     pub fn preferred_leaders(&self) -> Vec<NodeNumber> {
-        if self.metadata().contains_key(ONE_LEADER_KEY)
-            && self.is_grouped()
-            && let Some([first, _, _]) = self.partitions.first().map(|placement| &placement.replicas[..])
-            && self.replica_sets() == 1
-        {
-            return vec![first.node; self.partitions.len()];
+        if let Some(leader) = self.sole_leader() {
+            return vec![leader; self.partitions.len()];
         }
         match self.metadata().get(CLUSTER_MODE_KEY).is_some_and(|value| value.ends_with(b" no")) {
             true => self.preferred_coordinators(),
             false => Vec::new(),
         }
+    }
+
+    /// The node that should lead all partitions, if the same three nodes store them.
+    #[must_use]
+    pub fn sole_leader(&self) -> Option<NodeNumber> {
+        let [first, _, _] = &self.partitions.first()?.replicas[..] else { return None };
+        (self.metadata().contains_key(ONE_LEADER_KEY) && self.is_grouped() && self.replica_sets() == 1)
+            .then_some(first.node)
     }
 
     /// The change that lets one node lead a cluster of three, unless it has been made. Release 0.4.0 would choose other leaders.

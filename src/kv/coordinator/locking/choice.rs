@@ -47,12 +47,14 @@ fn shared_logs(topology: &Topology) -> Vec<PartitionId> {
         nodes.sort_unstable();
         nodes
     };
+    let sole_leader = topology.sole_leader();
     let mut first = BTreeMap::new();
     let log = |(partition, placement): (PartitionId, &PartitionPlacement)| {
         // Replicas queue that log behind other logs' locks, so no other partition shares it.
         let is_apart = partition == LEVEL_1_GLOBAL_LOG;
-        let group =
-            (is_apart, placement.nodes().next(), sorted(&placement.replicas), placement.next.as_ref().map(sorted));
+        // A sole leader has two logs. One would keep it to one core, and more would wait for each other's fsyncs.
+        let leader = sole_leader.map_or((placement.nodes().next(), 0), |node| (Some(node), partition.0 % 2));
+        let group = (is_apart, leader, sorted(&placement.replicas), placement.next.as_ref().map(sorted));
         *first.entry(group).or_insert(partition)
     };
     (0..).map(PartitionId).zip(topology.partitions()).map(log).collect()
