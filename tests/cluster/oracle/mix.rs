@@ -231,12 +231,12 @@ fn frequencies() -> [(u64, &'static [Feature]); 21] {
         (50, &[Bitmaps, Pairs]),
         (20, &[FileDamage]),
         (100, &[Availability]),
-        (0, &[Backups, EarlyCommits]),
+        (0, &[Backups]),
     ]
 }
 
 /// Like [`frequencies`]. These have a generator of their own, so that a further one changes no other draw of a seed.
-const LATER_FREQUENCIES: [(u64, Feature); 1] = [(20, Feature::RedisReplies)];
+const LATER_FREQUENCIES: [(u64, Feature); 2] = [(20, Feature::RedisReplies), (50, Feature::EarlyCommits)];
 
 /// The features that an environment variable names.
 fn named_in(variable: &str) -> Vec<Feature> {
