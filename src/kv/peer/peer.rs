@@ -303,7 +303,8 @@ async fn keep_connected(parts: &PeerParts, shared: &Shared) {
     let mut backoff = ReconnectBackoff::new(&parts.options);
     loop {
         let is_connecting_back = shared.is_connecting_back.load(Ordering::Relaxed);
-        // After a cut, an attempt whose packets were lost would hold up the next until its timeout.
+        // After a cut, an attempt whose packets were lost would hold up the next until its timeout. Its replacement runs to
+        // the end, or two distant nodes would keep cancelling each other's handshakes.
         let is_outdated = async {
             sleep(parts.options.connect_timeout / 4).await;
             shared.reconnect.notified().await;
@@ -311,7 +312,7 @@ async fn keep_connected(parts: &PeerParts, shared: &Shared) {
         let attempt = tokio::select! {
             biased;
             attempt = connect(parts, shared.target) => attempt,
-            () = is_outdated => continue,
+            () = is_outdated => connect(parts, shared.target).await,
         };
         match attempt {
             Ok((stream, remote)) => {

@@ -17,6 +17,7 @@ use crate::sim::faults::{Fault, Rng, node_name};
 use crate::sim::machine::{CrashKind, PauseKind};
 use crate::sim::net::ip;
 use crate::sim::raw_replies;
+use crate::sim::trio::preference_list;
 use crate::sim::world::Host;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -308,4 +309,18 @@ fn slow_disk_is_preferred_to_a_hung_one() {
             assert!(reply.ends_with(":1\r\n:1\r\n"), "through node {node}: {reply}");
         }
     }
+}
+
+/// Each step of its takeover needs an fsync, and together they outlast the request timeout before the disk is reported.
+#[test]
+fn leader_that_returns_with_a_slow_disk_fails_no_command_of_the_others() {
+    let mut test = Test::new(3, 9420, &[("placement", "groups"), ("exactly-once-updates", "yes")]);
+    let leader = preference_list(&mut test.cluster, "key")[0];
+    test.cluster.inject(Fault::Pause(leader, PauseKind::Process));
+    test.cluster.world.advance(3 * SECOND);
+    test.set_latency(leader, OperationKind::Sync, 400);
+    test.cluster.inject(Fault::GoOn(leader));
+    test.cluster.world.advance(10 * SECOND);
+    test.calls.borrow_mut().retain(|(node, _), _| *node != leader);
+    assert_eq!(test.run(Duration::ZERO).len(), 2 * COMMANDS.len());
 }

@@ -234,3 +234,19 @@ fn log_on_a_hung_disk_times_out_although_its_link_is_busy() {
         assert!(reply.starts_with("-TIMEOUT"), "{reply}");
     }
 }
+
+/// Each node's handshake takes so long that the other's arrives in the middle of it.
+#[test]
+fn distant_nodes_reconnect() {
+    let mut cluster = Cluster::with_nodes(3, 6810, &[]);
+    let pairs = [(0, 1), (0, 2), (1, 2)];
+    pairs.into_iter().for_each(|(one, other)| cluster.inject(Fault::Delay(one, other, 160)));
+    cluster.world.advance(SETTLE_TIME);
+    for (one, other) in pairs.map(|(one, other)| (ip(node_name(one)), ip(node_name(other)))) {
+        cluster.world.network.break_connections(one, other);
+        cluster.world.network.break_connections(other, one);
+    }
+    cluster.world.network.reset_broken();
+    cluster.world.advance(5 * SECOND);
+    (0..3).for_each(|node| assert_eq!(cluster.ask_at(node, "ALL", "SET key 1"), "+OK\r\n"));
+}

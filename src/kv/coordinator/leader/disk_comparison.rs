@@ -13,7 +13,7 @@ use annulus_model::membership::ProtocolLevel;
 use annulus_storage::{DiskProbe, Durability, Engine};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::coordinator::cluster::Cluster;
 use crate::coordinator::leader::link_check::PROBE_INTERVAL;
@@ -78,6 +78,9 @@ impl DiskComparison {
         let is_suspect = has_waited || self.slow_rounds > 0 || self.is_reported();
         let latency = if is_suspect { leader.latency_if_slower(self.is_reported()).await } else { None };
         let was_reported = self.is_reported();
+        if latency.is_some() && !was_reported {
+            *leader.health.last_slow_round.lock() = Some(Instant::now());
+        }
         self.record(latency.is_some());
         if let Some(DiskLatency { sync, read }) = latency
             && self.is_reported()
@@ -111,6 +114,11 @@ impl DiskComparison {
 }
 
 impl Leader {
+    /// When this node has last found its disk slower while it was not yet avoided. Commands that wait for it can run once it is.
+    pub(in crate::coordinator) fn slow_disk_progress(&self) -> Option<Instant> {
+        *self.health.last_slow_round.lock()
+    }
+
     /// The latency of this node's disk, if it is slower than most of the compared ones.
     async fn latency_if_slower(&self, is_reported: bool) -> Option<DiskLatency> {
         let replicas = nearest_replicas(&self.cluster);

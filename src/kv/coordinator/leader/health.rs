@@ -136,6 +136,8 @@ pub(super) struct HealthState {
     refusal: Mutex<Option<DiskState>>,
     /// The result of the comparison with other disks.
     is_slower: AtomicBool,
+    /// When that comparison has last come closer to a report.
+    pub(super) last_slow_round: Mutex<Option<Instant>>,
     pub(super) probe: SharedProbe,
     is_suppressed: AtomicBool,
 }

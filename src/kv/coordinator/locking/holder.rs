@@ -163,7 +163,8 @@ impl HolderReport {
 }
 
 impl Transactions {
-    /// Describes the oldest of the locks on this node, and says when a batch, a catch-up or a write stall has last made progress for the keys.
+    /// Describes the oldest of the locks on this node, and says when a batch, a catch-up, a write stall or the detection of a slow disk
+    /// has last made progress for the keys.
     pub(super) fn local_holder(&self, query: &HolderQuery) -> HolderReport {
         let cluster = &self.cluster;
         let locks = self.replica.locks();
@@ -184,7 +185,7 @@ impl Transactions {
             None => locks.last_release(None, query.own_log),
         };
         let progress = blockers.iter().filter_map(|it| *it.progress.lock()).chain(other_work).max();
-        let progress = progress.max(cluster.stall_progress());
+        let progress = progress.max(cluster.stall_progress()).max(self.leader.slow_disk_progress());
         HolderReport { holder, idle: progress.map(|progress| progress.elapsed()), is_open: false }
     }
 
