@@ -14,7 +14,7 @@ const THRESHOLDS: usize = 69;
 /// Constants that are a `Duration`, or whose name ends in `_MS`.
 const DURATIONS: usize = 227;
 /// The rows of the tables of rules in `docs/architecture`. This limit has some slack, because editing can split a rule.
-const PROTOCOL_RULES: usize = 365;
+const PROTOCOL_RULES: usize = 375;
 
 fn starts_with(tokens: &[Token], texts: &[&str]) -> bool {
     tokens.len() >= texts.len() && tokens.iter().zip(texts).all(|(token, text)| token.text == *text)

@@ -431,11 +431,7 @@ topics! {
             &[],
             "Writes of a transaction log by this node. Each commits all transactions that were waiting."
         );
-        TXN_EARLY = counter(
-            "annulus_transaction_early_commits_total",
-            &[],
-            "Batches of transactions that this node committed in one round trip."
-        );
+        TXN_EARLY = counter("annulus_transaction_early_commits_total", &[], "Batches committed in one round trip.");
         TXN_GIVEN_UP = counter(
             "annulus_transaction_early_failures_total",
             &[],
@@ -778,11 +774,7 @@ topics! {
             "Quantiles of command execution time since startup or CONFIG RESETSTAT. They cannot be aggregated across \
              nodes; use annulus_command_duration_seconds."
         );
-        COMMIT_WAITS = counter(
-            "annulus_commit_waits_total",
-            &[],
-            "The same as annulus_commit_duration_seconds_count."
-        );
+        COMMIT_WAITS = counter("annulus_commit_waits_total", &[], "The same as annulus_commit_duration_seconds_count.");
         COMMIT_WAIT_MICROSECONDS = counter(
             "annulus_commit_wait_microseconds_total",
             &[],
@@ -800,10 +792,6 @@ topics! {
             "Combines annulus_quorums_total, annulus_queries_total, annulus_write_backs_total, \
              annulus_hedges_total and annulus_forwarded_commands_total, as in INFO cluster."
         );
-        ENGINE = gauge(
-            "annulus_engine",
-            &["field"],
-            "The WAL and SSTable metrics, as in INFO persistence."
-        );
+        ENGINE = gauge("annulus_engine", &["field"], "The WAL and SSTable metrics, as in INFO persistence.");
     }
 }

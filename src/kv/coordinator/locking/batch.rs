@@ -410,7 +410,7 @@ impl ExecutorTask {
             seal(&self.txns.replica, spent)
         };
         let outcome = match (sealed, unchecked) {
-            (Ok((section, count, _)), Some(unchecked)) => self.commit_early(batch, unchecked, (section, count)).await,
+            (Ok((section, count, _)), Some(unchecked)) => self.commit_early(batch, unchecked, section, count).await,
             (Ok(sealed), None) => self.log_batch(batch, sealed).await,
             (Err(failure), _) => BatchOutcome::Failed(failure),
         };

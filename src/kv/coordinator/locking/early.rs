@@ -166,7 +166,9 @@ impl ExecutorTask {
     /// `batch` may lock keys here now.
     async fn release_locally(&mut self, batch: Sequence, mark: &Arc<Mark>) -> bool {
         let Some(term) = &mut self.state.term else { return false };
-        let (txns, log, node) = (Arc::clone(&self.txns), self.executor.log, self.cluster.me());
+        let txns = Arc::clone(&self.txns);
+        let log = self.executor.log;
+        let node = self.cluster.me();
         self.state.counter += 1;
         let message = self.state.counter;
         term.deferred.remove(&node);
@@ -186,7 +188,8 @@ impl ExecutorTask {
         if !is_ready {
             term.log.deliveries.on_result(node, message, DeliveryResult::Failed);
         } else if !request.records.is_empty() {
-            let (queue, is_delayed) = (self.queue.clone(), request.has_few_records());
+            let queue = self.queue.clone();
+            let is_delayed = request.has_few_records();
             let position = txns.replica.visible_lsn();
             self.in_flight.push(Box::pin(async move {
                 let durable = await_release_durable(&txns, position, is_delayed, queue.as_ref()).await;
@@ -199,12 +202,12 @@ impl ExecutorTask {
     /// Describes the grants that `batch` has used.
     pub(super) fn unchecked_grants(&self, batch: EarlyBatch, overlay: &Overlay) -> UncheckedGrants {
         let mut hasher = GrantHasher::default();
-        let replicas = Nodes::from_slice(&batch.peers);
         let mut keys = Vec::new();
         for (cell, key) in overlay.locked_keys() {
             let record = RecordView::decode(&key.record).unwrap_or_default();
             hasher.add(Some(key.ballot), key.floor, &record, overlay.time.own_ms());
-            let (cell, replicas) = (Blob(Arc::clone(cell)), replicas.clone());
+            let cell = Blob(Arc::clone(cell));
+            let replicas = Nodes::from_slice(&batch.peers);
             keys.push(AskedKey { cell, replicas, leader: None, promise: Some(key.ballot), limits: ReadLimits::NONE });
         }
         let position = self.position_of_grants(&batch.grants, overlay);
@@ -234,7 +237,8 @@ impl ExecutorTask {
         &mut self,
         batch: &OpenBatch,
         unchecked: UncheckedGrants,
-        (section, count): (Section, usize),
+        section: Section,
+        count: usize,
     ) -> BatchOutcome {
         let UncheckedGrants { batch: EarlyBatch { grants, peers, epoch }, keys, hash, position } = unchecked;
         let Sequence { ballot, number } = batch.sequence;
@@ -257,7 +261,8 @@ impl ExecutorTask {
         let Some(term) = &mut self.state.term else { return BatchOutcome::Aborted };
         let completions = std::mem::take(&mut *batch.completions.lock());
         let is_read = count == 0 && completions.is_empty();
-        let before = (term.log.history.clone(), term.log.completions.sections().count());
+        let old_history = term.log.history.clone();
+        let old_completions = term.log.completions.sections().count();
         term.log.history.record(ballot, number);
         term.log.completions.add(completions);
         let image = term.log.encode(Some(&mut delivery));
@@ -272,8 +277,8 @@ impl ExecutorTask {
         let agreed = agreed.filter(|nodes| entry.iter().all(|entry| self.log().confirm_early(entry, &image, nodes)));
         let Some(holder) = agreed.and_then(|nodes| nodes.first().copied()) else {
             if let Some(term) = &mut self.state.term {
-                term.log.history = before.0;
-                term.log.completions.truncate(before.1);
+                term.log.history = old_history;
+                term.log.completions.truncate(old_completions);
             }
             return self.give_batch_up(is_read).await;
         };
@@ -339,7 +344,9 @@ impl ExecutorTask {
 
     /// Appends `entry` to this node's WAL, and has `message` answered once that is durable. Returns `false` if this node refuses it.
     async fn store_own_copy(&mut self, ballot: Ballot, message: u64, entry: &EarlyEntry) -> bool {
-        let (txns, queue, node) = (Arc::clone(&self.txns), self.queue.clone(), self.cluster.me());
+        let txns = Arc::clone(&self.txns);
+        let queue = self.queue.clone();
+        let node = self.cluster.me();
         if !matches!(txns.log_access(self.executor.log, None).append(entry).await, Ok(true)) {
             return false;
         }
@@ -369,7 +376,8 @@ impl ExecutorTask {
 
     /// Removes the mark of an idle executor, so that a restart locks nothing.
     pub(super) async fn remove_mark(&mut self) {
-        let (locks, log) = (self.txns.replica.locks(), self.executor.log);
+        let locks = self.txns.replica.locks();
+        let log = self.executor.log;
         let Some(applied) = locks.mark(log).and(locks.applied(log)) else { return };
         let _applied = applied.lock().await;
         if locks.has_unused_mark(log, |_| true) {

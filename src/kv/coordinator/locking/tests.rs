@@ -25,9 +25,12 @@ fn lock_request_has_the_format_of_earlier_releases() {
     let records = vec![KeyRecord { cell: b"a", record: b"bc" }];
     let keys = vec![KeyRequest { cell: b"d", is_leader: true, promise: None }];
     let bytes = encode(&TxnRequest::Lock(LockRequest { records, keys, ..release(OWN_LOG, 9) }));
-    assert_eq!(bytes, b"\0\x03\x02\x03\x09\x01\x01a\x02bc\0\x01\x01d\x01\0\0\0");
-    let without_limits = postcard::from_bytes(&bytes[..bytes.len() - 1]);
-    assert!(matches!(without_limits, Ok(TxnRequest::Lock(it)) if it.records[0].record == b"bc" && it.keys.len() == 1));
+    assert_eq!(bytes, b"\0\x03\x02\x03\x09\x01\x01a\x02bc\0\x01\x01d\x01\0\0\0\0");
+    // Release 0.4.0 sends no condition, and 0.3.0 no limits either.
+    for missing in [1, 2] {
+        let older = postcard::from_bytes(&bytes[..bytes.len() - missing]);
+        assert!(matches!(older, Ok(TxnRequest::Lock(it)) if it.records[0].record == b"bc" && it.keys.len() == 1));
+    }
 }
 
 #[test]

@@ -33,7 +33,7 @@ impl TxnLogWriter<'_> {
         let mut fetched = Vec::new();
         let mut stall_timer = StallTimer::default();
         loop {
-            match self.io.replica.write_txn_log(cell, (leader, drafts), value, &fetched, &mut record)? {
+            match self.io.replica.write_txn_log(cell, leader, drafts, value, &fetched, &mut record)? {
                 Applied::Done { position, .. } => return Ok((record, position)),
                 Applied::Failed { failure, .. } => return Err(failure),
                 Applied::Cold => fetched = self.io.fetch_some(vec![cell.to_vec()]).await?,

@@ -88,7 +88,7 @@ fn round_does_not_close_past_the_txn_log() {
         let leader = LeaderContext::without_quorum(ballot);
         drop(
             node.replica
-                .write_txn_log(&cell, (leader, &Default::default()), &value, &[], &mut Vec::new())
+                .write_txn_log(&cell, leader, &Default::default(), &value, &[], &mut Vec::new())
                 .expect("a sound disk"),
         );
         assert_eq!(run_steps(&node, &[PurgeStep::Close]), [may_close]);

@@ -72,7 +72,8 @@ impl Replica {
     pub(crate) fn write_txn_log(
         &self,
         cell: &[u8],
-        (leader, drafts): (LeaderContext<'_>, &Context),
+        leader: LeaderContext<'_>,
+        drafts: &Context,
         value: &[u8],
         fetched: &[Fetched],
         record: &mut Vec<u8>,
