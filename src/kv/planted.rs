@@ -96,7 +96,7 @@ bugs! {
     ConditionIgnoresRecords,
     /// An executor stores an early entry that no other replica has checked.
     ExecutorStoresFirst,
-    /// An early entry lists no lock holder but the executor.
+    /// An early entry lists no lock holder but the executor, and the copies for other replicas, which are not guaranteed, are lost.
     EntryListsOnlyExecutor,
     /// An executor gives an early batch up without writing the log.
     BatchGivenUpWithoutWrite,

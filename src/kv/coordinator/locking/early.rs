@@ -153,7 +153,10 @@ impl ExecutorTask {
     fn find_scope(&self, view: &ClusterView, ballot: Ballot) -> Option<Scope> {
         let nodes = self.log().fixed_nodes(view, ballot)?;
         let others: Nodes = nodes.iter().copied().filter(|node| *node != self.cluster.me()).collect();
-        let (&[first, second], 3) = (&others[..], nodes.len()) else { return None };
+        let &[first, second] = &others[..] else { return None };
+        if nodes.len() != 3 {
+            return None;
+        }
         let placements = view.topology.partitions().iter().filter(|placement| {
             !placement.is_moving() && placement.replicas.len() == 3 && placement.nodes().all(|it| nodes.contains(&it))
         });
@@ -257,7 +260,7 @@ impl ExecutorTask {
         self.drop_replies();
         let me = self.cluster.me();
         let listed = Bug::EntryListsOnlyExecutor.is_planted().then(|| Nodes::from_slice(&[me]));
-        let mut delivery = self.address(section, listed.clone());
+        let mut delivery = self.address(section, listed);
         let Some(term) = &mut self.state.term else { return BatchOutcome::Aborted };
         let completions = std::mem::take(&mut *batch.completions.lock());
         let is_read = count == 0 && completions.is_empty();
@@ -282,7 +285,7 @@ impl ExecutorTask {
             }
             return self.give_batch_up(is_read).await;
         };
-        let delivery = self.address(delivery.section, listed.or(Some(Nodes::from_slice(&[me, holder]))));
+        let delivery = self.address(delivery.section, Some(Nodes::from_slice(&[me, holder])));
         self.end_early(entry.is_some(), delivery, count, is_read).await
     }
 

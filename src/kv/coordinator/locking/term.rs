@@ -120,6 +120,9 @@ impl ExecutorTask {
     pub(super) fn address(&self, section: Section, waiting: Option<Nodes>) -> Delivery {
         let view = self.cluster.view();
         Delivery::new(section, waiting, |cell| {
+            if Bug::EntryListsOnlyExecutor.is_planted() {
+                return Nodes::new();
+            }
             view.placement(self.txns.replica.partition_of_cell(cell)).nodes().collect()
         })
     }
