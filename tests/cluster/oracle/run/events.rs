@@ -197,7 +197,13 @@ impl Run {
             if self.now() > begun + OPERATOR_DELAY {
                 self.follow_advice(events);
             }
-            self.keep_working();
+            // A node with a slow disk gets new hints for as long as clients write.
+            let has_only_hints = problem.lines().all(|line| line.contains("undelivered hints"));
+            if has_only_hints && self.mix.has(Feature::SlowDisks) && self.now() > begun + limit / 2 {
+                self.advance(200);
+            } else {
+                self.keep_working();
+            }
         }
         self.victims.clear();
         let round = self.begin_round();
