@@ -26,7 +26,8 @@ const MARGIN: Duration = Duration::from_millis(10);
 const COMPARED_REPLICAS: usize = 3;
 /// A disk is reported once it was slower in this many more rounds than it was not, which span two seconds.
 const SLOW_ROUNDS: u32 = 5;
-/// The report ends after this many rounds in which it was not slower.
+/// The report ends after this many rounds in which it was not slower. A slower one takes back [`SLOW_ROUNDS`] of them, not all,
+/// because a healthy disk has slow moments too.
 const RECOVERY_ROUNDS: u32 = 20;
 /// A disk may be slow only under the load of a leader. So its recovery takes twice as long, up to this many rounds, each time that it
 /// is slow again within as many.
@@ -66,7 +67,7 @@ pub(super) type SharedProbe = Arc<tokio::sync::Mutex<Option<DiskProbe>>>;
 #[derive(Default)]
 pub(super) struct DiskComparison {
     slow_rounds: u32,
-    /// The rounds since the disk was last reported and slower, if it ever was.
+    /// The rounds towards and since the end of the last report, if there was one.
     good_rounds: Option<u32>,
     recovery_rounds: u32,
 }
@@ -102,7 +103,7 @@ impl DiskComparison {
             self.slow_rounds = self.slow_rounds.saturating_sub(1);
             self.good_rounds = self.good_rounds.map(|rounds| rounds.saturating_add(1));
         } else if self.is_reported() {
-            self.good_rounds = Some(0);
+            self.good_rounds = self.good_rounds.map(|rounds| rounds.saturating_sub(SLOW_ROUNDS));
         } else if self.slow_rounds + 1 < SLOW_ROUNDS {
             self.slow_rounds += 1;
         } else {
@@ -175,6 +176,16 @@ mod tests {
             rounds += 1;
         }
         rounds
+    }
+
+    #[test]
+    fn rare_slow_probes_do_not_prevent_the_recovery_but_frequent_ones_do() {
+        for (period, stays_reported) in [(2, true), (SLOW_ROUNDS, true), (RECOVERY_ROUNDS, false)] {
+            let comparison = &mut DiskComparison::default();
+            rounds_until_change(comparison, true);
+            (1..=3 * RECOVERY_ROUNDS).for_each(|round| comparison.record(round % period == 0));
+            assert_eq!(comparison.is_reported(), stays_reported, "one slow probe in {period}");
+        }
     }
 
     #[test]
