@@ -20,8 +20,9 @@ const USAGE: &str = "usage:
   load closed PROTOCOL fill|set|get|incr|unlock CONNECTIONS PIPELINE REQUESTS KEYS VALUE_BYTES PORT...
       Each connection sends a batch and waits for its replies. With etcd, incr is a read and a transaction.
       unlock deletes each key of fill with a script, and needs RESP.
-  load open PORT set|get RATE SECONDS CONNECTIONS KEYS VALUE_BYTES KEY_PREFIX
+  load open PORT set|get RATE SECONDS|stdin CONNECTIONS KEYS VALUE_BYTES KEY_PREFIX
       Sends requests at a fixed rate, however slow the replies are.
+      With stdin, it lasts until standard input ends. Each line of that prints the latencies since the line before.
   load calls PORT[+DELAY_US],... CONNECTIONS CALLERS|RATE/s SECONDS KEYS wait|no-wait < CALL
       Repeats any commands. Each __rand_int__ becomes a number below KEYS, or one of KEYS if that is a list with commas.
       The connections take the ports in turn, and hold each call back for the port's delay.

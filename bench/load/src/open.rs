@@ -7,6 +7,7 @@
 use std::collections::VecDeque;
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
+use std::sync::mpsc::{Receiver, TryRecvError, channel};
 use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
@@ -23,7 +24,8 @@ struct Plan {
     port: u16,
     is_set: bool,
     rate: u64,
-    seconds: u64,
+    /// Without it, the load lasts until standard input ends.
+    seconds: Option<u64>,
     connections: usize,
     keys: u64,
     value: String,
@@ -36,12 +38,16 @@ impl Plan {
             port: port.parse()?,
             is_set: operation == "set",
             rate: rate.parse()?,
-            seconds: seconds.parse()?,
+            seconds: if seconds == "stdin" { None } else { Some(seconds.parse()?) },
             connections: connections.parse()?,
             keys: keys.parse()?,
             value: "x".repeat(value_bytes.parse()?),
             prefix: prefix.to_owned(),
         })
+    }
+
+    fn requests(&self) -> u64 {
+        self.seconds.map_or(u64::MAX, |seconds| self.rate * seconds)
     }
 
     /// Appends request `number`. Keys are scattered in the same order in every run.
@@ -124,8 +130,7 @@ fn wait(clients: &[Client], until: Instant) -> Outcome<Vec<bool>> {
 /// Sends everything that is due and returns how many requests have been sent so far.
 fn send_due(plan: &Plan, clients: &mut [Client], start: Instant, mut sent: u64) -> Outcome<u64> {
     let now = Instant::now();
-    let total = plan.rate * plan.seconds;
-    while sent < total && due(plan, start, sent) <= now {
+    while sent < plan.requests() && due(plan, start, sent) <= now {
         let turn = usize::try_from(sent)? % clients.len();
         let client = &mut clients[turn];
         plan.request(sent, &mut client.out)?;
@@ -143,10 +148,18 @@ fn due(plan: &Plan, start: Instant, number: u64) -> Instant {
     start + Duration::from_nanos(number * 1_000_000_000 / plan.rate)
 }
 
+/// Returns a channel that gets a message for each line of standard input.
+fn input_lines() -> Receiver<()> {
+    let (sender, receiver) = channel();
+    std::thread::spawn(move || std::io::stdin().lines().map_while(Result::ok).try_for_each(|_| sender.send(())));
+    receiver
+}
+
 fn measure(plan: &Plan) -> Outcome<Histogram<u64>> {
     let mut latencies = Histogram::new_with_bounds(1, 120_000_000_000, 3)?;
     let mut clients = (0..plan.connections).map(|_| Client::connect(plan.port)).collect::<Outcome<Vec<_>>>()?;
-    let (total, start) = (plan.rate * plan.seconds, Instant::now());
+    let (total, start) = (plan.requests(), Instant::now());
+    let lines = plan.seconds.is_none().then(input_lines);
     let (mut sent, mut answered) = (0, 0);
     while answered < total {
         sent = send_due(plan, &mut clients, start, sent)?;
@@ -155,16 +168,27 @@ fn measure(plan: &Plan) -> Outcome<Histogram<u64>> {
         for (client, _) in clients.iter_mut().zip(ready).filter(|(_, ready)| *ready) {
             answered += client.receive(&mut latencies)?;
         }
-        if start.elapsed() > Duration::from_secs(plan.seconds) + PATIENCE {
+        match lines.as_ref().map(Receiver::try_recv) {
+            Some(Ok(())) => {
+                println!("{}", summary(&latencies));
+                latencies.reset();
+            }
+            Some(Err(TryRecvError::Disconnected)) => break,
+            Some(Err(TryRecvError::Empty)) | None => {}
+        }
+        if plan.seconds.is_some_and(|seconds| start.elapsed() > Duration::from_secs(seconds) + PATIENCE) {
             return Err(format!("{answered} of {total} requests were answered in time").into());
         }
     }
     Ok(latencies)
 }
 
-pub fn run(words: [&str; 8]) -> Outcome<String> {
-    let latencies = measure(&Plan::parse(words)?)?;
+fn summary(latencies: &Histogram<u64>) -> String {
     let [p50, p99, p999] = [0.5, 0.99, 0.999].map(|quantile| latencies.value_at_quantile(quantile) as f64 / 1e6);
     let (requests, max) = (latencies.len(), latencies.max() as f64 / 1e6);
-    Ok(format!(r#"{{"requests": {requests}, "p50_ms": {p50}, "p99_ms": {p99}, "p999_ms": {p999}, "max_ms": {max}}}"#))
+    format!(r#"{{"requests": {requests}, "p50_ms": {p50}, "p99_ms": {p99}, "p999_ms": {p999}, "max_ms": {max}}}"#)
+}
+
+pub fn run(words: [&str; 8]) -> Outcome<String> {
+    Ok(summary(&measure(&Plan::parse(words)?)?))
 }
