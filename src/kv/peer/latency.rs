@@ -11,7 +11,7 @@ const STEPS_PER_DOUBLING: u32 = 4;
 const DOUBLINGS: usize = 32;
 /// Number of samples at which all counts are halved.
 const DECAY_AFTER: u32 = 2048;
-/// Samples between refreshes of the cached median and p99. With fewer samples than this, each one refreshes them.
+/// Samples between refreshes of the cached quantiles. With fewer samples than this, each one refreshes them.
 const REFRESH_AFTER: u32 = 32;
 
 /// Recent round-trip times of one peer.
@@ -19,6 +19,7 @@ const REFRESH_AFTER: u32 = 32;
 pub(crate) struct LatencyHistogram {
     counts: [u32; DOUBLINGS * STEPS_PER_DOUBLING as usize],
     total: u32,
+    p10: Option<Duration>,
     median: Option<Duration>,
     p99: Option<Duration>,
 }
@@ -26,7 +27,7 @@ pub(crate) struct LatencyHistogram {
 impl Default for LatencyHistogram {
     fn default() -> Self {
         let counts = [0; DOUBLINGS * STEPS_PER_DOUBLING as usize];
-        LatencyHistogram { counts, total: 0, median: None, p99: None }
+        LatencyHistogram { counts, total: 0, p10: None, median: None, p99: None }
     }
 }
 
@@ -46,8 +47,14 @@ impl LatencyHistogram {
             self.total = self.counts.iter().sum();
         }
         if self.total < REFRESH_AFTER || self.total.is_multiple_of(REFRESH_AFTER) {
-            (self.median, self.p99) = (self.quantile(500), self.quantile(990));
+            [self.p10, self.median, self.p99] = [100, 500, 990].map(|permille| self.quantile(permille));
         }
+    }
+
+    /// Returns the cached 10th percentile, which may be a few samples old.
+    #[must_use]
+    pub(crate) fn p10(&self) -> Option<Duration> {
+        self.p10
     }
 
     /// Returns the cached median, which may be a few samples old.

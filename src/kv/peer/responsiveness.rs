@@ -19,6 +19,8 @@ const MIN_LIVENESS_TIMEOUT: Duration = Duration::from_millis(300);
 pub struct Responsiveness {
     /// The median of recent round trips, or `None` before the first.
     pub median: Option<Duration>,
+    /// Their 10th percentile.
+    pub p10: Option<Duration>,
     /// Their 99th percentile.
     pub p99: Option<Duration>,
     /// Time since anything arrived from the peer.
@@ -52,16 +54,23 @@ impl Responsiveness {
         self.silence <= self.stall_timeout()
     }
 
-    /// Returns how long a ping may be unanswered before the peer counts as unresponsive.
+    /// Returns how long a ping may be unanswered before the peer counts as unresponsive. A ping is among the fastest
+    /// requests. The median would not do: most requests may have waited for a disk, or for the peer when it was last frozen.
     #[must_use]
     pub(crate) fn liveness_timeout(&self) -> Duration {
+        MIN_LIVENESS_TIMEOUT.max(2 * self.p10.unwrap_or_default())
+    }
+
+    /// Returns how long a live peer may take for an ordinary request.
+    #[must_use]
+    pub(crate) fn response_timeout(&self) -> Duration {
         MIN_LIVENESS_TIMEOUT.max(self.stall_timeout())
     }
 
     /// Whether a long request or response is on its way and making progress. Asking again would only queue behind it.
     #[must_use]
     pub fn is_transferring(&self) -> bool {
-        self.since_progress.is_some_and(|time| time < self.liveness_timeout())
+        self.since_progress.is_some_and(|time| time < self.response_timeout())
     }
 
     /// Whether its process is not running or cannot be reached.
@@ -83,6 +92,7 @@ mod tests {
             let median = median_ms.map(Duration::from_millis);
             let responsiveness = Responsiveness {
                 median,
+                p10: median,
                 p99: median,
                 silence: silent,
                 overdue: silent,

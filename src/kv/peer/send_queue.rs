@@ -330,9 +330,10 @@ impl SendQueue {
         let ping_overdue = since(pinged);
         let since_progress = last_progress.map(|progress| now.saturating_duration_since(progress));
         let latency = self.latency.lock();
+        let p10 = latency.p10();
         let median = latency.median();
         let p99 = latency.p99();
-        Responsiveness { median, p99, silence, overdue, ping_overdue, since_progress, connected_at }
+        Responsiveness { p10, median, p99, silence, overdue, ping_overdue, since_progress, connected_at }
     }
 
     /// Returns the queued bytes and the number of requests in flight.

@@ -135,7 +135,7 @@ impl Broadcasts {
         let now = Instant::now();
         let timeout = reachable_peers(cluster)
             .filter_map(|node| cluster.members().pace_if_reachable(node))
-            .map(|pace| pace.liveness_timeout());
+            .map(|pace| pace.response_timeout());
         let timeout = timeout.max().unwrap_or_default().min(cluster.options().timeout);
         let time = if cluster.trusts_clock() { self.replica.clock().hlc_now() } else { Time::ZERO };
         CallContext { epoch: cluster.view().topology.epoch(), time, now, deadline: now + timeout }

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use crate::scenarios::pubsub::subscriber;
+use crate::sim::cluster::Cluster;
 use crate::sim::cluster_shape::SETTLE_TIME;
 use crate::sim::faults::Fault;
 use crate::sim::machine::PauseKind;
-use crate::sim::trio::Trio;
+use crate::sim::trio::{Trio, preference_list};
 
 const SECOND: Duration = Duration::from_secs(1);
 const LIMIT: Duration = Duration::from_millis(50);
@@ -115,5 +116,29 @@ fn start_of_a_backup_delays_no_read_beside_a_frozen_member() {
             trio.inject(Fault::Pause(frozen, PauseKind::Process));
             assert_eq!(start_backup_beside_reads(&mut trio, (frozen + 1) % 3, end_of_pause), keeping_nodes, "{frozen}");
         }
+    }
+}
+
+/// Its successor sends it little while it leads, and much while it is frozen. So most of their round trips are long ones.
+#[test]
+fn leader_that_freezes_again_is_replaced_as_quickly_as_the_first_time() {
+    let mut cluster = Cluster::with_nodes(3, 9426, &[("placement", "groups")]);
+    cluster.world.advance(SETTLE_TIME);
+    let increment = "MULTI\nINCR key\nINCR {key}other\nEXEC";
+    cluster.ask(0, increment);
+    let replicas = preference_list(&mut cluster, "key");
+    for round in 0..3 {
+        cluster.inject(Fault::Pause(replicas[0], PauseKind::Process));
+        let frozen_at = cluster.world.elapsed();
+        while cluster.world.elapsed() - frozen_at < 2 * SECOND {
+            let begun = cluster.world.elapsed();
+            let reply = cluster.ask(replicas[2], increment);
+            let time = cluster.world.elapsed() - begun;
+            assert!(!reply.contains('-') && time < SECOND, "round {round}: {reply:?} after {time:?}");
+            cluster.world.advance(LIMIT / 5);
+        }
+        cluster.inject(Fault::GoOn(replicas[0]));
+        cluster.world.advance(2 * SECOND);
+        cluster.ask(replicas[2], increment);
     }
 }
