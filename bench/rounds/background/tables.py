@@ -1,6 +1,6 @@
 """The record of `bench/background` as tables."""
 
-from rounds.markdown import Records, markdown
+from rounds.markdown import markdown
 
 REPLICAS = 3
 
@@ -47,8 +47,3 @@ def rates_table(found: dict) -> str:
 def tables(found: dict) -> str:
     """The tables of the parts that were measured."""
     return "\n".join(table(found) for part, table in (("latency", latency_table), ("rates", rates_table)) if part in found)
-
-
-def block(records: Records) -> str:
-    """The published tables."""
-    return tables(records["background"])
