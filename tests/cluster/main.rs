@@ -204,6 +204,7 @@
 //! | a replica fetches only the edits that it has missed, from any replica that has them | `a_rolling_restart_needs_only_the_missed_edits`, `edits_that_the_leader_has_forgotten_come_from_another_replica` |
 //! | a sync sends small collections whole and waits for the catch-ups of larger ones, within its bandwidth | `join_copies_collections_without_reproposals`, `copies_of_a_join_follow_the_move_bandwidth` |
 //! | a node that has lost data syncs a partition with one member at a time | `quarantine_copies_collections_without_reproposals` |
+//! | it syncs several partitions at a time with a member in another data centre | `quarantine_between_data_centres_repairs_many_partitions_per_round_trip` |
 //! | the target of a hint fetches the elements, and only an old ballot needs a reproposal | `hints_deliver_collections_without_reproposals`, `hints_of_collections_with_an_old_ballot_are_delivered_at_the_first_attempt` |
 //! | a collection is sent whole only if it is unchanged and complete | `collection_is_sent_whole_only_if_it_is_small_unchanged_and_complete` |
 //! | nothing of a catch-up shows before all of it is stored | `a_copy_that_a_crash_interrupts_leaves_the_old_version` |

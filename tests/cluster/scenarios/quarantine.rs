@@ -176,3 +176,23 @@ fn all_nodes_are_restored_from_snapshots_of_different_ages() {
     assert_eq!(cluster.ask(0, "LLEN list"), ":600\r\n");
     assert_eq!(cluster.get(0, "a"), cluster.get(0, "b"));
 }
+
+#[test]
+fn quarantine_between_data_centres_repairs_many_partitions_per_round_trip() {
+    const PARTITIONS: u128 = 1024;
+    const DELAY_MS: u64 = 30;
+    let mut cluster = Cluster::in_data_centres(&["east", "north", "west"], 5217, &[]);
+    cluster.world.advance(5 * SECOND);
+    let disk = snapshot(&mut cluster, 0);
+    let keys: Vec<_> = (0..100).map(|key| format!("k{key}")).collect();
+    keys.iter().for_each(|key| assert_eq!(cluster.ask_at(1, "ALL", &format!("SET {key} v")), "+OK\r\n"));
+    cluster.inject(Fault::Die(0, CrashKind::Kill));
+    cluster.world.machine(node_name(0)).set_disk(disk);
+    [1, 2].into_iter().for_each(|other| cluster.inject(Fault::Delay(0, other, DELAY_MS)));
+    let started = cluster.world.elapsed();
+    cluster.inject(Fault::Start(0));
+    wait_until_repaired(&mut cluster);
+    let round_trips = (cluster.world.elapsed() - started).as_millis() / u128::from(2 * DELAY_MS);
+    assert!(round_trips < PARTITIONS / 2, "{round_trips} round trips");
+    keys.iter().for_each(|key| assert_eq!(cluster.local_get(0, key).as_deref(), Some("v"), "{key}"));
+}

@@ -231,7 +231,7 @@ impl AntiEntropy {
             self.queues.entry(node).or_insert_with(new);
             if !topology.in_same_dc(me, node) {
                 for extra in 1..locality::CROSS_DC_QUEUES {
-                    self.extra_queues.entry((node, extra)).or_insert_with(|| PeerQueue::extra(first, now));
+                    self.extra_queues.entry((node, extra)).or_insert_with(|| PeerQueue::extra(extra, first, now));
                 }
             }
         }
@@ -308,9 +308,12 @@ impl AntiEntropy {
         if let Some(part) = &queue.range {
             return Some((part.partition, SyncReason::HashMismatch));
         }
-        if !queue.is_extra
-            && let Some(repair) = self.loss_repair.as_ref()
-            && let Some(partition) = repair.left_with(node, topology).find(|it| self.is_ready(*it, node, queue, now))
+        // A partition always has the same queue, which knows its backoff.
+        let queues = if topology.in_same_dc(self.parts.me, node) { 1 } else { locality::CROSS_DC_QUEUES };
+        let is_own = |partition: &PartitionId| partition.0 % u16::from(queues) == u16::from(queue.index);
+        if let Some(repair) = self.loss_repair.as_ref()
+            && let Some(partition) =
+                repair.left_with(node, topology).filter(is_own).find(|it| self.is_ready(*it, node, queue, now))
         {
             return Some((partition, SyncReason::DataLoss));
         }
@@ -579,7 +582,7 @@ impl AntiEntropy {
                 _ => job,
             };
             queue.job = Some((job, reason));
-        } else if queue.job.is_none() && queue.is_extra {
+        } else if queue.job.is_none() && queue.index > 0 {
             queue.not_before = now + POLL_INTERVAL;
         }
     }

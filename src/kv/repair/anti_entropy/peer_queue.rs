@@ -58,8 +58,8 @@ pub(crate) struct PeerQueue {
     rounds: u32,
     pub(crate) not_before: Duration,
     pub(crate) failures: u32,
-    /// Whether this is an additional queue for the same member, which runs no rounds.
-    pub(crate) is_extra: bool,
+    /// Its position among the queues for the same member. Only the first runs rounds.
+    pub(crate) index: u8,
     /// The range that the job covers, if it is not the whole partition.
     pub(crate) range: Option<SuspectRange>,
 }
@@ -96,14 +96,14 @@ impl PeerQueue {
             rounds: 0,
             not_before,
             failures: 0,
-            is_extra: false,
+            index: 0,
             range: None,
         }
     }
 
     /// Creates an additional queue for a member.
-    pub(crate) fn extra(first: u16, now: Duration) -> Self {
-        PeerQueue { is_extra: true, ..PeerQueue::new(first, Duration::MAX, now) }
+    pub(crate) fn extra(index: u8, first: u16, now: Duration) -> Self {
+        PeerQueue { index, ..PeerQueue::new(first, Duration::MAX, now) }
     }
 
     /// Ends the round, if one is running or due. The member with the lower number starts the next.
