@@ -3,6 +3,7 @@
 //! Change a rule here before changing it in `src`. Each rejected alternative must keep failing, which shows that the check can.
 
 mod early_commits;
+mod images;
 mod incremental_sync;
 mod purged_deletes;
 mod replacing_writes;
