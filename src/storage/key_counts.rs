@@ -12,6 +12,7 @@
 //! The enclosing file provides the checksum.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use annulus_base::codec::{DecodeError, Reader, put_u16, put_varint};
 use annulus_base::types::{DATABASES, PartitionLayout};
@@ -118,6 +119,13 @@ impl KeyCounts {
 
     fn is_empty(&self) -> bool {
         self.keys.iter().next().is_none() && self.expiries.is_empty()
+    }
+
+    /// Whether all counts belong to `slots`, and are small enough to be added up.
+    pub(crate) fn is_plausible_for(&self, slots: &Range<u16>) -> bool {
+        let is_small = |count: i64| count.unsigned_abs() < 1 << 40;
+        self.keys.iter().all(|(head, count)| slots.contains(&head.slot) && is_small(count))
+            && self.expiries.values().copied().all(is_small)
     }
 
     fn encode(&self, partition: usize, out: &mut Vec<u8>) {

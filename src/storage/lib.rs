@@ -21,6 +21,7 @@ mod file_copy;
 mod filter;
 mod finding;
 mod flush;
+mod image;
 mod ingest;
 mod key_counts;
 mod live_bytes;
@@ -58,6 +59,7 @@ pub use engine::{
 pub use error::Error;
 pub use filter::{Depth, Filter, FilterDecision};
 pub use finding::{Finding, Severity};
+pub use image::{Image, ImageError, ImageExport, ImageImport};
 pub use ingest::{IngestBuffer, IngestEntry, IngestedTables};
 pub use live_bytes::EntrySize;
 pub use multi_get::MultiGet;

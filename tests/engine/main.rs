@@ -10,6 +10,7 @@ mod corruption;
 mod crash;
 mod disk_faults;
 mod history;
+mod images;
 mod ingest;
 mod interleaving;
 mod model;

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use annulus_base::types::{Database, Slot};
+use annulus_base::types::{Database, Lsn, PartitionId, Slot};
 use annulus_env::os;
 use annulus_storage::{
     Access, Begin, CountDelta, Depth, Durability, Engine, Fetched, Filter, FilterDecision, Options, Read, ScanLimit,
@@ -199,4 +199,49 @@ fn snapshot_during_flushes_contains_all_earlier_writes() {
         working.store(false, Ordering::Relaxed);
         assert!(checked.is_ok());
     });
+}
+
+#[test]
+fn images_beside_writes_keep_every_other_update_and_exact_counts() {
+    const COPIED_KEYS: u64 = 3_000;
+    let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let env = os::env(&os::Options::new());
+    let options = |index: usize| {
+        let small = small(dirs[index].path(), Durability::None);
+        Options { memtable_bytes: 16 << 10, table_bytes: 8 << 10, level0_runs: 2, level1_runs: 2, ..small }
+    };
+    let [source, target] = [0, 1].map(|index| Engine::open(&env, options(index), Arc::new(KeepAll)).unwrap());
+    let write = |engine: &Engine, slot: u64, number: u64| {
+        increment(engine, &[&(slot as u16).to_be_bytes()[..], &[0], &number.to_be_bytes()].concat());
+        engine.write_out().unwrap();
+    };
+    // The image has the slots 160 to 319.
+    (0..COPIED_KEYS).for_each(|number| write(&source, 160 + number % 160, number));
+    let partitions = PartitionId(10)..PartitionId(20);
+    let install = || {
+        let mut export = source.export_image(partitions.clone(), Lsn(0)).unwrap();
+        let mut import = target.begin_import(partitions.clone());
+        while let Some(piece) = export.next_piece(4096).unwrap() {
+            import = target.import_piece(import, &piece).unwrap();
+        }
+        target.install_images(vec![import.finish().unwrap()], &mut || true).unwrap();
+    };
+    let working = AtomicBool::new(true);
+    let rounds = std::thread::scope(|scope| {
+        let writer = |slots: [u64; 2]| {
+            let numbers = (0..u64::MAX).take_while(|number| *number < ROUNDS || working.load(Ordering::Relaxed));
+            numbers.inspect(|&number| write(&target, slots[number as usize % 2], number % 2_000)).count() as u64
+        };
+        let (outside, inside) = (scope.spawn(move || writer([159, 320])), scope.spawn(move || writer([160, 319])));
+        let installed = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| (0..8).for_each(|_| install())));
+        working.store(false, Ordering::Relaxed);
+        assert!(installed.is_ok() && inside.join().is_ok());
+        outside.join().unwrap()
+    });
+    assert_eq!(target.database_count(Database(0)), total(&target).0);
+    install();
+    target.close().unwrap();
+    let target = Engine::open(&env, options(1), Arc::new(KeepAll)).unwrap();
+    assert_eq!(total(&target), (2_000 + COPIED_KEYS, rounds + COPIED_KEYS));
+    assert_eq!(target.database_count(Database(0)), 2_000 + COPIED_KEYS);
 }

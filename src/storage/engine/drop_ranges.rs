@@ -36,13 +36,23 @@ impl Engine {
     /// # Errors
     /// The disk is full or failed; nothing was dropped, unless writes have stopped permanently.
     pub fn drop_ranges(&self, select_ranges: SelectRanges<'_>) -> Result<(), Error> {
+        let _one = self.shared.drop_lock.lock();
+        self.drop_in_shards(&Vec::from_iter(0..self.shared.shards.len()), select_ranges).map(drop)
+    }
+
+    /// Like [`Engine::drop_ranges`], for ranges within the ascending `shards`, whose writes alone wait. Returns the LSN of the
+    /// drop, if there was a range. The caller holds the drop lock.
+    pub(super) fn drop_in_shards(
+        &self,
+        shards: &[usize],
+        select_ranges: SelectRanges<'_>,
+    ) -> Result<Option<Lsn>, Error> {
         let shared = &*self.shared;
-        let _one = shared.drop_lock.lock();
         if let Some(refusal @ Error::Poisoned { .. }) = shared.wal.rejection() {
             return Err(refusal);
         }
         shared.make_room_for_drop(&mut shared.flusher.lock());
-        shared.shards.iter().for_each(|shard| shard.0.lock().block_writes());
+        shards.iter().for_each(|index| shared.shard(*index).lock().block_writes());
         shared.drops.fetch_add(1, Ordering::Relaxed);
         let ranges = select_ranges();
         // Keep flushes from freezing dropped entries before the shards apply the drop. Not earlier, because the
@@ -50,8 +60,8 @@ impl Engine {
         let mut no_flush = shared.flusher.lock();
         let done = if ranges.is_empty() { Ok(None) } else { shared.drop_durably(&ranges).map(Some) };
         // The last shard comes first, because writes to all others add to its due index.
-        for (index, shard) in shared.shards.iter().enumerate().rev() {
-            let mut shard = shard.0.lock();
+        for &index in shards.iter().rev() {
+            let mut shard = shared.shard(index).lock();
             let removed = done.as_ref().ok().and_then(Option::as_ref).map(|(drops, generation)| {
                 // Freeze finished generations first, so that their saved key counts do not include the drop.
                 shard.rotate(*generation);
@@ -80,7 +90,7 @@ impl Engine {
         if let Some(wakes) = shared.wakers.get() {
             wakes.compaction.wake();
         }
-        done.map(|_| ())
+        done.map(|done| done.map(|(drops, _)| drops[0].2.lsn))
     }
 }
 

@@ -22,6 +22,7 @@ mod due_index;
 mod exclusive;
 mod flush;
 mod idle_flush;
+mod image;
 mod ingest;
 mod live_bytes;
 mod look_ahead;
@@ -139,7 +140,7 @@ pub(crate) struct EngineShared {
     longest_fetch_us: AtomicU64,
     background: pacing::BackgroundWork,
     due: DueIndex,
-    /// How often [`Engine::drop_ranges`] has blocked all writes. It changes only while they are blocked.
+    /// How often a range drop has blocked writes. It changes only while they are blocked.
     drops: AtomicU64,
     /// The last result of [`Engine::mark_lsn`], or a bound on those of earlier runs. Used under the drop lock.
     marked_lsn: AtomicU64,

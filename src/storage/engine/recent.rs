@@ -48,7 +48,7 @@ impl Engine {
 }
 
 /// Replaces the tables that need not be read with nothing. `runs` has the newest first.
-fn skipped_tables(runs: &[Vec<&TableInfo>], lsn: Lsn) -> Replacements {
+pub(super) fn skipped_tables(runs: &[Vec<&TableInfo>], lsn: Lsn) -> Replacements {
     let (mut read, mut skipped) = (Vec::<&TableInfo>::new(), Replacements::new());
     for run in runs.iter().rev() {
         let deeper = read.len();

@@ -27,8 +27,9 @@ use crate::memtable::hash_index::{EntryIndex, HashTag};
 use crate::memtable::saved_range::SavedRanges;
 use crate::memtable::tree::{HashedKey, MemtableEntry, MemtableTree, split_entry};
 use crate::prefetch::{address_of, prefetch_bytes, prefetch_line, prefetch_shared};
-use crate::range_hash::RangeHashes;
+use crate::range_hash::{LeafHashes, RangeHashes};
 use crate::table_set::RangeDrop;
+use crate::types::ScanRange;
 
 #[cfg(test)]
 use crate::memtable::tree::TreePosition;
@@ -298,8 +299,7 @@ impl Shard {
 
     /// Accounts for the installed entries of `part`, which have these `counts`. They precede all unflushed generations.
     pub(crate) fn count_ingested(&mut self, part: &IngestPart, counts: &KeyCounts) {
-        self.key_counts_mut().add_all(counts);
-        self.frozen.iter_mut().for_each(|frozen| Arc::make_mut(&mut frozen.key_counts).add_all(counts));
+        self.add_flushed_counts(counts);
         for entry in part.accepted() {
             let key = entry.key();
             if let Some(hashes) = &mut self.range_hashes {
@@ -312,6 +312,28 @@ impl Shard {
                 changes.record(key);
             }
         }
+    }
+
+    /// Accounts for an installed image of `range`, which has these `counts` and `leaves` in this shard.
+    pub(crate) fn count_image(&mut self, range: &ScanRange, counts: &KeyCounts, leaves: Option<LeafHashes>) {
+        self.add_flushed_counts(counts);
+        if let Some(hashes) = &mut self.range_hashes {
+            match leaves {
+                Some(leaves) => hashes.restore(leaves),
+                None => hashes.restart_scan(),
+            }
+        }
+        if let Some(live) = &mut self.live_bytes {
+            live.restart_scan();
+        }
+        if let Some(changes) = &mut self.changes {
+            changes.record_range(&range.from, &range.to);
+        }
+    }
+
+    fn add_flushed_counts(&mut self, counts: &KeyCounts) {
+        self.key_counts_mut().add_all(counts);
+        self.frozen.iter_mut().for_each(|frozen| Arc::make_mut(&mut frozen.key_counts).add_all(counts));
     }
 
     /// Clears the key counts and range hashes of `[from, to)`. Returns the number of keys removed per database.

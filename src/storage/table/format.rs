@@ -25,7 +25,7 @@
 //!
 //! A key shares a prefix with the previous key, except at a restart point (every 16 entries), where `shared` is 0. The
 //! index has two levels: an index block points to data blocks, and the index fence points to index blocks. The filter
-//! fence points to filter blocks, each covering 8,192 consecutive keys. The keys in these blocks are separators: the
+//! fence points to filter blocks, each covering about 8,192 consecutive keys. The keys in these blocks are separators: the
 //! shortest key above the last key before a block and at most its first key. Their values are block handles: varint
 //! offset | varint length.
 //!

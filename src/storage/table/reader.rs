@@ -450,7 +450,7 @@ impl TableFile {
     }
 
     #[cold]
-    fn corrupt(&self, offset: u64, what: &'static str) -> Error {
+    pub(super) fn corrupt(&self, offset: u64, what: &'static str) -> Error {
         self.report(Error::corrupt(&self.path, offset, what))
     }
 

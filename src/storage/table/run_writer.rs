@@ -13,6 +13,7 @@ use crate::error::Error;
 use crate::filter::Filter;
 use crate::range_drop::TableAge;
 use crate::table::bounds::shorten_between;
+use crate::table::decoded_block::DecodedBlock;
 use crate::table::info::TableInfo;
 use crate::table::reader::{TableContext, table_path};
 use crate::table::writer::{SYNC_BYTES, TableOptions, TableWriter};
@@ -82,6 +83,23 @@ impl RunWriter {
         if self.should_split_before(key) {
             self.end_table()?;
         }
+        self.entry_bytes.total += (key.len() + value.len()) as u64;
+        self.table()?.add(key, value)
+    }
+
+    /// Adds the entries of a data block, whose keys must be greater than all earlier ones.
+    pub(crate) fn add_block(&mut self, block: &DecodedBlock<'_>) -> Result<(), Error> {
+        if self.should_split_before(&block.first) {
+            self.end_table()?;
+        }
+        self.entry_bytes.total += block.entry_bytes;
+        self.entry_bytes.expiring += block.expiring_bytes;
+        self.table()?.add_block(block)
+    }
+
+    /// The current table, which it creates if there is none.
+    #[inline]
+    pub(crate) fn table(&mut self) -> Result<&mut TableWriter, Error> {
         if self.current.is_none() {
             let number = self.numbers.fetch_add(1, Ordering::Relaxed);
             let path = table_path(&self.context.dir, number);
@@ -89,11 +107,7 @@ impl RunWriter {
             writer.set_sync_bytes(self.sync_bytes);
             self.current = Some((number, writer));
         }
-        self.entry_bytes.total += (key.len() + value.len()) as u64;
-        match &mut self.current {
-            Some((_, writer)) => writer.add(key, value),
-            None => Ok(()),
-        }
+        Ok(self.current.as_mut().map(|(_, writer)| writer).expect("a table was just created"))
     }
 
     /// Finishes and syncs all tables. The caller must sync the directory.

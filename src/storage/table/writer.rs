@@ -14,6 +14,7 @@ use crate::error::Error;
 use crate::table::block::{Compression, seal};
 use crate::table::bloom::{Bloom, KeyHash};
 use crate::table::compression_choice::CompressionChoice;
+use crate::table::decoded_block::DecodedBlock;
 use crate::table::entries::{BlockBuilder, common_len};
 use crate::table::format::{BlockHandle, BlockKind, FILTER_KEYS, Footer, RESTART_ENTRIES, TableProperties};
 
@@ -142,6 +143,43 @@ impl TableWriter {
         Ok(())
     }
 
+    /// Adds the entries of a data block without encoding them again. Its keys must be greater than all earlier ones.
+    pub(super) fn add_block(&mut self, block: &DecodedBlock<'_>) -> Result<(), Error> {
+        assert!(block.first > self.last, "keys of a table ascend");
+        self.close_data()?;
+        if self.keys == 0 {
+            self.first.clone_from(&block.first);
+        }
+        if self.hashes.is_empty() {
+            put_separator(&mut self.filter_first, &self.last, &block.first);
+        }
+        self.hashes.extend_from_slice(&block.hashes);
+        if self.hashes.len() >= FILTER_KEYS {
+            self.close_filter();
+        }
+        self.keys += block.hashes.len() as u64;
+        let before = std::mem::replace(&mut self.last, block.last.clone());
+        self.copy_data(&block.first[..=common_len(&before, &block.first)], block.stored)
+    }
+
+    /// Adds a data block of a table that is copied whole. [`TableWriter::copy_keys`] must follow the last one.
+    pub(crate) fn copy_data(&mut self, separator: &[u8], stored: &[u8]) -> Result<(), Error> {
+        let handle = BlockHandle { offset: self.out.position(), bytes: stored.len() as u32 };
+        self.out.buffer.extend_from_slice(stored);
+        separator.clone_into(&mut self.data_first);
+        self.index_data(handle)
+    }
+
+    /// Adds a filter block of a table that is copied whole.
+    pub(crate) fn copy_filter(&mut self, separator: &[u8], stored: &[u8]) {
+        self.filter_blocks.push(DeferredBlock { first: separator.to_vec(), stored: stored.to_vec() });
+    }
+
+    /// Sets the number of keys of a table that is copied whole, and its smallest and greatest one.
+    pub(crate) fn copy_keys(&mut self, keys: u64, first: &[u8], last: &[u8]) {
+        (self.keys, self.first, self.last) = (keys, first.to_vec(), last.to_vec());
+    }
+
     /// Writes the remaining blocks and syncs the file.
     ///
     /// # Panics
@@ -183,6 +221,11 @@ impl TableWriter {
         let handle = self.out.block(BlockKind::Data, contents, self.compression.choose(wanted, contents));
         self.raw_blocks = if (handle.bytes as usize) < contents.len() { 0 } else { self.raw_blocks + 1 };
         self.data.clear();
+        self.index_data(handle)
+    }
+
+    /// Lists the data block that was just buffered under the separator `data_first`.
+    fn index_data(&mut self, handle: BlockHandle) -> Result<(), Error> {
         if self.index.is_empty() {
             self.index_first.clear();
             self.index_first.extend_from_slice(&self.data_first);

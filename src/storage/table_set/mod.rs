@@ -9,6 +9,7 @@
 //!
 //! Opening is in `open`. The engine owns the memtables, the WAL and the directory lock.
 
+mod image;
 mod ingest;
 mod next_view;
 mod open;
@@ -303,14 +304,24 @@ impl TableSetShared {
     }
 
     /// Like [`TableSetShared::commit`], but also returns `false` unless `is_valid` accepts the current state.
-    fn commit_if(&self, mut edit: ManifestEdit, is_valid: &dyn Fn(&LiveManifest) -> bool) -> Result<bool, Error> {
+    fn commit_if(&self, edit: ManifestEdit, is_valid: &dyn Fn(&LiveManifest) -> bool) -> Result<bool, Error> {
+        self.commit_or(edit, is_valid, &mut |edit| self.discard(edit))
+    }
+
+    /// Like [`TableSetShared::commit_if`], but leaves the new files to `abandon` if the edit is certain to have no effect.
+    fn commit_or(
+        &self,
+        mut edit: ManifestEdit,
+        is_valid: &dyn Fn(&LiveManifest) -> bool,
+        abandon: &mut dyn FnMut(&ManifestEdit),
+    ) -> Result<bool, Error> {
         let mut files: HashMap<u64, Arc<TableFile>> = HashMap::new();
         let ready = self.open_added(&edit, &mut files);
         let mut manifest = self.manifest.lock();
         let mut named = edit.removed.iter().chain(edit.trimmed.iter().map(|(number, _)| number));
         let is_current = named.all(|number| manifest.state.tables.contains_key(number));
         if ready.is_err() || !is_current || !self.has_room_for(&edit) || !is_valid(&manifest) {
-            self.discard(&edit);
+            abandon(&edit);
             return ready.map(|()| false);
         }
         edit.next_number = self.numbers.load(Ordering::Relaxed);
@@ -318,7 +329,7 @@ impl TableSetShared {
         edit.drops.splice(0..0, manifest.pending_drops.iter().cloned());
         if let Err(error) = manifest.file.append(&edit) {
             if !manifest.file.is_failed() {
-                self.discard(&edit);
+                abandon(&edit);
             }
             return Err(error);
         }
