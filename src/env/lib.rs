@@ -10,6 +10,7 @@
 #[cfg(test)]
 mod conformance;
 mod path_error;
+mod priority;
 pub mod sim;
 mod syscall;
 mod urgent;
@@ -188,6 +189,14 @@ pub trait File: Send + Sync {
     fn truncate(&self, bytes: u64) -> io::Result<()>;
     /// Makes data and length durable (`fdatasync`, or `F_FULLFSYNC` on macOS).
     fn sync(&self) -> io::Result<()>;
+    /// Writes a range to the device and waits for that, so that a later [`File::sync`] has less to do. It promises no
+    /// durability.
+    ///
+    /// # Errors
+    /// As [`File::sync`], which does not report the same error again.
+    fn write_back(&self, _offset: u64, _bytes: u64) -> io::Result<()> {
+        self.sync()
+    }
     /// Length in bytes.
     fn len(&self) -> io::Result<u64>;
     /// Whether the file has no bytes.
@@ -295,7 +304,7 @@ pub trait Wake: Send + Sync {
 pub enum Priority {
     /// Normal priority, for work that clients wait for.
     Normal,
-    /// Low priority, for work that yields to all other threads.
+    /// Low priority, for work that yields the CPU to all other threads, and takes turns at the disk.
     Low,
 }
 

@@ -15,6 +15,7 @@ mod count_delta;
 mod cursor;
 mod deprecated;
 mod detect;
+mod disk_queue;
 mod engine;
 mod error;
 mod file_copy;
@@ -49,6 +50,7 @@ pub use background_stats::WorkDone;
 pub use cache::FilterMemory;
 pub use count_delta::{Bucket, CountDelta};
 pub use detect::has_store;
+pub use disk_queue::BackgroundIo;
 pub use engine::SavedHashes;
 pub use engine::{
     Change, ChangedRanges, DiskProbe, DueChanges, DueEntry, DuePage, DueTime, DurableHook, Engine, ExclusiveLock,

@@ -4,6 +4,7 @@
 #![expect(clippy::unwrap_used, reason = "what fails here fails the test")]
 
 mod allocations;
+mod background_io;
 mod backpressure;
 mod check;
 mod corruption;

@@ -739,6 +739,8 @@ topics! {
             &[],
             "Backlog of flushes and compaction. Normally 0; above 0 writes are throttled, and at 1 they stall."
         );
+        BACKGROUND_IO = counter("annulus_background_io_total", &[], "Disk reads and writes of background work.");
+        BACKGROUND_IO_BYTES = counter("annulus_background_io_bytes_total", &[], "Bytes of background disk IO.");
         WRITE_DELAYS = counter(
             "annulus_write_delays_total",
             &[],

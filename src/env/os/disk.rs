@@ -186,6 +186,12 @@ impl File for OsFile {
         self.file.sync_data().map_err(|error| self.failed("sync", error))
     }
 
+    fn write_back(&self, offset: u64, bytes: u64) -> io::Result<()> {
+        let Some(bytes) = NonZeroU64::new(bytes) else { return Ok(()) };
+        let write_back = || native::write_back(&self.file, offset, bytes);
+        retry_interrupted(write_back).map_err(|error| self.failed("write back", error))
+    }
+
     fn len(&self) -> io::Result<u64> {
         self.file.metadata().map(|data| data.len()).map_err(|error| self.failed("get the length of", error))
     }

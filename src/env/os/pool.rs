@@ -72,7 +72,7 @@ impl OsPool {
             let (woken, is_done) = (Arc::clone(&woken), Arc::clone(&is_done));
             Builder::new().name(name.to_owned()).spawn(move || {
                 apply_priority(priority);
-                run_steps(&woken, step);
+                priority.for_io(|| run_steps(&woken, step));
                 is_done.store(true, Ordering::Release);
             })?
         };

@@ -76,6 +76,13 @@ impl SimFile {
         }
     }
 
+    fn fail_sync(&self, state: &mut DiskState, fault: Fault) {
+        if fault != Fault::Interrupted {
+            state.fail_sync(self.inode);
+            self.observes_new_error(state);
+        }
+    }
+
     /// Marks all writeback errors as seen, and returns whether any was new to this handle.
     fn observes_new_error(&self, state: &mut DiskState) -> bool {
         let failed = state.inode(self.inode).report_errors();
@@ -137,16 +144,19 @@ impl File for SimFile {
             state.inode(self.inode).sync_up_to(begun);
             if self.observes_new_error(state) { Err(Errno::IO.into()) } else { Ok(()) }
         };
-        let fail = |state: &mut DiskState, fault| {
-            if fault != Fault::Interrupted {
-                state.fail_sync(self.inode);
-                self.observes_new_error(state);
-            }
-        };
+        let fail = |state: &mut DiskState, fault| self.fail_sync(state, fault);
         // A read-only handle can sync too.
         let synced =
             syscall::retry_interrupted(|| self.state.lock().change(self.call(OperationKind::Sync), sync, fail));
         synced.map_err(self.failed("sync"))
+    }
+
+    /// Makes nothing durable, but uses up a writeback error as a sync does.
+    fn write_back(&self, _offset: u64, _bytes: u64) -> io::Result<()> {
+        let report =
+            |state: &mut DiskState| if self.observes_new_error(state) { Err(Errno::IO.into()) } else { Ok(()) };
+        let fail = |state: &mut DiskState, fault| self.fail_sync(state, fault);
+        self.change(OperationKind::Write, report, fail).map_err(self.failed("write back"))
     }
 
     fn len(&self) -> io::Result<u64> {

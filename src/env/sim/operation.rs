@@ -32,7 +32,7 @@ pub enum OperationKind {
     Read,
     /// A non-blocking read.
     ReadIfCached,
-    /// Writing.
+    /// Writing, or writing a range back.
     Write,
     /// Preallocating space.
     Reserve,

@@ -147,7 +147,8 @@ impl Pool for SteppedPool {
         Ok(())
     }
 
-    fn drive(&self, name: &'static str, _priority: Priority, step: StepFn) -> Arc<dyn Wake> {
+    fn drive(&self, name: &'static str, priority: Priority, mut step: StepFn) -> Arc<dyn Wake> {
+        let step = Box::new(move || priority.for_io(&mut step));
         let mut state = self.inner.state.lock();
         let index = state.tasks.len();
         state.unfinished.push(index);
@@ -217,7 +218,7 @@ impl Inner {
         match runnable {
             Runnable::Job(job) => {
                 let _running = Running { inner: self, index: None };
-                job();
+                Priority::Normal.for_io(job);
             }
             Runnable::Step(index, mut step) => {
                 let running = Running { inner: self, index: Some(index) };

@@ -213,6 +213,8 @@ fn tables(board: &mut MetricsSnapshot, store: &StoreStatus) {
     board.count(&metrics::COMPACTION_READ_BYTES, &[], stats.work.compaction_read_bytes);
     board.count(&metrics::COMPACTION_WRITTEN_BYTES, &[], stats.work.compaction_written_bytes);
     board.gauge(&metrics::COMPACTION_DEBT, &[], stats.debt_percent as f64 / 100.0);
+    board.count(&metrics::BACKGROUND_IO, &[], stats.background_io.units);
+    board.count(&metrics::BACKGROUND_IO_BYTES, &[], stats.background_io.bytes);
     board.count(&metrics::WRITE_DELAYS, &[], stats.slow_downs);
     board.count(&metrics::WRITE_STALLS, &[], stats.stalled.count);
     board.seconds(&metrics::WRITE_STALL_SECONDS, &[], stats.stalled.time);

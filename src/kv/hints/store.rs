@@ -184,6 +184,11 @@ impl HintStore {
         let _ = self.waker.set(waker);
     }
 
+    /// Makes this store's background IO take turns with that of `engine`.
+    pub fn share_disk_queue(&self, engine: &Engine) {
+        self.engine.share_disk_queue(engine);
+    }
+
     /// Stores a record that `node` has not acknowledged, merged with any existing hint for the key. Never blocks.
     pub(crate) fn store(&self, node: NodeNumber, database: Database, key: &[u8], record: &[u8]) {
         if self.topology.borrow().member(node).is_none() {

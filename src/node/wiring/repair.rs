@@ -214,11 +214,13 @@ fn open_hint_store(env: &Env, settings: &Settings, deps: &RepairDeps<'_>) -> Res
         max_bytes: settings.bytes("hints-max-bytes"),
         max_age: settings.duration("hints-max-age"),
     };
-    open_hints(env, data, || hints::HintStoreParts {
+    let hints = open_hints(env, data, || hints::HintStoreParts {
         env: env.clone(),
         topology: deps.current.watch(),
         settings: hint_settings.clone(),
-    })
+    })?;
+    hints.share_disk_queue(deps.replica.engine());
+    Ok(hints)
 }
 
 /// Opens the hint store in the data directory `data`. A corrupt store is moved aside and replaced by an empty one.

@@ -22,7 +22,7 @@ use crate::view::{TablePlace, TableView};
 /// Progress of the search for tables to rewrite.
 #[derive(Debug, Default)]
 pub(super) struct DropCompaction {
-    /// Bytes of entries that were sampled and not yet charged to the throttle.
+    /// Bytes of entries that were sampled and not yet counted as work.
     pub(super) sampled_bytes: u64,
     /// The view and the least share of garbage for which `candidates` were listed.
     listed_for: Option<(u64, f64)>,

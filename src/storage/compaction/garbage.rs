@@ -53,7 +53,7 @@ pub(super) struct StoreState<'a> {
 #[derive(Debug, Default)]
 pub(super) struct GarbageCompaction {
     phase: Phase,
-    /// Bytes of entries that were sampled and not yet charged to the throttle.
+    /// Bytes of entries that were sampled and not yet counted as work.
     pub(super) sampled_bytes: u64,
     /// Bytes of entries that were sampled since the last wait or rewrite.
     fruitless_bytes: u64,

@@ -2,8 +2,8 @@
 //!
 //! `plan` picks the next required compaction, as a pure function of the view and the free space. `dropped` and
 //! `garbage` pick optional ones, which rewrite one table to free space; they sample with `estimate` and `other_runs`.
-//! `job` divides a compaction into parts at the keys that `split` chooses, `queue` hands them to threads, `part` merges
-//! one in small steps, and `throttle` limits the rate.
+//! `job` divides a compaction into parts at the keys that `split` chooses, `queue` hands them to threads, and `part` merges
+//! one in small steps.
 //! [`Compactor`] drives them all. Scheduling priority is up to the thread that calls [`Compactor::step`].
 
 mod dropped;
@@ -15,7 +15,6 @@ mod part;
 mod plan;
 mod queue;
 mod split;
-mod throttle;
 mod unreadable;
 
 #[cfg(test)]
@@ -72,7 +71,7 @@ pub(crate) struct Compactor {
     /// Bytes that optional compactions may process before the next required one. They get as many as the last one
     /// took, so that space returns even if required ones never end.
     optional_bytes: u64,
-    /// Whether the disk is low on space. Less garbage is then tolerated, and compactions are not throttled.
+    /// Whether the disk is low on space. Less garbage is then tolerated.
     is_low_on_space: bool,
     /// When to look for work again if nothing is written.
     recheck_after: Option<Duration>,
@@ -148,11 +147,6 @@ impl Compactor {
     /// A table that is skipped because it cannot be read.
     pub(crate) fn blocking_table(&self) -> Option<&Path> {
         self.unreadable.first()
-    }
-
-    /// Schedules the next step from the size of the last one and the compaction backlog.
-    pub(crate) fn next_step(&self) -> Step {
-        self.queue.next_step(self.step_bytes, self.is_low_on_space)
     }
 
     /// Schedules the next step after one that found no work.

@@ -8,11 +8,10 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use annulus_env::{Step, Wake};
+use annulus_env::Wake;
 use parking_lot::Mutex;
 
 use crate::compaction::part::MergePart;
-use crate::compaction::throttle::{CompactionThrottle, rate};
 use crate::error::Error;
 use crate::filter::Filter;
 use crate::table::RunWriter;
@@ -23,7 +22,6 @@ pub(crate) struct PartQueue {
     shared: Arc<TableSetShared>,
     pub(super) filter: Arc<dyn Filter>,
     parts: Mutex<Parts>,
-    throttle: Mutex<CompactionThrottle>,
     /// The threads besides that of the compactor.
     helpers: Mutex<Vec<Arc<dyn Wake>>>,
 }
@@ -58,8 +56,8 @@ pub(crate) enum PartStep {
 
 impl PartQueue {
     pub(super) fn new(shared: &Arc<TableSetShared>, filter: Arc<dyn Filter>) -> Self {
-        let (parts, throttle, helpers) = Default::default();
-        PartQueue { shared: Arc::clone(shared), filter, parts, throttle, helpers }
+        let (parts, helpers) = Default::default();
+        PartQueue { shared: Arc::clone(shared), filter, parts, helpers }
     }
 
     /// Adds a thread that calls [`PartQueue::step`] whenever it is woken, until the queue is empty. It must wake the
@@ -109,11 +107,5 @@ impl PartQueue {
     pub(super) fn take_outcome(&self) -> Option<JobOutcome> {
         let mut parts = self.parts.lock();
         (parts.running == 0 && parts.waiting.is_empty()).then(|| std::mem::take(&mut parts.outcome))
-    }
-
-    /// Schedules a thread's next step from the size of its last one and the backlog. All threads share one rate limit.
-    pub(crate) fn next_step(&self, bytes: u64, is_low_on_space: bool) -> Step {
-        let rate = rate(self.shared.view().level0_runs(), self.shared.options()).filter(|_| !is_low_on_space);
-        self.throttle.lock().consume(bytes, self.shared.clock().monotonic(), rate).map_or(Step::Again, Step::After)
     }
 }

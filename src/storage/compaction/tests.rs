@@ -252,7 +252,7 @@ fn newest_level1_runs_merge_when_no_slice_fits() {
 }
 
 #[test]
-fn low_space_compacts_deletes_immediately_and_unthrottled() {
+fn low_space_compacts_deletes_immediately() {
     let mut store = Store::new(1);
     for lsn in 1..4 {
         store.flush(&fill((lsn as u16..1200).step_by(3), 1), lsn).expect("sound");
@@ -267,8 +267,6 @@ fn low_space_compacts_deletes_immediately_and_unthrottled() {
     store.compactor.set_low_on_space(true);
     store.compact().expect("sound");
     assert_eq!(keys(&store), 599);
-    store.compactor.step_bytes = 1 << 30;
-    assert_eq!(store.compactor.next_step(), Step::Again);
     let before = store.tables.view().id();
     store.flush(&fill(2000..2001, 1), 5).expect("sound");
     store.compact().expect("sound");

@@ -54,6 +54,9 @@ impl Engine {
     /// durability `Sync`.
     #[inline]
     pub fn request_sync(&self, writers: u64) {
+        if writers > 0 {
+            self.shared.tables.context().queue.load().record_client_io();
+        }
         self.shared.writers.fetch_add(writers, Ordering::Relaxed);
         self.shared.requested.fetch_max(self.shared.wal.records(), Ordering::SeqCst);
         fence(Ordering::SeqCst);

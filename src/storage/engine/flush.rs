@@ -12,10 +12,11 @@
 //! for lookups, unless flushing is behind and needs their memory.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use annulus_base::types::Lsn;
-use annulus_env::Step;
+use annulus_env::{Priority, Step};
 use parking_lot::MutexGuard;
 
 use crate::cursor::Cursor;
@@ -157,7 +158,8 @@ impl EngineShared {
         let Some((finished, flush)) = flusher.current.as_mut() else { return Ok(JobProgress::Done) };
         let finished = *finished;
         let before = flush.memory_bytes();
-        let step = flush.step();
+        self.update_awaited();
+        let step = Priority::Normal.for_io(|| flush.step());
         self.background.add(flush.memory_bytes() - before);
         match step {
             Ok(JobProgress::Again) => {}
@@ -240,6 +242,13 @@ impl EngineShared {
             buffer.stall_causes().tables_behind = runs >= stop;
             buffer.stall_causes().tables_debt = debt;
         });
+        self.update_awaited();
+    }
+
+    fn update_awaited(&self) {
+        let is_awaited =
+            self.wal.with_buffer(|buffer| buffer.is_behind() || buffer.backlog() > 0 && self.background.is_awaited());
+        self.tables.context().is_awaited.store(is_awaited, Ordering::Relaxed);
     }
 
     fn background_failed(&self, error: &Error) {
@@ -278,13 +287,12 @@ impl EngineShared {
             PartStep::Merged(bytes) => {
                 self.background.add(bytes);
                 let runs = self.tables.borrow_view().level0_runs();
-                let is_pacing = self.wal.with_buffer(|buffer| {
+                self.wal.with_buffer(|buffer| {
                     let excess_runs = self.excess_runs(runs, buffer.frozen());
                     // Only the first thread starts pacing, because only it would end it.
                     buffer.pace(bytes, excess_runs.filter(|_| buffer.is_paced()));
-                    excess_runs.is_some()
                 });
-                if is_pacing { Step::Again } else { self.compaction_queue.next_step(bytes, self.is_low_on_space()) }
+                Step::Again
             }
         }
     }
@@ -302,18 +310,16 @@ impl EngineShared {
         let is_full = matches!(step, Err(Error::Full { .. }));
         let (runs, is_working) = (self.tables.borrow_view().level0_runs(), matches!(step, Ok(JobProgress::Again)));
         self.background.add(if is_working && !compactor.is_waiting() { compactor.step_bytes() } else { 0 });
-        let is_pacing = self.wal.with_buffer(|buffer| {
+        self.wal.with_buffer(|buffer| {
             buffer.stall_causes().compaction_full = is_full;
             let excess_runs = self.excess_runs(runs, buffer.frozen());
             buffer.pace(compactor.step_bytes(), excess_runs.filter(|_| is_working));
-            excess_runs.is_some()
         });
         self.update_backpressure();
         self.set_blocking_table(if matches!(step, Ok(JobProgress::Done)) { compactor.blocking_table() } else { None });
         match step {
             Ok(JobProgress::Again) if compactor.is_waiting() => Step::Idle,
-            Ok(JobProgress::Again) if is_pacing => Step::Again,
-            Ok(JobProgress::Again) => compactor.next_step(),
+            Ok(JobProgress::Again) => Step::Again,
             Ok(JobProgress::Done) if compactor.blocking_table().is_some() => Step::After(BLOCKED_RETRY),
             Ok(JobProgress::Done) => compactor.idle_step(),
             Err(error @ Error::Full { .. }) => {

@@ -115,6 +115,11 @@ impl Engine {
         }
     }
 
+    /// Makes this store's background IO take turns with that of `other`, which is on the same disk.
+    pub fn share_disk_queue(&self, other: &Engine) {
+        self.shared.tables.context().queue.store(other.shared.tables.context().queue.load_full());
+    }
+
     /// Lowers [`Options::open_tables`] to `limit` if it is higher, and closes the excess files.
     pub fn lower_open_tables_limit(&self, limit: usize) {
         self.shared.tables.open_tables().lower_limit(limit);

@@ -31,6 +31,11 @@ impl BackgroundWork {
         self.done.load(Ordering::Relaxed)
     }
 
+    /// Whether a bulk write is waiting for more work.
+    pub(super) fn is_awaited(&self) -> bool {
+        self.awaited.load(Ordering::Relaxed) > self.done()
+    }
+
     /// Queues a wait for `bytes` of work, and returns the total at which it ends.
     fn enqueue(&self, bytes: u64, credit: u64) -> u64 {
         self.awaited.fetch_max(self.done().saturating_sub(credit), Ordering::Relaxed);

@@ -6,6 +6,7 @@ use annulus_base::metrics::HistogramSnapshot;
 
 use crate::background_stats::WorkDone;
 use crate::cache::{CacheStats, FilterMemory};
+use crate::disk_queue::BackgroundIo;
 use crate::engine::Engine;
 use crate::view::LevelStats;
 use crate::wal::Stalled;
@@ -49,6 +50,8 @@ pub struct Stats {
     pub reading: CacheStats,
     /// Flush and compaction totals.
     pub work: WorkDone,
+    /// Totals of the disk queue, including the stores that share it.
+    pub background_io: BackgroundIo,
     /// Statistics of each level.
     pub levels: Vec<LevelStats>,
     /// The last error from background work, an fsync or an unreadable table.
@@ -105,6 +108,7 @@ impl Engine {
             cache_limit_bytes,
             reading: shared.tables.cache_stats(),
             work: shared.tables.background_stats(),
+            background_io: shared.tables.context().queue.load().stats(),
             levels: shared.view().stats().to_vec(),
             last_error: shared.last_error.lock().clone(),
             damage: self.damage(),

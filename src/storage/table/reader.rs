@@ -16,11 +16,12 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use annulus_env::{Disk, File, OpenMode};
-use arc_swap::{ArcSwapOption, Guard};
+use annulus_env::{Disk, File, OpenMode, Priority};
+use arc_swap::{ArcSwap, ArcSwapOption, Guard};
 use parking_lot::Mutex;
 
 use crate::cache::{BlockCache, BlockKey, CacheEntry};
+use crate::disk_queue::DiskQueue;
 use crate::error::Error;
 use crate::prefetch::prefetch_block;
 use crate::table::block;
@@ -96,6 +97,25 @@ pub(crate) struct TableContext {
     pub(crate) obsolete_tables: Mutex<Vec<ObsoleteTable>>,
     /// Called where the error arises, so that damage is known whatever its reader does with the error.
     pub(crate) on_damage: OnceLock<DamageHook>,
+    /// Shared by the stores of a node.
+    pub(crate) queue: ArcSwap<DiskQueue>,
+    /// Whether writes are waiting for flushes or compaction, whose rate then matters more than the latency of a commit.
+    pub(crate) is_awaited: AtomicBool,
+}
+
+impl TableContext {
+    pub(crate) fn new(disk: Arc<dyn Disk>, dir: PathBuf, cache_bytes: u64, open_tables: usize) -> Arc<Self> {
+        Arc::new(TableContext {
+            disk,
+            dir,
+            cache: BlockCache::new(cache_bytes),
+            open_tables: OpenTables::new(open_tables),
+            obsolete_tables: Mutex::default(),
+            on_damage: OnceLock::new(),
+            queue: ArcSwap::default(),
+            is_awaited: AtomicBool::new(false),
+        })
+    }
 }
 
 /// A table file, opened on demand.
@@ -276,6 +296,9 @@ impl TableFile {
             ReadMode::Blocking => file.read_at(bytes, offset).map(|()| true),
             ReadMode::Cached | ReadMode::Retry => file.read_if_cached(bytes, offset),
         };
+        if matches!(read, Ok(false)) && Priority::current() == Priority::Normal {
+            self.context.queue.load().record_client_io();
+        }
         read.map_err(|source| self.io(source))
     }
 

@@ -85,7 +85,7 @@ impl RunWriter {
         if self.current.is_none() {
             let number = self.numbers.fetch_add(1, Ordering::Relaxed);
             let path = table_path(&self.context.dir, number);
-            let mut writer = TableWriter::create(&*self.context.disk, &path, self.options.table)?;
+            let mut writer = TableWriter::create(&self.context, &path, self.options.table)?;
             writer.set_sync_bytes(self.sync_bytes);
             self.current = Some((number, writer));
         }

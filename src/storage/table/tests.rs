@@ -7,28 +7,19 @@ use std::sync::atomic::AtomicU64;
 
 use annulus_base::types::{Lsn, PartitionLayout};
 use annulus_env::sim::{Cached, SimDisk};
-use parking_lot::Mutex;
 
-use crate::cache::BlockCache;
 use crate::cursor::Cursor;
 use crate::error::Error;
 use crate::range_drop::TableAge;
 use crate::table::{
-    BOUND_BYTES, Compression, KeyBounds, KeyHash, OpenTables, ReadMode, ReadPattern, RunOptions, RunWriter,
-    TableContext, TableCursor, TableFile, TableInfo, TableLookup, TableOptions, table_path,
+    BOUND_BYTES, Compression, KeyBounds, KeyHash, ReadMode, ReadPattern, RunOptions, RunWriter, TableContext,
+    TableCursor, TableFile, TableInfo, TableLookup, TableOptions, table_path,
 };
 
 type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 
 fn context(disk: &SimDisk, open_tables: usize) -> Arc<TableContext> {
-    Arc::new(TableContext {
-        disk: Arc::new(disk.clone()),
-        dir: PathBuf::from("/data"),
-        cache: BlockCache::new(1 << 20),
-        open_tables: OpenTables::new(open_tables),
-        obsolete_tables: Mutex::new(Vec::new()),
-        on_damage: Default::default(),
-    })
+    TableContext::new(Arc::new(disk.clone()), PathBuf::from("/data"), 1 << 20, open_tables)
 }
 
 fn disk() -> SimDisk {

@@ -1,27 +1,33 @@
 //! Writes one SSTable from entries in ascending key order.
 //!
 //! Invariant: the file is not read before `finish` has synced it, and its name is durable only after the caller syncs
-//! the directory. Data is synced every megabyte, so that a flush never delays a commit with a long fsync.
+//! the directory.
+//!
+//! Beside clients, each unit is written back in a turn of the disk queue, so that a commit never waits for more. The file is
+//! also synced every megabyte: a commit would otherwise have to flush all that has gathered in the device's cache.
 //!
 //! Index and filter blocks (about 2 % of the data) are buffered until the end, so that they are contiguous.
 
+use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use annulus_base::types::Lsn;
-use annulus_env::{Disk, File, OpenMode};
+use annulus_env::{File, OpenMode};
 
+use crate::disk_queue::UNIT_BYTES;
 use crate::error::Error;
 use crate::table::block::{Compression, seal};
 use crate::table::bloom::{Bloom, KeyHash};
 use crate::table::compression_choice::CompressionChoice;
 use crate::table::entries::{BlockBuilder, common_len};
 use crate::table::format::{BlockHandle, BlockKind, FILTER_KEYS, Footer, RESTART_ENTRIES, TableProperties};
+use crate::table::reader::TableContext;
 
 /// After this many incompressible blocks in a row, only one in [`RETRY_BLOCKS`] is tried, until one compresses.
 const MAX_FAILED_COMPRESSIONS: u32 = 32;
 const RETRY_BLOCKS: u32 = 16;
-/// Bytes buffered before a write.
-const WRITE_BYTES: usize = 256 << 10;
 /// Bytes written between two fsyncs, by default.
 pub(super) const SYNC_BYTES: u64 = 1 << 20;
 
@@ -73,15 +79,17 @@ struct DeferredBlock {
 
 impl TableWriter {
     /// Creates the file `path`, which must not exist.
-    pub(crate) fn create(disk: &dyn Disk, path: &Path, options: TableOptions) -> Result<Self, Error> {
-        let file = disk.open(path, OpenMode::CreateNew).map_err(|source| Error::io(path, source))?;
+    pub(crate) fn create(context: &Arc<TableContext>, path: &Path, options: TableOptions) -> Result<Self, Error> {
+        let file = context.disk.open(path, OpenMode::CreateNew).map_err(|source| Error::io(path, source))?;
         Ok(TableWriter {
             path: path.to_owned(),
             options,
             out: Output {
                 file,
-                buffer: Vec::with_capacity(WRITE_BYTES + options.block_bytes),
+                context: Arc::clone(context),
+                buffer: Vec::with_capacity(UNIT_BYTES + 2 * options.block_bytes),
                 offset: 0,
+                written_back: 0,
                 synced: 0,
                 sync_bytes: SYNC_BYTES,
             },
@@ -161,8 +169,7 @@ impl TableWriter {
         let handle = raw(BlockKind::Properties, &properties.encode(), &mut self.out);
         let footer = Footer { filters, index, properties: handle };
         self.out.buffer.extend_from_slice(&footer.encode());
-        self.out.write(&self.path)?;
-        self.out.file.sync().map_err(|source| Error::io(&self.path, source))?;
+        self.out.finish().map_err(|source| Error::io(&self.path, source))?;
         Ok(FinishedTable { bytes: self.out.offset, properties })
     }
 
@@ -193,7 +200,7 @@ impl TableWriter {
         if self.index.len() >= self.options.block_bytes {
             self.close_index();
         }
-        self.out.write_if_full(&self.path)
+        self.out.write_units().map_err(|source| Error::io(&self.path, source))
     }
 
     fn close_index(&mut self) {
@@ -241,8 +248,10 @@ fn put_separator(out: &mut Vec<u8>, before: &[u8], key: &[u8]) {
 /// The file and its write buffer.
 struct Output {
     file: Box<dyn File>,
+    context: Arc<TableContext>,
     buffer: Vec<u8>,
     offset: u64,
+    written_back: u64,
     synced: u64,
     sync_bytes: u64,
 }
@@ -258,22 +267,44 @@ impl Output {
         BlockHandle { offset, bytes }
     }
 
-    fn write_if_full(&mut self, path: &Path) -> Result<(), Error> {
-        if self.buffer.len() < WRITE_BYTES {
-            return Ok(());
+    /// Writes only whole units, so that no page goes to the device twice.
+    fn write_units(&mut self) -> io::Result<()> {
+        let bytes = self.buffer.len() / UNIT_BYTES * UNIT_BYTES;
+        for start in (0..bytes).step_by(UNIT_BYTES) {
+            self.file.write_at(&self.buffer[start..start + UNIT_BYTES], self.offset)?;
+            self.offset += UNIT_BYTES as u64;
+            if self.offset - self.synced >= self.sync_bytes {
+                self.sync()?;
+            } else {
+                self.write_back(self.offset)?;
+            }
         }
-        self.write(path)?;
-        if self.offset - self.synced >= self.sync_bytes {
-            self.file.sync().map_err(|source| Error::io(path, source))?;
-            self.synced = self.offset;
+        self.buffer.drain(..bytes);
+        Ok(())
+    }
+
+    fn finish(&mut self) -> io::Result<()> {
+        self.write_units()?;
+        self.file.write_at(&self.buffer, self.offset)?;
+        self.offset += self.buffer.len() as u64;
+        self.sync()
+    }
+
+    /// Writes back the units that start before `end`, if clients gain by that.
+    fn write_back(&mut self, end: u64) -> io::Result<()> {
+        let queue = self.context.queue.load_full();
+        while self.written_back < end && queue.has_clients() && !self.context.is_awaited.load(Ordering::Relaxed) {
+            queue.run(UNIT_BYTES as u64, || self.file.write_back(self.written_back, UNIT_BYTES as u64))?;
+            self.written_back += UNIT_BYTES as u64;
         }
         Ok(())
     }
 
-    fn write(&mut self, path: &Path) -> Result<(), Error> {
-        self.file.write_at(&self.buffer, self.offset).map_err(|source| Error::io(path, source))?;
-        self.offset += self.buffer.len() as u64;
-        self.buffer.clear();
+    fn sync(&mut self) -> io::Result<()> {
+        self.write_back(self.offset.saturating_sub(UNIT_BYTES as u64))?;
+        self.context.queue.load_full().run(self.offset - self.written_back, || self.file.sync())?;
+        self.written_back = self.offset;
+        self.synced = self.offset;
         Ok(())
     }
 }

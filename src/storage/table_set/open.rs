@@ -15,7 +15,6 @@ use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 
 use crate::background_stats::BackgroundCounters;
-use crate::cache::BlockCache;
 use crate::error::Error;
 use crate::finding::Finding;
 use crate::key_counts::{self, SavedCounts};
@@ -25,7 +24,7 @@ use crate::manifest::{
 use crate::options::Options;
 use crate::range_drop::RangeDrop;
 use crate::run::Run;
-use crate::table::{OpenTables, TableContext, table_path};
+use crate::table::{TableContext, table_path};
 use crate::table_set::{LiveManifest, TableSet, TableSetShared, build_view};
 use crate::view::TableView;
 use crate::wal::WalMetadata;
@@ -59,14 +58,7 @@ impl LoadedTables {
         state.prune_drops();
         state.shorten_bounds();
         check_tables(&**disk, dir, &state)?;
-        let context = Arc::new(TableContext {
-            disk: Arc::clone(disk),
-            dir: dir.clone(),
-            cache: BlockCache::new(options.cache_bytes),
-            open_tables: OpenTables::new(options.open_tables),
-            obsolete_tables: Mutex::new(Vec::new()),
-            on_damage: Default::default(),
-        });
+        let context = TableContext::new(Arc::clone(disk), dir.clone(), options.cache_bytes, options.open_tables);
         let view = build_view(&state, &context)?;
         reject_future_format(&view)?;
         Ok(LoadedTables { state, context, view, is_new, recounted: None, findings })

@@ -55,6 +55,11 @@ pub(crate) fn preallocate(_file: &File, _bytes: u64) -> Result<(), Errno> {
     Err(Errno::OPNOTSUPP)
 }
 
+/// Syncs the whole file, whose earlier ranges are clean already.
+pub(crate) fn write_back(file: &File, _offset: u64, _bytes: NonZeroU64) -> io::Result<()> {
+    file.sync_data()
+}
+
 /// Leaves read-ahead and eviction to the kernel.
 pub(crate) fn advise(_file: &File, _offset: u64, _bytes: NonZeroU64, _advice: Advice) -> Result<(), Errno> {
     Ok(())

@@ -61,6 +61,7 @@ macro_rules! platform_tests {
                         Err(error) => assert_eq!((error.kind(), length), (ErrorKind::Unsupported, 4)),
                     }
                 }
+                platform::write_back(&file, 0, NonZeroU64::MIN).unwrap();
                 for advice in [Advice::WillNeed, Advice::DontNeed] {
                     platform::advise(&file, 0, NonZeroU64::MIN, advice).unwrap();
                     let mut bytes = [0; 3];

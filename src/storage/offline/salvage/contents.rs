@@ -5,14 +5,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 use annulus_env::{Disk, FileLock};
-use parking_lot::Mutex;
 
-use crate::cache::BlockCache;
 use crate::error::Error;
 use crate::manifest::ManifestState;
 use crate::offline::inspection::lock_to_read;
 use crate::offline::salvage::assess::Assessment;
-use crate::table::{OpenTables, TableContext};
+use crate::table::TableContext;
 use crate::table_set::build_view;
 use crate::view::TableView;
 
@@ -31,14 +29,7 @@ pub struct StoreContents {
 
 /// Creates what the tables in `dir` need to be read and written without an engine.
 pub(super) fn table_context(disk: &Arc<dyn Disk>, dir: &Path) -> Arc<TableContext> {
-    Arc::new(TableContext {
-        disk: Arc::clone(disk),
-        dir: dir.to_owned(),
-        cache: BlockCache::new(CACHE_BYTES),
-        open_tables: OpenTables::new(OPEN_TABLES),
-        obsolete_tables: Mutex::new(Vec::new()),
-        on_damage: Default::default(),
-    })
+    TableContext::new(Arc::clone(disk), dir.to_owned(), CACHE_BYTES, OPEN_TABLES)
 }
 
 impl StoreContents {

@@ -10,6 +10,7 @@ mod process;
 use std::fs::File;
 use std::io::{self, IoSliceMut};
 use std::num::NonZeroU64;
+use std::os::fd::AsRawFd as _;
 use std::path::Path;
 
 use annulus_base::codec::crc64;
@@ -40,6 +41,21 @@ pub(crate) fn read_without_waiting(file: &File, bytes: &mut [u8], offset: u64) -
 /// Allocates the first `bytes` of the file. Never shrinks it.
 pub(crate) fn preallocate(file: &File, bytes: u64) -> Result<(), Errno> {
     fallocate(file, FallocateFlags::empty(), 0, bytes)
+}
+
+/// Unlike an fsync, it neither commits the filesystem's journal nor flushes the device's cache.
+pub(crate) fn write_back(file: &File, offset: u64, bytes: NonZeroU64) -> io::Result<()> {
+    let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
+    // SAFETY: the descriptor is open, and the call takes no pointer.
+    if unsafe { libc::sync_file_range(file.as_raw_fd(), offset as i64, bytes.get() as i64, flags) } == 0 {
+        return Ok(());
+    }
+    let error = io::Error::last_os_error();
+    match Errno::from_io_error(&error) {
+        // A sandbox or a system call filter lacks the call.
+        Some(Errno::NOSYS | Errno::PERM | Errno::OPNOTSUPP) => file.sync_data(),
+        _ => Err(error),
+    }
 }
 
 pub(crate) fn advise(file: &File, offset: u64, bytes: NonZeroU64, advice: Advice) -> Result<(), Errno> {
