@@ -67,7 +67,7 @@
 //! - A size at which work is split up or takes another path is declared in `kv/thresholds.rs`, where simulations shrink it.
 //! - A new format is sent or stored only after all members can read it.
 //!
-//! Deliberately absent: versions or key deletion in [`storage`] (a delete is a tombstone), mapped files, and rollback after Redis's
+//! Deliberately absent: versions or key deletion in [`storage`] (a delete is a tombstone), reads of mapped files, and rollback after Redis's
 //! own errors. `docs/architecture/invariants.md` has the detailed rules, the lock order and the list of formats.
 //!
 //! # Tests

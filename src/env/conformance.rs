@@ -112,6 +112,12 @@ fn cached_reads(disk: &dyn Disk, dir: &Path) {
             assert_eq!(bytes[..], written[offset as usize..offset as usize + 1000]);
         }
     }
+    for range in [0..0, 0..100_000, 1..4097, 4096..8192, 99_999..100_000] {
+        let mut bytes = vec![0; range.len()];
+        file.read_uncached(&mut bytes, range.start as u64).unwrap();
+        assert_eq!(bytes, written[range]);
+    }
+    assert_eq!(file.read_uncached(&mut [0; 10], 99_995).unwrap_err().kind(), ErrorKind::UnexpectedEof);
     assert!(!file.read_if_cached(&mut [0; 10], 99_995).unwrap_or(false), "no read passes the end");
     file.advise(0, 0, Advice::DontNeed);
     file.advise(0, 100_000, Advice::DontNeed);

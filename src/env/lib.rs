@@ -176,6 +176,15 @@ pub trait File: Send + Sync {
     /// Fills `bytes` if that does not wait for a device. Returns `false`, leaving `bytes` unspecified, if it might
     /// wait, or if the file is too short or unreadable; a blocking read reports those errors.
     fn read_if_cached(&self, bytes: &mut [u8], offset: u64) -> io::Result<bool>;
+    /// Whether the page cache is known to have the whole range. Unlike [`File::read_if_cached`], it starts no read.
+    fn is_cached(&self, _offset: u64, _bytes: usize) -> bool {
+        false
+    }
+    /// Like [`File::read_at`], but reads only that range from the device, and neither adds pages to the page cache nor drops
+    /// any. Where the system cannot do that, it is an ordinary read.
+    fn read_uncached(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
+        self.read_at(bytes, offset)
+    }
     /// Writes all of `bytes` at `offset`, extending the file where needed.
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
     /// Preallocates the file up to `bytes`, so that later writes below that cannot run out of space. The file grows to

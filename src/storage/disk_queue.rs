@@ -6,14 +6,17 @@
 //! Invariant: only a low-priority thread waits here, and at most [`MAX_WAIT`] for each unit. So neither a starved thread nor a
 //! hung call holds up a flush, a commit or a shutdown, whatever locks the waiter has.
 
+use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use annulus_env::Priority;
+use annulus_env::{File, Priority};
 use parking_lot::ReentrantMutex;
 
 /// The size of a unit beside clients. Common disks transfer it in about the time of an fsync, and not at half their rate.
 pub(crate) const UNIT_BYTES: usize = 128 << 10;
+/// The largest read without clients.
+const LARGE_UNIT_BYTES: usize = 1 << 20;
 /// Clients count as gone after this much background IO without any of theirs.
 const QUIET_BYTES: u64 = 32 << 20;
 /// Far above the time of a unit on a working disk.
@@ -65,6 +68,23 @@ impl DiskQueue {
         let left = self.bytes_until_quiet.load(Ordering::Relaxed);
         self.bytes_until_quiet.store(left.saturating_sub(bytes), Ordering::Relaxed);
         io()
+    }
+
+    /// The largest read that may start now.
+    pub(crate) fn read_unit_bytes(&self) -> usize {
+        if self.has_clients() { UNIT_BYTES } else { LARGE_UNIT_BYTES }
+    }
+
+    /// Fills `bytes` in units, and leaves the page cache as it is.
+    pub(crate) fn read(&self, file: &dyn File, bytes: &mut [u8], mut offset: u64) -> io::Result<()> {
+        for unit in bytes.chunks_mut(self.read_unit_bytes()) {
+            match file.is_cached(offset, unit.len()) {
+                true => file.read_at(unit, offset)?,
+                false => self.run(unit.len() as u64, || file.read_uncached(unit, offset))?,
+            }
+            offset += unit.len() as u64;
+        }
+        Ok(())
     }
 
     pub(crate) fn stats(&self) -> BackgroundIo {

@@ -1,5 +1,6 @@
 //! The sizes in which background work uses the disk, with and without clients.
 
+use annulus_env::Priority;
 use annulus_env::sim::{Cached, SimMachine};
 use annulus_storage::{BackgroundIo, Durability, Engine, Options};
 
@@ -108,4 +109,39 @@ fn failed_write_back_fails_the_compaction() {
     machine.pool.run_until_idle();
     let error = engine.writable().unwrap_err().to_string();
     assert!(error.contains("write back") && engine.stats().work.compactions == 0, "{error}");
+}
+
+#[test]
+fn background_scan_reads_cold_tables_once_in_whole_units() {
+    let (_machine, engine) = with_four_runs(Cached::Always);
+    let scan = || assert_eq!(store::contents(&engine, 50).unwrap().len() as u64, 4 * RUN_RECORDS);
+    assert_eq!(io_of(&engine, || Priority::Low.for_io(scan)).units, 0, "cached tables need no turn");
+    let (_machine, engine) = with_four_runs(Cached::Never);
+    let scan = || assert_eq!(store::contents(&engine, 50).unwrap().len() as u64, 4 * RUN_RECORDS);
+    assert_eq!(io_of(&engine, scan).units, 0, "a client's scan takes no turn");
+    engine.request_sync(1);
+    let io = io_of(&engine, || Priority::Low.for_io(scan));
+    assert!((3 * RUN_BYTES..5 * RUN_BYTES).contains(&io.bytes), "{io:?}");
+    assert!((UNIT_BYTES / 2..=UNIT_BYTES).contains(&(io.bytes / io.units)), "{io:?}");
+}
+
+#[test]
+fn background_lookups_read_ahead_only_if_they_are_close_together() {
+    let (_machine, engine) = with_four_runs(Cached::Never);
+    let view = engine.read_view().unwrap();
+    let get = |number| assert!(Priority::Low.for_io(|| view.get(&key(number))).unwrap().is_some());
+    let scattered = io_of(&engine, || (0..4 * RUN_RECORDS).step_by(400).for_each(get));
+    assert!(scattered.bytes < 2 * UNIT_BYTES, "{scattered:?}");
+    let ascending = io_of(&engine, || (1..4 * RUN_RECORDS).step_by(4).for_each(get));
+    assert!(ascending.bytes < RUN_BYTES * 5 / 4 && ascending.units < RUN_RECORDS / 16, "{ascending:?}");
+}
+
+#[test]
+fn scrub_reads_cold_tables_in_units() {
+    let (_machine, engine) = with_four_runs(Cached::Never);
+    engine.request_sync(1);
+    let mut scrub = engine.scrub_table(engine.table_numbers()[0]).unwrap();
+    let io = io_of(&engine, || while scrub.step(&engine, 1 << 20).is_some() {});
+    assert!(io.bytes > RUN_BYTES && io.bytes <= io.units * UNIT_BYTES, "{io:?}");
+    assert!(engine.damage().is_empty());
 }

@@ -2,7 +2,7 @@
 //!
 //! Invariant: every error names the path and the attempted action, and keeps the kind of the kernel's error.
 //!
-//! Direct I/O is not used, nor are memory maps: a failed read would raise a signal, and they cannot be simulated.
+//! Nothing is read through memory maps: a failed read would raise a signal, and they cannot be simulated.
 
 #![expect(
     clippy::disallowed_types,
@@ -164,6 +164,14 @@ impl File for OsFile {
         Ok(syscall::read_if_cached(bytes, offset, &self.is_nowait_unsupported, |rest, at| {
             native::read_without_waiting(&self.file, rest, at)
         }))
+    }
+
+    fn is_cached(&self, offset: u64, bytes: usize) -> bool {
+        native::is_cached(&self.file, offset, bytes)
+    }
+
+    fn read_uncached(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
+        if native::read_direct(&self.file, bytes, offset) { Ok(()) } else { self.read_at(bytes, offset) }
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {

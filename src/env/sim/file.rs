@@ -13,6 +13,7 @@ use rustix::io::Errno;
 use crate::path_error::path_error;
 use crate::sim::disk_state::{DiskCall, DiskState};
 use crate::sim::operation::{Fault, OperationKind};
+use crate::sim::quirks::Cached;
 use crate::{Advice, File, OpenMode, syscall};
 
 pub(crate) struct SimFile {
@@ -112,6 +113,10 @@ impl File for SimFile {
         let is_read = syscall::read_if_cached(bytes, offset, &self.is_nowait_unsupported, read);
         self.state.lock().read_bytes += if is_read { bytes.len() as u64 } else { 0 };
         Ok(is_read)
+    }
+
+    fn is_cached(&self, _offset: u64, _bytes: usize) -> bool {
+        self.state.lock().quirks.cached != Cached::Never
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {

@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use annulus_base::types::{Lsn, PartitionId};
+use annulus_env::Priority;
 
 use crate::engine::Engine;
 use crate::error::Error;
@@ -133,7 +134,8 @@ impl Engine {
         let (view, mut fetched, mut bytes) = (self.shared.view(), Vec::with_capacity(keys.len()), 0);
         let begun = self.shared.env.clock.monotonic();
         for key in keys {
-            let value = view.get(key)?;
+            // The lookup that was cold has already started this read.
+            let value = Priority::Normal.for_io(|| view.get(key))?;
             let one = Fetched { key: key.clone(), value: value.map(|value| value.to_vec()), view: view.id() };
             bytes += one.value_bytes();
             fetched.push(one);

@@ -35,10 +35,11 @@ impl TableScrub {
     /// which [`Engine::damage`] then reports. Blocks, so call it only on the pool.
     pub fn step(&mut self, engine: &Engine, max_bytes: u64) -> Option<u64> {
         let shared = &*engine.shared;
+        let queue = shared.tables.context().queue.load_full();
         let step = match &mut self.scan {
-            Some(scan) => scan.step(max_bytes),
-            None => ChecksumScan::open(&*shared.env.disk, self.table.file.path())
-                .and_then(|scan| self.scan.insert(scan).step(max_bytes)),
+            Some(scan) => scan.step(&queue, max_bytes),
+            None => ChecksumScan::open(&*shared.env.disk, &queue, self.table.file.path())
+                .and_then(|scan| self.scan.insert(scan).step(&queue, max_bytes)),
         };
         step.inspect_err(|error| shared.record_corruption(error)).ok()?
     }

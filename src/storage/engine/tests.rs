@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use annulus_base::types::{Database, Lsn, PartitionId, PartitionLayout, Slot};
 use annulus_env::sim::{Cached, SimMachine};
-use annulus_env::{Clock as _, Env, os};
+use annulus_env::{Advice, Clock as _, Env, OpenMode, Priority, os};
 
 use crate::{
     Access, Begin, Bucket, CountDelta, Depth, Draft, Durability, Engine, Error, Filter, FilterDecision, Options, Read,
@@ -89,6 +89,39 @@ fn writes_survive_a_reopen() {
         engine.close().unwrap();
         assert_eq!(get(&open(dir.path(), durability).unwrap(), &two), Some(b"4".to_vec()));
     }
+}
+
+#[test]
+fn background_reads_leave_the_page_cache_as_it_was() {
+    const PAGE_BYTES: u64 = 4096;
+    let dir = tempfile::tempdir().unwrap();
+    let env = environment();
+    let engine = Engine::open(&env, Options::new(dir.path().to_owned(), Durability::None), Arc::new(KeepAll)).unwrap();
+    let mut value = [0; 4000];
+    for number in 0..800 {
+        env.random.fill(&mut value);
+        put(&engine, &key(number, 0, "key"), &value);
+    }
+    engine.freeze().unwrap();
+    let number = engine.table_numbers()[0];
+    let file = env.disk.open(&crate::table::table_path(dir.path(), number), OpenMode::Read).unwrap();
+    // Neither end is that of a unit.
+    file.advise(200_000, 2_000_000, Advice::DontNeed);
+    let pages = (0..file.len().unwrap()).step_by(PAGE_BYTES as usize);
+    let cached = || Vec::from_iter(pages.clone().filter(|offset| file.is_cached(*offset, 1)));
+    let before = cached();
+    Priority::Low.for_io(|| {
+        let (mut from, mut count) = (Some(Vec::new()), 0);
+        while let Some((keys, next)) = from.map(|from| page(&engine, &from, 50)) {
+            count += keys.len();
+            from = next;
+        }
+        assert_eq!(count, 800);
+        let mut scrub = engine.scrub_table(number).unwrap();
+        while scrub.step(&engine, 256 << 10).is_some() {}
+    });
+    assert_eq!((cached(), engine.damage()), (before, Vec::new()));
+    engine.close().unwrap();
 }
 
 #[test]

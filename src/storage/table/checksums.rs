@@ -1,10 +1,11 @@
-//! Verifies the checksums of a live SSTable, a few blocks at a time and without using the block cache.
+//! Verifies the checksums of a live SSTable, a few blocks at a time and without changing any cache.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 
-use annulus_env::{Advice, Disk, File};
+use annulus_env::{Disk, File};
 
+use crate::disk_queue::DiskQueue;
 use crate::error::Error;
 use crate::table::block;
 use crate::table::format::BlockHandle;
@@ -19,33 +20,23 @@ pub(crate) struct ChecksumScan {
 
 impl ChecksumScan {
     /// Opens the table at `path`, and verifies its footer, index and filters.
-    pub(crate) fn open(disk: &dyn Disk, path: &Path) -> Result<ChecksumScan, Error> {
-        let (file, blocks) = verify_metadata(disk, path)?;
+    pub(crate) fn open(disk: &dyn Disk, queue: &DiskQueue, path: &Path) -> Result<ChecksumScan, Error> {
+        let (file, blocks) = verify_metadata(disk, queue, path)?;
         Ok(ChecksumScan { path: path.to_owned(), file, blocks: blocks.into() })
     }
 
     /// Verifies the blocks that start within the next `max_bytes`. Returns their size, or `None` at the end.
-    pub(crate) fn step(&mut self, max_bytes: u64) -> Result<Option<u64>, Error> {
+    pub(crate) fn step(&mut self, queue: &DiskQueue, max_bytes: u64) -> Result<Option<u64>, Error> {
         let Some(start) = self.blocks.front().map(|first| first.offset) else { return Ok(None) };
         let count = self.blocks.partition_point(|block| block.offset - start < max_bytes).max(1);
         let blocks: Vec<BlockHandle> = self.blocks.drain(..count).collect();
         let end_of = |block: &BlockHandle| (block.offset - start) as usize + block.bytes as usize;
-        let stored = self.read(start, blocks.iter().map(end_of).max().unwrap_or(0))?;
+        let mut stored = vec![0; blocks.iter().map(end_of).max().unwrap_or(0)];
+        queue.read(&*self.file, &mut stored, start).map_err(|source| Error::io(&self.path, source))?;
         for handle in &blocks {
             let checked = block::check(&stored[(handle.offset - start) as usize..end_of(handle)]);
             checked.map_err(|what| Error::corrupt(&self.path, handle.offset, what))?;
         }
         Ok(Some(stored.len() as u64))
-    }
-
-    /// Leaves nothing in the page cache that was not there, so that the data of clients stays.
-    fn read(&self, offset: u64, bytes: usize) -> Result<Vec<u8>, Error> {
-        let io = |source| Error::io(&self.path, source);
-        let mut stored = vec![0; bytes];
-        if !self.file.read_if_cached(&mut stored, offset).map_err(io)? {
-            self.file.read_at(&mut stored, offset).map_err(io)?;
-            self.file.advise(offset, bytes as u64, Advice::DontNeed);
-        }
-        Ok(stored)
     }
 }

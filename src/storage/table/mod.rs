@@ -1,8 +1,8 @@
 //! SSTables: immutable, sorted, compressed and checksummed table files. `format.rs` describes the layout.
 //!
 //! Reading order: `format.rs`, `block.rs`, `entries.rs`, `bloom.rs`, `writer.rs`, `bounds.rs`, `run_writer.rs`,
-//! `meta_block.rs`, `block_list.rs`, `reader.rs`, `obsolete.rs`, `cursor.rs`, `estimate.rs`, `verify.rs`,
-//! `checksums.rs`.
+//! `meta_block.rs`, `block_list.rs`, `reader.rs`, `read_ahead.rs`, `obsolete.rs`, `cursor.rs`, `estimate.rs`,
+//! `verify.rs`, `checksums.rs`.
 //!
 //! The manifest records which tables exist, and the view determines the order in which they are searched.
 
@@ -21,6 +21,7 @@ mod info;
 mod meta_block;
 mod obsolete;
 mod open_tables;
+mod read_ahead;
 mod reader;
 mod run_writer;
 mod verify;

@@ -34,6 +34,7 @@ use crate::table::format::{
 use crate::table::meta_block::{BlockRef, IndexBlock, MetaBlock};
 use crate::table::obsolete::ObsoleteTable;
 use crate::table::open_tables::OpenTables;
+use crate::table::read_ahead::{ReadAhead, Source};
 
 /// Shorter values are cached with their block: one read then serves many, and an entry's overhead would be a large share.
 const MIN_CACHED_RECORD: usize = 512;
@@ -45,7 +46,7 @@ pub(crate) enum ReadMode {
     Cached,
     /// Like `Cached`, after a lookup that was cold. A block that is found now came from the device.
     Retry,
-    /// Read from the device if necessary.
+    /// Read from the device if necessary. At low priority, that passes the disk queue and bypasses the page cache.
     Blocking,
 }
 
@@ -101,6 +102,7 @@ pub(crate) struct TableContext {
     pub(crate) queue: ArcSwap<DiskQueue>,
     /// Whether writes are waiting for flushes or compaction, whose rate then matters more than the latency of a commit.
     pub(crate) is_awaited: AtomicBool,
+    read_ahead: ReadAhead,
 }
 
 impl TableContext {
@@ -114,6 +116,7 @@ impl TableContext {
             on_damage: OnceLock::new(),
             queue: ArcSwap::default(),
             is_awaited: AtomicBool::new(false),
+            read_ahead: ReadAhead::default(),
         })
     }
 }
@@ -293,6 +296,11 @@ impl TableFile {
         let open = self.file(reads)?;
         let Some(OpenFile(file)) = open.as_deref() else { return Ok(false) };
         let read = match reads {
+            ReadMode::Blocking if Priority::current() == Priority::Low => {
+                let queue = self.context.queue.load_full();
+                let source = Source { number: self.number, bytes: self.bytes, file: &**file, queue: &queue };
+                self.context.read_ahead.read(&source, bytes, offset).map(|()| true)
+            }
             ReadMode::Blocking => file.read_at(bytes, offset).map(|()| true),
             ReadMode::Cached | ReadMode::Retry => file.read_if_cached(bytes, offset),
         };

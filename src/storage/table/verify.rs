@@ -7,12 +7,14 @@
 //!
 //! Invariant: entries are reported in ascending order, and only from blocks with a valid checksum.
 
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
 use annulus_base::codec::Reader;
 use annulus_env::{Disk, File, OpenMode};
 
+use crate::disk_queue::DiskQueue;
 use crate::error::Error;
 use crate::finding::Corruption;
 use crate::table::block;
@@ -97,9 +99,13 @@ pub(crate) fn verify(disk: &dyn Disk, path: &Path, visit: StoredEntryVisitor<'_>
 }
 
 /// Verifies everything but the data blocks of the table at `path`. Returns its file and those blocks, in order.
-pub(super) fn verify_metadata(disk: &dyn Disk, path: &Path) -> Result<(Box<dyn File>, Vec<BlockHandle>), Error> {
+pub(super) fn verify_metadata(
+    disk: &dyn Disk,
+    queue: &DiskQueue,
+    path: &Path,
+) -> Result<(Box<dyn File>, Vec<BlockHandle>), Error> {
     let visit: StoredEntryVisitor<'_> = &mut |_, _| Ok(());
-    let mut verifier = Verifier::open(disk, path, visit)?;
+    let mut verifier = Verifier { queue: Some(queue), ..Verifier::open(disk, path, visit)? };
     let layout = verifier.read_layout(path)?;
     match verifier.found.corruptions.first() {
         Some(corruption) => Err(Error::corrupt(path, corruption.offset, corruption.what)),
@@ -127,6 +133,8 @@ struct Layout {
 
 struct Verifier<'a> {
     file: Box<dyn File>,
+    /// Set for the scrub.
+    queue: Option<&'a DiskQueue>,
     visit: StoredEntryVisitor<'a>,
     found: TableReport,
     filters: Vec<(Vec<u8>, Option<Bloom>)>,
@@ -141,7 +149,23 @@ impl<'a> Verifier<'a> {
         let io = |source| Error::io(path, source);
         let file = disk.open(path, OpenMode::Read).map_err(io)?;
         let found = TableReport { bytes: file.len().map_err(io)?, ..TableReport::default() };
-        Ok(Verifier { file, visit, found, filters: Vec::new(), filters_passed: 0, last: None, is_in_gap: false })
+        Ok(Verifier {
+            file,
+            queue: None,
+            visit,
+            found,
+            filters: Vec::new(),
+            filters_passed: 0,
+            last: None,
+            is_in_gap: false,
+        })
+    }
+
+    fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
+        match self.queue {
+            Some(queue) => queue.read(&*self.file, bytes, offset),
+            None => self.file.read_at(bytes, offset),
+        }
     }
 
     fn report(&mut self, offset: u64, what: &'static str) {
@@ -187,7 +211,7 @@ impl<'a> Verifier<'a> {
             return Ok(None);
         };
         let mut bytes = [0; FOOTER_BYTES];
-        if self.file.read_at(&mut bytes, offset).is_err() {
+        if self.read_at(&mut bytes, offset).is_err() {
             self.report(offset, "I/O error reading the footer");
             return Ok(None);
         }
@@ -225,7 +249,7 @@ impl<'a> Verifier<'a> {
             return Err("block extends past the end of the file");
         }
         let mut stored = vec![0; handle.bytes as usize];
-        self.file.read_at(&mut stored, handle.offset).map_err(|_| "I/O error reading a block")?;
+        self.read_at(&mut stored, handle.offset).map_err(|_| "I/O error reading a block")?;
         Ok(stored)
     }
 
@@ -281,7 +305,7 @@ impl<'a> Verifier<'a> {
     /// The handle of the block at `position`, derived from its header.
     fn handle_at(&self, position: u64, end: u64) -> Option<BlockHandle> {
         let mut header = [0; BLOCK_HEADER_BYTES];
-        self.file.read_at(&mut header, position).ok()?;
+        self.read_at(&mut header, position).ok()?;
         let mut reader = Reader::new(&header);
         let (_crc, _kind, compression, len) =
             (reader.u64().ok()?, reader.u8().ok()?, reader.u8().ok()?, reader.u32().ok()?);

@@ -50,6 +50,16 @@ pub(crate) fn read_without_waiting(_file: &File, _bytes: &mut [u8], _offset: u64
     Err(Errno::OPNOTSUPP)
 }
 
+/// Any read may reach the device.
+pub(crate) fn is_cached(_file: &File, _offset: u64, _bytes: usize) -> bool {
+    false
+}
+
+/// The caller reads through the page cache instead.
+pub(crate) fn read_direct(_file: &File, _bytes: &mut [u8], _offset: u64) -> bool {
+    false
+}
+
 /// The caller writes zeros instead. `F_PREALLOCATE` needs an `ftruncate`, which could cut off a concurrent write.
 pub(crate) fn preallocate(_file: &File, _bytes: u64) -> Result<(), Errno> {
     Err(Errno::OPNOTSUPP)

@@ -74,6 +74,16 @@ macro_rules! platform_tests {
             }
 
             #[test]
+            fn direct_read_is_right_or_refused_and_no_page_lies_beyond_the_end() {
+                let file = tempfile::tempfile().unwrap();
+                file.write_all_at(b"data", 4094).unwrap();
+                let mut bytes = [0; 3];
+                assert!(!platform::read_direct(&file, &mut bytes, 4095) || &bytes == b"ata");
+                assert!(!platform::read_direct(&file, &mut bytes, 4096));
+                assert!(!platform::is_cached(&file, 4094, 1 << 20));
+            }
+
+            #[test]
             fn rename_moves_a_file_once() {
                 let temp = tempfile::tempdir().unwrap();
                 let [from, to] = ["from", "to"].map(|name| temp.path().join(name));

@@ -5,6 +5,7 @@
 mod cgroups;
 mod cpu;
 mod memory_limit;
+mod page_cache;
 mod process;
 
 use std::fs::File;
@@ -24,6 +25,7 @@ use crate::Advice;
 
 pub(crate) use cpu::{cores, process_cpu_time, thread_cpu_time};
 pub(crate) use memory_limit::memory_limit;
+pub(crate) use page_cache::{is_cached, read_direct};
 pub(crate) use process::usage;
 
 /// The errors of one connection that only this system's `accept` returns.
