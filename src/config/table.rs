@@ -420,8 +420,7 @@ pub static SPECS: &[Spec] = &[
         "move-bandwidth",
         Kind::Bytes(0, 64 * GB),
         "0",
-        "Bytes per second that this node may read, receive or send for rebalancing. 0: the capacity that clients leave \
-         unused, and at least repair-bandwidth.",
+        "Bytes per second that this node may read, receive or send for rebalancing. 0: no limit.",
     )
     .live(),
     Spec::new(

@@ -216,15 +216,6 @@ impl NodeAdmin {
         self.move_history.lock().observe(&topology, self.env.clock.wall_ms());
     }
 
-    /// Limits rebalancing to the bytes per second that `pace` returns, unless a fixed limit is configured. `pace`
-    /// receives the minimum rate.
-    pub(super) fn pace_moves(&self, pace: impl FnOnce(u64) -> u64) {
-        let settings = self.settings.lock();
-        if let Some(repair) = self.repair.get().filter(|_| settings.bytes("move-bandwidth") == 0) {
-            repair.limit_moves(pace(settings.bytes("repair-bandwidth")));
-        }
-    }
-
     /// Returns the number of misplaced partitions, and the numbers of completed and cancelled moves.
     pub(super) fn rebalance_progress(&self) -> (u32, (u64, u64)) {
         self.record_moves();

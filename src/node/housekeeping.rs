@@ -1,5 +1,5 @@
 //! A node's periodic housekeeping: checks the store's health, closes idle connections, measures the command rate,
-//! paces rebalancing, runs eviction and the scrub, and follows the change feeds.
+//! runs eviction and the scrub, and follows the change feeds.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,7 +17,6 @@ use tokio_util::sync::CancellationToken;
 use crate::admin::NodeAdmin;
 use crate::decommission::LeaverClients;
 use crate::error::salvage_hint;
-use crate::rebalance_throttle::RebalanceThrottle;
 use crate::{Ending, handshakes, preflight, status, users};
 
 /// How often the store is checked for failure.
@@ -65,7 +64,6 @@ async fn run_checks(
     let mut last = (services.stats.total_calls(), clock.monotonic());
     let (mut logged, mut warnings) = (BTreeSet::new(), BTreeSet::new());
     let mut advisories = BTreeSet::new();
-    let mut pacing = RebalanceThrottle::default();
     for tick in 1_u32.. {
         tokio::select! {
             biased;
@@ -107,7 +105,6 @@ async fn run_checks(
             let elapsed_ms = now.1.saturating_sub(last.1).as_millis().max(1) as u64;
             admin.set_command_rate(now.0.saturating_sub(last.0) * 1000 / elapsed_ms);
             last = now;
-            pacing.update(&admin, &services.stats, &services.backups);
             let idle_ms = admin.tunables().idle_timeout_ms.load(Ordering::Relaxed);
             close_idle(&services.registry, clock.wall_ms(), idle_ms);
         }

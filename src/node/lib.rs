@@ -33,7 +33,6 @@ mod ports;
 mod preflight;
 mod process;
 mod readiness;
-mod rebalance_throttle;
 mod rejoin;
 mod security;
 pub mod signal;

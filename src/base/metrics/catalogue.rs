@@ -273,8 +273,7 @@ topics! {
         MOVE_BANDWIDTH = gauge(
             "annulus_move_bandwidth_bytes",
             &[],
-            "Current rebalancing rate limit in bytes per second, from move-bandwidth or from the capacity that clients \
-             leave unused. 0 if unlimited."
+            "Rebalancing rate limit in bytes per second, from move-bandwidth. 0 if unlimited."
         );
         PARTITION_MOVES = counter(
             "annulus_arc_moves_total",

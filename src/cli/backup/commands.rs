@@ -52,7 +52,7 @@ pub fn backup_commands() -> [Command; 5] {
         switch("full", "Share nothing with earlier backups"),
         option("jobs", "N", "Parallel reads, 1 to 8; more delay clients more [default: 1, or 4 with --no-throttle]")
             .value_parser(value_parser!(u16).range(1..=i64::from(RANGES))),
-        switch("no-throttle", "Read at full speed, even if that delays clients"),
+        switch("no-throttle", "Read faster, with 4 jobs, even if that delays clients"),
     ]);
     let backups = Command::new("backups").about("List the backups in a location, or delete one").args([
         location("from"),
@@ -179,7 +179,7 @@ async fn run_backup(flags: &ArgMatches) -> Result<()> {
     // An unusable location should not cost the cluster a snapshot.
     Manifest::list(&location).await?;
     let is_throttled = !flags.get_flag("no-throttle");
-    // Several jobs can saturate the nodes for the seconds that the throttle takes to react.
+    // Several jobs can saturate the nodes' cores.
     let jobs = flags.get_one::<u16>("jobs").copied().unwrap_or(if is_throttled { 1 } else { 4 }).into();
     let options = BackupOptions { is_full: flags.get_flag("full"), jobs, is_throttled };
     let job = async |snapshot: &Arc<Snapshot>, interrupt: &CancellationToken| {

@@ -28,7 +28,7 @@ pub(super) struct BackupOptions {
     pub(super) is_full: bool,
     /// Ranges that are read at a time.
     pub(super) jobs: usize,
-    /// Whether it slows down while it delays clients.
+    /// Whether nodes of 0.4.0 and earlier slow it down while it delays clients.
     pub(super) is_throttled: bool,
 }
 

@@ -163,7 +163,7 @@ fn plan_read(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
         if is_word(option, "SIBLINGS") {
             options.with_siblings = true;
         } else if is_word(option, "THROTTLE") {
-            options.is_throttled = true;
+            // Tools send it for older nodes. Here every read of the disk yields to clients.
         } else if is_word(option, "SINCE") {
             options.since = Some(parse_token(words.next().ok_or(CommandError::SYNTAX)?)?);
         } else {

@@ -77,8 +77,7 @@ impl Key {
     pub const REBALANCE: Key = Key(11);
     /// Its load relative to its capacity and, on the controller, the desired number of nodes.
     pub const SCALING: Key = Key(12);
-    /// Whether it has clients, and whether rebalancing delays them.
-    pub const CLIENTS: Key = Key(13);
+    // Nodes of 0.4.0 and earlier use key 13, so it must not get another meaning.
     /// The cluster-wide settings that it does not follow.
     pub const SETTINGS: Key = Key(14);
 

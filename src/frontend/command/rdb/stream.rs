@@ -115,7 +115,7 @@ impl RdbStream {
         let (Some(token), Some((slots, cursor))) = (&self.source.token, self.encoder.next_read()) else {
             return Ok(None);
         };
-        let options = BackupReadOptions { is_throttled: true, ..BackupReadOptions::default() };
+        let options = BackupReadOptions::default();
         Box::pin(self.source.backups.read(token, slots, cursor, options, encode_piece)).await.map(Some)
     }
 }

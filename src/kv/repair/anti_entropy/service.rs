@@ -39,6 +39,8 @@ pub struct AntiEntropyService {
     pool: Arc<dyn Pool>,
     hints: Option<Arc<HintStore>>,
     move_bandwidth: Option<Arc<AtomicU64>>,
+    /// The end of the WAL at the last diff request.
+    last_lsn: AtomicU64,
 }
 
 /// The size limits of one diff response.
@@ -52,10 +54,11 @@ impl AntiEntropyService {
     /// Creates the service for `replica`, which is read on threads of `pool`. `hints` is this node's hint store.
     #[must_use]
     pub fn new(replica: Arc<Replica>, pool: Arc<dyn Pool>, hints: Option<Arc<HintStore>>) -> Self {
-        AntiEntropyService { replica, pool, hints, move_bandwidth: None }
+        AntiEntropyService { replica, pool, hints, move_bandwidth: None, last_lsn: AtomicU64::new(0) }
     }
 
-    /// Makes responses longer while `move_bandwidth`, the current limit for rebalancing, is high or 0 for none.
+    /// Makes responses longer while `move_bandwidth`, the current limit for rebalancing, is high or 0 for none, and
+    /// nothing is written.
     #[must_use]
     pub fn with_move_bandwidth(self, move_bandwidth: Option<Arc<AtomicU64>>) -> Self {
         AntiEntropyService { move_bandwidth, ..self }
@@ -103,7 +106,12 @@ impl AntiEntropyService {
                 return refused(RefusalReason::Busy, "a transaction has locked keys of the partition");
             }
         }
-        let bandwidth = self.move_bandwidth.as_ref().map_or(1, |limit| limit.load(Ordering::Relaxed));
+        let lsn = self.replica.engine().appended().0;
+        let is_idle = self.last_lsn.swap(lsn, Ordering::Relaxed) == lsn;
+        let bandwidth = match &self.move_bandwidth {
+            Some(limit) if is_idle => limit.load(Ordering::Relaxed),
+            _ => 1,
+        };
         let limits = response_limits(request.hashes.len(), is_local_dc, bandwidth);
         self.run_in_background(move |replica| {
             let was_quarantined = replica.is_quarantined(request.partition);
@@ -149,8 +157,8 @@ fn run_purge_step(replica: &Replica, node: NodeNumber, purge: &PurgeRequest) -> 
 
 /// Returns the limits for a request with `hashes` record hashes, while rebalancing may use `bandwidth`.
 ///
-/// The requester merges a response in one go while its clients wait, so responses are short unless the bandwidth shows
-/// that clients leave room. They are also long where another request is expensive: from another data centre, or with
+/// The requester merges a response in one go while its clients wait, so responses are short unless the bandwidth is
+/// high. They are also long where another request is expensive: from another data centre, or with
 /// many hashes, which are sent again with each request.
 fn response_limits(hashes: usize, is_local_dc: bool, bandwidth: u64) -> ResponseLimits {
     let share = if bandwidth == 0 { u64::MAX } else { bandwidth / PAGES_PER_SECOND };

@@ -14,7 +14,6 @@ mod read;
 mod serve;
 mod siblings;
 mod snapshots;
-mod throttle;
 
 pub use read::{BackupItem, BackupPage, BackupReadOptions, BackupValue};
 pub use serve::{EncodePiece, LargeSource, Piece};

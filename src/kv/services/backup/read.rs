@@ -44,8 +44,6 @@ const MAX_RESTARTS: usize = 8;
 pub struct BackupReadOptions {
     /// Whether the reader understands [`BackupValue::Siblings`].
     pub with_siblings: bool,
-    /// Whether the read slows down while it delays clients.
-    pub is_throttled: bool,
     /// An earlier snapshot that the reader has. Keys that are as they were then may be left out.
     pub since: Option<BackupToken>,
 }
@@ -208,12 +206,12 @@ impl Backups {
                 false => reader.read_records(&end).await?,
             }
             if reader.cursor.from >= end {
-                return Ok(reader.into_page(None).await);
+                return Ok(reader.into_page(None));
             }
             // A failed node must be replaced within this request, because the next one would choose it again.
             if reader.is_full() && reader.absent.len() == failed_before {
                 let next = encode(&reader.cursor);
-                return Ok(reader.into_page(Some(next)).await);
+                return Ok(reader.into_page(Some(next)));
             }
         }
     }
@@ -236,10 +234,7 @@ type Copies = Vec<(NodeNumber, Blob)>;
 type Floors = BTreeMap<PartitionId, Vec<(NodeNumber, Time)>>;
 
 impl Reader<'_> {
-    async fn into_page(self, next: Option<Vec<u8>>) -> BackupPage {
-        if self.options.is_throttled {
-            self.backups.snapshots.throttle.admit(self.bytes).await;
-        }
+    fn into_page(self, next: Option<Vec<u8>>) -> BackupPage {
         BackupPage { items: self.items, next, keys_with_siblings: self.keys_with_siblings, unchanged: self.unchanged }
     }
 

@@ -16,7 +16,6 @@ use crate::coordinator::{Cluster, ReplicaIo, SnapshotViews};
 use crate::replica::{Failure, ReplicaView};
 use crate::services::backup::changes::{Baseline, Baselines};
 use crate::services::backup::message::{BACKUP, BackupRequest};
-use crate::services::backup::throttle::Throttle;
 use crate::services::backup::{BackupStats, Backups};
 
 const MAX_OPEN: usize = 4;
@@ -44,7 +43,6 @@ pub struct Snapshots {
     open: Mutex<BTreeMap<u64, (Arc<Snapshot>, Instant)>>,
     pub(super) baselines: Baselines,
     pub(super) read_bytes: AtomicU64,
-    pub(super) throttle: Throttle,
 }
 
 impl Snapshots {
