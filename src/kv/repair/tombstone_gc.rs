@@ -39,6 +39,7 @@ use crate::repair::anti_entropy::message::{PurgeRequest, RepairRequest};
 use crate::repair::anti_entropy::sync_job::{SyncContext, SyncJob, SyncProgress};
 use crate::repair::floor_lsn::FloorLsns;
 use crate::repair::pending_requests::{PendingRequests, ResponseWaker};
+use crate::repair::rate_limit::BandwidthLimiter;
 use crate::repair::{AntiEntropyStats, RepairTransport};
 use crate::replica::{Failure, PurgeStep, Replica};
 use crate::wire::{PeerMessage, PeerResponse, topic};
@@ -82,7 +83,7 @@ pub struct TombstoneGc {
     floor_lsns: FloorLsns,
     /// The next partition to consider.
     next: u16,
-    free_at: Duration,
+    limiter: BandwidthLimiter,
     rounds: u64,
     purged: u64,
     failures: u64,
@@ -139,7 +140,7 @@ impl TombstoneGc {
             round: None,
             floor_lsns: FloorLsns::default(),
             next: 0,
-            free_at: Duration::ZERO,
+            limiter: BandwidthLimiter::default(),
             rounds,
             purged,
             failures,
@@ -307,10 +308,10 @@ impl TombstoneGc {
     }
 
     /// Runs one step of the end of a pass.
-    fn finish_pass(&mut self, now: Duration) -> WorkState {
+    fn finish_pass(&mut self) -> WorkState {
         match self.floor_lsns.step(&self.parts.replica) {
             Ok(Some(bytes)) => {
-                self.throttle(bytes, now);
+                self.limiter.consume(bytes);
                 return WorkState::Busy;
             }
             Ok(None) => {}
@@ -318,11 +319,6 @@ impl TombstoneGc {
         }
         self.next = 0;
         WorkState::Idle(self.parts.interval)
-    }
-
-    fn throttle(&mut self, bytes: usize, now: Duration) {
-        let seconds = bytes as f64 / self.parts.bandwidth.load(Ordering::Relaxed).max(1) as f64;
-        self.free_at = self.free_at.max(now) + Duration::from_secs_f64(seconds);
     }
 
     /// Continues a round after all replicas have answered a step.
@@ -367,8 +363,9 @@ impl Worker for TombstoneGc {
 
     fn work(&mut self) -> WorkState {
         let now = self.parts.clock.monotonic();
-        if now < self.free_at {
-            return WorkState::Throttled(self.free_at - now);
+        let pause = self.limiter.delay(self.parts.bandwidth.load(Ordering::Relaxed).max(1), now);
+        if !pause.is_zero() {
+            return WorkState::Throttled(pause);
         }
         let topology = Arc::clone(&self.parts.topology.borrow());
         let next = match self.round.take() {
@@ -377,12 +374,12 @@ impl Worker for TombstoneGc {
                 Some(mut round) => {
                     self.request_step(&mut round, PurgeStep::Close).map(|()| (round, GcProgress::Work(0)))
                 }
-                None => return self.finish_pass(now),
+                None => return self.finish_pass(),
             },
         };
         match next {
             Ok((round, GcProgress::Work(bytes))) => {
-                self.throttle(bytes, now);
+                self.limiter.consume(bytes);
                 self.round = Some(round);
                 WorkState::Busy
             }

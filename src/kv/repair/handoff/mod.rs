@@ -33,6 +33,7 @@ use tokio::time::Instant;
 use crate::hints::{Hint, HintStore};
 use crate::peer::CallContext;
 use crate::repair::handoff::in_flight::{AddressedHint, HintBatch};
+use crate::repair::rate_limit::BandwidthLimiter;
 use crate::repair::{RepairTransport, ResponseWaker};
 use crate::replica::fetch_bytes;
 use crate::thresholds::Threshold;
@@ -88,8 +89,7 @@ pub struct HintedHandoff {
     stats: Arc<HandoffStats>,
     waker: Arc<ResponseWaker>,
     queues: BTreeMap<NodeNumber, DeliveryQueue>,
-    /// The bandwidth limit allows the next page at this time.
-    free_at: Duration,
+    limiter: BandwidthLimiter,
 }
 
 /// The delivery state of one node's hints.
@@ -118,7 +118,7 @@ impl HintedHandoff {
             stats: Arc::default(),
             waker: Arc::default(),
             queues: BTreeMap::new(),
-            free_at: Duration::ZERO,
+            limiter: BandwidthLimiter::default(),
         }
     }
 
@@ -193,7 +193,7 @@ impl HintedHandoff {
         if topology.member(self.parts.me).is_some_and(|me| me.is_leaving) {
             queue.not_before = queue.not_before.min(now + MAX_BACKOFF_LEAVING);
         }
-        let is_due = now >= queue.not_before && now >= self.free_at;
+        let is_due = now >= queue.not_before && self.limiter.delay(self.parts.bandwidth, now).is_zero();
         if !is_due || (!is_reachable && queue.scanned_epoch == Some(topology.epoch())) {
             return Ok(());
         }
@@ -213,7 +213,7 @@ impl HintedHandoff {
         let addressed = self.address(node, &relays, page.hints, &topology, queue);
         let in_flight = HintBatch::start(addressed, &*self.parts.transport, &self.terms(topology.epoch()));
         add(&self.stats.sent_bytes, in_flight.bytes as u64);
-        self.spend(read.max(in_flight.bytes + element_bytes), now);
+        self.limiter.consume(read.max(in_flight.bytes + element_bytes));
         queue.in_flight = Some((in_flight, now + 2 * TIMEOUT));
         if queue.from.is_none() && !is_reachable {
             // If a hint for other members did not reach them, the scan has failed and must be repeated in this epoch.
@@ -271,17 +271,13 @@ impl HintedHandoff {
         CallContext { epoch, time, now, deadline: now + TIMEOUT }
     }
 
-    fn spend(&mut self, bytes: usize, now: Duration) {
-        let seconds = bytes as f64 / self.parts.bandwidth.max(1) as f64;
-        self.free_at = self.free_at.max(now) + Duration::from_secs_f64(seconds);
-    }
-
     /// Returns the time until the worker has something to do.
-    fn idle_time(&self, now: Duration) -> Duration {
+    fn idle_time(&mut self, now: Duration) -> Duration {
+        let free_at = now + self.limiter.delay(self.parts.bandwidth, now);
         let next = |queue: &DeliveryQueue| match &queue.in_flight {
             // Responses wake the worker earlier.
             Some((_, until)) => *until,
-            None => queue.not_before.max(self.free_at),
+            None => queue.not_before.max(free_at),
         };
         let pauses = self.queues.values().map(|queue| next(queue).saturating_sub(now).max(MIN_POLL_INTERVAL));
         pauses.min().unwrap_or(POLL_INTERVAL).min(POLL_INTERVAL)
