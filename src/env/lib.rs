@@ -10,6 +10,7 @@
 #[cfg(test)]
 mod conformance;
 mod path_error;
+mod priority;
 pub mod sim;
 mod syscall;
 mod urgent;
@@ -175,6 +176,15 @@ pub trait File: Send + Sync {
     /// Fills `bytes` if that does not wait for a device. Returns `false`, leaving `bytes` unspecified, if it might
     /// wait, or if the file is too short or unreadable; a blocking read reports those errors.
     fn read_if_cached(&self, bytes: &mut [u8], offset: u64) -> io::Result<bool>;
+    /// Whether the page cache is known to have the whole range. Unlike [`File::read_if_cached`], it starts no read.
+    fn is_cached(&self, _offset: u64, _bytes: usize) -> bool {
+        false
+    }
+    /// Like [`File::read_at`], but reads only that range from the device, and neither adds pages to the page cache nor drops
+    /// any. Where the system cannot do that, it is an ordinary read.
+    fn read_uncached(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
+        self.read_at(bytes, offset)
+    }
     /// Writes all of `bytes` at `offset`, extending the file where needed.
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
     /// Preallocates the file up to `bytes`, so that later writes below that cannot run out of space. The file grows to
@@ -188,6 +198,14 @@ pub trait File: Send + Sync {
     fn truncate(&self, bytes: u64) -> io::Result<()>;
     /// Makes data and length durable (`fdatasync`, or `F_FULLFSYNC` on macOS).
     fn sync(&self) -> io::Result<()>;
+    /// Writes a range to the device and waits for that, so that a later [`File::sync`] has less to do. It promises no
+    /// durability.
+    ///
+    /// # Errors
+    /// As [`File::sync`], which does not report the same error again.
+    fn write_back(&self, _offset: u64, _bytes: u64) -> io::Result<()> {
+        self.sync()
+    }
     /// Length in bytes.
     fn len(&self) -> io::Result<u64>;
     /// Whether the file has no bytes.
@@ -295,7 +313,7 @@ pub trait Wake: Send + Sync {
 pub enum Priority {
     /// Normal priority, for work that clients wait for.
     Normal,
-    /// Low priority, for work that yields to all other threads.
+    /// Low priority, for work that yields the CPU to all other threads, and takes turns at the disk.
     Low,
 }
 

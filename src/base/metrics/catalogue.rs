@@ -273,8 +273,7 @@ topics! {
         MOVE_BANDWIDTH = gauge(
             "annulus_move_bandwidth_bytes",
             &[],
-            "Current rebalancing rate limit in bytes per second, from move-bandwidth or from the capacity that clients \
-             leave unused. 0 if unlimited."
+            "Rebalancing rate limit in bytes per second, from move-bandwidth. 0 if unlimited."
         );
         PARTITION_MOVES = counter(
             "annulus_arc_moves_total",
@@ -739,6 +738,8 @@ topics! {
             &[],
             "Backlog of flushes and compaction. Normally 0; above 0 writes are throttled, and at 1 they stall."
         );
+        BACKGROUND_IO = counter("annulus_background_io_total", &[], "Disk reads and writes of background work.");
+        BACKGROUND_IO_BYTES = counter("annulus_background_io_bytes_total", &[], "Bytes of background disk IO.");
         WRITE_DELAYS = counter(
             "annulus_write_delays_total",
             &[],

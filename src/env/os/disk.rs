@@ -2,7 +2,7 @@
 //!
 //! Invariant: every error names the path and the attempted action, and keeps the kind of the kernel's error.
 //!
-//! Direct I/O is not used, nor are memory maps: a failed read would raise a signal, and they cannot be simulated.
+//! Nothing is read through memory maps: a failed read would raise a signal, and they cannot be simulated.
 
 #![expect(
     clippy::disallowed_types,
@@ -166,6 +166,14 @@ impl File for OsFile {
         }))
     }
 
+    fn is_cached(&self, offset: u64, bytes: usize) -> bool {
+        native::is_cached(&self.file, offset, bytes)
+    }
+
+    fn read_uncached(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
+        if native::read_direct(&self.file, bytes, offset) { Ok(()) } else { self.read_at(bytes, offset) }
+    }
+
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         self.file.write_all_at(bytes, offset).map_err(|error| self.failed("write to", error))
     }
@@ -184,6 +192,12 @@ impl File for OsFile {
 
     fn sync(&self) -> io::Result<()> {
         self.file.sync_data().map_err(|error| self.failed("sync", error))
+    }
+
+    fn write_back(&self, offset: u64, bytes: u64) -> io::Result<()> {
+        let Some(bytes) = NonZeroU64::new(bytes) else { return Ok(()) };
+        let write_back = || native::write_back(&self.file, offset, bytes);
+        retry_interrupted(write_back).map_err(|error| self.failed("write back", error))
     }
 
     fn len(&self) -> io::Result<u64> {

@@ -13,6 +13,7 @@ use rustix::io::Errno;
 use crate::path_error::path_error;
 use crate::sim::disk_state::{DiskCall, DiskState};
 use crate::sim::operation::{Fault, OperationKind};
+use crate::sim::quirks::Cached;
 use crate::{Advice, File, OpenMode, syscall};
 
 pub(crate) struct SimFile {
@@ -76,6 +77,13 @@ impl SimFile {
         }
     }
 
+    fn fail_sync(&self, state: &mut DiskState, fault: Fault) {
+        if fault != Fault::Interrupted {
+            state.fail_sync(self.inode);
+            self.observes_new_error(state);
+        }
+    }
+
     /// Marks all writeback errors as seen, and returns whether any was new to this handle.
     fn observes_new_error(&self, state: &mut DiskState) -> bool {
         let failed = state.inode(self.inode).report_errors();
@@ -105,6 +113,10 @@ impl File for SimFile {
         let is_read = syscall::read_if_cached(bytes, offset, &self.is_nowait_unsupported, read);
         self.state.lock().read_bytes += if is_read { bytes.len() as u64 } else { 0 };
         Ok(is_read)
+    }
+
+    fn is_cached(&self, _offset: u64, _bytes: usize) -> bool {
+        self.state.lock().quirks.cached != Cached::Never
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
@@ -137,16 +149,19 @@ impl File for SimFile {
             state.inode(self.inode).sync_up_to(begun);
             if self.observes_new_error(state) { Err(Errno::IO.into()) } else { Ok(()) }
         };
-        let fail = |state: &mut DiskState, fault| {
-            if fault != Fault::Interrupted {
-                state.fail_sync(self.inode);
-                self.observes_new_error(state);
-            }
-        };
+        let fail = |state: &mut DiskState, fault| self.fail_sync(state, fault);
         // A read-only handle can sync too.
         let synced =
             syscall::retry_interrupted(|| self.state.lock().change(self.call(OperationKind::Sync), sync, fail));
         synced.map_err(self.failed("sync"))
+    }
+
+    /// Makes nothing durable, but uses up a writeback error as a sync does.
+    fn write_back(&self, _offset: u64, _bytes: u64) -> io::Result<()> {
+        let report =
+            |state: &mut DiskState| if self.observes_new_error(state) { Err(Errno::IO.into()) } else { Ok(()) };
+        let fail = |state: &mut DiskState, fault| self.fail_sync(state, fault);
+        self.change(OperationKind::Write, report, fail).map_err(self.failed("write back"))
     }
 
     fn len(&self) -> io::Result<u64> {

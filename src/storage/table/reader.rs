@@ -16,11 +16,12 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use annulus_env::{Disk, File, OpenMode};
-use arc_swap::{ArcSwapOption, Guard};
+use annulus_env::{Disk, File, OpenMode, Priority};
+use arc_swap::{ArcSwap, ArcSwapOption, Guard};
 use parking_lot::Mutex;
 
 use crate::cache::{BlockCache, BlockKey, CacheEntry};
+use crate::disk_queue::DiskQueue;
 use crate::error::Error;
 use crate::prefetch::prefetch_block;
 use crate::table::block;
@@ -33,6 +34,7 @@ use crate::table::format::{
 use crate::table::meta_block::{BlockRef, IndexBlock, MetaBlock};
 use crate::table::obsolete::ObsoleteTable;
 use crate::table::open_tables::OpenTables;
+use crate::table::read_ahead::{ReadAhead, Source};
 
 /// Shorter values are cached with their block: one read then serves many, and an entry's overhead would be a large share.
 const MIN_CACHED_RECORD: usize = 512;
@@ -44,7 +46,7 @@ pub(crate) enum ReadMode {
     Cached,
     /// Like `Cached`, after a lookup that was cold. A block that is found now came from the device.
     Retry,
-    /// Read from the device if necessary.
+    /// Read from the device if necessary. At low priority, that passes the disk queue and bypasses the page cache.
     Blocking,
 }
 
@@ -96,6 +98,27 @@ pub(crate) struct TableContext {
     pub(crate) obsolete_tables: Mutex<Vec<ObsoleteTable>>,
     /// Called where the error arises, so that damage is known whatever its reader does with the error.
     pub(crate) on_damage: OnceLock<DamageHook>,
+    /// Shared by the stores of a node.
+    pub(crate) queue: ArcSwap<DiskQueue>,
+    /// Whether writes are waiting for flushes or compaction, whose rate then matters more than the latency of a commit.
+    pub(crate) is_awaited: AtomicBool,
+    read_ahead: ReadAhead,
+}
+
+impl TableContext {
+    pub(crate) fn new(disk: Arc<dyn Disk>, dir: PathBuf, cache_bytes: u64, open_tables: usize) -> Arc<Self> {
+        Arc::new(TableContext {
+            disk,
+            dir,
+            cache: BlockCache::new(cache_bytes),
+            open_tables: OpenTables::new(open_tables),
+            obsolete_tables: Mutex::default(),
+            on_damage: OnceLock::new(),
+            queue: ArcSwap::default(),
+            is_awaited: AtomicBool::new(false),
+            read_ahead: ReadAhead::default(),
+        })
+    }
 }
 
 /// A table file, opened on demand.
@@ -273,9 +296,17 @@ impl TableFile {
         let open = self.file(reads)?;
         let Some(OpenFile(file)) = open.as_deref() else { return Ok(false) };
         let read = match reads {
+            ReadMode::Blocking if Priority::current() == Priority::Low => {
+                let queue = self.context.queue.load_full();
+                let source = Source { number: self.number, bytes: self.bytes, file: &**file, queue: &queue };
+                self.context.read_ahead.read(&source, bytes, offset).map(|()| true)
+            }
             ReadMode::Blocking => file.read_at(bytes, offset).map(|()| true),
             ReadMode::Cached | ReadMode::Retry => file.read_if_cached(bytes, offset),
         };
+        if matches!(read, Ok(false)) && Priority::current() == Priority::Normal {
+            self.context.queue.load().record_client_io();
+        }
         read.map_err(|source| self.io(source))
     }
 

@@ -61,6 +61,7 @@ macro_rules! platform_tests {
                         Err(error) => assert_eq!((error.kind(), length), (ErrorKind::Unsupported, 4)),
                     }
                 }
+                platform::write_back(&file, 0, NonZeroU64::MIN).unwrap();
                 for advice in [Advice::WillNeed, Advice::DontNeed] {
                     platform::advise(&file, 0, NonZeroU64::MIN, advice).unwrap();
                     let mut bytes = [0; 3];
@@ -70,6 +71,16 @@ macro_rules! platform_tests {
                     }
                     assert_eq!(&bytes, b"ata");
                 }
+            }
+
+            #[test]
+            fn direct_read_is_right_or_refused_and_no_page_lies_beyond_the_end() {
+                let file = tempfile::tempfile().unwrap();
+                file.write_all_at(b"data", 4094).unwrap();
+                let mut bytes = [0; 3];
+                assert!(!platform::read_direct(&file, &mut bytes, 4095) || &bytes == b"ata");
+                assert!(!platform::read_direct(&file, &mut bytes, 4096));
+                assert!(!platform::is_cached(&file, 4094, 1 << 20));
             }
 
             #[test]
