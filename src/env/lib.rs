@@ -288,6 +288,11 @@ pub trait Wake: Send + Sync {
     /// # Panics
     /// If the task panicked, or (in simulation) if it is idle and nothing will wake it.
     fn join(&self);
+    /// Whether the task has a thread of its own that is not the caller's, so that the caller may block until it has
+    /// done something. In a simulation it has none.
+    fn is_other_thread(&self) -> bool {
+        false
+    }
 }
 
 /// The scheduling priority of a background thread.

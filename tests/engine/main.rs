@@ -6,6 +6,7 @@
 mod allocations;
 mod backpressure;
 mod check;
+mod commit_thread;
 mod corruption;
 mod crash;
 mod disk_faults;

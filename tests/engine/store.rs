@@ -20,7 +20,7 @@ pub(crate) type State = BTreeMap<Vec<u8>, Vec<u8>>;
 /// All durability modes. In each of them, a prefix of the WAL survives a crash.
 pub(crate) const MODES: [Durability; 3] = [Durability::Sync, Durability::EverySec, Durability::None];
 
-struct KeepAll;
+pub(crate) struct KeepAll;
 
 impl Filter for KeepAll {
     fn judge(&self, _key: &[u8], _value: &[u8], _depth: Depth) -> FilterDecision {
@@ -91,7 +91,7 @@ pub(crate) fn note(old: Option<&[u8]>, new: &[u8]) -> CountDelta {
     }
 }
 
-fn write(new: &[u8]) -> impl FnMut(Option<&[u8]>, &mut Draft<'_>) -> Verdict {
+pub(crate) fn write(new: &[u8]) -> impl FnMut(Option<&[u8]>, &mut Draft<'_>) -> Verdict {
     move |old, draft| {
         draft.value(new.len()).extend_from_slice(new);
         draft.note = note(old, new);

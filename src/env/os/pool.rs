@@ -261,6 +261,10 @@ impl Wake for TaskThread {
             assert!(thread.join().is_ok(), "the driven thread {} panicked", self.name);
         }
     }
+
+    fn is_other_thread(&self) -> bool {
+        self.thread.id() != std::thread::current().id()
+    }
 }
 
 /// Returns a step that has a second thread run `step` while `is_awaited`. A thread needs privileges to raise its priority

@@ -147,7 +147,7 @@ impl HintWorker {
         {
             return Ok(None);
         }
-        self.hints.engine.write_out()?;
+        self.hints.engine.await_written()?;
         Ok(Some(WorkState::Throttled(WRITE_OUT_DELAY)))
     }
 

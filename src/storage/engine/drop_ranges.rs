@@ -103,7 +103,7 @@ impl EngineShared {
 
     fn drop_durably(&self, ranges: &[ScanRange]) -> Result<(Vec<ShardedDrop>, u64), Error> {
         let marker = self.wal.append_marker();
-        self.wal.sync()?;
+        self.sync_wal()?;
         let dropped =
             |range: &ScanRange| RangeDrop { from: range.from.clone(), to: range.to.clone(), lsn: Lsn(marker.lsn) };
         let drops: Vec<RangeDrop> = ranges.iter().map(dropped).collect();

@@ -82,7 +82,7 @@ impl Engine {
         if !is_in_index(&tables.add(&path)?) {
             return Ok(());
         }
-        shared.wal.sync()?;
+        shared.sync_wal()?;
         if tables.commit()? {
             corrupt.errors.lock().remove(&path);
             shared.wakers.get().inspect(|wakes| wakes.compaction.wake());

@@ -363,7 +363,7 @@ impl EngineShared {
         }
         if has_drops {
             // Earlier records must not share a frame that may be rolled back.
-            self.wal.sync()?;
+            self.sync_wal()?;
         }
         let mut appended = Vec::new();
         // No other writer is active, so the current entries are the ones that will be replaced.
@@ -375,7 +375,7 @@ impl EngineShared {
         let changes =
             staged.entries.values().zip(&grown).map(|(staged, growth)| (&staged.delta, &*staged.entry, *growth));
         self.wal.append_all((&staged.drops, staged.quota.bytes()), changes, |each| appended.push(each));
-        while has_drops && let Err(error) = self.wal.sync() {
+        while has_drops && let Err(error) = self.sync_wal() {
             if !matches!(error, Error::Full { .. }) {
                 return Err(error);
             }

@@ -19,6 +19,7 @@ use annulus_env::Step;
 use parking_lot::MutexGuard;
 
 use crate::cursor::Cursor;
+use crate::engine::commit::WalTask;
 use crate::engine::idle_flush::IdleCheck;
 use crate::engine::rejection::RejectionLog;
 use crate::engine::reserve::DiskReserve;
@@ -132,9 +133,10 @@ impl EngineShared {
         if !wants_space {
             return Ok(());
         }
-        let mut made = self.wal.make_space();
+        let zero_fill = |space| self.on_commit_thread(WalTask::ZeroFill(space));
+        let mut made = self.wal.make_space(&zero_fill);
         if matches!(made, Err(Error::Full { .. })) && flusher.reserve.on_disk_full() {
-            made = self.wal.make_space();
+            made = self.wal.make_space(&zero_fill);
         }
         let made = made.inspect_err(|error| self.background_failed(error));
         if made.is_ok() && flusher.current.is_none() {
@@ -213,8 +215,10 @@ impl EngineShared {
             drop(removed);
         }
         self.update_backpressure();
-        // The segment is still in use if the generation's last records have not been written out.
-        self.wal.write_out()?;
+        // The segment is in use until a record of a later generation has been written.
+        if self.wal.written() <= finished.end {
+            self.on_commit_thread(WalTask::Write)?;
+        }
         self.wal.remove_up_to(finished.generation).inspect_err(|error| self.record_error(error))?;
         self.update_space_state(flusher);
         if let Some(wakes) = self.wakers.get() {

@@ -135,7 +135,7 @@ impl Engine {
             let add = || self.move_due(entry.key(), None, Some(DueTime::Unsealed(due_ms)));
             if add()? == Update::Stalled {
                 // No client may be waiting for the WAL's buffer to be written.
-                self.write_out()?;
+                self.await_written()?;
                 if add()? == Update::Stalled {
                     entry.refuse();
                 }

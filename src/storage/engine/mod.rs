@@ -4,8 +4,8 @@
 //! Reads check the memtables first, then the tables. A flush installs its tables in the view before it releases the
 //! memtable, so a lookup in memory followed by a fresh view never misses a key.
 //!
-//! Invariant: nothing waits for a device under a shard lock. `read`, `update`, `begin`, `commit` and `write_out` never
-//! wait for one at all; they return `Cold` or `Stalled` instead.
+//! Invariant: nothing waits for a device under a shard lock. `read`, `update`, `begin` and `commit` never wait for one at
+//! all; they return `Cold` or `Stalled` instead. Nor does `write_out`, in the modes in which reactors call it.
 //!
 //! Lock order: the flush and drop locks, then shards in ascending order, then the WAL's locks (see `log`).
 //!
@@ -46,6 +46,7 @@ mod write;
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
+use std::sync::mpsc::SyncSender;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -54,6 +55,7 @@ use annulus_env::{Env, FileLock, Wake};
 use parking_lot::{Mutex, RwLock};
 
 use crate::count_delta::Bucket;
+use crate::engine::commit::WalRequest;
 use crate::engine::corruption::CorruptTables;
 use crate::engine::due_index::DueIndex;
 use crate::engine::flush::Flusher;
@@ -123,6 +125,9 @@ pub(crate) struct EngineShared {
     locked_keys: Mutex<Option<Arc<BTreeSet<Vec<u8>>>>>,
     /// Set before any shard counts its size, and kept afterwards.
     pub(crate) entry_size: OnceLock<EntrySize>,
+    wal_requests: SyncSender<WalRequest>,
+    /// Whether the commit thread was woken for more than those requests.
+    is_commit_wanted: AtomicBool,
     /// The record count at which the commit thread wants to be woken.
     commit_target: AtomicU64,
     /// The record count at the last request for an fsync.
@@ -240,6 +245,7 @@ impl EngineShared {
 
     fn wake_commit(&self) {
         if let Some(wakes) = self.wakers.get() {
+            self.is_commit_wanted.store(true, Ordering::Release);
             wakes.commit.wake();
         }
     }

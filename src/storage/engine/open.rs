@@ -15,7 +15,7 @@ use annulus_base::types::Lsn;
 use annulus_env::{Disk, Env, FileLock, Priority, Step, Wake};
 use parking_lot::{Mutex, RwLock};
 
-use crate::engine::commit::Committer;
+use crate::engine::commit::{Committer, request_queue};
 use crate::engine::corruption::CorruptTables;
 use crate::engine::due_index::DueIndex;
 use crate::engine::flush::Flusher;
@@ -67,6 +67,7 @@ impl Engine {
             registering.record_wal_edit(&ManifestEdit { segments: vec![generation], ..ManifestEdit::default() })
         }));
         let compactor = tables.compactor(Arc::clone(&filter));
+        let (wal_requests, requests) = request_queue();
         let shared = Arc::new(EngineShared {
             env: env.clone(),
             slot_shift: options.layout.slots_per_partition().trailing_zeros(),
@@ -85,6 +86,8 @@ impl Engine {
             is_locked_exclusively: AtomicBool::new(false),
             locked_keys: Mutex::default(),
             entry_size: OnceLock::new(),
+            wal_requests,
+            is_commit_wanted: AtomicBool::new(false),
             commit_target: AtomicU64::new(0),
             requested: AtomicU64::new(0),
             expedited: AtomicU64::new(0),
@@ -101,7 +104,7 @@ impl Engine {
             last_error: Mutex::new(None),
             corrupt_tables: CorruptTables::default(),
         });
-        shared.start(compactor);
+        shared.start(Committer::new(Arc::clone(&shared), requests), compactor);
         Ok(Engine { shared })
     }
 
@@ -126,7 +129,7 @@ impl Engine {
     /// As [`Engine::write_out`].
     pub fn sync_for_exit(&self) -> Result<(), Error> {
         // Recording the WAL's end lets recovery distinguish corruption of any record from a torn tail.
-        let end = self.shared.wal.sync()?;
+        let end = self.shared.sync_wal()?;
         match self.shared.wal.rejection() {
             Some(error @ Error::Poisoned { .. }) => Err(error),
             _ => self.shared.tables.record_wal_end(Lsn(end)),
@@ -188,7 +191,7 @@ impl EngineShared {
         self.env.pool.drive_boosted(name, Box::new(move || shared.wal.with_buffer(|buffer| buffer.is_behind())), step)
     }
 
-    fn start(self: &Arc<Self>, mut compactor: Compactor) {
+    fn start(self: &Arc<Self>, mut committer: Committer, mut compactor: Compactor) {
         let engine = Arc::downgrade(self);
         let on_damage = move |error: &Error| {
             if let Some(engine) = engine.upgrade() {
@@ -197,7 +200,6 @@ impl EngineShared {
         };
         self.tables.context().on_damage.get_or_init(|| Box::new(on_damage));
         let pool = &self.env.pool;
-        let mut committer = Committer::new(Arc::clone(self));
         let flushing = Arc::clone(self);
         let compacting = Arc::clone(self);
         let wakes = Wakers {

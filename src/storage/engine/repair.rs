@@ -125,7 +125,7 @@ impl TableRepair<'_> {
     /// The disk is full or failed; the tables are unchanged.
     pub fn commit(mut self) -> Result<BTreeSet<PartitionId>, Error> {
         let shared = &*self.engine.shared;
-        shared.wal.sync()?;
+        shared.sync_wal()?;
         if self.tables.commit()? {
             shared.corrupt_tables.errors.lock().retain(|path, _| !self.paths.contains(path));
         }

@@ -19,9 +19,9 @@ impl Engine {
         let shared = &*self.shared;
         let _no_drop = shared.drop_lock.lock();
         let _no_flush = shared.flusher.lock();
-        shared.wal.sync()?;
+        shared.sync_wal()?;
         shared.wal.append_marker();
-        let end = Lsn(shared.wal.sync()?);
+        let end = Lsn(shared.sync_wal()?);
         let (state, view) = shared.tables.state_and_view();
         Snapshot::pin((&shared.env.disk, &shared.options.dir), (state, Some(end)), SnapshotPins::View { _view: view })
     }

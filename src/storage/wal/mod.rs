@@ -13,10 +13,10 @@
 //!
 //! Invariant: below the writer's offset, only frames are written and nothing is truncated.
 //!
-//! Lock order: syncing, writer, then files or buffer; `ending` innermost. The writer lock is held during a write but
-//! never during an fsync.
+//! Lock order: syncing, writer, then files or buffer; `poison_lock` innermost. The writer lock is held during a write
+//! but never during an fsync.
 //!
-//! The WAL has no threads; `engine::commit` decides when to commit.
+//! The WAL has no threads; `engine::commit` decides when to commit, and on which thread.
 
 mod buffer;
 pub(crate) mod format;
@@ -29,7 +29,6 @@ mod throttle;
 mod verify;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -59,14 +58,21 @@ pub(crate) use crate::wal::verify::{SegmentReport, WalMetadata, bytes_up_to, ver
 /// uses half a megabyte for its WAL, and a busy one preallocates rarely.
 const MAX_RESERVE_STEP: u64 = 16 << 20;
 const MIN_RESERVE_STEP: u64 = 256 << 10;
-/// Zeros written and synced at once, which bounds how long a concurrent commit waits.
-const FILL_BYTES: usize = 256 << 10;
+/// Zeros written at once, which bounds what they add to a commit.
+const FILL_BYTES: u64 = 128 << 10;
 
 /// Maximum bytes by which a record exceeds its entry: a count delta and a length.
 const MAX_RECORD_OVERHEAD: usize = 16 + 5;
 
 /// Durably records that a generation's segment exists. Otherwise the loss of the newest segment would go unnoticed.
 pub(crate) type RegisterSegmentFn = Box<dyn Fn(u64) -> Result<(), Error> + Send + Sync>;
+
+/// The space that a segment needs, on a filesystem where only written blocks have space.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ZeroFill {
+    generation: u64,
+    to: u64,
+}
 
 /// The write-ahead log.
 pub(crate) struct Wal {
@@ -99,6 +105,7 @@ pub(crate) struct Wal {
     buffer: Mutex<WalBuffer>,
     writer: Mutex<Writer>,
     files: Mutex<Files>,
+    /// Only the commit thread takes it, unless the pool has no threads.
     syncing: Mutex<()>,
 }
 
@@ -123,8 +130,6 @@ struct Files {
     newest: u64,
     prepared: VecDeque<Arc<WalSegment>>,
     existing: BTreeMap<u64, PathBuf>,
-    /// The written position and the number of fsyncs at the last preallocation.
-    last_preallocation: (u64, u64),
 }
 
 impl Wal {
@@ -170,12 +175,7 @@ impl Wal {
                 unsynced: Vec::new(),
                 unwritten: None,
             }),
-            files: Mutex::new(Files {
-                newest: generation,
-                prepared: VecDeque::new(),
-                existing,
-                last_preallocation: (end, 0),
-            }),
+            files: Mutex::new(Files { newest: generation, prepared: VecDeque::new(), existing }),
             syncing: Mutex::new(()),
         })
     }
@@ -328,6 +328,7 @@ impl Wal {
         while let Some(frame) = writer.unwritten.take().or_else(|| self.next_frame()) {
             if let Err(error) = self.write_frame(&mut writer, &frame) {
                 writer.unwritten = Some(frame);
+                self.wants_preallocation.store(self.is_short(&writer), Ordering::Relaxed);
                 return Err(self.on_write_error(error));
             }
             self.advance(&self.written, frame.end)?;
@@ -385,18 +386,29 @@ impl Wal {
     /// # Errors
     /// As `write_out`; a failed fsync stops writing permanently.
     pub(crate) fn sync(&self) -> Result<u64, Error> {
-        // One at a time: a second sync must not overtake one that is still syncing an earlier segment.
+        self.sync_if(|end| self.synced() < end)
+    }
+
+    /// Like [`Wal::sync`], but does nothing if `lsn` is on stable storage.
+    pub(crate) fn sync_to(&self, lsn: u64) -> Result<u64, Error> {
+        self.check_poisoned()?;
+        if self.synced() >= lsn { Ok(self.synced()) } else { self.sync() }
+    }
+
+    /// Writes all appended records, and fsyncs if `is_needed` says so for their end.
+    fn sync_if(&self, is_needed: impl Fn(u64) -> bool) -> Result<u64, Error> {
+        // A second fsync must not overtake one that is syncing an earlier segment, or take its error.
         let _syncing = self.syncing.lock();
         self.write_out()?;
-        let (segments, end) = {
-            let mut writer = self.writer.lock();
-            let mut segments = std::mem::take(&mut writer.unsynced);
-            segments.push(Arc::clone(&writer.segment));
-            (segments, self.written())
-        };
-        if self.synced() >= end {
+        let mut writer = self.writer.lock();
+        let end = self.written();
+        if !is_needed(end) {
             return Ok(self.synced());
         }
+        self.zero_fill_ahead(&writer, end - self.synced())?;
+        let mut segments = std::mem::take(&mut writer.unsynced);
+        segments.push(Arc::clone(&writer.segment));
+        drop(writer);
         let begun = self.clock.monotonic();
         for segment in &segments {
             segment.sync().map_err(|error| self.poison_with(&error))?;
@@ -406,6 +418,21 @@ impl Wal {
         self.longest_sync_us.fetch_max(time.as_micros() as u64, Ordering::Relaxed);
         self.advance(&self.synced, end)?;
         Ok(self.synced())
+    }
+
+    /// Adds zeros to a commit that has gone past the last ones. Its fsync has to record new blocks anyway, and those of
+    /// the next commits then need not.
+    fn zero_fill_ahead(&self, Writer { segment, offset, .. }: &Writer, commit_bytes: u64) -> Result<(), Error> {
+        // Zeros save a fixed time per fsync, but double its bytes.
+        let is_worthwhile = self.preallocation == Preallocation::ZeroFilled && commit_bytes <= FILL_BYTES / 2;
+        if !is_worthwhile || *offset <= segment.zeroed() {
+            return Ok(());
+        }
+        match segment.write_zeros(*offset..segment.reserved().min(offset + FILL_BYTES)) {
+            // The frames do not depend on the zeros.
+            Ok(()) | Err(Error::Full { .. }) => Ok(()),
+            Err(error) => Err(self.poison_with(&error)),
+        }
     }
 
     // ---- Failure ----
@@ -444,7 +471,8 @@ impl Wal {
         Ok(())
     }
 
-    fn poisoned(&self) -> Error {
+    /// The error of a WAL that has failed or is closed.
+    pub(crate) fn poisoned(&self) -> Error {
         Error::Poisoned { reason: self.failure().unwrap_or("closed").to_owned() }
     }
 
@@ -476,20 +504,19 @@ impl Wal {
         let mut buffer = self.buffer.lock();
         let wants = buffer.wants_segment() || buffer.stall_causes().segment_full;
         drop(buffer);
-        wants || self.short_segment().is_some()
+        wants || self.wants_preallocation()
     }
 
-    /// Preallocates space and the next segment.
+    /// Preallocates space and the next segment. `zero_fill` has the commit thread call [`Wal::zero_fill`].
     ///
     /// # Errors
     /// `Full` leaves the files unchanged.
-    pub(crate) fn make_space(&self) -> Result<(), Error> {
-        let reserved = self.short_segment().map_or(Ok(()), |(segment, bytes)| self.reserve(&segment, bytes));
+    pub(crate) fn make_space(&self, zero_fill: &dyn Fn(ZeroFill) -> Result<u64, Error>) -> Result<(), Error> {
+        let reserved = self.reserve(zero_fill);
         // On a full disk, admit nothing more, so that the buffered records fit in the space already allocated.
         let is_full = matches!(reserved, Err(Error::Full { .. }));
         self.with_buffer(|buffer| buffer.stall_causes().segment_full = is_full);
         reserved?;
-        self.wants_preallocation.store(false, Ordering::Relaxed);
         if !self.buffer.lock().wants_segment() {
             return Ok(());
         }
@@ -512,49 +539,37 @@ impl Wal {
         Ok(())
     }
 
-    /// Preallocates the current segment up to `bytes`, and zero-fills it if needed.
-    fn reserve(&self, segment: &WalSegment, bytes: u64) -> Result<(), Error> {
-        let from = segment.reserved();
-        match (segment.reserve(bytes)?, self.preallocation) {
-            (Reserved::All, Preallocation::Reserved) => Ok(()),
-            // Zeros save a fixed time per fsync, but double its bytes and keep the flush thread from flushing.
-            (Reserved::All, Preallocation::ZeroFilled) if self.take_bytes_per_sync() > FILL_BYTES as u64 => Ok(()),
-            (Reserved::All, Preallocation::ZeroFilled) => self.zero_fill(segment, from..bytes, |_| {}),
-            // Without preallocation, only written blocks have space.
-            (Reserved::Nothing, _) => self.zero_fill(segment, from..bytes, |end| segment.set_reserved(end)),
+    /// Preallocates the next step of the current segment, if it is short of space.
+    fn reserve(&self, zero_fill: &dyn Fn(ZeroFill) -> Result<u64, Error>) -> Result<(), Error> {
+        if let Some((segment, to)) = self.short_segment()
+            && segment.reserve(to)? == Reserved::Nothing
+        {
+            while zero_fill(ZeroFill { generation: segment.generation, to })? < to {}
         }
-    }
-
-    /// The average size of the commits since the last call.
-    fn take_bytes_per_sync(&self) -> u64 {
-        let now = (self.written(), self.syncs().count());
-        let before = std::mem::replace(&mut self.files.lock().last_preallocation, now);
-        now.0.saturating_sub(before.0) / now.1.saturating_sub(before.1).max(1)
-    }
-
-    /// Zero-fills the part of `range` that has no frames yet, and reports progress to `done`. A commit waits for at
-    /// most one chunk.
-    fn zero_fill(&self, segment: &WalSegment, range: Range<u64>, done: impl Fn(u64)) -> Result<(), Error> {
-        let zeros = vec![0; FILL_BYTES];
-        let mut from = range.start;
-        while from < range.end {
-            let writer = self.writer.lock();
-            if writer.segment.generation != segment.generation {
-                break;
-            }
-            // Frames may have reached this far already and must not be overwritten.
-            from = from.max(writer.offset);
-            let count = zeros.len().min(range.end.saturating_sub(from) as usize);
-            segment.write_zeros(&zeros[..count], from)?;
-            from += count as u64;
-            done(from);
-            drop(writer);
-            if self.preallocation == Preallocation::ZeroFilled {
-                // The failure may have lost frames that the next commit would consider durable.
-                segment.sync_zeros().map_err(|error| self.poison_with(&error))?;
-            }
-        }
+        self.wants_preallocation.store(self.is_short(&self.writer.lock()), Ordering::Relaxed);
         Ok(())
+    }
+
+    /// Allocates the next piece of a segment by writing zeros, and returns the offset that it has reached.
+    ///
+    /// # Errors
+    /// As [`Wal::sync`].
+    pub(crate) fn zero_fill(&self, ZeroFill { generation, to }: ZeroFill) -> Result<u64, Error> {
+        self.check_poisoned()?;
+        let writer = self.writer.lock();
+        // Frames may have reached this far already and must not be overwritten.
+        let from = writer.segment.reserved().max(writer.offset);
+        if writer.segment.generation != generation || from >= to {
+            return Ok(to);
+        }
+        let end = to.min(from + FILL_BYTES);
+        writer.segment.write_zeros(from..end)?;
+        drop(writer);
+        if self.preallocation == Preallocation::ZeroFilled {
+            // Otherwise one commit would wait for all pieces.
+            self.sync_if(|_| true)?;
+        }
+        Ok(end)
     }
 
     /// The current segment and its target size, if less than half a step of its space is left.
@@ -612,6 +627,7 @@ mod tests {
     use annulus_base::types::Lsn;
     use annulus_env::Disk as _;
     use annulus_env::sim::{Fault, Operation, OperationKind, SimMachine};
+    use parking_lot::Mutex;
 
     use crate::count_delta::CountDelta;
     use crate::error::Error;
@@ -638,31 +654,64 @@ mod tests {
         call.kind == OperationKind::Sync
     }
 
+    fn make_space(wal: &Wal) -> Result<(), Error> {
+        wal.make_space(&|piece| wal.zero_fill(piece))
+    }
+
     #[test]
     fn failed_zero_fill_sync_fails_the_next_commit() {
         let machine = SimMachine::new(1);
         let wal = log_on(&machine, Durability::Sync);
         append(&wal, 200 << 10);
         wal.write_out().expect("a sound disk");
-        machine.disk.fail_where(|call| is_sync(call).then_some(Fault::Io));
-        assert!(matches!(wal.make_space(), Err(Error::Poisoned { .. })));
+        machine.disk.fail_where(|call| match call.kind {
+            OperationKind::Reserve => Some(Fault::Unsupported),
+            _ => is_sync(call).then_some(Fault::Io),
+        });
+        assert!(matches!(make_space(&wal), Err(Error::Poisoned { .. })));
         machine.disk.heal();
         assert!(wal.sync().is_err());
         assert_eq!(wal.synced(), 0);
     }
 
     #[test]
-    fn space_is_zero_filled_only_for_small_commits() {
-        for (commits, bytes, is_filled) in [(100, 10 << 10, true), (1, 1000 << 10, false)] {
+    fn zeros_share_the_fsyncs_of_small_commits() {
+        let cases =
+            [(Durability::Sync, 10 << 10, 6), (Durability::Sync, 100 << 10, 0), (Durability::EverySec, 10 << 10, 0)];
+        for (durability, bytes, fills) in cases {
             let machine = SimMachine::new(5);
-            let wal = log_on(&machine, Durability::Sync);
-            wal.make_space().expect("a sound disk");
-            for _ in 0..commits {
+            let wal = log_on(&machine, durability);
+            make_space(&wal).expect("a sound disk");
+            let calls = Arc::new(Mutex::new(Vec::new()));
+            let seen = Arc::clone(&calls);
+            machine.disk.fail_where(move |call| {
+                seen.lock().push(call.kind);
+                None
+            });
+            for _ in 0..100 {
                 append(&wal, bytes);
                 wal.sync().expect("a sound disk");
+                make_space(&wal).expect("a sound disk");
             }
-            machine.disk.fail_where(|call| is_sync(call).then_some(Fault::Io));
-            assert_eq!(wal.make_space().is_err(), is_filled, "{commits} commits");
+            let count = |kind| calls.lock().iter().filter(|seen| **seen == kind).count();
+            let counts = [OperationKind::Write, OperationKind::Sync].map(count);
+            assert_eq!(counts, [100 + fills, 100], "{durability:?} {bytes}");
+        }
+    }
+
+    #[test]
+    fn commit_survives_a_full_disk_under_its_zeros_but_no_other_error() {
+        for (fault, is_committed) in [(Fault::Full, true), (Fault::Io, false)] {
+            let machine = SimMachine::new(6);
+            let wal = log_on(&machine, Durability::Sync);
+            append(&wal, 250 << 10);
+            wal.sync().expect("a sound disk");
+            make_space(&wal).expect("a sound disk");
+            append(&wal, 10 << 10);
+            wal.write_out().expect("a sound disk");
+            machine.disk.fail_where(move |call| (call.kind == OperationKind::Write).then_some(fault));
+            assert_eq!(wal.sync().is_ok(), is_committed, "{fault:?}");
+            assert_eq!((wal.synced() == wal.appended(), wal.failure().is_none()), (is_committed, is_committed));
         }
     }
 
@@ -715,7 +764,7 @@ mod tests {
                 // More than is preallocated so far.
                 append(&wal, 300 << 10);
                 wal.write_out().expect("there is space");
-                let made = wal.make_space();
+                let made = make_space(&wal);
                 assert_eq!(made.is_ok(), fault != Some(Fault::Full), "{durability:?} {fault:?}: {made:?}");
             }
             append(&wal, 100);

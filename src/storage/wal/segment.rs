@@ -3,6 +3,7 @@
 //! Invariant: a segment's header and directory entry are durable before a frame is written to it.
 
 use std::io::{self, ErrorKind};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -17,7 +18,7 @@ pub(crate) enum Preallocation {
     /// Only preallocated. The next fsync also has to record which blocks now contain data.
     Reserved,
     /// Preallocated and zero-filled, so an fsync writes only the frame and takes a third less time. The WAL is written
-    /// twice, but the zeros are written while nobody waits.
+    /// twice, but many commits share one write of zeros.
     ZeroFilled,
 }
 
@@ -35,10 +36,9 @@ pub(crate) struct WalSegment {
     pub(crate) path: PathBuf,
     pub(crate) generation: u64,
     file: Box<dyn File>,
-    /// A second handle to the file, for zero-filling. Its fsync may discover that the device lost frames. The kernel
-    /// reports such an error once per handle, and the commit has to see it too.
-    fill_handle: Box<dyn File>,
     reserved: AtomicU64,
+    /// The offset up to which zeros have been written.
+    zeroed: AtomicU64,
 }
 
 impl WalSegment {
@@ -58,12 +58,12 @@ impl WalSegment {
             }
             file.write_at(&bytes, 0)?;
             file.sync()?;
-            disk.sync_dir(dir)?;
-            disk.open(&path, OpenMode::ReadWrite)
+            disk.sync_dir(dir)
         })();
         match filled {
-            Ok(fill_handle) => {
-                Ok(WalSegment { path, generation, file, fill_handle, reserved: AtomicU64::new(reserve) })
+            Ok(()) => {
+                let (reserved, zeroed) = (AtomicU64::new(reserve), AtomicU64::new(bytes.len() as u64));
+                Ok(WalSegment { path, generation, file, reserved, zeroed })
             }
             Err(source) => {
                 drop(file);
@@ -82,6 +82,7 @@ impl WalSegment {
     /// Truncates a partly written frame.
     pub(crate) fn truncate(&self, offset: u64) -> Result<(), Error> {
         self.reserved.store(offset, Ordering::Relaxed);
+        self.zeroed.store(offset, Ordering::Relaxed);
         self.file.truncate(offset).map_err(|source| Error::io(&self.path, source))
     }
 
@@ -89,14 +90,18 @@ impl WalSegment {
         self.file.sync().map_err(|source| Error::io(&self.path, source))
     }
 
-    /// Writes zeros beyond the last frame.
-    pub(crate) fn write_zeros(&self, zeros: &[u8], offset: u64) -> Result<(), Error> {
-        self.fill_handle.write_at(zeros, offset).map_err(|source| Error::io(&self.path, source))
+    /// Writes zeros to `range`, which must lie beyond the last frame. That also allocates it.
+    pub(crate) fn write_zeros(&self, range: Range<u64>) -> Result<(), Error> {
+        if !range.is_empty() {
+            self.write(&vec![0; (range.end - range.start) as usize], range.start)?;
+            self.zeroed.store(range.end, Ordering::Relaxed);
+            self.reserved.fetch_max(range.end, Ordering::Relaxed);
+        }
+        Ok(())
     }
 
-    /// Makes the zeros durable.
-    pub(crate) fn sync_zeros(&self) -> Result<(), Error> {
-        self.fill_handle.sync().map_err(|source| Error::io(&self.path, source))
+    pub(crate) fn zeroed(&self) -> u64 {
+        self.zeroed.load(Ordering::Relaxed)
     }
 
     /// Preallocates the file up to `bytes`.
@@ -108,11 +113,6 @@ impl WalSegment {
             let _ = self.reserved.compare_exchange(before, bytes, Ordering::Relaxed, Ordering::Relaxed);
         }
         Ok(reserved)
-    }
-
-    /// Records that the file is allocated up to `bytes` by zero-filling.
-    pub(crate) fn set_reserved(&self, bytes: u64) {
-        self.reserved.store(bytes, Ordering::Relaxed);
     }
 
     /// The preallocated size.

@@ -105,7 +105,7 @@ impl SyncJob {
     fn start_commit(&self, engine: &Engine) {
         if engine.durability() != Durability::Sync {
             // The fsync at the end of the job reports a failure.
-            return drop(engine.write_out());
+            return engine.request_write();
         }
         // Otherwise the commit thread would follow the copy with one small fsync after another.
         if self.is_move() {

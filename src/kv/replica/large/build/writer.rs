@@ -176,8 +176,11 @@ impl<'a> SetWriter<'a> {
             let cells =
                 page.iter().map(|(cell, keys, it)| (cell.clone(), *keys, it.as_deref().unwrap_or(CHUNK_TOMBSTONE)));
             written = self.replica.large().write_spared(self.key, &self.set, self.lock, cells)?;
-            // Otherwise a reactor would write all pages, as part of its next commit.
-            engine.write_out()?;
+            // Otherwise the next commit of a client would write all pages.
+            match engine.durability() {
+                Durability::Sync => engine.request_write(),
+                Durability::EverySec | Durability::None => drop(engine.write_out()?),
+            }
             Ok(written.is_some())
         })?;
         let position = match written {
