@@ -7,7 +7,7 @@ use annulus_base::types::Lsn;
 use annulus_env::{Pool, Priority};
 use annulus_storage::{Engine, Fetched};
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
+use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::coordinator::in_flight_work::InFlightWork;
@@ -23,6 +23,8 @@ const BUSY_PAUSE: Duration = Duration::from_millis(2);
 const STALL_RETRY: Duration = Duration::from_millis(100);
 /// A page of a transfer waits this long at most for flushes and compaction.
 pub(super) const MAX_PACE_PAUSE: Duration = Duration::from_secs(2);
+/// Jobs of catch-ups that may run at once.
+const COPY_THREADS: usize = 8;
 
 /// Limits the total time that a stalled operation is retried.
 #[derive(Default)]
@@ -69,11 +71,18 @@ pub struct ReplicaIo {
     stall_poller: tokio::sync::Mutex<()>,
     /// The writes that wait for the store.
     pub(super) stalled_writes: InFlightWork,
+    copy_threads: Arc<Semaphore>,
 }
 
 impl ReplicaIo {
     pub(super) fn new(replica: Arc<Replica>, pool: Arc<dyn Pool>) -> Self {
-        ReplicaIo { replica, pool, stall_poller: Default::default(), stalled_writes: InFlightWork::default() }
+        ReplicaIo {
+            replica,
+            pool,
+            stall_poller: Default::default(),
+            stalled_writes: InFlightWork::default(),
+            copy_threads: Arc::new(Semaphore::new(COPY_THREADS)),
+        }
     }
 
     /// Fetches the first key of `cold`, and as many of the others as fit the size limit.
@@ -160,6 +169,28 @@ impl ReplicaIo {
         let spawned = self.pool.run_apart(name, Priority::Normal, Box::new(job));
         spawned.map_err(|_| Failure::Refused("cannot start a thread".into()))?;
         receiver.await.map_err(|_| Failure::Stopping)
+    }
+
+    /// Runs a job of a catch-up. On the pool, the cold reads of clients would queue behind it.
+    pub(super) async fn on_copy_thread<T: Send + 'static>(
+        &self,
+        job: impl FnOnce() -> Result<T, Failure> + Send + 'static,
+    ) -> Result<T, Failure> {
+        let permit = Arc::clone(&self.copy_threads).acquire_owned().await;
+        let job = move || {
+            let _running = permit;
+            job()
+        };
+        self.run_on_own_thread("copy", job).await?
+    }
+
+    /// Like [`ReplicaIo::await_durable`], for a catch-up.
+    pub(super) async fn await_copy_durable(&self, position: Lsn) -> Result<(), Failure> {
+        if self.replica.engine().durable() >= position {
+            return Ok(());
+        }
+        let engine = Arc::clone(self.replica.engine());
+        self.on_copy_thread(move || Ok(engine.sync_to(position)?)).await
     }
 
     /// Pauses before a write is retried. Of the writes that wait for the end of a stall, only the first polls the store:

@@ -268,8 +268,8 @@ impl CatchUpRequest {
                     put_edits(&mut answer, fence, &page);
                     Ok((answer, position))
                 };
-                let (answer, position) = coordinator.io.on_pool(read).await?;
-                coordinator.io.await_durable(position, None).await?;
+                let (answer, position) = coordinator.io.on_copy_thread(read).await?;
+                coordinator.io.await_copy_durable(position).await?;
                 Ok(answer)
             }
             CatchUpRequest::Chunks { id, chunk_set, page } => {
@@ -283,7 +283,7 @@ impl CatchUpRequest {
                     put_chunks(&mut answer, &page);
                     Ok(answer)
                 };
-                coordinator.io.on_pool(read).await
+                coordinator.io.on_copy_thread(read).await
             }
         }
     }

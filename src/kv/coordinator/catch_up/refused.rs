@@ -183,7 +183,7 @@ impl Coordinator {
         }
         let replica = Arc::clone(&self.replica);
         let keys: Vec<OwnedKey> = outdated.iter().map(|wanted| wanted.key.clone()).collect();
-        let prepared = self.io.on_pool(move || replica.large().prepare_whole(&records)).await;
+        let prepared = self.io.on_copy_thread(move || replica.large().prepare_whole(&records)).await;
         if prepared.is_err() || self.repropose_fetched(cluster, &keys).await.is_err() {
             left.extend(outdated);
         }
@@ -211,8 +211,8 @@ impl Coordinator {
             }
             Ok((answer, position))
         };
-        let (answer, position) = self.io.on_pool(read).await?;
-        self.io.await_durable(position, None).await?;
+        let (answer, position) = self.io.on_copy_thread(read).await?;
+        self.io.await_copy_durable(position).await?;
         Ok(answer)
     }
 }

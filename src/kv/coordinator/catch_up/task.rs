@@ -158,8 +158,10 @@ impl CatchUpTask {
             let replica = Arc::clone(&self.coordinator.replica);
             let cell = self.cell.clone();
             let theirs = Arc::clone(&record);
-            let prepared =
-                self.coordinator.io.on_pool(move || replica.large().prepare_versions(&cell, &theirs.view(), &steps));
+            let prepared = self
+                .coordinator
+                .io
+                .on_copy_thread(move || replica.large().prepare_versions(&cell, &theirs.view(), &steps));
             let (dot, is_final) = match prepared.await? {
                 Preparation::Done(versions) => {
                     self.store(node, Arc::unwrap_or_clone(record), fence).await?;
@@ -245,7 +247,8 @@ impl CatchUpTask {
                 let replica = Arc::clone(replica);
                 let copy = Arc::clone(&copy);
                 let page = Arc::clone(&page);
-                match self.coordinator.io.on_pool(move || replica.large().write_chunk_page(&copy, &page)).await? {
+                match self.coordinator.io.on_copy_thread(move || replica.large().write_chunk_page(&copy, &page)).await?
+                {
                     Some(position) => break position,
                     None => self.coordinator.io.await_store(&mut stall_timer).await?,
                 }
@@ -254,7 +257,7 @@ impl CatchUpTask {
                 break;
             }
             // Keeps the fsyncs that clients wait for short.
-            self.coordinator.io.await_durable(position, None).await?;
+            self.coordinator.io.await_copy_durable(position).await?;
             // If the sender is busy, this node does not yield, and its clients may be waiting.
             if !state.is_urgent && !state.is_busy {
                 self.pause_after(answer.len()).await;
