@@ -11,7 +11,7 @@
 //!
 //! Invariant: bits 4-7 of the flags are zero in a delta; the WAL uses bit 7 for records without a key.
 //!
-//! The owner of the values defines what a bucket means. Range hashes are not logged: see `range_hash`.
+//! The owner of the values defines what a bucket means. Range hashes are not logged: see `engine::hash_recovery`.
 
 use annulus_base::codec::{DecodeError, Reader, put_u16};
 

@@ -10,9 +10,10 @@ use annulus_base::types::Lsn;
 use crate::cursor::Cursor;
 use crate::error::Error;
 use crate::filter::Filter;
-use crate::manifest::{ManifestEdit, PlacedTable, counts_path, write_counts};
+use crate::manifest::{ManifestEdit, PlacedTable};
 use crate::memtable::ENTRY_OVERHEAD;
 use crate::range_drop::TableAge;
+use crate::saved_hashes::SavedHashes;
 use crate::table::{Compression, RunWriter};
 use crate::table_set::{JobProgress, TableSetShared};
 
@@ -40,6 +41,7 @@ pub(crate) struct Flush {
     entries: Box<dyn Cursor>,
     writer: Option<RunWriter>,
     info: FlushInfo,
+    range_hashes: SavedHashes,
     /// What the entries so far took in the memtable.
     memory_bytes: u64,
 }
@@ -61,6 +63,7 @@ impl Flush {
             entries,
             writer: Some(writer),
             info: end,
+            range_hashes: SavedHashes::default(),
             memory_bytes: 0,
         }
     }
@@ -86,6 +89,11 @@ impl Flush {
         self.info.key_counts = key_counts;
     }
 
+    /// Sets the hashes that the tables have after the flush.
+    pub(crate) fn set_range_hashes(&mut self, hashes: SavedHashes) {
+        self.range_hashes = hashes;
+    }
+
     /// The memory of the entries that it has written.
     pub(crate) fn memory_bytes(&self) -> u64 {
         self.memory_bytes
@@ -99,9 +107,7 @@ impl Flush {
         let number = self.shared.next_number();
         let (flushed_to, generation) = (Some(self.info.flushed_to), Some(self.info.generation));
         let edit = ManifestEdit { added, key_counts: Some(number), flushed_to, generation, ..ManifestEdit::default() };
-        let disk = &*self.shared.context().disk;
-        let path = counts_path(&self.shared.context().dir, number);
-        if let Err(error) = write_counts(disk, &path, &self.info.key_counts) {
+        if let Err(error) = self.shared.write_counts(number, &self.info.key_counts, &self.range_hashes) {
             self.shared.discard(&edit);
             return Err(error);
         }

@@ -34,6 +34,7 @@ mod prefetch;
 mod range_drop;
 mod range_hash;
 mod run;
+mod saved_hashes;
 mod slot_counts;
 mod snapshot;
 mod staging;
@@ -49,7 +50,6 @@ pub use background_stats::WorkDone;
 pub use cache::FilterMemory;
 pub use count_delta::{Bucket, CountDelta};
 pub use detect::has_store;
-pub use engine::SavedHashes;
 pub use engine::{
     Change, ChangedRanges, DiskProbe, DueChanges, DueEntry, DuePage, DueTime, DurableHook, Engine, ExclusiveLock,
     PrefetchHandle, RangeView, ReadView, ReadablePage, SelectRanges, Stats, TableRepair, TableScrub, Visit, VisitEntry,
@@ -68,6 +68,7 @@ pub use offline::{
 pub use options::{Durability, Options};
 pub use prefetch::prefetch_all;
 pub use range_hash::{HashDelta, LEAVES, LeafHashes, leaf_range};
+pub use saved_hashes::SavedHashes;
 pub use snapshot::Snapshot;
 pub use staging::{EditStaged, STAGED_BYTES};
 pub use table::LostKeys;

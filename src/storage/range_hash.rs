@@ -4,13 +4,14 @@
 //! Each slot and database has [`LEAVES`] leaves, selected by the next four bits of the key, so a leaf covers a
 //! contiguous key range.
 //!
-//! The engine keeps the hashes only in memory. Unless their owner restores them after a start, an *initial scan* reads
-//! all entries once, page by page. A write behind the scan updates the hashes at once, and a write ahead of it is picked
-//! up later. For a key written while its page is being read, the last write counts.
+//! The engine keeps the current hashes only in memory. Unless they are restored or recovered after a start (see
+//! `engine::hash_recovery`), an *initial scan* reads all entries once, page by page. A write behind the scan updates the
+//! hashes at once, and a write ahead of it is picked up later. For a key written while its page is being read, the last
+//! write counts.
 //!
 //! Invariant: up to the scan position, the hashes match the stored entries.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use foldhash::fast::FixedState;
 use smallvec::SmallVec;
@@ -43,6 +44,10 @@ pub(crate) struct RangeHashes {
     leaves: SmallVec<[(u8, Box<[u64]>); 1]>,
     /// `None` once the initial scan is complete.
     scan: Option<Box<InitialScan>>,
+    /// During a recovery, the keys whose replaced entries in the tables are still part of the hashes.
+    replayed: Option<BTreeSet<Box<[u8]>>>,
+    /// The leaves at the end of each unflushed generation, if they were complete then.
+    frozen: Vec<(u64, LeafHashes)>,
 }
 
 /// Progress of the initial scan.
@@ -57,7 +62,7 @@ impl RangeHashes {
     /// Creates the unscanned hashes of a partition of `slots` slots, which must be a power of two.
     pub(crate) fn new(first_slot: u16, slots: usize) -> Self {
         let scan = Some(Box::new(InitialScan { to: first_slot.to_be_bytes().to_vec(), page: None }));
-        RangeHashes { first_slot, slots, total: 0, leaves: SmallVec::new(), scan }
+        RangeHashes { first_slot, slots, total: 0, leaves: SmallVec::new(), scan, replayed: None, frozen: Vec::new() }
     }
 
     /// Applies an update of `key`.
@@ -67,6 +72,53 @@ impl RangeHashes {
             return;
         }
         self.fold(key, hash.before ^ hash.after);
+    }
+
+    /// Adds an ingested entry, which precedes all unflushed generations.
+    pub(crate) fn apply_ingested(&mut self, key: &[u8], hash: HashDelta) {
+        self.apply(key, hash);
+        self.frozen.iter_mut().for_each(|(_, leaves)| apply_to_leaves(leaves, self.slots, key, hash));
+    }
+
+    /// Keeps a copy of the leaves for the flush of `generation`, which has just ended.
+    pub(crate) fn freeze(&mut self, generation: u64) {
+        if let Some(leaves) = self.leaves() {
+            self.frozen.push((generation, leaves));
+        }
+    }
+
+    /// The leaves at the end of `generation`.
+    pub(crate) fn frozen(&self, generation: u64) -> Option<&LeafHashes> {
+        self.frozen.iter().find(|(frozen, _)| *frozen == generation).map(|(_, leaves)| leaves)
+    }
+
+    pub(crate) fn remove_flushed(&mut self, generation: u64) {
+        self.frozen.retain(|(frozen, _)| *frozen > generation);
+    }
+
+    /// Adds the hash of an unflushed entry to restored leaves, unless a newer entry of `key` has been added. The hashes are
+    /// incomplete from then on, until [`RangeHashes::remove_replaced`] has had every such key.
+    pub(crate) fn add_replayed(&mut self, key: &[u8], hash: impl FnOnce() -> u64) {
+        if self.replayed.get_or_insert_default().insert(key.into()) {
+            self.apply(key, HashDelta { before: 0, after: hash() });
+        }
+    }
+
+    /// The first `count` keys that [`RangeHashes::remove_replaced`] has not had yet.
+    pub(crate) fn replayed_keys(&self, count: usize) -> Vec<Box<[u8]>> {
+        self.replayed.iter().flatten().take(count).cloned().collect()
+    }
+
+    /// Removes the hashes that replayed keys had in the tables. Returns whether there are further keys.
+    pub(crate) fn remove_replaced(&mut self, replaced: &[(Box<[u8]>, u64)]) -> bool {
+        let Some(mut keys) = self.replayed.take() else { return false };
+        // A key is missing if its range has been dropped meanwhile.
+        for (key, hash) in replaced.iter().filter(|(key, _)| keys.remove(key)) {
+            self.apply(key, HashDelta { before: *hash, after: 0 });
+        }
+        let has_more = !keys.is_empty();
+        self.replayed = has_more.then_some(keys);
+        has_more
     }
 
     /// Returns whether the scan has yet to reach `key`, and if so records the write for the page being read.
@@ -82,7 +134,7 @@ impl RangeHashes {
     #[inline]
     fn fold(&mut self, key: &[u8], change: u64) {
         self.total ^= change;
-        let (database, index) = self.leaf_index(key);
+        let (database, index) = leaf_index(self.slots, key);
         if !self.leaves.iter().any(|(db, _)| *db == database) {
             self.leaves.push((database, vec![0; self.slots * LEAVES].into_boxed_slice()));
         }
@@ -95,14 +147,8 @@ impl RangeHashes {
     /// The leaf that contains `key`, if its database has any leaves.
     #[inline]
     pub(crate) fn leaf(&self, key: &[u8]) -> Option<&u64> {
-        let (database, index) = self.leaf_index(key);
+        let (database, index) = leaf_index(self.slots, key);
         self.leaves.iter().find(|(db, _)| *db == database)?.1.get(index)
-    }
-
-    #[inline]
-    fn leaf_index(&self, key: &[u8]) -> (u8, usize) {
-        let (head, bits) = (SlotDb::from_key(key), key.get(3).map_or(0, |byte| byte >> 4));
-        (head.database, (usize::from(head.slot) & (self.slots - 1)) * LEAVES + usize::from(bits))
     }
 
     /// Clears the hashes of the dropped range `[from, to)`, which must not split a (slot, database).
@@ -110,6 +156,9 @@ impl RangeHashes {
         if let Some(scan) = &mut self.scan {
             // Entries already read for this page may have been dropped, so read it again.
             scan.page = None;
+        }
+        if let Some(keys) = &mut self.replayed {
+            keys.retain(|key| !(from..to).contains(&&key[..]));
         }
         for (database, leaves) in &mut self.leaves {
             for (slot, run) in (self.first_slot..).zip(leaves.chunks_mut(LEAVES)) {
@@ -131,7 +180,7 @@ impl RangeHashes {
     pub(crate) fn restore(&mut self, leaves: LeafHashes) {
         if leaves.values().all(|leaves| leaves.len() == self.slots * LEAVES) {
             self.total = leaves.values().flatten().fold(0, |total, leaf| total ^ leaf);
-            (self.leaves, self.scan) = (leaves.into_iter().collect(), None);
+            (self.leaves, self.scan, self.replayed) = (leaves.into_iter().collect(), None, None);
         }
     }
 
@@ -153,14 +202,34 @@ impl RangeHashes {
         self.scan = next.map(|to| Box::new(InitialScan { to, page: None }));
     }
 
-    /// The hash of the whole partition, once the scan is complete.
-    pub(crate) fn total(&self) -> Option<u64> {
-        self.scan.is_none().then_some(self.total)
+    /// Whether the scan or the recovery has ended.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.scan.is_none() && self.replayed.is_none()
     }
 
-    /// The leaf hashes, once the scan is complete.
+    /// The hash of the whole partition, once it is complete.
+    pub(crate) fn total(&self) -> Option<u64> {
+        self.is_complete().then_some(self.total)
+    }
+
+    /// The leaf hashes, once they are complete.
     pub(crate) fn leaves(&self) -> Option<LeafHashes> {
-        self.scan.is_none().then(|| self.leaves.iter().cloned().collect())
+        self.is_complete().then(|| self.leaves.iter().cloned().collect())
+    }
+}
+
+/// The database of `key`, and the index of its leaf in a partition of `slots` slots.
+#[inline]
+fn leaf_index(slots: usize, key: &[u8]) -> (u8, usize) {
+    let (head, bits) = (SlotDb::from_key(key), key.get(3).map_or(0, |byte| byte >> 4));
+    (head.database, (usize::from(head.slot) & (slots - 1)) * LEAVES + usize::from(bits))
+}
+
+/// Applies an update of `key` to a copy of the leaves of its partition, which has `slots` slots.
+pub(crate) fn apply_to_leaves(leaves: &mut LeafHashes, slots: usize, key: &[u8], hash: HashDelta) {
+    if hash.before != hash.after {
+        let (database, index) = leaf_index(slots, key);
+        leaves.entry(database).or_insert_with(|| vec![0; slots * LEAVES].into())[index] ^= hash.before ^ hash.after;
     }
 }
 

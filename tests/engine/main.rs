@@ -17,6 +17,7 @@ mod model;
 mod overwrites;
 mod pending_replies;
 mod pipelines;
+mod range_hashes;
 mod restart;
 mod salvage;
 mod snapshot;

@@ -20,6 +20,9 @@ pub(crate) type State = BTreeMap<Vec<u8>, Vec<u8>>;
 /// All durability modes. In each of them, a prefix of the WAL survives a crash.
 pub(crate) const MODES: [Durability; 3] = [Durability::Sync, Durability::EverySec, Durability::None];
 
+/// Only the start of a record is hashed, so that a compaction filter may change the rest.
+pub(crate) const HASHED_BYTES: usize = 64;
+
 pub(crate) struct KeepAll;
 
 impl Filter for KeepAll {
@@ -76,8 +79,11 @@ fn bucket(record: &[u8]) -> Bucket {
 }
 
 /// Returns a record's contribution to its partition's range hash.
-fn sum(record: &[u8]) -> u64 {
-    record.iter().fold(0, |sum: u64, byte| (sum ^ u64::from(*byte)).wrapping_add(1).wrapping_mul(0x9E37_79B9_7F4A_7C15))
+pub(crate) fn sum(record: &[u8]) -> u64 {
+    record
+        .iter()
+        .take(HASHED_BYTES)
+        .fold(0, |sum: u64, byte| (sum ^ u64::from(*byte)).wrapping_add(1).wrapping_mul(0x9E37_79B9_7F4A_7C15))
 }
 
 /// Returns the count delta for replacing `old` with `new`.

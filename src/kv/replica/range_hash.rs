@@ -22,12 +22,15 @@ impl Replica {
             if let Err(error) = range_hash_file::remove(&**disk, dir) {
                 tracing::warn!(%error, "cannot remove the outdated range hashes");
             }
-        } else if let Some(saved) = range_hash_file::load(&**disk, dir, self.layout()) {
+            return;
+        }
+        if let Some(saved) = range_hash_file::load(&**disk, dir, self.layout()) {
             self.engine.restore_range_hashes(saved);
         }
+        self.engine.recover_range_hashes(&entry_hash);
     }
 
-    /// Saves the range hashes for the next start, which otherwise scans the data. Blocks on disk.
+    /// Saves the range hashes for the next start, which otherwise has to read the records that are not flushed. Blocks on disk.
     pub fn save_range_hashes(&self) {
         if !self.keeps_range_hashes() {
             return;
@@ -47,10 +50,7 @@ impl Replica {
     /// # Errors
     /// Returns storage errors.
     pub(crate) fn build_range_hash(&self, partition: PartitionId, limit: ScanLimit) -> Result<Option<usize>, Failure> {
-        let sum = |key: &[u8], value: &[u8]| {
-            raw_view(Some(value)).map_or(0, |record| record.range_hash(stored_key_hash(key)))
-        };
-        Ok(self.engine.hash_existing(partition, limit, &sum)?)
+        Ok(self.engine.hash_existing(partition, limit, &entry_hash)?)
     }
 
     /// Returns the hash of all records of `partition`, or `None` while it is being built.
@@ -86,6 +86,10 @@ impl Replica {
         let hash = stored_key_hash(key);
         HashDelta { before: old.range_hash(hash), after: new.range_hash(hash) }
     }
+}
+
+fn entry_hash(key: &[u8], value: &[u8]) -> u64 {
+    raw_view(Some(value)).map_or(0, |record| record.range_hash(stored_key_hash(key)))
 }
 
 /// Returns the key hash embedded in an engine key.

@@ -184,14 +184,17 @@ impl EngineShared {
         let frozen = self.frozen_shards(generation);
         let counts = encode_counts(generation, &frozen);
         let trees = frozen.into_iter().map(|frozen| frozen.tree).filter(|tree| !tree.is_empty()).collect();
-        let end = FlushInfo { max_lsn: Lsn(end), flushed_to: Lsn(end), generation, key_counts: counts };
-        self.tables.flush((Box::new(TreesCursor::new(trees)), &self.filter), end)
+        let info = FlushInfo { max_lsn: Lsn(end), flushed_to: Lsn(end), generation, key_counts: counts };
+        let mut flush = self.tables.flush((Box::new(TreesCursor::new(trees)), &self.filter), info);
+        flush.set_range_hashes(self.frozen_hashes(generation, Lsn(end)));
+        flush
     }
 
-    /// Gives the running flush the key counts of its generation again, after an ingest has changed them.
+    /// Gives the running flush the key counts and range hashes of its generation again, after an ingest has changed them.
     pub(super) fn renew_flush_counts(&self, flusher: &mut Flusher) {
         if let Some((finished, flush)) = &mut flusher.current {
             flush.set_key_counts(encode_counts(finished.generation, &self.frozen_shards(finished.generation)));
+            flush.set_range_hashes(self.frozen_hashes(finished.generation, Lsn(finished.end)));
         }
     }
 
@@ -256,7 +259,7 @@ impl EngineShared {
     }
 
     /// Whether values are rejected for lack of space.
-    fn is_low_on_space(&self) -> bool {
+    pub(super) fn is_low_on_space(&self) -> bool {
         self.wal.with_buffer(|buffer| buffer.stall_causes().space != DiskSpace::Ample)
     }
 

@@ -192,7 +192,9 @@ impl EngineShared {
             return Err(error);
         }
         let counts = self.tables.saved_counts()?.encode_with(&added);
-        let committed = self.tables.commit_ingest(writer, &counts).inspect_err(|error| self.ingest_failed(error))?;
+        let hashes = self.hashes_with_ingested(parts);
+        let committed =
+            self.tables.commit_ingest(writer, &counts, &hashes).inspect_err(|error| self.ingest_failed(error))?;
         let Some(tables) = committed else { return Ok(None) };
         for (part, (_, counts)) in parts.iter().zip(&added) {
             self.shard(part.shard).lock().count_ingested(part, counts);

@@ -21,6 +21,7 @@ mod due_damage;
 mod due_index;
 mod exclusive;
 mod flush;
+mod hash_recovery;
 mod idle_flush;
 mod ingest;
 mod live_bytes;
@@ -59,6 +60,7 @@ use crate::engine::commit::WalRequest;
 use crate::engine::corruption::CorruptTables;
 use crate::engine::due_index::DueIndex;
 use crate::engine::flush::Flusher;
+use crate::engine::hash_recovery::HashRecovery;
 use crate::error::Error;
 use crate::filter::Filter;
 use crate::key_counts::SlotDb;
@@ -79,7 +81,6 @@ pub use crate::engine::disk_probe::DiskProbe;
 pub use crate::engine::drop_ranges::SelectRanges;
 pub use crate::engine::due_index::{DueChanges, DueEntry, DuePage, DueTime};
 pub use crate::engine::exclusive::ExclusiveLock;
-pub use crate::engine::range_hash::SavedHashes;
 pub use crate::engine::range_view::RangeView;
 pub use crate::engine::read::{PrefetchHandle, Visit};
 pub use crate::engine::read_view::ReadView;
@@ -154,6 +155,8 @@ pub(crate) struct EngineShared {
     flusher: Mutex<Flusher>,
     /// Held by range drops and ingests, and by whatever must not see one half done.
     drop_lock: Mutex<()>,
+    /// Held across lookups in the tables, and taken before the drop lock. No write needs it.
+    hash_recovery: Mutex<Option<HashRecovery>>,
     last_error: Mutex<Option<String>>,
     corrupt_tables: CorruptTables,
 }

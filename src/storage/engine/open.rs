@@ -61,7 +61,6 @@ impl Engine {
         log.truncate_tail(&**disk, &options.dir)?;
         cut.iter().for_each(warn_of_truncation);
         tables.drop_logged(&memory.logged_drops)?;
-        let database_keys = memory.database_keys();
         let registering = tables.clone();
         begun.register_with(Box::new(move |generation| {
             registering.record_wal_edit(&ManifestEdit { segments: vec![generation], ..ManifestEdit::default() })
@@ -81,7 +80,7 @@ impl Engine {
             wal: begun,
             tables,
             compaction_queue: Arc::clone(compactor.queue()),
-            database_keys,
+            database_keys: memory.database_keys(),
             closing: AtomicBool::new(false),
             is_locked_exclusively: AtomicBool::new(false),
             locked_keys: Mutex::default(),
@@ -101,6 +100,7 @@ impl Engine {
             hook: RwLock::new(None),
             flusher: Mutex::new(Flusher::new(spare)),
             drop_lock: Mutex::new(()),
+            hash_recovery: Mutex::new(None),
             last_error: Mutex::new(None),
             corrupt_tables: CorruptTables::default(),
         });

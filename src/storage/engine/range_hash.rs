@@ -1,21 +1,19 @@
 //! The engine's API for per-partition range hashes: see [`crate::range_hash`].
 
-use std::collections::BTreeMap;
+use annulus_base::types::{PartitionId, SLOTS};
 
-use annulus_base::types::{Lsn, PartitionId, SLOTS};
-
-use crate::engine::Engine;
+use crate::engine::{Engine, EngineShared};
 use crate::error::Error;
 use crate::range_hash::{LeafHashes, RangeHashes};
+use crate::saved_hashes::SavedHashes;
 use crate::types::{ScanLimit, ScanRange};
 
-/// A copy of range hashes that can be restored after a restart.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct SavedHashes {
-    /// The hashes include all writes up to this LSN, and perhaps later ones.
-    pub lsn: Lsn,
-    /// The leaves of the partitions whose initial scan was complete.
-    pub partitions: BTreeMap<PartitionId, LeafHashes>,
+impl EngineShared {
+    /// The keys that count for the hashes of a shard. The last one also has those beyond all slots.
+    pub(super) fn hashed_range(&self, index: usize) -> ScanRange {
+        let bound = |index: usize| ((index << self.slot_shift).min(usize::from(SLOTS)) as u16).to_be_bytes().to_vec();
+        ScanRange { from: bound(index), to: bound(index + 1) }
+    }
 }
 
 impl Engine {
@@ -67,8 +65,9 @@ impl Engine {
         }
     }
 
-    /// Hashes the next page of a partition's initial scan with the given hash function. Returns the bytes read, or
-    /// `None` if the scan is complete. Blocks, so call it only on the pool.
+    /// Hashes the next page of a partition's initial scan with the given hash function, or continues
+    /// [`Engine::recover_range_hashes`]. Returns the bytes read, or `None` if the partition's hashes are complete.
+    /// Blocks, so call it only on the pool.
     ///
     /// # Errors
     /// A table could not be read; the next call reads the page again.
@@ -82,11 +81,17 @@ impl Engine {
         hash: &dyn Fn(&[u8], &[u8]) -> u64,
     ) -> Result<Option<usize>, Error> {
         let shard = self.shared.shard(usize::from(partition.0));
+        if shard.lock().range_hashes().as_ref().is_none_or(RangeHashes::is_complete) {
+            return Ok(None);
+        }
+        // The recovery of any partition precedes all scans, because it keeps replaced tables on disk.
+        if let Some(bytes) = self.shared.continue_hash_recovery(limit, hash) {
+            return Ok(Some(bytes));
+        }
         let Some(from) = shard.lock().range_hashes().as_mut().and_then(RangeHashes::begin_page) else {
             return Ok(None);
         };
-        let end = ((usize::from(partition.0) + 1) << self.shared.slot_shift).min(usize::from(SLOTS));
-        let range = ScanRange { from, to: (end as u16).to_be_bytes().to_vec() };
+        let range = ScanRange { from, ..self.shared.hashed_range(usize::from(partition.0)) };
         let (mut found, mut bytes) = (Vec::new(), 0);
         let next = self.scan(&range, limit, &mut |key, value| {
             bytes += key.len() + value.len();

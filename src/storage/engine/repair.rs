@@ -84,7 +84,9 @@ impl TableRepair<'_> {
         let shared = &*self.engine.shared;
         for index in shared.shard_index(&range.from)..=shared.shard_index(&range.to) {
             if self.blocked.insert(index) {
-                shared.shard(index).lock().block_writes();
+                let mut shard = shared.shard(index).lock();
+                shard.block_writes();
+                shard.is_losing_entries = true;
             }
         }
         self.lost.push(range);
@@ -178,6 +180,7 @@ impl Drop for TableRepair<'_> {
             if let Some(changes) = &mut shard.changes {
                 changes.record_range(&[], &SLOTS.to_be_bytes());
             }
+            shard.is_losing_entries = false;
             shard.unblock_writes();
         }
     }

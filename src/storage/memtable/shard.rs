@@ -2,7 +2,7 @@
 //!
 //! Rotation is lazy. The WAL starts a new generation for all shards at once, but a shard freezes its entries only when
 //! the first record of the new generation reaches it, or when the flush visits it. At that point it also keeps a copy
-//! of its key counts, which the flush saves.
+//! of its key counts and range hashes, which the flush saves.
 //!
 //! The entries of the last flushed generation are kept as long as memory allows. They equal the newest table's, and a
 //! tree lookup costs a fraction of a lookup through filter, index and block.
@@ -60,6 +60,8 @@ pub(crate) struct Shard {
     drops: Vec<(u64, Arc<RangeDrop>)>,
     /// Number of operations that currently block writes.
     write_blockers: u32,
+    /// Whether a table repair is about to remove entries that the range hashes include.
+    pub(crate) is_losing_entries: bool,
     /// The keys that only the holder of the exclusive lock may write.
     pub(crate) locked_keys: BTreeSet<Vec<u8>>,
     /// The entries that are being ingested, whose keys nobody may write.
@@ -185,6 +187,9 @@ impl Shard {
                 tree,
                 key_counts: self.key_counts.clone(),
             });
+            if let Some(hashes) = self.range_hashes.as_mut().filter(|_| !self.is_losing_entries) {
+                hashes.freeze(self.generation);
+            }
             self.generation += 1;
         }
     }
@@ -239,10 +244,14 @@ impl Shard {
         std::iter::once(&self.active).chain(self.frozen.iter().rev().map(|frozen| frozen.tree.as_ref()))
     }
 
+    /// The unflushed entries, newest generation first.
+    pub(crate) fn entries(&self) -> impl Iterator<Item = &MemtableEntry> {
+        self.trees().flat_map(|tree| tree.iter_from(tree.seek(&HashedKey::new(&[]))))
+    }
+
     /// Whether an unflushed entry was written after `lsn`.
     pub(crate) fn has_entries_after(&self, lsn: Lsn) -> bool {
-        let start = HashedKey::new(&[]);
-        self.trees().any(|tree| tree.iter_from(tree.seek(&start)).any(|entry| entry.lsn() > lsn))
+        self.entries().any(|entry| entry.lsn() > lsn)
     }
 
     /// Removes the flushed generations up to `generation`, optionally keeping the newest for lookups. Returns the trees
@@ -251,6 +260,7 @@ impl Shard {
         let flushed = self.frozen.iter().take_while(|frozen| frozen.generation <= generation).count();
         // Entries that a drop hides must not reappear once the drop is removed.
         let may_keep = keep == KeepFlushed::Last && self.drops.is_empty();
+        self.range_hashes.iter_mut().for_each(|hashes| hashes.remove_flushed(generation));
         let oldest = generation + 1;
         self.drops.retain(|(of, _)| *of > oldest);
         let mut removed: Vec<_> = self.frozen.drain(..flushed).map(|frozen| frozen.tree).collect();
@@ -303,7 +313,7 @@ impl Shard {
         for entry in part.accepted() {
             let key = entry.key();
             if let Some(hashes) = &mut self.range_hashes {
-                hashes.apply(key, entry.delta.sum);
+                hashes.apply_ingested(key, entry.delta.sum);
             }
             if let Some(live) = &mut self.live_bytes {
                 live.apply(key, 0, entry.record());

@@ -18,6 +18,7 @@ use crate::error::Error;
 use crate::finding::{Corruption, Finding, Severity};
 use crate::key_counts;
 use crate::manifest::{self, FIRST_COPY, ManifestState, PlacedTable, SECOND_COPY, counts_path, read_counts};
+use crate::saved_hashes::hashes_path;
 use crate::table::{self, TableReport, table_path};
 use crate::wal::{self, SegmentReport, WalMetadata};
 
@@ -107,7 +108,7 @@ pub(crate) fn list_readable(disk: &dyn Disk, dir: &Path) -> Result<Vec<String>, 
 }
 
 fn is_store_file(name: &str) -> bool {
-    [".table", ".tally", ".manifest", ".mirror"].iter().any(|kind| name.ends_with(kind))
+    [".table", ".tally", ".hashes", ".manifest", ".mirror"].iter().any(|kind| name.ends_with(kind))
         || name == "CURRENT"
         || wal::segment_generation(name).is_some()
         || manifest::is_left_over(name)
@@ -209,6 +210,8 @@ impl Inspector<'_> {
         let Some(number) = state.key_counts else { return Ok(Some(0)) };
         let path = counts_path(self.dir, number);
         self.live.insert(name_of(&path));
+        // Damage in the range hashes only costs a scan.
+        self.live.insert(name_of(&hashes_path(self.dir, number)));
         match read_counts(self.disk, &path) {
             Ok(bytes) => {
                 self.found.count_file(bytes.len() as u64);

@@ -9,8 +9,9 @@ use crate::error::Error;
 use crate::filter::Filter;
 use crate::ingest::{IngestPart, IngestedTables};
 use crate::key_counts::{self, SavedCounts};
-use crate::manifest::{ManifestEdit, PlacedTable, counts_path, read_counts, write_counts};
+use crate::manifest::{ManifestEdit, PlacedTable, counts_path, read_counts};
 use crate::range_drop::TableAge;
+use crate::saved_hashes::SavedHashes;
 use crate::table::{Compression, RunWriter, TableInfo};
 use crate::table_set::TableSet;
 use crate::view::TableView;
@@ -59,15 +60,19 @@ impl TableSet {
         key_counts::decode(&bytes).ok_or_else(|| Error::corrupt(&path, 0, key_counts::INVALID_COUNTS))
     }
 
-    /// Installs the tables of `writer` together with the encoded `counts`, which replace those of the last flush. Returns
+    /// Installs the tables of `writer` together with the encoded `counts` and the `hashes`, which replace those of the last flush. Returns
     /// `None`, and changes nothing, if a compaction has just taken the place of a table.
-    pub(crate) fn commit_ingest(&self, writer: RunWriter, counts: &[u8]) -> Result<Option<IngestedTables>, Error> {
+    pub(crate) fn commit_ingest(
+        &self,
+        writer: RunWriter,
+        counts: &[u8],
+        hashes: &SavedHashes,
+    ) -> Result<Option<IngestedTables>, Error> {
         let shared = &*self.shared;
         let tables = writer.finish()?;
         let ingested = IngestedTables(tables.iter().map(|info| (info.number, Vec::new())).collect());
         let number = shared.next_number();
-        let path = counts_path(&shared.context.dir, number);
-        let written = write_counts(&*shared.context.disk, &path, counts);
+        let written = shared.write_counts(number, counts, hashes);
         let edit = ManifestEdit { added: self.place(tables), key_counts: Some(number), ..ManifestEdit::default() };
         written.inspect_err(|_| shared.discard(&edit))?;
         Ok(shared.commit(edit)?.then_some(ingested))

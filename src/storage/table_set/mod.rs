@@ -29,10 +29,11 @@ use crate::compaction::{PlanLimits, backlog_bytes};
 use crate::cursor::Cursor;
 use crate::error::Error;
 use crate::filter::Filter;
-use crate::manifest::{ManifestFile, ManifestState, counts_path};
+use crate::manifest::{ManifestFile, ManifestState, counts_path, read_counts, write_counts};
 use crate::options::Options;
 use crate::range_drop::{NumberedDrop, RangeDrops, TableAge};
 use crate::run::Run;
+use crate::saved_hashes::{HashesFile, SavedHashes, hashes_path};
 use crate::table::{
     Compression, OpenTables, RunOptions, RunWriter, Table, TableContext, TableFile, TableOptions, table_path,
 };
@@ -103,6 +104,19 @@ impl TableSet {
         let manifest = self.shared.manifest.lock();
         let next_number = self.shared.numbers.load(Ordering::Relaxed);
         (ManifestState { next_number, ..manifest.state.clone() }, self.shared.view())
+    }
+
+    /// The range hashes of the tables as of the last flush, for the partitions that it could save.
+    pub(crate) fn saved_hashes(&self) -> SavedHashes {
+        let TableContext { disk, dir, .. } = &*self.shared.context;
+        let manifest = self.shared.manifest.lock();
+        let (number, flushed_to) = (manifest.state.key_counts, manifest.state.flushed_to);
+        drop(manifest);
+        let saved = number.and_then(|number| {
+            let counts = read_counts(&**disk, &counts_path(dir, number)).ok()?;
+            HashesFile { dir, number, counts: &counts }.read(&**disk, self.shared.options.layout)
+        });
+        saved.filter(|saved| saved.lsn == flushed_to).unwrap_or_default()
     }
 
     /// The current view, for a short read that ends before the caller does anything else.
@@ -326,7 +340,7 @@ impl TableSetShared {
         let old_counts = manifest.state.key_counts;
         manifest.install(&edit, &self.context, (&self.view, files))?;
         if let (Some(_), Some(old)) = (edit.key_counts, old_counts) {
-            let _ = self.context.disk.remove(&counts_path(&self.context.dir, old));
+            self.remove_counts(old);
         }
         if manifest.file.needs_rollover() {
             let LiveManifest { file, state, .. } = &mut *manifest;
@@ -354,8 +368,21 @@ impl TableSetShared {
     pub(crate) fn discard(&self, edit: &ManifestEdit) {
         let kept: Vec<u64> = edit.removed.clone();
         let tables = edit.added.iter().map(|placed| placed.info.number).filter(|number| !kept.contains(number));
-        let tables = tables.map(|number| table_path(&self.context.dir, number));
-        for path in tables.chain(edit.key_counts.map(|number| counts_path(&self.context.dir, number))) {
+        for number in tables {
+            let _ = self.context.disk.remove(&table_path(&self.context.dir, number));
+        }
+        edit.key_counts.into_iter().for_each(|number| self.remove_counts(number));
+    }
+
+    /// Writes the key counts for an edit, and the range hashes that go with them.
+    pub(crate) fn write_counts(&self, number: u64, counts: &[u8], hashes: &SavedHashes) -> Result<(), Error> {
+        let TableContext { disk, dir, .. } = &**self.context();
+        write_counts(&**disk, &counts_path(dir, number), counts)?;
+        HashesFile { dir, number, counts }.write(&**disk, hashes)
+    }
+
+    fn remove_counts(&self, number: u64) {
+        for path in [counts_path(&self.context.dir, number), hashes_path(&self.context.dir, number)] {
             let _ = self.context.disk.remove(&path);
         }
     }

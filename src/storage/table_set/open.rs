@@ -160,7 +160,7 @@ impl LoadedTables {
         let file = ManifestFile::create(disk, dir, (number, &state))?;
         remove_orphans(&**disk, dir, &names, |kind, found| match kind {
             "table" => state.tables.contains_key(&found),
-            "tally" => state.key_counts == Some(found),
+            "tally" | "hashes" => state.key_counts == Some(found),
             _ => found == number,
         })?;
         let shared = TableSetShared {
@@ -215,7 +215,7 @@ fn free_number(names: &[String], state: &ManifestState) -> u64 {
 fn parse_file_name(name: &str) -> Option<(u64, &str)> {
     let (stem, kind) = name.split_once('.')?;
     let number = stem.parse().ok()?;
-    matches!(kind, "table" | "tally" | FIRST_COPY | SECOND_COPY).then_some((number, kind))
+    matches!(kind, "table" | "tally" | "hashes" | FIRST_COPY | SECOND_COPY).then_some((number, kind))
 }
 
 /// Removes the numbered store files for which `is_live(kind, number)` is false.

@@ -128,6 +128,48 @@ fn crash_purge_and_flipped_bit_cost_no_more_on_ten_times_the_data() {
     assert!((0..3).all(is_cheap), "read {small:?}, and {large:?} with {stored} bytes stored");
 }
 
+/// Returns the size of one node's SSTables, and what it reads until it has its range hashes after a crash under writes. They
+/// must then equal those of a node that has stayed up.
+fn cost_of_a_crash_under_writes(keys: u64) -> (u64, u64) {
+    let mut trio = Cluster::with_nodes(3, 6907, SETTINGS);
+    trio.write_noise("k", keys);
+    assert_eq!(trio.ask(0, &format!("RPUSH list{}", " 0123456789".repeat(500))), ":500\r\n");
+    trio.flush_all_memtables();
+    trio.world.advance(20 * SECOND);
+    let change = |trio: &mut Cluster, first: u64| {
+        for key in (first..first + 30).step_by(3) {
+            let commands = format!("SET k{key} new\nDEL k{}\nEXPIRE k{} 9000\nINCR count", key + 1, key + 2);
+            assert!(trio.ask(1, &commands).starts_with("+OK\r\n:"));
+        }
+        assert!(trio.ask(1, "MULTI\nRPUSH list more\nSET k0 again\nEXEC").ends_with("+OK\r\n"));
+    };
+    change(&mut trio, 0);
+    trio.flush_all_memtables();
+    // The deleted keys are purged meanwhile.
+    trio.world.advance(20 * SECOND);
+    change(&mut trio, 15);
+    trio.world.advance(SECOND);
+    let stored = trio.world.with_coordinator(node_name(0), |it| async move { it.replica().stored_bytes() });
+    let hashes = |trio: &mut Cluster, node: usize| {
+        trio.world.with_coordinator(node_name(node), |it| async move {
+            let partitions = (0..it.replica().layout().partitions()).map(PartitionId);
+            partitions.map(|partition| it.replica().engine().range_hash(partition)).collect::<Option<Vec<u64>>>()
+        })
+    };
+    let before = trio.stop_for_damage(0).read_bytes();
+    trio.start_and_wait(0);
+    trio.wait_for(60, |trio| hashes(trio, 0).is_some());
+    let read = trio.world.machine(node_name(0)).disk().read_bytes() - before;
+    assert!(hashes(&mut trio, 0) == hashes(&mut trio, 1));
+    (stored, read)
+}
+
+#[test]
+fn crash_under_writes_costs_no_more_on_ten_times_the_data() {
+    let [(_, small), (stored, large)] = [600, 6000].map(cost_of_a_crash_under_writes);
+    assert!(large < stored / 4 && large <= 2 * small, "read {small}, and {large} with {stored} bytes stored");
+}
+
 /// Returns what the cluster reads until the moves to a new node end, and the bytes of that node's values. It replaces the last node or joins.
 fn cost_of_a_new_node(keys: u64, replaces: bool) -> (u64, u64) {
     let mut cluster = Cluster::with_nodes(3, 6906, SETTINGS);

@@ -2,7 +2,7 @@
 //! records.
 //!
 //! Each node maintains a hash of each partition's records ([`Replica::range_hash`]), and saves the hashes now and then.
-//! After a start it scans the partitions that have changed since, at low priority. Every member queries every other one,
+//! After a crash it completes them at low priority, from the keys that were not flushed. Every member queries every other one,
 //! so that each knows its sync watermarks ([`SyncWatermarks`]):
 //!
 //! ```text
@@ -225,6 +225,7 @@ impl HashChecker {
             let current = (self.parts.replica.visible_lsn(), self.next);
             if self.saved.replace(current) != Some(current) {
                 self.parts.replica.save_range_hashes();
+                self.parts.replica.engine().flush_for_range_hashes();
             }
         }
     }

@@ -229,7 +229,7 @@ impl Assessment {
             .map(|number| table_path(dir, number))
             .collect();
         let goes = |name: &&String| {
-            [".table", ".tally", ".manifest", ".mirror"].iter().any(|kind| name.ends_with(kind))
+            [".table", ".tally", ".hashes", ".manifest", ".mirror"].iter().any(|kind| name.ends_with(kind))
                 || name.starts_with("CURRENT")
         };
         let paths = names.iter().filter(goes).map(|name| dir.join(name));
