@@ -20,6 +20,7 @@ use annulus_env::{Priority, Step};
 use parking_lot::MutexGuard;
 
 use crate::cursor::Cursor;
+use crate::engine::commit::WalTask;
 use crate::engine::idle_flush::IdleCheck;
 use crate::engine::rejection::RejectionLog;
 use crate::engine::reserve::DiskReserve;
@@ -133,9 +134,10 @@ impl EngineShared {
         if !wants_space {
             return Ok(());
         }
-        let mut made = self.wal.make_space();
+        let zero_fill = |space| self.on_commit_thread(WalTask::ZeroFill(space));
+        let mut made = self.wal.make_space(&zero_fill);
         if matches!(made, Err(Error::Full { .. })) && flusher.reserve.on_disk_full() {
-            made = self.wal.make_space();
+            made = self.wal.make_space(&zero_fill);
         }
         let made = made.inspect_err(|error| self.background_failed(error));
         if made.is_ok() && flusher.current.is_none() {
@@ -184,14 +186,17 @@ impl EngineShared {
         let frozen = self.frozen_shards(generation);
         let counts = encode_counts(generation, &frozen);
         let trees = frozen.into_iter().map(|frozen| frozen.tree).filter(|tree| !tree.is_empty()).collect();
-        let end = FlushInfo { max_lsn: Lsn(end), flushed_to: Lsn(end), generation, key_counts: counts };
-        self.tables.flush((Box::new(TreesCursor::new(trees)), &self.filter), end)
+        let info = FlushInfo { max_lsn: Lsn(end), flushed_to: Lsn(end), generation, key_counts: counts };
+        let mut flush = self.tables.flush((Box::new(TreesCursor::new(trees)), &self.filter), info);
+        flush.set_range_hashes(self.frozen_hashes(generation, Lsn(end)));
+        flush
     }
 
-    /// Gives the running flush the key counts of its generation again, after an ingest has changed them.
+    /// Gives the running flush the key counts and range hashes of its generation again, after an ingest has changed them.
     pub(super) fn renew_flush_counts(&self, flusher: &mut Flusher) {
         if let Some((finished, flush)) = &mut flusher.current {
             flush.set_key_counts(encode_counts(finished.generation, &self.frozen_shards(finished.generation)));
+            flush.set_range_hashes(self.frozen_hashes(finished.generation, Lsn(finished.end)));
         }
     }
 
@@ -215,8 +220,10 @@ impl EngineShared {
             drop(removed);
         }
         self.update_backpressure();
-        // The segment is still in use if the generation's last records have not been written out.
-        self.wal.write_out()?;
+        // The segment is in use until a record of a later generation has been written.
+        if self.wal.written() <= finished.end {
+            self.on_commit_thread(WalTask::Write)?;
+        }
         self.wal.remove_up_to(finished.generation).inspect_err(|error| self.record_error(error))?;
         self.update_space_state(flusher);
         if let Some(wakes) = self.wakers.get() {
@@ -261,7 +268,7 @@ impl EngineShared {
     }
 
     /// Whether values are rejected for lack of space.
-    fn is_low_on_space(&self) -> bool {
+    pub(super) fn is_low_on_space(&self) -> bool {
         self.wal.with_buffer(|buffer| buffer.stall_causes().space != DiskSpace::Ample)
     }
 

@@ -4,8 +4,8 @@
 //! Reads check the memtables first, then the tables. A flush installs its tables in the view before it releases the
 //! memtable, so a lookup in memory followed by a fresh view never misses a key.
 //!
-//! Invariant: nothing waits for a device under a shard lock. `read`, `update`, `begin`, `commit` and `write_out` never
-//! wait for one at all; they return `Cold` or `Stalled` instead.
+//! Invariant: nothing waits for a device under a shard lock. `read`, `update`, `begin` and `commit` never wait for one at
+//! all; they return `Cold` or `Stalled` instead. Nor does `write_out`, in the modes in which reactors call it.
 //!
 //! Lock order: the flush and drop locks, then shards in ascending order, then the WAL's locks (see `log`).
 //!
@@ -21,6 +21,7 @@ mod due_damage;
 mod due_index;
 mod exclusive;
 mod flush;
+mod hash_recovery;
 mod idle_flush;
 mod image;
 mod ingest;
@@ -47,6 +48,7 @@ mod write;
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
+use std::sync::mpsc::SyncSender;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -55,9 +57,11 @@ use annulus_env::{Env, FileLock, Wake};
 use parking_lot::{Mutex, RwLock};
 
 use crate::count_delta::Bucket;
+use crate::engine::commit::WalRequest;
 use crate::engine::corruption::CorruptTables;
 use crate::engine::due_index::DueIndex;
 use crate::engine::flush::Flusher;
+use crate::engine::hash_recovery::HashRecovery;
 use crate::error::Error;
 use crate::filter::Filter;
 use crate::key_counts::SlotDb;
@@ -78,7 +82,6 @@ pub use crate::engine::disk_probe::DiskProbe;
 pub use crate::engine::drop_ranges::SelectRanges;
 pub use crate::engine::due_index::{DueChanges, DueEntry, DuePage, DueTime};
 pub use crate::engine::exclusive::ExclusiveLock;
-pub use crate::engine::range_hash::SavedHashes;
 pub use crate::engine::range_view::RangeView;
 pub use crate::engine::read::{PrefetchHandle, Visit};
 pub use crate::engine::read_view::ReadView;
@@ -124,6 +127,9 @@ pub(crate) struct EngineShared {
     locked_keys: Mutex<Option<Arc<BTreeSet<Vec<u8>>>>>,
     /// Set before any shard counts its size, and kept afterwards.
     pub(crate) entry_size: OnceLock<EntrySize>,
+    wal_requests: SyncSender<WalRequest>,
+    /// Whether the commit thread was woken for more than those requests.
+    is_commit_wanted: AtomicBool,
     /// The record count at which the commit thread wants to be woken.
     commit_target: AtomicU64,
     /// The record count at the last request for an fsync.
@@ -150,6 +156,8 @@ pub(crate) struct EngineShared {
     flusher: Mutex<Flusher>,
     /// Held by range drops and ingests, and by whatever must not see one half done.
     drop_lock: Mutex<()>,
+    /// Held across lookups in the tables, and taken before the drop lock. No write needs it.
+    hash_recovery: Mutex<Option<HashRecovery>>,
     last_error: Mutex<Option<String>>,
     corrupt_tables: CorruptTables,
 }
@@ -241,6 +249,7 @@ impl EngineShared {
 
     fn wake_commit(&self) {
         if let Some(wakes) = self.wakers.get() {
+            self.is_commit_wanted.store(true, Ordering::Release);
             wakes.commit.wake();
         }
     }
