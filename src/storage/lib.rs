@@ -71,6 +71,7 @@ pub use range_hash::{HashDelta, LEAVES, LeafHashes, leaf_range};
 pub use snapshot::Snapshot;
 pub use staging::{EditStaged, STAGED_BYTES};
 pub use table::LostKeys;
+pub use table_set::ViewLoss;
 pub use transaction::{Access, Begin, Transaction};
 pub use types::{Draft, Fetched, Read, ScanLimit, ScanRange, TableDamage, Update, Verdict};
 pub use view::LevelStats;

@@ -105,6 +105,16 @@ impl TableView {
         Box::new(MergeCursor::new(self.runs().filter_map(cursor).collect()))
     }
 
+    /// A view that has the same entries in `span`, and holds only the tables that overlap it.
+    pub(crate) fn within(&self, span: KeyBounds<'_>) -> TableView {
+        let part = |run: &Run| {
+            let tables = run.overlapping(span);
+            (!tables.is_empty()).then(|| Run::new(run.number(), tables))
+        };
+        let levels = self.levels.each_ref().map(|runs| runs.iter().filter_map(part).collect());
+        TableView { id: self.id, levels, drops: Arc::clone(&self.drops) }
+    }
+
     /// Number of level 0 runs, which drives write throttling and stalls.
     pub(crate) fn level0_runs(&self) -> usize {
         self.levels[0].len()

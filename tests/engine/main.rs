@@ -16,6 +16,7 @@ mod model;
 mod overwrites;
 mod pending_replies;
 mod pipelines;
+mod read_views;
 mod restart;
 mod salvage;
 mod snapshot;

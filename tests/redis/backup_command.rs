@@ -190,6 +190,9 @@ fn bad_requests_are_refused_and_open_snapshots_are_limited() {
         (&format!("BACKUP READ {token} 0 1 x OTHER"), "-ERR syntax error\r\n"),
         (&format!("BACKUP READ {token} 0 1 x SINCE"), "-ERR syntax error\r\n"),
         (&format!("BACKUP READ {token} 0 1 x SINCE nonsense"), "-ERR invalid backup token\r\n"),
+        ("BACKUP RELEASE nonsense 0 1", "-ERR invalid backup token\r\n"),
+        (&format!("BACKUP RELEASE {token} 2 1"), "-ERR invalid range of slots\r\n"),
+        (&format!("BACKUP RELEASE {token} 0 16383"), "+OK\r\n"),
         (&format!("BACKUP END {token}"), "+OK\r\n"),
     ]);
     assert_eq!(read(&mut connect(&node), token, b"").expect_err("it has ended").code(), Some("NOBACKUP"));

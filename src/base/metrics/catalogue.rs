@@ -486,6 +486,7 @@ topics! {
             &[],
             "Bytes that backups and exports have read from this node's snapshots."
         );
+        BACKUPS_DROPPED = counter("annulus_backups_dropped_total", &[], "Snapshots dropped for lack of disk space.");
         COLLECTIONS_BEHIND = gauge(
             "annulus_collections_behind",
             &[],

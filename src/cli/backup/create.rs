@@ -171,6 +171,9 @@ async fn write_range(
     progress: &Progress,
 ) -> Result<SlotRange> {
     let mut reader = snapshot.read(base.slots).for_backup(options.is_throttled, base.snapshot.clone());
+    let slots = base.slots;
+    // If an object of the base turns out to be damaged, the range is read again.
+    let is_read_once = base.layers.is_empty();
     let mut writer = RangeWriter::new(destination, base).await?;
     while let Some(parts) = reader.next_parts().await? {
         let (mut keys, mut bytes) = (0, 0);
@@ -185,8 +188,13 @@ async fn write_range(
             }
         }
         progress.advance(keys, bytes);
+        if is_read_once {
+            reader.release_finished().await?;
+        }
     }
-    Ok(SlotRange { snapshot: reader.complete_copy_of(), ..writer.finish().await? })
+    let range = SlotRange { snapshot: reader.complete_copy_of(), ..writer.finish().await? };
+    reader.release(slots).await?;
+    Ok(range)
 }
 
 async fn delete_objects(location: &Location, id: &str) -> Result<()> {

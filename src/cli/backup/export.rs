@@ -68,6 +68,7 @@ pub(super) async fn export(snapshot: &Snapshot, mut writer: RdbWriter<StagedFile
         pieces.iter().try_for_each(|piece| writer.push(piece, snapshot.time_ms))?;
         let keys = pieces.iter().filter(|piece| piece.is_last).count();
         progress.advance(keys as u64, pieces.iter().map(|piece| piece.bytes.len() as u64).sum());
+        reader.release_finished().await?;
     }
     Ok(writer.finish()?)
 }

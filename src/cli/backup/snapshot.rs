@@ -52,6 +52,8 @@ pub(super) struct Snapshot {
     pub(super) keys_with_siblings: AtomicU64,
     has_unfinished_import: AtomicBool,
     has_unfinished_restore: AtomicBool,
+    /// Whether a node has refused BACKUP RELEASE.
+    cannot_release: AtomicBool,
 }
 
 impl Snapshot {
@@ -92,6 +94,7 @@ impl Snapshot {
                 keys_with_siblings: AtomicU64::new(0),
                 has_unfinished_import: AtomicBool::new(false),
                 has_unfinished_restore: AtomicBool::new(false),
+                cannot_release: AtomicBool::new(false),
             })
         };
         parse().map(Arc::new).ok_or_else(|| failed(&unexpected_reply().to_string()))
@@ -189,7 +192,7 @@ impl Snapshot {
     pub(super) async fn keep_open(&self) -> Infallible {
         loop {
             sleep(KEEP_INTERVAL).await;
-            // Errors are reported by the jobs' own reads.
+            // A read of a released slot keeps it too. Other errors are reported by the jobs' own reads.
             drop(self.read((0, 0)).read_with_retry(&[]).await);
         }
     }
@@ -257,6 +260,32 @@ impl SnapshotReader<'_> {
         self.snapshot.keys_with_siblings.fetch_add(siblings, Ordering::Relaxed);
         self.has_lost_siblings |= siblings > 0;
         Ok(Some(self.pages.accept(cursor, parts)?))
+    }
+
+    /// Releases the slots that the pages so far have completed, from time to time. No reader can read them again.
+    pub(super) async fn release_finished(&mut self) -> Result<()> {
+        match self.pages.next_release() {
+            Some(end) if end > self.slots.0 => self.release((self.slots.0, end - 1)).await,
+            _ => Ok(()),
+        }
+    }
+
+    /// Lets the nodes free the disk space that the snapshot takes for these slots.
+    pub(super) async fn release(&mut self, (first, last): (u16, u16)) -> Result<()> {
+        let Snapshot { token, cannot_release, .. } = self.snapshot;
+        if cannot_release.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        let [first, last] = [first, last].map(|slot| slot.to_string());
+        let words = [b"BACKUP", &b"RELEASE"[..], token.as_bytes(), first.as_bytes(), last.as_bytes()];
+        // Releases up to 0.4.0 lack the command.
+        if let OwnedFrame::Error(why) = self.call_with_retry(&words).await?
+            && !cannot_release.swap(true, Ordering::Relaxed)
+            && why.starts_with("NOPERM ")
+        {
+            warn("the snapshot takes more disk space on the nodes, because the tool's user lacks +backup|release");
+        }
+        Ok(())
     }
 
     async fn read_with_retry(&mut self, cursor: &[u8]) -> Result<OwnedFrame> {

@@ -1,8 +1,9 @@
-//! BACKUP START, READ and END: the protocol with which `annulus backup` and `annulus export` read a consistent snapshot
-//! of the whole cluster. Values are sent in Redis's RDB encoding.
+//! BACKUP START, READ, RELEASE and END: the protocol with which `annulus backup` and `annulus export` read a consistent
+//! snapshot of the whole cluster. Values are sent in Redis's RDB encoding.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use annulus_base::types::{Args, NodeNumber, SLOTS, Slot};
@@ -48,6 +49,11 @@ static SUBCOMMANDS: &[Command] = &[
         CommandGroup::Server,
         "0.2.0",
         "Returns the next cursor and a page of a snapshot's keys. The first and the final cursor are empty.",
+    ),
+    Command::new("release token first-slot last-slot", 5, FLAGS, (plan_release, finish_ok)).docs(
+        CommandGroup::Server,
+        "0.5.0",
+        "Frees the disk space that a snapshot takes for these slots. They can no longer be read.",
     ),
     Command::new("users", 2, FLAGS, (plan_nothing, finish_users)).docs(
         CommandGroup::Server,
@@ -152,11 +158,25 @@ fn parse_token(argument: &[u8]) -> Result<BackupToken> {
     BackupToken::parse(argument).ok_or(CommandError::text("ERR invalid backup token"))
 }
 
-fn plan_read(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
-    let (token, first, last) = (parse_token(args.get(2))?, integer(args.get(3))?, integer(args.get(4))?);
+fn parse_slots(first: &[u8], last: &[u8]) -> Result<RangeInclusive<Slot>> {
+    let (first, last) = (integer(first)?, integer(last)?);
     if first < 0 || first > last || last >= i64::from(SLOTS) {
         return Err(CommandError::text("ERR invalid range of slots"));
     }
+    Ok(Slot(first as u16)..=Slot(last as u16))
+}
+
+fn plan_release(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
+    let token = parse_token(args.get(2))?;
+    let slots = parse_slots(args.get(3), args.get(4))?;
+    let backups = Arc::clone(&planning.services.backups);
+    planning.batch.wait_for(Box::pin(async move { backups.release(&token, slots).await }));
+    Ok(())
+}
+
+fn plan_read(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
+    let token = parse_token(args.get(2))?;
+    let slots = parse_slots(args.get(3), args.get(4))?;
     let mut options = BackupReadOptions::default();
     let mut words = args.iter().skip(6);
     while let Some(option) = words.next() {
@@ -170,11 +190,11 @@ fn plan_read(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
             return Err(CommandError::SYNTAX);
         }
     }
-    let (slots, cursor) = ((Slot(first as u16), Slot(last as u16)), args.get(5).to_vec());
+    let cursor = args.get(5).to_vec();
     let (backups, slew) = (Arc::clone(&planning.services.backups), planning.batch.now().slew);
     planning.batch.wait_for_bytes(async move {
         let has_since = options.since.is_some();
-        let page = backups.read(&token, slots.0..=slots.1, &cursor, options, encode_piece).await?;
+        let page = backups.read(&token, slots, &cursor, options, encode_piece).await?;
         let encode = move || {
             let mut out = Vec::new();
             // A page has only types that are the same in RESP3.

@@ -342,6 +342,7 @@ fn consistency(board: &mut MetricsSnapshot, report: &StatusReport<'_>) {
     board.gauge(&metrics::LAST_BACKUP, &[], last_backup_ms(report.topology.metadata()) as f64 / 1000.0);
     board.gauge(&metrics::BACKUPS_OPEN, &[], report.backups.open as f64);
     board.count(&metrics::BACKUP_READ_BYTES, &[], report.backups.read_bytes);
+    board.count(&metrics::BACKUPS_DROPPED, &[], report.backups.dropped);
     board.gauge(&metrics::WAKEUP_REGISTRATIONS, &[], report.wakeup_registrations as f64);
     for (name, count) in stats.named_counters() {
         let metric = match name {

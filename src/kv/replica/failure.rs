@@ -236,6 +236,9 @@ impl From<ErrorReply> for Failure {
 
 impl From<storage::Error> for Failure {
     fn from(error: storage::Error) -> Self {
+        if let Some(loss) = storage::ViewLoss::of(&error) {
+            return Failure::BackupLost(loss.to_string().into());
+        }
         let message = error.to_string().into();
         if matches!(error, storage::Error::TooMuch { .. }) {
             Failure::WriteBufferFull(message)

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::ControlFlow;
 
-use annulus_base::types::{DATABASES, Database};
+use annulus_base::types::{DATABASES, Database, SLOTS};
 use annulus_model::causality::{RecordDraft, Time};
 use annulus_model::collection::chunks::{ChunkAccess, MissingChunk};
 use annulus_model::collection::{element_bytes, has_chunks};
@@ -34,6 +34,8 @@ impl Replica {
             let store = self.engine.read_view()?;
             // A flush in between might be in only one of the two.
             if flush_times() == before {
+                // The global transaction log and the expiry index are not read.
+                store.release(&ScanRange { from: SLOTS.to_be_bytes().to_vec(), to: vec![u8::MAX] });
                 return Ok(ReplicaView { store, flush_times: before });
             }
         }
@@ -55,6 +57,11 @@ impl ReplicaView {
     /// See [`ReadView::number`].
     pub(crate) fn number(&self) -> u64 {
         self.store.number()
+    }
+
+    /// See [`ReadView::release`].
+    pub(crate) fn release(&self, range: &ScanRange) {
+        self.store.release(range);
     }
 
     /// The time of each database's last flush.

@@ -39,6 +39,8 @@ impl ProtocolLevel {
 
     /// Replicas tell a backup their purge floors.
     pub const BACKUP_FLOORS: ProtocolLevel = ProtocolLevel(4);
+    /// Replicas release the ranges that a backup has read, and tell it why they no longer have a range.
+    pub const BACKUP_RELEASES: ProtocolLevel = ProtocolLevel(4);
     /// Replicas tell the scrub when they began to store a large collection.
     pub const AUDITED_CHUNK_SETS: ProtocolLevel = ProtocolLevel(4);
 

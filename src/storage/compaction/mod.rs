@@ -49,7 +49,7 @@ use crate::error::Error;
 use crate::filter::Filter;
 use crate::manifest::{ManifestEdit, PlacedTable};
 use crate::table::Table;
-use crate::table_set::{JobProgress, TableSetShared};
+use crate::table_set::{JobProgress, TableSetShared, ViewShrinker};
 use crate::view::TableView;
 
 pub(crate) use crate::compaction::plan::{PlanLimits, backlog_bytes};
@@ -69,6 +69,7 @@ pub(crate) struct Compactor {
     unreadable: UnreadableTables,
     dropped: DropCompaction,
     garbage: GarbageCompaction,
+    shrinker: ViewShrinker,
     /// Bytes that optional compactions may process before the next required one. They get as many as the last one
     /// took, so that space returns even if required ones never end.
     optional_bytes: u64,
@@ -92,6 +93,7 @@ impl Compactor {
             unreadable: UnreadableTables::default(),
             dropped: DropCompaction::default(),
             garbage: GarbageCompaction::default(),
+            shrinker: ViewShrinker::default(),
             optional_bytes: 0,
             is_low_on_space: false,
             recheck_after: None,
@@ -166,6 +168,10 @@ impl Compactor {
         self.recheck_after = None;
         // One file per step: removing a table occupies this core in the kernel for milliseconds.
         if self.shared.remove_obsolete_table() {
+            return Ok(JobProgress::Again);
+        }
+        if let Some(bytes) = self.shrinker.step(&self.shared)? {
+            self.step_bytes = bytes;
             return Ok(JobProgress::Again);
         }
         // Order matters: conclusions about the view are cached until the next flush, so the view must not be older than

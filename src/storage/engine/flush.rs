@@ -115,7 +115,7 @@ impl EngineShared {
 
     /// Admits or rejects new values according to the free disk space.
     pub(crate) fn update_space_state(&self, flusher: &mut MutexGuard<'_, Flusher>) {
-        let room = flusher.reserve.refresh();
+        let room = flusher.reserve.refresh(|| self.tables.reclaim_space());
         let before = self.wal.with_buffer(|buffer| std::mem::replace(&mut buffer.stall_causes().space, room));
         if before == DiskSpace::Ample && room != DiskSpace::Ample {
             self.record_error(&self.wal.full_error());

@@ -1,7 +1,7 @@
 //! A consistent, read-only view of the keys that start with one prefix and lie in one shard.
 //!
 //! Unlike a [`crate::ReadView`], it is opened in constant time under the shard's lock, and causes no flush. It keeps the
-//! shard's frozen trees and the SSTables alive, and writers save the active entries that they replace.
+//! shard's frozen trees and the SSTables with these keys alive, and writers save the active entries that they replace.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,6 +9,7 @@ use std::sync::Arc;
 use crate::engine::{Engine, EngineShared};
 use crate::error::Error;
 use crate::memtable::{HashedKey, MemtableEntry, MemtableTree, SavedRange, Shard, TreePosition, covers};
+use crate::table::KeyBounds;
 use crate::table_set::RangeDrop;
 use crate::view::TableView;
 
@@ -19,18 +20,21 @@ pub struct RangeView {
     /// Newest first.
     frozen: Vec<Arc<MemtableTree>>,
     drops: Vec<Arc<RangeDrop>>,
-    tables: Arc<TableView>,
+    tables: TableView,
 }
 
 impl RangeView {
     /// Opens a view of the keys with `prefix`, whose shard the caller has locked.
     pub(crate) fn open(shared: &EngineShared, shard: &mut Shard, prefix: Vec<u8>) -> RangeView {
+        let end =
+            prefix.iter().rposition(|byte| *byte < u8::MAX).map(|last| [&prefix[..last], &[prefix[last] + 1]].concat());
+        let tables = shared.view().within(KeyBounds { from: &prefix, to: end.as_deref() });
         RangeView {
             shard: shared.shard_index(&prefix),
             active: shard.saved.add(prefix),
             frozen: shard.frozen_trees().cloned().collect(),
             drops: shard.drops().cloned().collect(),
-            tables: shared.view(),
+            tables,
         }
     }
 

@@ -1,12 +1,18 @@
 //! `Engine::read_view`: a consistent, read-only view of the store at one position of the WAL.
 //!
-//! The active memtable is frozen, and the view keeps the frozen memtables and the SSTables alive. Nothing is copied.
+//! The active memtable is frozen, and the view keeps the frozen memtables and the SSTables alive. Nothing is copied,
+//! unless disk space is short (see `table_set/shrink.rs`).
 //!
 //! Invariant: the tables are captured before the memtable is frozen. *Breaks otherwise:* a later write deletes a
 //! collection, and a compaction drops its chunks before the tables are captured.
 
+use std::io;
 use std::ops::{ControlFlow, RangeInclusive};
+use std::path::PathBuf;
 use std::sync::Arc;
+
+use annulus_env::Wake;
+use parking_lot::Mutex;
 
 use crate::cursor::Cursor;
 use crate::engine::{Engine, EngineShared};
@@ -14,16 +20,21 @@ use crate::error::Error;
 use crate::key_counts::SlotDb;
 use crate::memtable::{HashedKey, MemtableEntry, MemtableTree, TreePosition, covers};
 use crate::merge::MergeCursor;
-use crate::table_set::RangeDrop;
+use crate::table::{KeyBounds, ReadPattern};
+use crate::table_set::{HeldRange, HeldTables, RangeDrop};
 use crate::types::ScanRange;
-use crate::view::TableView;
 
-/// The store as it was at one moment. Until it is dropped, its memtables stay in memory and its SSTables on disk.
+/// The store as it was at one moment. Until it is dropped, its memtables stay in memory and its entries on disk.
+///
+/// The engine takes that disk space back before it refuses a write. Reads then fail with a [`ViewLoss`](crate::ViewLoss).
 pub struct ReadView {
     number: u64,
     /// Newest first.
     memtables: Vec<Arc<FrozenMemtable>>,
-    tables: Arc<TableView>,
+    tables: Arc<Mutex<HeldTables>>,
+    dir: PathBuf,
+    /// Removes the files that the view gives up.
+    compaction: Option<Arc<dyn Wake>>,
     slot_shift: u32,
     shards: usize,
 }
@@ -65,7 +76,9 @@ impl Engine {
                 break ReadView {
                     number,
                     memtables,
-                    tables,
+                    tables: shared.tables.read_views().open(&tables),
+                    dir: shared.options.dir.clone(),
+                    compaction: shared.wakers.get().map(|wakers| Arc::clone(&wakers.compaction)),
                     slot_shift: shared.slot_shift,
                     shards: shared.shards.len(),
                 };
@@ -76,6 +89,12 @@ impl Engine {
         drop(flusher);
         shared.wake_flush();
         Ok(view)
+    }
+
+    /// The number of views whose disk space the engine has taken back since it was opened.
+    #[must_use]
+    pub fn dropped_views(&self) -> u64 {
+        self.shared.tables.read_views().dropped()
     }
 }
 
@@ -101,6 +120,16 @@ impl ReadView {
         self.number
     }
 
+    /// Gives up the keys of `range`, and the disk space that only they take. Blocks, so call it only on the pool.
+    pub fn release(&self, range: &ScanRange) {
+        self.tables.lock().release(&range.from, &range.to);
+        self.compaction.iter().for_each(|thread| thread.wake());
+    }
+
+    fn range_of(&self, key: &[u8]) -> Result<Arc<HeldRange>, Error> {
+        self.tables.lock().range_of(key).map_err(|loss| Error::io(&self.dir, io::Error::other(loss)))
+    }
+
     fn shard_of(&self, key: &[u8]) -> usize {
         (usize::from(SlotDb::from_key(key).slot) >> self.slot_shift).min(self.shards - 1)
     }
@@ -108,27 +137,45 @@ impl ReadView {
     /// Returns the record of `key`. Blocks, so call it only on the pool.
     ///
     /// # Errors
-    /// A table could not be read.
+    /// A table could not be read, or the view no longer has the key.
     pub fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
+        let tables = self.range_of(key)?;
         let (shard, probe) = (self.shard_of(key), HashedKey::new(key));
         for memtable in &self.memtables {
             if let Some(entry) = memtable.trees[shard].get(&probe) {
                 return Ok((!memtable.is_dropped(shard, entry)).then(|| entry.value().to_vec()));
             }
         }
-        Ok(self.tables.get(key)?.map(|value| value.to_vec()))
+        tables.get(key)
     }
 
     /// Passes the keys of `range` and their records to `visit`, in order, until it breaks. Blocks, so call it only on
     /// the pool.
     ///
     /// # Errors
-    /// A table could not be read.
+    /// A table could not be read, or the scan has reached keys that the view no longer has.
     pub fn scan<B>(
         &self,
         range: &ScanRange,
         mut visit: impl FnMut(&[u8], &[u8]) -> ControlFlow<B>,
     ) -> Result<ControlFlow<B>, Error> {
+        let mut from = range.from.clone();
+        while from < range.to {
+            let tables = self.range_of(&from)?;
+            let to = tables.to.as_ref().map_or(&range.to, |to| to.min(&range.to)).clone();
+            let part = ScanRange { from, to };
+            let mut entries = self.cursor(&part, &tables);
+            while entries.advance()? {
+                if let ControlFlow::Break(reason) = visit(entries.key(), entries.value()) {
+                    return Ok(ControlFlow::Break(reason));
+                }
+            }
+            from = part.to;
+        }
+        Ok(ControlFlow::Continue(()))
+    }
+
+    fn cursor(&self, range: &ScanRange, tables: &HeldRange) -> MergeCursor {
         let shards = self.shard_of(&range.from)..=self.shard_of(&range.to);
         let cursor = |memtable: &Arc<FrozenMemtable>| -> Box<dyn Cursor> {
             let position = memtable.trees[*shards.start()].seek(&HashedKey::new(&range.from));
@@ -136,14 +183,15 @@ impl ReadView {
             Box::new(MemtableCursor { memtable, shards, position, to, is_started: false })
         };
         let mut sources: Vec<_> = self.memtables.iter().map(cursor).collect();
-        sources.push(self.tables.cursor(&range.from, &range.to));
-        let mut merged = MergeCursor::new(sources);
-        while merged.advance()? {
-            if let ControlFlow::Break(reason) = visit(merged.key(), merged.value()) {
-                return Ok(ControlFlow::Break(reason));
-            }
-        }
-        Ok(ControlFlow::Continue(()))
+        sources.push(tables.cursor(KeyBounds { from: &range.from, to: Some(&range.to) }, ReadPattern::Scan));
+        MergeCursor::new(sources)
+    }
+}
+
+impl Drop for ReadView {
+    fn drop(&mut self) {
+        self.tables.lock().release_all();
+        self.compaction.iter().for_each(|thread| thread.wake());
     }
 }
 

@@ -62,6 +62,11 @@ pub(crate) fn resume_free_bytes(unit_bytes: u64) -> u64 {
 }
 
 impl Options {
+    /// The free space below which client values are refused.
+    pub(crate) fn disk_reserve_bytes(&self) -> u64 {
+        self.unit_bytes().saturating_mul(RESERVE_MEMTABLES)
+    }
+
     /// The free space that other files on the store's disk should leave: its reserve, and the margin with which it admits
     /// values again.
     #[must_use]
@@ -114,8 +119,8 @@ impl DiskReserve {
         self.release()
     }
 
-    /// Checks the free space, and recreates the placeholder file if there is enough.
-    pub(crate) fn refresh(&mut self) -> DiskSpace {
+    /// The state that the reported free space calls for.
+    fn measure(&self) -> DiskSpace {
         // If the disk does not report free space, a failed write will show that it is full.
         let free = self.disk.free_bytes(&self.dir).unwrap_or(u64::MAX);
         // The part of the reserve that the file occupies counts as free.
@@ -123,10 +128,21 @@ impl DiskReserve {
         let reserve = self.unit_bytes.saturating_mul(RESERVE_MEMTABLES);
         // Hysteresis: after a shortage require extra space, so that admission does not flap.
         let wanted = if self.space == DiskSpace::Ample { reserve } else { resume_free_bytes(self.unit_bytes) };
-        self.space = match free {
+        match free {
             _ if free >= wanted => DiskSpace::Ample,
             _ if free >= reserve / 2 => DiskSpace::Reserve,
             _ => DiskSpace::Critical,
+        }
+    }
+
+    /// Checks the free space, and recreates the placeholder file if there is enough. While there is too little, it calls
+    /// `reclaim` until that returns `false`.
+    pub(crate) fn refresh(&mut self, mut reclaim: impl FnMut() -> bool) -> DiskSpace {
+        self.space = loop {
+            let space = self.measure();
+            if (space == DiskSpace::Ample && self.checks_since_misreport.is_none()) || !reclaim() {
+                break space;
+            }
         };
         if self.space == DiskSpace::Ample && self.still_misreports() {
             self.space = DiskSpace::Critical;

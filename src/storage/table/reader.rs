@@ -224,6 +224,10 @@ impl TableFile {
         self.obsolete.store(true, Ordering::Release);
     }
 
+    pub(crate) fn is_retired(&self) -> bool {
+        self.obsolete.load(Ordering::Acquire)
+    }
+
     /// Whether the file was read since the last call.
     pub(super) fn take_used(&self) -> bool {
         self.used.swap(false, Ordering::Relaxed)

@@ -7,12 +7,16 @@
 //! Invariant: a file that the newest view does not reference is removed once no older view references it. Compaction
 //! and range drops remove files; readers never do.
 //!
-//! Opening is in `open`. The engine owns the memtables, the WAL and the directory lock.
+//! Opening is in `open`. `held` has the tables of read views, and `shrink` limits their disk space.
+//! The engine owns the memtables, the WAL and the directory lock.
 
+mod differences;
+mod held;
 mod ingest;
 mod next_view;
 mod open;
 mod rewrite;
+mod shrink;
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -43,9 +47,12 @@ pub(crate) use crate::compaction::{Compactor, PartQueue, PartStep};
 pub(crate) use crate::flush::{Flush, FlushInfo};
 pub(crate) use crate::manifest::ManifestEdit;
 pub(crate) use crate::range_drop::RangeDrop;
+pub use crate::table_set::held::ViewLoss;
+pub(crate) use crate::table_set::held::{HeldRange, HeldTables, OpenViews};
 pub(crate) use crate::table_set::next_view::build_view;
 pub(crate) use crate::table_set::open::LoadedTables;
 pub(crate) use crate::table_set::rewrite::RewrittenTables;
+pub(crate) use crate::table_set::shrink::ViewShrinker;
 
 /// The result of one step of an incremental job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,6 +76,7 @@ pub(crate) struct TableSetShared {
     context: Arc<TableContext>,
     numbers: Arc<AtomicU64>,
     view: ArcSwap<TableView>,
+    views: OpenViews,
     counters: BackgroundCounters,
     manifest: Mutex<LiveManifest>,
 }
@@ -96,6 +104,11 @@ impl TableSet {
     /// Every WAL record below this LSN has been flushed.
     pub(crate) fn flushed_to(&self) -> Lsn {
         self.shared.flushed_to()
+    }
+
+    /// The read views that are open.
+    pub(crate) fn read_views(&self) -> &OpenViews {
+        &self.shared.views
     }
 
     /// The current manifest state and the matching view.
@@ -144,6 +157,12 @@ impl TableSet {
     /// Frees the space of the tables that no view references. Each can take tens of milliseconds.
     pub(crate) fn remove_obsolete_tables(&self) {
         while self.shared.remove_obsolete_table() {}
+    }
+
+    /// Removes one table that no view references, or else drops the oldest read view that takes disk space. Returns
+    /// `false` if it can do neither.
+    pub(crate) fn reclaim_space(&self) -> bool {
+        self.shared.remove_obsolete_table() || self.shared.views.drop_oldest()
     }
 
     /// Like [`TableSet::drop_ranges`], for drops that are already durable in the WAL. If the disk is full, they are

@@ -26,7 +26,7 @@ use crate::options::Options;
 use crate::range_drop::RangeDrop;
 use crate::run::Run;
 use crate::table::{OpenTables, TableContext, table_path};
-use crate::table_set::{LiveManifest, TableSet, TableSetShared, build_view};
+use crate::table_set::{LiveManifest, OpenViews, TableSet, TableSetShared, build_view};
 use crate::view::TableView;
 use crate::wal::WalMetadata;
 
@@ -169,6 +169,7 @@ impl LoadedTables {
             context,
             numbers: Arc::new(AtomicU64::new(state.next_number)),
             view: ArcSwap::from_pointee(view),
+            views: OpenViews::default(),
             counters: BackgroundCounters::default(),
             manifest: Mutex::new(LiveManifest { file, state, pending_drops: Vec::new(), repaired: BTreeSet::new() }),
         };

@@ -158,6 +158,10 @@ async fn read(
             };
             cursor = Some(backup.add_page(&reply, earlier)).filter(|next| !next.is_empty());
         }
+        if rng.below(2) == 0 {
+            let words = [b"BACKUP", &b"RELEASE"[..], token, first.as_bytes(), last.as_bytes()];
+            call(host, shape.random_node(rng), &words).await;
+        }
     }
     Some(backup)
 }

@@ -6,6 +6,9 @@ use annulus_storage::ScanRange;
 
 use crate::command::rdb::unfinished_import::{ExpiryRewriter, is_checkpoint};
 
+/// A reader releases this many slots at a time.
+const RELEASE_SLOTS: u16 = 64;
+
 /// A key with some bytes of its value. An offset of 0 discards the earlier pieces of the same key.
 #[derive(Clone, Debug)]
 pub struct Piece {
@@ -48,17 +51,35 @@ pub struct PageSequence {
     cursor: Option<Vec<u8>>,
     order: PieceOrder,
     rewriter: Option<ExpiryRewriter>,
+    /// The result of the last call of [`PageSequence::next_release`].
+    released_to: u16,
 }
 
 impl PageSequence {
     pub fn new(has_unfinished_import: bool) -> PageSequence {
         let rewriter = has_unfinished_import.then(ExpiryRewriter::default);
-        PageSequence { cursor: Some(Vec::new()), order: PieceOrder::default(), rewriter }
+        PageSequence { cursor: Some(Vec::new()), order: PieceOrder::default(), rewriter, released_to: 0 }
     }
 
     /// Returns the cursor of the next page, or `None` at the end.
     pub fn cursor(&self) -> Option<&[u8]> {
         self.cursor.as_deref()
+    }
+
+    /// The slot that the pages have reached, or 0 before the first key. Earlier slots are complete.
+    pub fn slot(&self) -> u16 {
+        let position = (&self.order.position).max(&self.order.skipped_to);
+        position.first_chunk().map_or(0, |bytes| u16::from_be_bytes(*bytes))
+    }
+
+    /// Returns a slot before which no further page begins, if it is far enough beyond the last that was returned.
+    pub fn next_release(&mut self) -> Option<u16> {
+        let slot = self.slot();
+        if slot < self.released_to.saturating_add(RELEASE_SLOTS) {
+            return None;
+        }
+        self.released_to = slot;
+        Some(slot)
     }
 
     pub fn corrects_expiries(&self) -> bool {

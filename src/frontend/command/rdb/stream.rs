@@ -106,7 +106,12 @@ impl RdbStream {
                 encoder.accept(page.next.unwrap_or_default(), parts, page.keys_with_siblings).map_err(failure)?;
             Ok((bytes, encoder))
         };
-        let (bytes, encoder) = backups.in_background(encode).await?;
+        let (bytes, mut encoder) = backups.in_background(encode).await?;
+        if !encoder.is_seeking_import
+            && let (Some(token), Some(end)) = (&source.token, encoder.pages.next_release())
+        {
+            backups.release(token, Slot(0)..=Slot(end - 1)).await?;
+        }
         Ok((bytes, Some(RdbStream { source, encoder, failing_since: None })))
     }
 

@@ -33,6 +33,8 @@ pub(super) enum BackupRequest {
     PageOfRanges(u64, Vec<KeyRange>),
     /// The times up to which the view is complete, for these partitions.
     Floors(u64, Vec<u16>),
+    /// The range will not be read again.
+    Release(u64, KeyRange),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -52,6 +54,8 @@ pub(super) enum BackupResponse {
     /// The changed ranges, and the key up to which there are no others.
     Changes(Vec<KeyRange>, Blob),
     Floors(Vec<u64>),
+    /// The node no longer has these keys of the snapshot, for this reason.
+    Lost(String),
 }
 
 /// The engine keys from the first up to the second.

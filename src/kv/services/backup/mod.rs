@@ -5,6 +5,7 @@
 //! start   under a lock on all databases, each node opens a view of its store      coordinator/locking/snapshot.rs
 //! read    any node merges pages from a majority of each partition's views         read.rs, serve.rs
 //!         it skips what has not changed since an earlier snapshot                 changes.rs
+//! release the views give up the slots that have been read                         mod.rs
 //! end     the views are closed, or expire when nobody reads them                  snapshots.rs
 //! ```
 
@@ -21,13 +22,17 @@ pub use serve::{EncodePiece, LargeSource, Piece};
 pub use siblings::BackupSibling;
 pub use snapshots::Snapshots;
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use annulus_base::types::NodeNumber;
+use annulus_base::types::{NodeNumber, Slot};
+use annulus_model::membership::ProtocolLevel;
+use annulus_storage::ScanRange;
 
 use crate::coordinator::{BackupStart, BackupToken, Cluster, Coordinator, SnapshotViews as _};
 use crate::replica::{Failure, Replica};
 use crate::services::backup::message::{BACKUP, BackupRequest};
+use crate::services::backup::read::slot_key;
 
 /// This node's part in backups, for metrics.
 #[derive(Clone, Copy, Debug, Default)]
@@ -36,6 +41,8 @@ pub struct BackupStats {
     pub open: usize,
     /// The bytes read from snapshots so far.
     pub read_bytes: u64,
+    /// The snapshots that were dropped for lack of disk space.
+    pub dropped: u64,
 }
 
 /// Takes, reads and serves the snapshots of backups.
@@ -70,6 +77,35 @@ impl Backups {
         self.keep_snapshot(&start.token);
         tracing::info!(token = %start.token, keys = start.keys, "backup started");
         Ok(start)
+    }
+
+    /// Lets the nodes free the disk space that a snapshot takes for `slots`, which can then no longer be read. It does not
+    /// wait for the other nodes; one that misses it only keeps the space for longer.
+    ///
+    /// # Errors
+    /// No thread can be started.
+    pub async fn release(&self, token: &BackupToken, slots: RangeInclusive<Slot>) -> Result<(), Failure> {
+        if !self.can_release() {
+            return Ok(());
+        }
+        let range = ScanRange { from: slot_key(slots.start().0), to: slot_key(slots.end().0 + 1) };
+        if let Some(cluster) = self.coordinator.cluster() {
+            drop(BACKUP.ask(cluster, &peers(cluster, token), &BackupRequest::Release(token.id, (&range).into())));
+        }
+        self.release_own(token.id, range).await
+    }
+
+    async fn release_own(&self, id: u64, range: ScanRange) -> Result<(), Failure> {
+        let Some(snapshot) = self.snapshots.get(id) else { return Ok(()) };
+        let release = move || {
+            snapshot.view.release(&range);
+            Ok(())
+        };
+        self.in_background(release).await
+    }
+
+    fn can_release(&self) -> bool {
+        self.coordinator.cluster().is_none_or(|cluster| cluster.level() >= ProtocolLevel::BACKUP_RELEASES)
     }
 
     /// Closes the views of a snapshot. Those on unreachable nodes expire.

@@ -121,8 +121,8 @@ struct LargeCursor {
 
 /// Why a node has not supplied its part.
 enum Absence {
-    /// It has restarted, or the snapshot has expired.
-    Lost,
+    /// It never will.
+    Lost(String),
     Failed(String),
 }
 
@@ -219,7 +219,7 @@ impl Backups {
     }
 }
 
-fn slot_key(slot: u16) -> Vec<u8> {
+pub(super) fn slot_key(slot: u16) -> Vec<u8> {
     slot.to_be_bytes().to_vec()
 }
 
@@ -256,7 +256,10 @@ impl Reader<'_> {
             _ => Some(BackupResponse::Unknown),
         };
         match response {
-            Some(BackupResponse::Unknown) => Err(Absence::Lost),
+            Some(BackupResponse::Unknown) => {
+                Err(Absence::Lost("restarted, or the backup has ended or expired".to_owned()))
+            }
+            Some(BackupResponse::Lost(text)) => Err(Absence::Lost(text)),
             Some(BackupResponse::Failed(text)) => Err(Absence::Failed(text)),
             Some(response) => Ok(response),
             None => Err(Absence::Failed("no answer".to_owned())),
@@ -272,11 +275,10 @@ impl Reader<'_> {
     fn shortfall(&self, nodes: &[NodeNumber], needed: usize) -> Failure {
         let name = |node| self.coordinator.cluster().map_or("this node".to_owned(), |cluster| cluster.node_name(node));
         let describe = |node: &NodeNumber| match self.absent.get(node)? {
-            Absence::Lost => Some(format!("{}: restarted, or the backup has ended or expired", name(*node))),
-            Absence::Failed(text) => Some(format!("{}: {text}", name(*node))),
+            Absence::Lost(text) | Absence::Failed(text) => Some(format!("{}: {text}", name(*node))),
         };
         let reasons = nodes.iter().filter_map(describe).collect::<Vec<_>>().join("; ");
-        let left = nodes.iter().filter(|node| !matches!(self.absent.get(node), Some(Absence::Lost))).count();
+        let left = nodes.iter().filter(|node| !matches!(self.absent.get(node), Some(Absence::Lost(_)))).count();
         match left < needed {
             true => Failure::BackupLost(reasons.into()),
             false => Failure::Unavailable(format!("too few replicas of the backup can be read ({reasons})").into()),

@@ -49,7 +49,11 @@ pub type EncodePiece = fn(LargeSource<'_>, &[u8], &mut ViewChunks<'_>) -> Result
 impl Backups {
     /// Answers a member's request. Returns `None` if it is malformed.
     pub async fn serve(&self, bytes: &[u8], encode_piece: EncodePiece) -> Option<PeerMessage> {
-        Some(BACKUP.answer(&self.answer(postcard::from_bytes(bytes).ok()?, encode_piece).await))
+        let response = match self.answer(postcard::from_bytes(bytes).ok()?, encode_piece).await {
+            BackupResponse::Lost(reason) if !self.can_release() => BackupResponse::Failed(reason),
+            response => response,
+        };
+        Some(BACKUP.answer(&response))
     }
 
     /// Runs `job` at low priority, and not on the pool, where the disk reads of clients would wait behind it.
@@ -75,6 +79,7 @@ impl Backups {
         | Page(id, ..)
         | PageOfRanges(id, _)
         | Floors(id, _)
+        | Release(id, _)
         | Piece { id, .. }
         | Changes { id, .. }) = request;
         let Some(snapshot) = self.snapshots.get(id) else { return BackupResponse::Unknown };
@@ -94,6 +99,7 @@ impl Backups {
                 let floor = |partition| snapshot.complete_until.get(usize::from(partition)).map_or(0, |time| time.0);
                 return BackupResponse::Floors(partitions.into_iter().map(floor).collect());
             }
+            Release(_, range) => self.release_own(id, (&range).into()).await.map(|()| (BackupResponse::Done, 0)),
             Page(_, from, to) => {
                 let range = ScanRange { from: from.0.to_vec(), to: to.0.to_vec() };
                 self.in_background(move || snapshot.page([range].into())).await
@@ -113,6 +119,7 @@ impl Backups {
                 self.snapshots.read_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
                 response
             }
+            Err(Failure::BackupLost(reason)) => BackupResponse::Lost(reason.to_string()),
             Err(failure) => BackupResponse::Failed(failure.to_string()),
         }
     }

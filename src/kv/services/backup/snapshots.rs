@@ -133,6 +133,10 @@ impl Backups {
     #[must_use]
     pub fn stats(&self) -> BackupStats {
         let read_bytes = self.snapshots.read_bytes.load(Ordering::Relaxed);
-        BackupStats { open: self.snapshots.open.lock().len(), read_bytes }
+        BackupStats {
+            open: self.snapshots.open.lock().len(),
+            read_bytes,
+            dropped: self.replica.engine().dropped_views(),
+        }
     }
 }

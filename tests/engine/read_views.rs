@@ -1,0 +1,182 @@
+//! Tests the disk space of read views, and that their entries stay the same while it is reduced.
+
+use std::ops::ControlFlow;
+use std::time::Duration;
+
+use annulus_base::types::SLOTS;
+use annulus_env::Random as _;
+use annulus_env::sim::{SeededRandom, SimMachine};
+use annulus_storage::{Durability, Engine, Error, Options, ReadView, ScanRange, ViewLoss};
+
+use crate::store::{State, contents, open, options, put, record};
+
+const KEYS: u16 = 8192;
+
+/// A store whose keys are spread evenly over the slots, with its expected contents.
+struct Store {
+    machine: SimMachine,
+    options: Options,
+    engine: Engine,
+    random: SeededRandom,
+    state: State,
+}
+
+fn key(number: u16) -> Vec<u8> {
+    [&(number * (SLOTS / KEYS)).to_be_bytes()[..], b"\0key"].concat()
+}
+
+fn keys(from: u16, to: u16) -> ScanRange {
+    ScanRange { from: key(from)[..2].to_vec(), to: key(to)[..2].to_vec() }
+}
+
+fn scan(view: &ReadView, range: &ScanRange) -> Result<State, Error> {
+    let mut state = State::new();
+    let visit = |key: &[u8], value: &[u8]| {
+        assert!(state.last_key_value().is_none_or(|(last, _)| last[..] < *key));
+        state.insert(key.to_vec(), value.to_vec());
+        ControlFlow::<()>::Continue(())
+    };
+    view.scan(range, visit).map(|_| state)
+}
+
+#[track_caller]
+fn check(view: &ReadView, state: &State, range: &ScanRange) {
+    let expected = state.range(range.from.clone()..range.to.clone());
+    assert!(scan(view, range).unwrap().iter().eq(expected), "{range:?}");
+}
+
+fn loss<T>(result: Result<T, Error>) -> Option<ViewLoss> {
+    result.err().as_ref().and_then(ViewLoss::of)
+}
+
+impl Store {
+    fn new(seed: u64, options: Options) -> Store {
+        let machine = SimMachine::new(seed);
+        let engine = open(&machine, &options).unwrap();
+        Store { machine, options, engine, random: SeededRandom::new(seed), state: State::new() }
+    }
+
+    /// Its levels have their default shape, and the garbage of earlier overwrites. They take 75% of the disk.
+    fn three_quarters_full() -> Store {
+        let defaults = Options::new("/data".into(), Durability::None);
+        let sizes = Options { memtable_bytes: 16 << 10, table_bytes: 8 << 10, segment_bytes: 64 << 10, ..defaults };
+        let mut store = Store::new(1, Options { block_bytes: 1024, ..sizes });
+        (0..KEYS).for_each(|number| store.set(number.reverse_bits() >> (16 - KEYS.ilog2())));
+        store.overwrite(KEYS / 4);
+        store.machine.disk.set_capacity(Some(store.machine.disk.used_bytes() / 3 * 4));
+        store
+    }
+
+    fn below(&self, bound: u16) -> u16 {
+        (self.random.next_u64() % u64::from(bound)) as u16
+    }
+
+    /// Writes a value that does not compress. The write must not be refused.
+    fn set(&mut self, number: u16) {
+        let mut payload = [0; 300];
+        self.random.fill(&mut payload);
+        let (key, value) = (key(number), record(0, &payload));
+        put(&self.machine, &self.engine, (&key, &value)).unwrap();
+        self.state.insert(key, value);
+        self.machine.clock.advance(Duration::from_millis(10));
+        self.machine.pool.run_until_idle();
+    }
+
+    fn overwrite(&mut self, count: u16) {
+        for _ in 0..count {
+            self.set(self.below(KEYS));
+        }
+    }
+}
+
+#[test]
+fn view_is_read_to_its_end_on_a_disk_that_is_three_quarters_full() {
+    const STEP: u16 = 64;
+    let mut store = Store::three_quarters_full();
+    let (view, state) = (store.engine.read_view().unwrap(), store.state.clone());
+    let before = store.machine.disk.used_bytes();
+    let mut most = before;
+    for first in (0..KEYS).step_by(STEP.into()) {
+        store.overwrite(2 * STEP);
+        most = most.max(store.machine.disk.used_bytes());
+        check(&view, &state, &keys(first, first + STEP));
+        view.release(&keys(0, first + STEP));
+    }
+    println!("{before} bytes before, and at most {most}");
+    assert_eq!(store.engine.dropped_views(), 0);
+}
+
+#[test]
+fn view_that_takes_no_space_survives_a_full_disk() {
+    let mut store = Store::new(1, Options::new("/data".into(), Durability::None));
+    store.overwrite(100);
+    store.engine.freeze().unwrap();
+    let view = store.engine.read_view().unwrap();
+    store.machine.disk.set_capacity(Some(store.machine.disk.used_bytes() + (8 << 20)));
+    put(&store.machine, &store.engine, (&key(0), &record(0, b"later"))).unwrap();
+    store.engine.freeze().unwrap();
+    assert!(matches!(store.engine.writable(), Err(Error::Full { .. })));
+    check(&view, &store.state, &keys(0, KEYS));
+}
+
+#[test]
+fn released_keys_cannot_be_read() {
+    let mut store = Store::new(1, options(Durability::None));
+    (0..100).for_each(|number| store.set(number));
+    let view = store.engine.read_view().unwrap();
+    view.release(&keys(40, 100));
+    view.release(&keys(20, 10));
+    check(&view, &store.state, &keys(0, 40));
+    check(&view, &store.state, &keys(100, KEYS));
+    assert_eq!(loss(scan(&view, &keys(0, 41))), Some(ViewLoss::Released));
+    for number in 40..100 {
+        assert_eq!(loss(view.get(&key(number))), Some(ViewLoss::Released));
+    }
+}
+
+#[test]
+fn views_keep_their_entries_while_they_shrink() {
+    const USED_KEYS: u16 = 400;
+    for seed in 0..4 {
+        let store = Store::new(seed, options(Durability::None));
+        // Each with its entries and the first key that is not released.
+        let mut views: Vec<(ReadView, State, u16)> = Vec::new();
+        for step in 0..1500 {
+            // Space is always short, but not at the reserve.
+            let free = 2 * store.options.reserved_disk_bytes() - 1;
+            store.machine.disk.set_capacity(Some(store.machine.disk.used_bytes() + free));
+            let number = store.below(USED_KEYS);
+            put(&store.machine, &store.engine, (&key(number), &record(0, &[step as u8; 100]))).unwrap();
+            (0..store.below(8)).for_each(|_| _ = store.machine.pool.step());
+            if step % 400 == 300 {
+                views.push((store.engine.read_view().unwrap(), contents(&store.engine, 50).unwrap(), 0));
+            } else if step % 250 == 0 {
+                store.engine.drop_ranges(&mut || vec![keys(number, number + 30)]).unwrap();
+            }
+            for (view, state, first) in &mut views {
+                if step % 50 == 0 {
+                    *first += store.below(10);
+                    view.release(&keys(0, *first));
+                    check(view, state, &keys(*first, KEYS));
+                }
+                let key = key(number.max(*first));
+                assert_eq!(view.get(&key).unwrap().as_ref(), state.get(&key), "seed {seed}");
+            }
+        }
+        let is_all_live = |machine: &SimMachine, engine: &Engine| {
+            machine.disk.set_capacity(None);
+            machine.pool.run_until_idle();
+            let files =
+                machine.disk.files().into_iter().filter(|path| path.extension().is_some_and(|it| it == "table"));
+            files.count() == engine.stats().levels.iter().map(|level| level.tables).sum::<usize>()
+        };
+        assert!(!is_all_live(&store.machine, &store.engine));
+        if seed % 2 == 0 {
+            views.clear();
+            assert!(is_all_live(&store.machine, &store.engine), "seed {seed}");
+        } else {
+            let machine = store.machine.kill();
+            assert!(is_all_live(&machine, &open(&machine, &store.options).unwrap()), "seed {seed}");
+        }
+    }
+}
