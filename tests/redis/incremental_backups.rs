@@ -1,10 +1,12 @@
 //! Tests of `annulus backup` when it reads only what has changed.
 
 use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::Duration;
 
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, kill_process};
 
-use crate::backup_tools::run_at;
+use crate::backup_tools::{delaying_proxy, run_at};
 use crate::server::Server;
 
 const PROBES: [&str; 8] = [
@@ -68,6 +70,36 @@ fn bytes_read_follow_the_changes_and_not_the_size() {
         assert!((unchanged + 1..3000).contains(&changed), "{changed} for {keys}");
         check_restore(&node, location.path(), keys);
         assert!(back_up(&node, location.path(), &["--full"]) > full * 9 / 10);
+    }
+}
+
+#[test]
+fn interrupted_backup_has_released_and_later_reuses_what_it_has_stored() {
+    const KEYS: usize = 2000;
+    for signal in [Signal::KILL, Signal::TERM] {
+        let (node, location) = (with_strings(KEYS), tempfile::tempdir().expect("a temporary directory"));
+        // The first slot of the seventh of eight ranges.
+        let (address, delayed) = delaying_proxy(&node, "\r\n12288\r\n");
+        let mut command = Command::new(env!("CARGO_BIN_EXE_annulus"));
+        command.args(["backup", "--at", &address, "--to"]).arg(location.path()).stderr(Stdio::null());
+        let mut tool = command.spawn().expect("the binary exists");
+        let _request = delayed.recv_timeout(Duration::from_secs(60)).expect("the tool gets there");
+
+        let checkpoints = || Vec::from_iter(location.path().join("unfinished").read_dir().expect("a folder").flatten());
+        let checkpoint = std::fs::read_to_string(checkpoints()[0].path()).expect("a text file");
+        let token =
+            checkpoint.split("\"snapshot\":\"").nth(1).and_then(|rest| rest.split('"').next()).expect("a token");
+        let read = |slot: &[u8]| node.connect().call(&[b"BACKUP", b"READ", token.as_bytes(), slot, slot, b""]);
+        assert!(read(b"12287").starts_with(b"-NOBACKUP") && read(b"12288").starts_with(b"*3"));
+
+        kill_process(Pid::from_child(&tool), signal).expect("it runs");
+        assert!(!tool.wait().expect("it has run").success());
+        run(&node, &["MSET key:0 a key:1 b added c", "DEL key:2 key:4"]);
+        let resumed = back_up(&node, location.path(), &[]);
+        assert!(checkpoints().is_empty());
+        check_restore(&node, location.path(), KEYS - 1);
+        let full = back_up(&node, location.path(), &["--full"]);
+        assert!(resumed < full / 3, "{resumed} of {full}");
     }
 }
 

@@ -92,10 +92,10 @@ impl BlockWriter {
         self.destination.location.put(DATA, &name, std::mem::take(&mut self.buffer)).await
     }
 
-    /// Uploads the rest, and returns all objects in order.
-    pub(super) async fn finish(mut self) -> Result<Vec<Object>> {
+    /// Uploads the rest, and returns all objects so far, in order.
+    pub(super) async fn flush(&mut self) -> Result<Vec<Object>> {
         self.upload().await?;
-        Ok(self.uploaded)
+        Ok(self.uploaded.clone())
     }
 }
 

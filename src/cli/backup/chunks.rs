@@ -110,15 +110,19 @@ impl ChunkWriter {
         std::mem::take(&mut self.chunks)
     }
 
-    /// Uploads the rest, and returns the packs that the values use.
-    pub(super) async fn finish(self) -> Result<BTreeMap<String, Pack>> {
-        let new = self.writer.finish().await?.into_iter().map(|object| (object.name, object.bytes));
-        let all = self.previous.packs.into_iter().map(|(name, pack)| (name, pack.bytes)).chain(new);
+    /// Uploads the rest, and returns the packs that the values so far use.
+    pub(super) async fn flush(&mut self) -> Result<BTreeMap<String, Pack>> {
+        let new = self.writer.flush().await?.into_iter().map(|object| (object.name, object.bytes));
+        let all = self.previous.packs.iter().map(|(name, pack)| (name.clone(), pack.bytes)).chain(new);
         let in_use = |(name, bytes): (String, u64)| {
             let used_bytes = *self.used.get(name.as_str())?;
             Some((name, Pack { bytes, used_bytes }))
         };
         Ok(all.filter_map(in_use).collect())
+    }
+
+    pub(super) fn previous_packs(&self) -> &BTreeMap<String, Pack> {
+        &self.previous.packs
     }
 }
 

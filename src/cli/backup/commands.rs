@@ -49,7 +49,7 @@ pub fn backup_commands() -> [Command; 5] {
         location("to"),
         option("keep", "N", "Afterwards, delete all but this cluster's N latest backups and its latest with keys")
             .value_parser(value_parser!(u32).range(1..)),
-        switch("full", "Share nothing with earlier backups"),
+        switch("full", "Share nothing with earlier complete backups"),
         option("jobs", "N", "Parallel reads, 1 to 8; more delay clients more [default: 1, or 4 with --no-throttle]")
             .value_parser(value_parser!(u16).range(1..=i64::from(RANGES))),
         switch("no-throttle", "Read at full speed, even if that delays clients"),

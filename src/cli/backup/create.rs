@@ -1,16 +1,19 @@
 //! `annulus backup`: stores a snapshot in a location.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use annulus_base::types::SLOTS;
 use annulus_env::Random as _;
 use annulus_env::os::OsRandom;
 use annulus_frontend::command::rdb::PagePart;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::backup::blocks::Destination;
+use crate::backup::checkpoint::{Base, Checkpoint, CheckpointWriter};
 use crate::backup::error::{BackupError, Result};
-use crate::backup::location::{DATA, LEASES, Location};
+use crate::backup::location::{CHECKPOINTS, DATA, LEASES, Location};
 use crate::backup::manifest::{Base64, Inventory, Manifest, SlotRange, StoredUser, new_id, writer_of};
 use crate::backup::parallel::run_jobs;
 use crate::backup::progress::{Progress, warn};
@@ -20,6 +23,8 @@ use crate::backup::snapshot::Snapshot;
 
 /// The number of ranges of slots, and so the most jobs that can run at once.
 pub(super) const RANGES: u16 = 8;
+/// How often a job stores what it has of its range.
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How a backup is made.
 #[derive(Clone, Copy)]
@@ -47,12 +52,13 @@ pub(super) async fn create(
     // Not interruptible: the write could otherwise complete after the lease has been deleted.
     write_lease(location, &id).await?;
     let progress = Progress::new("backing up", snapshot.keys);
+    let backup = Backup { snapshot: Arc::clone(snapshot), destination, checkpoint: Arc::default(), options, progress };
     let written = tokio::select! {
-        written = write_objects(snapshot, &destination, options, &progress) => written,
+        written = write_objects(&backup) => written,
         never = renew_lease(location, &id) => match never {},
         () = interrupt.cancelled() => Err(BackupError::Interrupted),
     };
-    progress.clear();
+    backup.progress.clear();
     let stored = match written {
         // After an error the manifest may exist all the same, so its objects stay.
         Ok(manifest) => {
@@ -65,11 +71,20 @@ pub(super) async fn create(
         }
         Err(error) => {
             stop_retrying.cancel();
-            // What cannot be deleted now is deleted along with old backups.
-            drop(delete_objects(location, &id).await);
+            if backup.checkpoint.stop().await {
+                backup.progress.note("the next backup to this location reuses what this one has stored");
+            } else {
+                // What cannot be deleted now is deleted along with old backups.
+                drop(delete_objects(location, &id).await);
+            }
             Err(error)
         }
     };
+    if stored.is_ok()
+        && let Err(error) = location.delete(CHECKPOINTS, &snapshot.cluster).await
+    {
+        warn(&error.to_string());
+    }
     if let (Err(error), Ok(_)) = (location.delete(LEASES, &id).await, &stored) {
         warn(&error.to_string());
     }
@@ -77,12 +92,8 @@ pub(super) async fn create(
 }
 
 /// Writes the data objects, and returns the manifest that names them.
-async fn write_objects(
-    snapshot: &Arc<Snapshot>,
-    destination: &Arc<Destination>,
-    options: BackupOptions,
-    progress: &Progress,
-) -> Result<Manifest> {
+async fn write_objects(backup: &Backup) -> Result<Manifest> {
+    let Backup { snapshot, destination, options, .. } = backup;
     let Destination { location, id, .. } = &**destination;
     let user = |[name, rules]: [Vec<u8>; 2]| StoredUser { name: Base64(name), rules: Base64(rules) };
     let users = match snapshot.metadata("users").await? {
@@ -93,15 +104,13 @@ async fn write_objects(
     let settings = snapshot.metadata("settings").await?;
     let has_default_settings = settings.as_ref().is_some_and(Vec::is_empty);
     let settings = settings.iter().flatten().map(|[name, value]| (text(name), text(value))).collect();
-    let previous = if options.is_full { None } else { latest_of(location, &snapshot.cluster, progress).await? };
-    let jobs = bases(location, previous.as_ref(), progress).await?.into_iter().map(|base| {
-        let (snapshot, destination, progress) = (Arc::clone(snapshot), Arc::clone(destination), progress.clone());
+    let jobs = choose_bases(backup).await?.into_iter().map(|base| {
+        let backup = backup.clone();
         async move || {
-            let slots = base.slots;
-            match write_range(&snapshot, &destination, base, options, &progress).await {
+            let slots = base.range.slots;
+            match backup.write_range(base).await {
                 Err(error @ BackupError::Damaged { .. }) => {
-                    let base = discard_base(slots, &error, &progress);
-                    write_range(&snapshot, &destination, base, options, &progress).await
+                    backup.write_range(discard_base(slots, &error, &backup.progress)).await
                 }
                 written => written,
             }
@@ -124,6 +133,21 @@ async fn write_objects(
     })
 }
 
+/// Returns what the ranges build on, which is also the first state of the backup's checkpoint.
+async fn choose_bases(backup: &Backup) -> Result<Vec<Base>> {
+    let Backup { snapshot, destination, progress, .. } = backup;
+    let (location, cluster, is_full) = (&destination.location, &snapshot.cluster, backup.options.is_full);
+    let latest = latest_of(location, cluster, progress).await?;
+    let resumed = checkpoint_to_resume(location, cluster, latest.as_ref(), is_full, progress).await?;
+    if let Some(Checkpoint { id, .. }) = &resumed {
+        progress.note(&format!("reusing what the unfinished backup {id} has stored"));
+    }
+    let ranges = bases(location, latest.as_ref().filter(|_| !is_full), resumed.as_ref(), progress).await?;
+    let id = destination.id.clone();
+    backup.checkpoint.begin(Checkpoint { id, cluster: cluster.clone(), is_full, ranges: ranges.clone() }).await;
+    Ok(ranges)
+}
+
 /// Returns the cluster's latest backup whose manifest is readable.
 async fn latest_of(location: &Location, cluster: &str, progress: &Progress) -> Result<Option<Manifest>> {
     for id in Manifest::list(location).await?.iter().rev() {
@@ -137,64 +161,115 @@ async fn latest_of(location: &Location, cluster: &str, progress: &Progress) -> R
     Ok(None)
 }
 
-/// Returns what each range builds on: its state in the previous backup if all its objects exist, or else nothing.
+/// Returns the checkpoint that a backup of `cluster` builds on, if any. `latest` is its latest complete backup.
+pub(super) async fn checkpoint_to_resume(
+    location: &Location,
+    cluster: &str,
+    latest: Option<&Manifest>,
+    is_full: bool,
+    progress: &Progress,
+) -> Result<Option<Checkpoint>> {
+    let is_usable = |found: &Checkpoint| (found.is_full || !is_full) && latest.is_none_or(|it| it.id < found.id);
+    match Checkpoint::find(location, cluster).await {
+        Ok(found) => Ok(found.filter(is_usable)),
+        Err(error @ BackupError::Damaged { .. }) => {
+            progress.warn(&format!("{error}; what the unfinished backup has stored is not used"));
+            Ok(None)
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Returns what each range builds on: its state in the checkpoint or else in the previous backup, if all its objects exist.
 pub(super) async fn bases(
     location: &Location,
     previous: Option<&Manifest>,
+    checkpoint: Option<&Checkpoint>,
     progress: &Progress,
-) -> Result<Vec<SlotRange>> {
+) -> Result<Vec<Base>> {
     let (inventory, width) = (Inventory::take(location).await?, SLOTS / RANGES);
     let base = |index| {
         let slots = (index * width, index * width + width - 1);
+        let is_usable = |base: &&Base| base.range.slots == slots && inventory.check(location, &base.range).is_ok();
+        if let Some(base) = checkpoint.and_then(|checkpoint| checkpoint.ranges.iter().find(is_usable)) {
+            return base.clone();
+        }
         let Some(range) = previous.and_then(|manifest| manifest.ranges.iter().find(|range| range.slots == slots))
         else {
-            return SlotRange { slots, ..SlotRange::default() };
+            return SlotRange { slots, ..SlotRange::default() }.into();
         };
-        inventory.check(location, range).map_or_else(|error| discard_base(slots, &error, progress), |()| range.clone())
+        match inventory.check(location, range) {
+            Ok(()) => range.clone().into(),
+            Err(error) => discard_base(slots, &error, progress),
+        }
     };
     Ok((0..RANGES).map(base).collect())
 }
 
-fn discard_base(slots: (u16, u16), error: &BackupError, progress: &Progress) -> SlotRange {
+fn discard_base(slots: (u16, u16), error: &BackupError, progress: &Progress) -> Base {
     let (first, last) = slots;
     progress.warn(&format!(
         "{error}; earlier backups that use it cannot be restored, and this one stores slots {first}-{last} in full"
     ));
-    SlotRange { slots, ..SlotRange::default() }
+    SlotRange { slots, ..SlotRange::default() }.into()
 }
 
-async fn write_range(
-    snapshot: &Snapshot,
-    destination: &Arc<Destination>,
-    base: SlotRange,
+/// What the jobs of a backup share.
+#[derive(Clone)]
+struct Backup {
+    snapshot: Arc<Snapshot>,
+    destination: Arc<Destination>,
+    checkpoint: Arc<CheckpointWriter>,
     options: BackupOptions,
-    progress: &Progress,
-) -> Result<SlotRange> {
-    let mut reader = snapshot.read(base.slots).for_backup(options.is_throttled, base.snapshot.clone());
-    let slots = base.slots;
-    // If an object of the base turns out to be damaged, the range is read again.
-    let is_read_once = base.layers.is_empty();
-    let mut writer = RangeWriter::new(destination, base).await?;
-    while let Some(parts) = reader.next_parts().await? {
-        let (mut keys, mut bytes) = (0, 0);
-        for part in &parts {
-            match part {
-                PagePart::Piece(piece) => {
-                    writer.push(piece).await?;
-                    keys += u64::from(piece.is_last);
-                    bytes += piece.bytes.len() as u64;
+    progress: Progress,
+}
+
+impl Backup {
+    async fn write_range(&self, base: Base) -> Result<SlotRange> {
+        let Backup { snapshot, destination, checkpoint, options, progress } = self;
+        let (slots, parts) = (base.range.slots, base.parts.clone());
+        // If an object of the base turns out to be damaged, the range is read again.
+        let is_read_once = base.range.layers.is_empty();
+        let mut writer = RangeWriter::new(destination, base).await?;
+        let mut saved_at = Instant::now();
+        let mut is_complete = true;
+        for part in parts {
+            let mut reader = snapshot.read(part.slots).for_backup(options.is_throttled, part.snapshot);
+            while let Some(page) = reader.next_parts().await? {
+                write_page(&mut writer, &page, snapshot.time_ms, progress).await?;
+                if is_read_once {
+                    reader.release_finished().await?;
                 }
-                PagePart::Unchanged(range) => keys += writer.keep(range, snapshot.time_ms).await?,
+                if saved_at.elapsed() >= CHECKPOINT_INTERVAL {
+                    let base = writer.save(reader.complete_copy_of().filter(|_| is_complete)).await?;
+                    checkpoint.update(&destination.location, base, true).await?;
+                    saved_at = Instant::now();
+                }
             }
+            is_complete &= reader.complete_copy_of().is_some();
         }
-        progress.advance(keys, bytes);
-        if is_read_once {
-            reader.release_finished().await?;
+        let range = SlotRange { snapshot: is_complete.then(|| snapshot.token.clone()), ..writer.finish().await? };
+        let has_new_objects = range.objects().any(|(name, _)| writer_of(name) == Some(&destination.id));
+        checkpoint.update(&destination.location, range.clone().into(), has_new_objects).await?;
+        snapshot.read(slots).release(slots).await?;
+        Ok(range)
+    }
+}
+
+async fn write_page(writer: &mut RangeWriter, page: &[PagePart], time_ms: u64, progress: &Progress) -> Result<()> {
+    let (mut keys, mut bytes) = (0, 0);
+    for part in page {
+        match part {
+            PagePart::Piece(piece) => {
+                writer.push(piece).await?;
+                keys += u64::from(piece.is_last);
+                bytes += piece.bytes.len() as u64;
+            }
+            PagePart::Unchanged(range) => keys += writer.keep(range, time_ms).await?,
         }
     }
-    let range = SlotRange { snapshot: reader.complete_copy_of(), ..writer.finish().await? };
-    reader.release(slots).await?;
-    Ok(range)
+    progress.advance(keys, bytes);
+    Ok(())
 }
 
 async fn delete_objects(location: &Location, id: &str) -> Result<()> {

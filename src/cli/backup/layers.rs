@@ -5,9 +5,10 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 use crate::backup::blocks::BlockReader;
+use crate::backup::checkpoint::Base;
 use crate::backup::error::Result;
 use crate::backup::location::Location;
-use crate::backup::manifest::{Layer, Object, SlotRange};
+use crate::backup::manifest::{Layer, Object};
 use crate::backup::record::{Entry, Record};
 
 pub(super) const MAX_LAYERS: usize = 8;
@@ -16,7 +17,12 @@ pub(super) const MAX_LAYERS: usize = 8;
 ///
 /// Layers are replaced when they are too many or mostly obsolete, which bounds the size of a backup and the time to
 /// restore it.
-pub(super) fn layers_to_keep(range: &SlotRange) -> usize {
+pub(super) fn layers_to_keep(base: &Base) -> usize {
+    let range = &base.range;
+    // An attempt that first rewrote what the last one has stored might never get further.
+    if base.is_unfinished() && range.layers.len() < MAX_LAYERS {
+        return range.layers.len();
+    }
     let size = |layer: &Layer| layer.objects.iter().map(|object| object.bytes).sum::<u64>();
     let sizes: Vec<u64> = range.layers.iter().map(size).collect();
     let is_outweighed = |index: &usize| sizes[*index] <= sizes[index + 1..].iter().sum();

@@ -26,6 +26,7 @@ use crate::backup::s3;
 pub(super) const MANIFESTS: &str = "backups";
 pub(super) const DATA: &str = "data";
 pub(super) const LEASES: &str = "running";
+pub(super) const CHECKPOINTS: &str = "unfinished";
 
 /// How long a request is repeated after its first failure. The lease of a backup outlasts that.
 const RETRY_TIME: Duration = Duration::from_secs(600);

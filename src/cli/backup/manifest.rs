@@ -24,6 +24,7 @@ const MAGIC: &str = "annulus-backup";
 const VERSION: u32 = 3;
 const VERSION_WITHOUT_SIBLINGS: u32 = 2;
 const VERSION_WITHOUT_LIBRARIES: u32 = 1;
+const UNREADABLE: &str = "is damaged: it is not a manifest";
 /// The form of a backup's id: 0 stands for a digit, and x for a hex digit.
 const ID_PATTERN: &str = "00000000T000000.000Z-xxxxxxxx";
 
@@ -217,7 +218,6 @@ impl Manifest {
     }
 
     pub(super) async fn store(&self, location: &Location) -> Result<()> {
-        let json = serde_json::to_string(self).expect("a manifest has only strings as map keys") + "\n";
         let version = if self.ranges.iter().any(|range| range.has_siblings) {
             VERSION
         } else if self.libraries.is_empty() {
@@ -225,25 +225,34 @@ impl Manifest {
         } else {
             VERSION_WITHOUT_SIBLINGS
         };
-        let text = format!("{MAGIC} {version} {:x}\n{json}", Sha256::digest(&json));
-        location.put(MANIFESTS, &self.id, text.into_bytes()).await
+        location.put(MANIFESTS, &self.id, add_checksum(self, MAGIC, version)).await
     }
 
     fn decode(bytes: &[u8]) -> Result<Manifest, String> {
-        let unreadable = || "is damaged: it is not a manifest".to_owned();
-        let (head, json) = str::from_utf8(bytes).ok().and_then(|text| text.split_once('\n')).ok_or_else(unreadable)?;
-        let mut words = head.splitn(3, ' ');
-        let (Some(MAGIC), Some(Ok(version))) = (words.next(), words.next().map(str::parse::<u32>)) else {
-            return Err(unreadable());
-        };
-        if !(VERSION_WITHOUT_LIBRARIES..=VERSION).contains(&version) {
-            return Err(format!("has format version {version}, but this release reads only versions up to {VERSION}"));
-        }
-        if words.next() != Some(&format!("{:x}", Sha256::digest(json))) {
-            return Err("is damaged: checksum mismatch".to_owned());
-        }
-        serde_json::from_str(json).map_err(|_| unreadable())
+        serde_json::from_str(verify_checksum(bytes, MAGIC, VERSION)?).map_err(|_| UNREADABLE.to_owned())
     }
+}
+
+/// Encodes `value` as JSON, after a line with its checksum.
+pub(super) fn add_checksum(value: &impl Serialize, magic: &str, version: u32) -> Vec<u8> {
+    let json = serde_json::to_string(value).expect("it has only strings as map keys") + "\n";
+    format!("{magic} {version} {:x}\n{json}", Sha256::digest(&json)).into_bytes()
+}
+
+/// Returns the JSON in the result of [`add_checksum`], or what is wrong with it.
+pub(super) fn verify_checksum<'a>(bytes: &'a [u8], magic: &str, max_version: u32) -> Result<&'a str, String> {
+    let (head, json) = str::from_utf8(bytes).ok().and_then(|text| text.split_once('\n')).ok_or(UNREADABLE)?;
+    let mut words = head.splitn(3, ' ');
+    let (true, Some(Ok(version))) = (words.next() == Some(magic), words.next().map(str::parse::<u32>)) else {
+        return Err(UNREADABLE.to_owned());
+    };
+    if !(1..=max_version).contains(&version) {
+        return Err(format!("has format version {version}, but this release reads only versions up to {max_version}"));
+    }
+    if words.next() != Some(&format!("{:x}", Sha256::digest(json))) {
+        return Err("is damaged: checksum mismatch".to_owned());
+    }
+    Ok(json)
 }
 
 /// Returns the id of a backup. Ids sort by time.

@@ -8,17 +8,19 @@
 //! data/ID-N.keys     blocks of records, in the snapshot's order (`blocks`, `record`)
 //! data/ID-N.chunks   blocks that are chunks of large values (`chunks`)
 //! running/ID         exists while the backup is being written (`retention`)
+//! unfinished/CLUSTER what an unfinished backup has stored, for the next to build on (`checkpoint`)
 //! ```
 //!
 //! The slots are divided into ranges, which are independent of each other. A range is a stack of layers: the first has
 //! all its keys, and each further one what changed (`layers`). A backup shares layers and chunks with the one before it.
 //!
 //! Invariants:
-//! - Objects are never modified. The manifest is written last, so a backup exists either whole or not at all.
+//! - Data objects are never modified. The manifest is written last, so a backup exists either whole or not at all.
 //! - A backup does not depend on any other manifest.
 //! - No more than a few blocks and objects per range are in memory, beside the manifest and one value's list of chunks.
 
 mod blocks;
+mod checkpoint;
 mod chunks;
 mod commands;
 mod create;

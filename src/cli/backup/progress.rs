@@ -56,6 +56,10 @@ impl Progress {
         self.bar.suspend(|| warn(text));
     }
 
+    pub(super) fn note(&self, text: &str) {
+        self.bar.suspend(|| print_error(&format!("note: {text}")));
+    }
+
     pub(super) fn clear(&self) {
         self.bar.finish_and_clear();
     }

@@ -7,6 +7,7 @@ use annulus_kv::services::BackupSibling;
 use annulus_storage::ScanRange;
 
 use crate::backup::blocks::{BlockWriter, Destination};
+use crate::backup::checkpoint::{Base, Part};
 use crate::backup::chunks::ChunkWriter;
 use crate::backup::error::Result;
 use crate::backup::expiry::has_ttl_passed;
@@ -25,6 +26,10 @@ pub(super) struct RangeWriter {
     range: SlotRange,
     previous: LayerMerge,
     had_siblings: bool,
+    /// The snapshots of which the kept layers are a copy.
+    kept_parts: Vec<Part>,
+    /// All keys of earlier slots are written.
+    slot: u16,
     records: RecordWriter,
     chunks: ChunkWriter,
     /// What the previous backup has for the unfinished key.
@@ -34,15 +39,20 @@ pub(super) struct RangeWriter {
 }
 
 impl RangeWriter {
-    /// Starts a range that builds on `previous`, which has no layers for a full backup.
-    pub(super) async fn new(destination: &Arc<Destination>, mut previous: SlotRange) -> Result<RangeWriter> {
-        let kept = layers_to_keep(&previous);
+    /// Starts a range that builds on `base`, which has no layers for a full backup.
+    pub(super) async fn new(destination: &Arc<Destination>, base: Base) -> Result<RangeWriter> {
+        let kept = layers_to_keep(&base);
+        let Base { range: mut previous, parts } = base;
+        let keeps_all = kept == previous.layers.len();
+        let kept_parts = if keeps_all { parts } else { vec![Part { slots: previous.slots, snapshot: None }] };
         let merge = LayerMerge::open(&destination.location, &previous.layers, kept).await?;
         previous.layers.truncate(kept);
         Ok(RangeWriter {
             range: SlotRange { slots: previous.slots, layers: previous.layers, ..SlotRange::default() },
             previous: merge,
             had_siblings: previous.has_siblings,
+            kept_parts,
+            slot: previous.slots.0,
             records: RecordWriter { writer: BlockWriter::new(destination, "keys")?, block: Vec::new(), count: 0 },
             chunks: ChunkWriter::new(destination, previous.packs)?,
             current: None,
@@ -57,6 +67,7 @@ impl RangeWriter {
             None => self.seek(Some(&piece.position)).await?.unwrap_or_default(),
         };
         if piece.offset == 0 {
+            self.slot = slot_of(&piece.position);
             self.range.has_siblings |= piece.bytes.starts_with(&[BackupSibling::TYPE]);
             self.chunks.restart();
             self.inline = Some(Vec::new());
@@ -111,6 +122,7 @@ impl RangeWriter {
                 self.records.push(&versions.position, entry).await?;
             }
         }
+        self.slot = slot_of(&unchanged.to);
         Ok(self.range.keys - before)
     }
 
@@ -132,10 +144,27 @@ impl RangeWriter {
     /// Uploads the rest, and returns the range's part of the manifest.
     pub(super) async fn finish(mut self) -> Result<SlotRange> {
         self.seek(None).await?;
-        self.range.layers.extend(self.records.finish().await?);
-        self.range.packs = self.chunks.finish().await?;
-        Ok(self.range)
+        self.flush().await
     }
+
+    /// Uploads all keys so far, which are a copy of `snapshot`, and returns a base for a later attempt.
+    pub(super) async fn save(&mut self, snapshot: Option<String>) -> Result<Base> {
+        let mut range = self.flush().await?;
+        range.has_siblings |= self.had_siblings;
+        range.packs.extend(self.chunks.previous_packs().clone());
+        Ok(Base::stopped_at(range, self.slot, snapshot, &self.kept_parts))
+    }
+
+    async fn flush(&mut self) -> Result<SlotRange> {
+        let mut range = self.range.clone();
+        range.layers.extend(self.records.flush().await?);
+        range.packs = self.chunks.flush().await?;
+        Ok(range)
+    }
+}
+
+fn slot_of(position: &[u8]) -> u16 {
+    position.first_chunk().map_or(0, |bytes| u16::from_be_bytes(*bytes))
 }
 
 /// Writes a layer.
@@ -156,12 +185,13 @@ impl RecordWriter {
         Ok(())
     }
 
-    /// Returns the layer, unless it is empty.
-    async fn finish(mut self) -> Result<Option<Layer>> {
-        if self.count == 0 {
-            return Ok(None);
+    /// Uploads the rest, and returns the layer so far, unless it is empty.
+    async fn flush(&mut self) -> Result<Option<Layer>> {
+        if !self.block.is_empty() {
+            self.writer.append(&self.block).await?;
+            self.block.clear();
         }
-        self.writer.append(&self.block).await?;
-        Ok(Some(Layer { records: self.count, objects: self.writer.finish().await? }))
+        let objects = self.writer.flush().await?;
+        Ok((self.count > 0).then_some(Layer { records: self.count, objects }))
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A running backup needs objects that no manifest names: its own, and those of a base that may be deleted meanwhile.
 //! So it writes a lease before it chooses its base, and removes the lease after it has written its manifest. No data
-//! object is deleted while a lease is live.
+//! object is deleted while a lease is live. The objects of an unfinished backup stay as long as its checkpoint.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -13,13 +13,16 @@ use annulus_env::{Clock as _, Disk as _};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::sleep;
 
+use crate::backup::checkpoint::Checkpoint;
 use crate::backup::error::{BackupError, Result};
-use crate::backup::location::{DATA, LEASES, Location, MANIFESTS};
+use crate::backup::location::{CHECKPOINTS, DATA, LEASES, Location, MANIFESTS};
 use crate::backup::manifest::{Manifest, is_id, writer_of};
 
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
 /// A lease that was not renewed for this long is that of a killed process. S3 allows clocks to differ by half of it.
 pub(super) const LEASE_MS: u64 = 30 * 60_000;
+/// A checkpoint that was not written for this long is of a cluster that is no longer backed up.
+pub(super) const CHECKPOINT_MS: u64 = 14 * 86_400_000;
 const PARALLEL_DELETES: usize = 16;
 
 pub(super) async fn write_lease(location: &Location, id: &str) -> Result<()> {
@@ -97,7 +100,7 @@ pub(super) enum Collected {
     Postponed(String),
 }
 
-/// Deletes the data objects that no manifest names.
+/// Deletes the data objects that no manifest or checkpoint names.
 pub(super) async fn collect_garbage(location: &Location) -> Result<Collected> {
     collect_garbage_at(location, OsClock::new().wall_ms()).await
 }
@@ -120,6 +123,12 @@ pub(super) async fn collect_garbage_at(location: &Location, now_ms: u64) -> Resu
     if let Some(postponed) = add_needed(location, &mut needed).await? {
         return Ok(postponed);
     }
+    for checkpoint in location.list(CHECKPOINTS).await? {
+        // Its objects stay until the next time, because a backup may just have begun to build on them.
+        if now_ms >= checkpoint.modified_ms + CHECKPOINT_MS {
+            location.delete(CHECKPOINTS, &checkpoint.name).await?;
+        }
+    }
     unused.retain(|object| writer_of(&object.name).is_some() && !needed.contains(&object.name));
     let deletes = stream::iter(&unused).map(|object| location.delete(DATA, &object.name));
     deletes.buffer_unordered(PARALLEL_DELETES).try_collect::<()>().await?;
@@ -130,8 +139,19 @@ pub(super) async fn collect_garbage_at(location: &Location, now_ms: u64) -> Resu
     Ok(Collected::Freed(unused.iter().map(|object| object.bytes).sum()))
 }
 
-/// Adds the objects that the manifests name. Returns why nothing may be deleted if one is unreadable.
+/// Adds the objects that the checkpoints and manifests name. Returns why nothing may be deleted if a manifest is unreadable.
 async fn add_needed(location: &Location, needed: &mut BTreeSet<String>) -> Result<Option<Collected>> {
+    for listed in location.list(CHECKPOINTS).await? {
+        match Checkpoint::load(location, &listed.name).await {
+            Ok(checkpoint) => {
+                let objects = checkpoint.ranges.iter().flat_map(|base| base.range.objects());
+                needed.extend(objects.map(|(name, _)| name.to_owned()));
+            }
+            // No backup builds on it.
+            Err(BackupError::Damaged { .. }) => {}
+            Err(error) => return Err(error),
+        }
+    }
     for id in Manifest::list(location).await? {
         match Manifest::load(location, &id).await {
             Ok(manifest) => needed.extend(manifest.objects().map(|(name, _)| name.to_owned())),

@@ -36,7 +36,7 @@ const UNSUPPORTED_ERRORS: [&str; 4] =
 
 /// An open snapshot.
 pub(super) struct Snapshot {
-    token: String,
+    pub(super) token: String,
     pub(super) time_ms: u64,
     /// An estimate.
     pub(super) keys: u64,

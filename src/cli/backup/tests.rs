@@ -1,5 +1,7 @@
 //! Tests of the backup format, on a store in memory, and of the RDB writer.
 
+mod checkpoints;
+
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
@@ -102,8 +104,8 @@ impl Fixture {
         self.time_ms += 1;
         let (id, mut ranges) = (new_id(self.time_ms, 0), Vec::new());
         let destination = Destination::new(self.location.clone(), id.clone());
-        for base in bases(&self.location, self.latest.as_ref(), &Progress::new("test", 0)).await? {
-            let pieces = self.pieces(base.slots);
+        for base in bases(&self.location, self.latest.as_ref(), None, &Progress::new("test", 0)).await? {
+            let pieces = self.pieces(base.range.slots);
             let mut writer = RangeWriter::new(&destination, base).await?;
             for piece in &pieces {
                 writer.push(piece).await?;
@@ -124,8 +126,8 @@ impl Fixture {
         self.time_ms += 1;
         let mut manifest = Manifest { id: new_id(self.time_ms, 0), ranges: Vec::new(), ..self.latest.clone().unwrap() };
         let destination = Destination::new(self.location.clone(), manifest.id.clone());
-        for base in bases(&self.location, self.latest.as_ref(), &Progress::new("test", 0)).await.unwrap() {
-            let (first, last) = base.slots;
+        for base in bases(&self.location, self.latest.as_ref(), None, &Progress::new("test", 0)).await.unwrap() {
+            let (first, last) = base.range.slots;
             let mut writer = RangeWriter::new(&destination, base).await.unwrap();
             let end = changed.clamp(first, last + 1);
             let unchanged = ScanRange { from: first.to_be_bytes().to_vec(), to: end.to_be_bytes().to_vec() };

@@ -66,15 +66,9 @@ impl PageSequence {
         self.cursor.as_deref()
     }
 
-    /// The slot that the pages have reached, or 0 before the first key. Earlier slots are complete.
-    pub fn slot(&self) -> u16 {
-        let position = (&self.order.position).max(&self.order.skipped_to);
-        position.first_chunk().map_or(0, |bytes| u16::from_be_bytes(*bytes))
-    }
-
     /// Returns a slot before which no further page begins, if it is far enough beyond the last that was returned.
     pub fn next_release(&mut self) -> Option<u16> {
-        let slot = self.slot();
+        let slot = self.order.position.first_chunk().map_or(0, |bytes| u16::from_be_bytes(*bytes));
         if slot < self.released_to.saturating_add(RELEASE_SLOTS) {
             return None;
         }
