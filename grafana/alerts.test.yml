@@ -600,3 +600,27 @@ tests:
               summary: The last backup is old
               description: The last complete backup of a is 1d 12h 20m 0s old.
               manual: docs/monitoring.md#annulusbackupold
+
+  # The first backup of a takes 37 hours, and its node 2 misses that. Cluster b takes none, and c is a cache.
+  - name: no backup has ever finished
+    interval: 5m
+    input_series:
+      - {series: 'annulus_last_backup_timestamp_seconds{job="a", instance="1"}', values: '0x443 130000x12'}
+      - {series: 'annulus_last_backup_timestamp_seconds{job="a", instance="2"}', values: '0x456'}
+      - {series: 'annulus_data_limit_bytes{job="a", instance="1"}', values: '0x456'}
+      - {series: 'annulus_last_backup_timestamp_seconds{job="b", instance="1", backups="none"}', values: '0x456'}
+      - {series: 'annulus_last_backup_timestamp_seconds{job="c", instance="1"}', values: '0x456'}
+      - {series: 'annulus_data_limit_bytes{job="c", instance="1"}', values: '1000000x456'}
+      - {series: 'annulus_node_info{job="a", instance="1", name="node-1"}', values: '1x456'}
+    promql_expr_test:
+      - {expr: *now, eval_time: 35h}
+      - {expr: *now, eval_time: 37h30m}
+    alert_rule_test:
+      - eval_time: 36h30m
+        alertname: AnnulusNoBackup
+        exp_alerts:
+          - exp_labels: {job: a, severity: warning}
+            exp_annotations:
+              summary: There is no backup
+              description: No backup of a has ever finished.
+              manual: docs/monitoring.md#annulusnobackup

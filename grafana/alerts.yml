@@ -308,7 +308,7 @@ groups:
             The p99 latency of {{ $labels.family }} commands of {{ $labels.job }} is {{ $value | humanizeDuration }}.
           manual: docs/monitoring.md#annuluslatencyhigh
 
-      # For daily backups. A cluster that has never been backed up reports 0.
+      # For daily backups.
       - alert: AnnulusBackupOld
         expr: |
           time() - max by (job) (annulus_last_backup_timestamp_seconds != 0) > 36 * 3600
@@ -320,3 +320,17 @@ groups:
           description: >-
             The last complete backup of {{ $labels.job }} is {{ $value | humanizeDuration }} old.
           manual: docs/monitoring.md#annulusbackupold
+
+      # Not for a cache, nor for a cluster whose targets have the label `backups: none`.
+      - alert: AnnulusNoBackup
+        expr: |
+          max by (job) (annulus_last_backup_timestamp_seconds{backups!="none"}) == 0
+          unless on (job) annulus_data_limit_bytes > 0
+        for: 36h
+        labels:
+          severity: warning
+        annotations:
+          summary: There is no backup
+          description: >-
+            No backup of {{ $labels.job }} has ever finished.
+          manual: docs/monitoring.md#annulusnobackup

@@ -121,6 +121,21 @@ def reused_values_of_the_first_chart_keep_the_defaults() -> None:
     expect((pod["containers"][0]["lifecycle"]["preStop"]["exec"]["command"][-1], pod["terminationGracePeriodSeconds"]), ("0", 30), "no wait")
 
 
+def backup_deadline_fits_the_volumes() -> None:
+    """It follows their size and the largest number of nodes, unless it is set."""
+    backup = {"enabled": True, "existingClaim": "backups"}
+    cases: list[tuple[dict, int]] = [
+        ({}, 43_200),
+        ({"persistence": {"size": "1Ti"}}, 549_755),
+        ({"persistence": {"size": "1.5T"}, "replicaCount": 1}, 750_000),
+        ({"persistence": {"size": "1T"}, "scaler": {"enabled": True}}, 1_500_000),
+        ({"persistence": {"size": "1T"}, "backup": {**backup, "activeDeadlineSeconds": 60}}, 60),
+    ]
+    for values, seconds in cases:
+        job = only(render({"backup": backup, **values}), "CronJob")["spec"]["jobTemplate"]["spec"]
+        expect(job["activeDeadlineSeconds"], seconds, f"the deadline with {values}")
+
+
 def stop_hook_checks_without_a_reservation_only_if_it_cannot_reserve() -> None:
     """The shell functions stand in for the programs. Exit code 2 is that of an old image, or of a user without the permission."""
     hook = (CHART / "files/pre-stop.sh").read_text()
@@ -296,7 +311,7 @@ def check(directory: pathlib.Path, report: Report) -> None:
     for step in (
         lints_and_fits_the_schemas, examples_of_the_manual_render, wrong_values_are_refused_by_name, settings_arrive_and_only_they_restart_pods,
         reused_values_of_the_first_chart_keep_the_defaults, budget_and_affinity_select_only_nodes, tools_log_in_as_their_own_users,
-        stop_hook_checks_without_a_reservation_only_if_it_cannot_reserve,
+        stop_hook_checks_without_a_reservation_only_if_it_cannot_reserve, backup_deadline_fits_the_volumes,
     ):
         run_steps(report, "chart", step)
     with running_engine(directory) as engine:

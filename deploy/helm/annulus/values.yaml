@@ -100,8 +100,9 @@ backup:
   schedule: "0 3 * * *"
   # The number of backups to keep. 0: all.
   keep: 7
-  # A backup that runs longer is stopped, so that it cannot block the following ones.
-  activeDeadlineSeconds: 43200
+  # A backup that runs longer is stopped, so that it cannot block the following ones. The next one reuses what it has stored.
+  # 0: at least 12 hours, and longer if persistence.size and the number of nodes need it.
+  activeDeadlineSeconds: 0
   # Set either existingClaim or s3.url.
   existingClaim: ""
   s3:

@@ -69,6 +69,17 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- end }}
 {{- end }}
 
+{{/* Seconds to read one of three copies of full volumes at 4 MB/s, if the data is compressed to half. At least 12 hours. */}}
+{{- define "annulus.backupDeadline" -}}
+{{- $size := .Values.persistence.size }}
+{{- $bytes := regexFind "^[0-9.]+" $size | float64 }}
+{{- range until (get (dict "K" 1 "M" 2 "G" 3 "T" 4 "P" 5) (regexFind "[KMGTP]" $size)) }}
+{{- $bytes = mulf $bytes (ternary 1024 1000 (hasSuffix "i" $size)) }}
+{{- end }}
+{{- $nodes := max 3 .Values.replicaCount (ternary .Values.scaler.maxNodes 0 .Values.scaler.enabled) }}
+{{- max 43200 (divf (mulf $bytes $nodes 2) 3 4000000) -}}
+{{- end }}
+
 {{/* Fields of every pod. */}}
 {{- define "annulus.pod" -}}
 # A service whose name starts with annulus would inject variables that look like settings.

@@ -15,7 +15,7 @@ spec:
   jobTemplate:
     spec:
       backoffLimit: 2
-      activeDeadlineSeconds: {{ int $backup.activeDeadlineSeconds }}
+      activeDeadlineSeconds: {{ int $backup.activeDeadlineSeconds | default (include "annulus.backupDeadline" .) }}
       template:
         metadata:
           labels: {{- include "annulus.selector" (list . "backup") | nindent 12 }}
