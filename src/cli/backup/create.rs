@@ -7,6 +7,7 @@ use annulus_base::types::SLOTS;
 use annulus_env::Random as _;
 use annulus_env::os::OsRandom;
 use annulus_frontend::command::rdb::PagePart;
+use futures_util::future::try_join;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -235,8 +236,11 @@ impl Backup {
         let mut is_complete = true;
         for part in parts {
             let mut reader = snapshot.read(part.slots).for_backup(options.is_throttled, part.snapshot);
-            while let Some(page) = reader.next_parts().await? {
-                write_page(&mut writer, &page, snapshot.time_ms, progress).await?;
+            let mut next = reader.next_parts().await?;
+            while let Some(page) = next {
+                let write = write_page(&mut writer, &page, snapshot.time_ms, progress);
+                // The request goes first, so that the nodes read the next page while this one is compressed.
+                (next, ()) = try_join(reader.next_parts(), write).await?;
                 if is_read_once {
                     reader.release_finished().await?;
                 }
