@@ -291,6 +291,8 @@
 //! | **13 Backups** | |
 //! | views are opened under a lock on all databases, and read from a majority | `backups_show_one_moment_under_faults`, `backups_show_one_moment_under_churn` |
 //! | a range is skipped only if every replica of the earlier snapshot reports no change | `backup_has_a_write_that_its_own_node_has_missed`, `backup_reads_everything_while_a_replica_cannot_report_its_changes` |
+//! | a node whose disk fills drops its snapshot, and says so | `backup_continues_until_a_majority_has_dropped_its_snapshot` |
+//! | a range that a node has released is an error, and never empty | `released_slots_cannot_be_read_through_any_node` |
 //! | a flush counts as a change of its database | `backup_omits_keys_that_were_purged_reaped_or_flushed` |
 //! | a move or a step of the clocks counts as a change of everything | `backup_reads_everything_after_partitions_have_moved`, `backup_reads_everything_after_the_clocks_were_stepped` |
 //! | a snapshot that nobody reads is closed | `abandoned_snapshots_expire` |

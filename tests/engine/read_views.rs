@@ -107,6 +107,24 @@ fn view_is_read_to_its_end_on_a_disk_that_is_three_quarters_full() {
 }
 
 #[test]
+fn oldest_view_is_dropped_before_a_write_is_refused() {
+    let mut store = Store::new(1, options(Durability::None));
+    (0..400).for_each(|number| store.set(number));
+    let older = store.engine.read_view().unwrap();
+    (0..1200).for_each(|number| store.set(number % 400));
+    let (newer, state) = (store.engine.read_view().unwrap(), store.state.clone());
+    (0..60).for_each(|number| store.set(number));
+    // The reserve is 24 KB.
+    store.machine.disk.set_capacity(Some(store.machine.disk.used_bytes() + (20 << 10)));
+    (0..30).for_each(|number| store.set(number));
+    assert_eq!(store.engine.dropped_views(), 1);
+    store.engine.writable().unwrap();
+    assert_eq!(loss(scan(&older, &keys(0, KEYS))), Some(ViewLoss::Dropped));
+    assert_eq!(loss(older.get(&key(1))), Some(ViewLoss::Dropped));
+    check(&newer, &state, &keys(0, KEYS));
+}
+
+#[test]
 fn view_that_takes_no_space_survives_a_full_disk() {
     let mut store = Store::new(1, Options::new("/data".into(), Durability::None));
     store.overwrite(100);

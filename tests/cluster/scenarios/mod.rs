@@ -4,6 +4,7 @@ mod acknowledgements;
 pub(crate) mod address_changes;
 pub(crate) mod anti_entropy;
 pub(crate) mod autoscaling;
+mod backup_space;
 pub(crate) mod backups;
 pub(crate) mod ballots;
 pub(crate) mod blocked_clients;
