@@ -76,6 +76,7 @@ pub use saved_hashes::SavedHashes;
 pub use snapshot::Snapshot;
 pub use staging::{EditStaged, STAGED_BYTES};
 pub use table::LostKeys;
+pub use table_set::ViewLoss;
 pub use transaction::{Access, Begin, Transaction};
 pub use types::{Draft, Fetched, Read, ScanLimit, ScanRange, TableDamage, Update, Verdict};
 pub use view::LevelStats;

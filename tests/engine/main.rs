@@ -20,6 +20,7 @@ mod overwrites;
 mod pending_replies;
 mod pipelines;
 mod range_hashes;
+mod read_views;
 mod restart;
 mod salvage;
 mod snapshot;
