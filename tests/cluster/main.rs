@@ -72,6 +72,7 @@
 //! | the next member takes over as leader when the first shows no sign of life | `updates_fail_over_when_the_leader_hangs` |
 //! | a live leader finishes its updates before any replica rejects its ballot | `rolling_restart_fails_no_call`, `decommission_fails_no_call`, `concurrent_increments_are_exact_during_rebalance` |
 //! | a node with a bad disk leads only if the healthy replicas are no majority | `full_disk_fails_no_call_through_any_node`, `hung_disk_fails_no_call_once_it_is_noticed`, `full_cluster_refuses_new_values_and_deletes_keys` |
+//! | an executor sends nothing to a frozen replica | `frozen_replica_finds_no_backlog_of_lock_requests` |
 //! | long round trips during one freeze do not delay the detection of the next | `leader_that_freezes_again_is_replaced_as_quickly_as_the_first_time` |
 //! | a disk that is much slower than its peers is avoided, and equally slow ones are not | `fsyncs_of_200_ms_on_one_node_at_most_double_the_latency`, `equally_slow_disks_move_no_leader` |
 //! | a slow disk is still repaired | `slow_disk_is_repaired_after_a_failed_takeover` |

@@ -142,3 +142,28 @@ fn leader_that_freezes_again_is_replaced_as_quickly_as_the_first_time() {
         cluster.ask(replicas[2], increment);
     }
 }
+
+/// It would apply them one at a time when it returns, and the requests of current transactions would wait behind them.
+#[test]
+fn frozen_replica_finds_no_backlog_of_lock_requests() {
+    const TRANSACTIONS: usize = 400;
+    let mut cluster = Cluster::with_nodes(3, 9427, &[("placement", "groups")]);
+    cluster.world.advance(SETTLE_TIME);
+    let increment = "MULTI\nINCR key\nINCR {key}other\nEXEC";
+    cluster.ask(0, increment);
+    let replicas = preference_list(&mut cluster, "key");
+    cluster.inject(Fault::Pause(replicas[2], PauseKind::Process));
+    cluster.ask(replicas[0], increment);
+    cluster.world.advance(SECOND / 2);
+    let pending = Vec::from_iter((0..TRANSACTIONS).map(|_| {
+        cluster.world.advance(Duration::from_millis(4));
+        cluster.send(replicas[0], increment)
+    }));
+    pending.iter().for_each(|pending| drop(cluster.await_reply(pending).unwrap()));
+    let before = cluster.world.network.sent_bytes();
+    cluster.inject(Fault::GoOn(replicas[2]));
+    cluster.world.advance(LIMIT);
+    let sent = cluster.world.network.sent_bytes() - before;
+    assert!(sent < 20 * TRANSACTIONS, "{sent} bytes");
+    assert_eq!(cluster.ask_at(replicas[2], "ALL", "GET key"), format!("$3\r\n{}\r\n", TRANSACTIONS + 2));
+}

@@ -439,10 +439,12 @@ impl ExecutorTask {
         }
         let mut nodes = std::mem::take(&mut self.state.dirty);
         nodes.extend(&asked);
-        let is_too_costly = |node| {
-            term.log.deliveries.held_bytes(node) > Threshold::RepeatedReleaseBytes.get() && !cluster.is_responsive(node)
+        // A frozen node would apply all of them when it returns. It asks about the locks that it still has.
+        let is_transferring = |node| {
+            term.log.deliveries.held_bytes(node) <= Threshold::RepeatedReleaseBytes.get()
+                && cluster.members().pace_if_reachable(node).is_some_and(|pace| pace.is_transferring())
         };
-        nodes.retain(|node| cluster.is_reachable(*node) && !is_too_costly(*node));
+        nodes.retain(|node| cluster.is_responsive(*node) || is_transferring(*node));
         let log = self.executor.log;
         let sequence = Sequence { ballot: term.ballot, number: message };
         // This node comes last, so that the others work while it does.
