@@ -283,7 +283,7 @@ fn updates_are_linearizable_under_faults() {
 
 #[test]
 fn updates_are_linearizable_during_rebalance() {
-    check_histories(1, (ClusterShape::Rebalancing, 1));
+    check_histories(2, (ClusterShape::Rebalancing, 1));
 }
 
 #[test]
