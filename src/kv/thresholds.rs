@@ -174,12 +174,11 @@ thresholds! {
     SyncPageEntries: 1, 4096;
     /// The most bytes that it scans at a time. A connection keeps its send buffer after a response of this size.
     SyncPageBytes: 256, 448 << 10;
-    /// A new replica keeps the hashes of this many records of a partition, and twice as many in all. Without them, its
-    /// further syncs of the partition compare all records.
-    CopiedRecords: 1, 4 << 20;
+    /// The size of the pieces of an image.
+    ImagePieceBytes: 64, 256 << 10;
     /// A move starts to commit the records that it has merged once the WAL has this many bytes that are not durable.
     MoveCommitBytes: 64, 1 << 20;
-    /// The syncs of moves with one member that may wait for an ingest or their last fsyncs while the next one runs.
+    /// The syncs of moves with one member that may wait for their last fsyncs while the next one runs.
     EndingMoves: 1, 16;
     /// The bytes of hints that are handed off together.
     HandoffPageBytes: 64, 128 << 10;
@@ -196,11 +195,11 @@ thresholds! {
     /// A replica that has read more bytes for a lock request leaves the remaining keys to the next, whatever their limits are.
     MaxGrantReadBytes: 256, 32 << 20;
 
-    // Ingests.
-    /// A new replica buffers the records of a partition for ingests once a response has this many bytes.
-    IngestedResponseBytes: 16, 64 << 10;
-    /// Fewer buffered bytes than this go through the WAL after all.
-    MinIngestBytes: 16, 4 << 20;
+    // Images.
+    /// A node that stores less than this sends no images.
+    MinImageBytes: 16, 4 << 20;
+    /// An image has about this size unless one partition is larger, and smaller ones are installed together up to it.
+    ImageBytes: 4 << 10, 256 << 20;
 
     // Uploads.
     /// On a standalone node, a longer string is an upload even if it fits the limit for pairs: copying it would delay other clients.

@@ -184,6 +184,12 @@ impl RangeHashes {
         }
     }
 
+    /// Takes the `leaves` of an image, which has replaced all entries and precedes all unflushed generations.
+    pub(crate) fn restore_image(&mut self, leaves: &LeafHashes) {
+        self.frozen.iter_mut().for_each(|(_, frozen)| frozen.clone_from(leaves));
+        self.restore(leaves.clone());
+    }
+
     /// Starts a page and returns its first key, or `None` if the scan is complete.
     pub(crate) fn begin_page(&mut self) -> Option<Vec<u8>> {
         let scan = self.scan.as_mut()?;

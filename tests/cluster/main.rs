@@ -156,11 +156,11 @@
 //! | a handover skips results that the new replicas cannot accept | `unaccepted_edit_of_a_large_collection_does_not_block_the_handover` |
 //! | a starting node does not treat itself as cut off | `starting_node_fails_no_forwarded_command`, `starting_node_answers_no_quorum_read_from_restored_data` |
 //! | a sync skips the records up to the floor only between replicas that have fenced there and lost nothing | `sync_skips_records_below_the_floor_only_if_both_sides_have_fenced_and_lost_nothing`, `crash_purge_and_flipped_bit_cost_no_more_on_ten_times_the_data` |
-//! | a new replica skips only records that it has copied from a replica that had fenced there | `new_replica_skips_records_only_up_to_the_fence_of_its_source`, `stale_value_that_arrives_during_a_copy_is_removed`, `join_reads_the_data_once_at_any_size`, `replace_reads_the_data_once_at_any_size` |
-//! | a copy counts only after its ingest, and a key that was written meanwhile is merged instead | `copy_counts_only_after_its_ingest_and_is_merged_with_writes_meanwhile`, `new_replica_ingests_its_copy_and_keeps_the_writes_meanwhile` |
-//! | records that were buffered before a flush are not ingested | `flush_during_a_copy_leaves_no_ingested_key` |
-//! | a result of the current ballot is not buffered | `only_results_of_old_ballots_are_ingested` |
-//! | the worker follows no change of a partition's replica lists while it is being ingested | `records_that_are_ingested_for_a_cancelled_move_are_handed_over` |
+//! | a new replica skips only records that it has copied from a replica that had fenced there | `new_replica_skips_records_only_up_to_the_fence_of_its_source`, `join_reads_the_data_once_at_any_size`, `replace_reads_the_data_once_at_any_size` |
+//! | the syncs fetch the writes that an image has replaced, and begin only after the request timeout | `new_replica_copies_tables_and_keeps_the_writes_meanwhile`, `syncs_wait_for_open_rounds_only_after_records_were_discarded` |
+//! | an image is installed only if its source had the same flushes | `flush_during_a_copy_leaves_no_key` |
+//! | a damaged image does not count | `damaged_source_gives_way_to_another` |
+//! | no image follows the first sync | `copy_resumes_after_a_power_loss_with_what_it_has_installed` |
 //! | it drops no version for a record that the other side may have skipped | `new_replica_keeps_a_sibling_that_the_other_side_has_left_out` |
 //! | a partition is filled only once its floor is in the ledger | `floors_are_stored_together_and_before_their_partitions_count_as_filled` |
 //! | a floor LSN waits until the floor has passed its records | `incremental_syncs_find_writes_and_deletes_whose_hints_were_lost` |

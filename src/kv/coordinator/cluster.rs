@@ -84,6 +84,10 @@ pub trait Members: Send + Sync {
     fn is_clock_synced(&self) -> bool;
     /// The protocol level whose messages all members understand.
     fn level(&self) -> ProtocolLevel;
+    /// Whether this node is about to follow another member to a higher level.
+    fn is_level_rising(&self) -> bool {
+        false
+    }
     /// Whether several members consider `node` down.
     fn is_down(&self, node: NodeNumber) -> bool;
     /// The incarnation with which the latest known process of `node` started. `node` may be this one.
@@ -138,6 +142,10 @@ impl RepairTransport for Arc<dyn Members> {
 
     fn copied_partitions(&self, node: NodeNumber) -> BTreeSet<(Epoch, PartitionId)> {
         (**self).copied_partitions(node)
+    }
+
+    fn is_level_rising(&self) -> bool {
+        (**self).is_level_rising()
     }
 
     fn is_down(&self, node: NodeNumber) -> bool {

@@ -17,8 +17,9 @@
 //!           0 u8, or 1 u8 | boot u64 | may lose u8                                         since version 6
 //!           count, varint | count x (node u16, last incarnation u64, previous u64)  nodes ascending   since version 6
 //!           formats of the protocol level u64                                              since version 6
-//!           count, varint | count x (intact partition u16)                     ascending   since version 9, unless both are empty
+//!           count, varint | count x (intact partition u16)                     ascending   since version 9, unless all that follows is empty
 //!           count, varint | count x (partition u16) | count x (floor LSN u64)  ascending   likewise
+//!           count, varint | count x (partition u16) | count x (copied at u64)  ascending   since version 10, unless it is empty
 //! ```
 //!
 //! Integers are little-endian. The length is that of the body, and the CRC covers everything but itself. Every version
@@ -30,7 +31,7 @@
 //! promised.
 //!
 //! Versions 8 to 10 are written at protocol levels 2 to 4, so that older releases refuse a directory whose data they may not
-//! understand. Version 8 has the body of version 7, and version 10 that of version 9.
+//! understand. Version 8 has the body of version 7.
 
 use std::collections::BTreeSet;
 
@@ -73,6 +74,9 @@ const WITH_BALLOTS: u32 = 7;
 
 /// The first version with intact partitions and floor LSNs. Only a node that serves records those.
 const WITH_REPAIR_STATE: u32 = 9;
+
+/// The first version with the times at which partitions were copied.
+const WITH_COPY_TIMES: u32 = 10;
 
 const _: () = assert!(version_at(ProtocolLevel::LATEST) == VERSION, "each protocol level needs a version");
 
@@ -215,8 +219,12 @@ fn read_incarnations(reader: &mut Reader<'_>, facts: &mut Facts) -> Result<(), L
     Ok(())
 }
 
+fn has_copy_times(facts: &Facts) -> bool {
+    version_at(facts.level()) >= WITH_COPY_TIMES && !facts.copied_at.is_empty()
+}
+
 fn has_repair_state(facts: &Facts) -> bool {
-    !(facts.intact.is_empty() && facts.floor_lsns.is_empty())
+    !(facts.intact.is_empty() && facts.floor_lsns.is_empty()) || has_copy_times(facts)
 }
 
 fn put_repair_state(body: &mut Vec<u8>, facts: &Facts) {
@@ -225,12 +233,22 @@ fn put_repair_state(body: &mut Vec<u8>, facts: &Facts) {
         put_partitions(body, facts.floor_lsns.keys());
         facts.floor_lsns.values().for_each(|lsn| put_u64(body, lsn.0));
     }
+    if has_copy_times(facts) {
+        put_partitions(body, facts.copied_at.keys());
+        facts.copied_at.values().for_each(|time| put_u64(body, time.0));
+    }
 }
 
 fn read_repair_state(reader: &mut Reader<'_>, facts: &mut Facts) -> Result<(), LedgerDecodeError> {
     facts.intact = read_partitions(reader, facts.layout)?;
     for partition in read_partitions(reader, facts.layout)? {
         facts.floor_lsns.insert(partition, Lsn(reader.u64().map_err(short)?));
+    }
+    if !reader.is_empty() {
+        for partition in read_partitions(reader, facts.layout)? {
+            facts.copied_at.insert(partition, read_time(reader)?);
+        }
+        check(reader, has_copy_times(facts), "trailing bytes")?;
     }
     check(reader, has_repair_state(facts), "trailing bytes")
 }

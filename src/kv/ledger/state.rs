@@ -119,6 +119,9 @@ pub struct Facts {
     /// The *floor LSN* of each partition that has one: no record that was written up to it has a dot above the partition's
     /// floor. The WAL is fsynced that far.
     pub floor_lsns: BTreeMap<PartitionId, Lsn>,
+    /// For each partition that has moved here, when its syncs began: earlier chunk sets are copies, and no image may follow. It is
+    /// stored from protocol level 4 on.
+    pub copied_at: BTreeMap<PartitionId, Time>,
     /// This node's current topology. `None` only in a directory created before topologies existed.
     pub topology: Option<TopologyValue>,
     /// This node's promise and accepted value for the next topology. Its instance never decreases.
@@ -200,6 +203,7 @@ impl Facts {
             flushes: BTreeMap::new(),
             partitions: BTreeMap::new(),
             floor_lsns: BTreeMap::new(),
+            copied_at: BTreeMap::new(),
             topology,
             acceptor: None,
             suspect_data: None,
@@ -275,6 +279,11 @@ impl Facts {
             self.mark_suspect(Cause::PowerLost, now_ms);
         }
         self.running = Some(running);
+        // The last process could not store which syncs it has begun.
+        if self.has_store && self.level() < ProtocolLevel::IMAGES {
+            self.copied_at =
+                (0..self.layout.partitions()).map(|partition| (PartitionId(partition), Time::ZERO)).collect();
+        }
     }
 
     /// Records that any partition may have lost writes at wall time `wall_ms`.
@@ -368,12 +377,13 @@ impl Facts {
         facts.promised = facts.promised.max(Some(ballot));
     }
 
-    /// Resets the garbage collection of `partition`, of which this node stores nothing.
+    /// Resets the garbage collection and the copy of `partition`, of which this node stores nothing.
     pub(crate) fn forget_purging(&mut self, partition: PartitionId) {
         if let Some(facts) = self.partitions.get_mut(&partition) {
             (facts.fence, facts.floor) = (Time::ZERO, Time::ZERO);
         }
         self.floor_lsns.remove(&partition);
+        self.copied_at.remove(&partition);
     }
 
     /// Returns the invariant that a change from `old` to this state would violate, if any.

@@ -170,6 +170,20 @@ fn repair_state_follows_the_body_of_version_8() {
 }
 
 #[test]
+fn copy_times_are_stored_from_level_4_on() {
+    for (level, added) in [(3, &[][..]), (4, &[0, 0, 1, 5, 0, 2, 1, 0, 0, 0, 0, 0, 0])] {
+        let plain = Facts { formats: ProtocolLevel(level).formats(), has_store: true, ..sample() };
+        let facts = Facts { copied_at: [(PartitionId(5), Time(258))].into(), ..plain.clone() };
+        let bytes = format::encode(&facts, SEQUENCE);
+        assert_eq!(bytes[format::encode(&plain, SEQUENCE).len()..], *added);
+        let (mut restarted, _) = format::decode(&bytes).expect("it is valid");
+        restarted.run(Running::default(), 1);
+        let unknown = restarted.layout.partitions().into();
+        assert_eq!(restarted.copied_at.len(), if level == 3 { unknown } else { 1 });
+    }
+}
+
+#[test]
 fn intact_partitions_last_until_the_next_loss() {
     let ids = |ids: &[u16]| ids.iter().copied().map(PartitionId).collect();
     let disk = SimDisk::new(1);

@@ -6,7 +6,7 @@
 //!   and `anti_entropy/service.rs` (the responding side). `anti_entropy/locality.rs` makes missing data cross to another data centre only once.
 //! - Range hashes (`repair/range_hash/mod.rs`) detect within seconds where replicas differ, and queue those ranges for anti-entropy.
 //! - Rebalancing (`rebalance.rs`) tracks the partitions that change owners, which are synced before all others.
-//!   `anti_entropy/ingester.rs` stores their records without the WAL.
+//!   `images/mod.rs` first copies them as SSTables.
 //! - Tombstone GC (`tombstone_gc.rs`) drops the tombstones that every replica has stored. `floor_lsn.rs` finds the SSTables
 //!   that syncs need not read any more.
 //!
@@ -16,6 +16,7 @@
 mod anti_entropy;
 mod floor_lsn;
 mod handoff;
+mod images;
 mod pending_requests;
 mod range_hash;
 mod rate_limit;
@@ -70,6 +71,10 @@ pub trait RepairTransport: Send + Sync {
     /// Whether this node has received the gossip state of `node` since it started. Comparisons and purge rounds
     /// wait for that, because gossip also brings the cluster time and the progress of moves.
     fn has_gossip_from(&self, node: NodeNumber) -> bool;
+    /// Whether this node is about to follow another member to a higher protocol level, as it is after it has joined.
+    fn is_level_rising(&self) -> bool {
+        false
+    }
     /// Whether several members consider `node` down.
     fn is_down(&self, node: NodeNumber) -> bool;
     /// Reports that `node` uses a different topology. `encoded` contains its topology if it sent a newer one.

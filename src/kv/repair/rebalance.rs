@@ -14,7 +14,6 @@
 //! after a crash the new replica is complete but has no fence, and accepts a stale copy of a purged value.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use annulus_base::types::{Epoch, NodeNumber, PartitionId};
 use annulus_model::causality::Time;
@@ -23,11 +22,9 @@ use smallvec::SmallVec;
 
 use crate::repair::anti_entropy::coverage::MissingKeys;
 use crate::repair::anti_entropy::locality;
-use crate::repair::anti_entropy::partition_copy::PartitionCopy;
 use crate::repair::anti_entropy::sync_job::SyncJob;
 use crate::repair::is_replaced;
 use crate::replica::{Failure, Replica};
-use crate::thresholds::Threshold;
 
 /// This node's rebalancing progress, from which moves are completed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -51,9 +48,7 @@ pub(super) struct Rebalancer {
     synced_quarantined: BTreeMap<(PartitionId, Epoch), BTreeSet<NodeNumber>>,
     /// Those of them that were only damaged, and the keys that none of these could read.
     synced_partly: BTreeMap<(PartitionId, Epoch), (BTreeSet<NodeNumber>, MissingKeys)>,
-    /// What the first syncs have copied, until the partitions are filled.
-    copies: BTreeMap<(PartitionId, Epoch), Arc<PartitionCopy>>,
-    /// The purge floors of their sources that are not in the ledger yet.
+    /// The purge floors of the sources that are not in the ledger yet.
     unstored_floors: BTreeMap<(PartitionId, Epoch), Time>,
     /// Moving partitions that this node must sync with their old replicas.
     incoming: BTreeSet<PartitionId>,
@@ -89,7 +84,6 @@ impl Rebalancer {
             synced: BTreeMap::new(),
             synced_quarantined: BTreeMap::new(),
             synced_partly: BTreeMap::new(),
-            copies: BTreeMap::new(),
             unstored_floors: BTreeMap::new(),
             incoming: BTreeSet::new(),
             sources: BTreeMap::new(),
@@ -122,7 +116,6 @@ impl Rebalancer {
         let is_current =
             |(partition, changed): &(PartitionId, Epoch)| topology.partition(*partition).changed == *changed;
         self.synced_partly.retain(|key, _| is_current(key));
-        self.copies.retain(|key, _| is_current(key));
         self.unstored_floors.retain(|key, _| is_current(key));
         self.failed_handovers.retain(|partition| self.outgoing.contains(partition));
         let incoming =
@@ -167,12 +160,19 @@ impl Rebalancer {
         is_listed(placement, node) && with.flatten().any(|source| sources.contains(source))
     }
 
+    /// The members from which an incoming partition may be copied before any sync.
+    pub(super) fn first_sources<'a>(
+        &'a self,
+        placement: &'a PartitionPlacement,
+    ) -> impl Iterator<Item = NodeNumber> + 'a {
+        placement.nodes().filter(|node| *node != self.me && self.may_sync_with(placement.id, placement, *node))
+    }
+
     /// Forgets all progress, because the copied data may have been lost.
     pub(super) fn reset(&mut self, topology: &Topology) {
         self.synced.clear();
         self.synced_quarantined.clear();
         self.synced_partly.clear();
-        self.copies.clear();
         self.update_all(topology);
     }
 
@@ -205,7 +205,6 @@ impl Rebalancer {
                 || self.has_all_readable(placement, with, topology))
         {
             self.progress.filled.insert((placement.changed, partition));
-            self.copies.remove(&(partition, placement.changed));
         }
         self.update_due(partition, topology);
     }
@@ -277,22 +276,16 @@ impl Rebalancer {
         self.failed_handovers.extend(self.outgoing.get(&partition));
     }
 
-    /// Sets up a job for a move, with the results of the earlier ones.
-    pub(super) fn prepare(&self, job: SyncJob, replica: &Replica) -> SyncJob {
-        let key = (job.partition, job.changed);
-        let floor = self.unstored_floors.get(&key).copied().unwrap_or(Time::ZERO);
-        job.for_move(replica, self.copies.get(&key).cloned(), floor)
+    /// The floor that earlier jobs of a move have found, unless it is stored by now.
+    pub(super) fn unstored_floor(&self, partition: PartitionId, changed: Epoch) -> Time {
+        self.unstored_floors.get(&(partition, changed)).copied().unwrap_or(Time::ZERO)
     }
 
-    /// Keeps the floor of a job that has succeeded, and its copy if there is room.
-    pub(super) fn keep_results(&mut self, job: &mut SyncJob) {
-        let key = (job.partition, job.changed);
+    /// Keeps the floor of a job that has succeeded.
+    pub(super) fn keep_floor(&mut self, job: &SyncJob) {
         if let Some(floor) = job.floor_to_store() {
-            self.unstored_floors.entry(key).and_modify(|known| *known = floor.max(*known)).or_insert(floor);
-        }
-        let kept: usize = self.copies.values().map(|copy| copy.records()).sum();
-        if let Some(copy) = job.take_copy().filter(|copy| kept + copy.records() <= 2 * Threshold::CopiedRecords.get()) {
-            self.copies.insert(key, Arc::new(copy));
+            let known = self.unstored_floors.entry((job.partition, job.changed)).or_default();
+            *known = floor.max(*known);
         }
     }
 

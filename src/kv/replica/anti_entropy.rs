@@ -3,7 +3,7 @@
 use annulus_base::types::{Lsn, PartitionId};
 use annulus_model::causality::{HashBounds, RecordView, Time, record_hash};
 use annulus_storage as storage;
-use annulus_storage::{IngestedTables, ScanLimit, ScanRange, TableDamage, VisitEntry};
+use annulus_storage::{ScanLimit, ScanRange, TableDamage, VisitEntry};
 
 use crate::replica::cell_op::view;
 use crate::replica::key::{is_chunk_key, key_head, skip_chunks, slot_at};
@@ -61,21 +61,6 @@ impl Replica {
             Lsn(0)
         };
         self.hash_page(range, common, is_incremental, visit, |each| self.engine.scan_after(lsn, range, limit, each))
-    }
-
-    /// Like a [`Replica::scan_hashed`] that is not incremental, but may leave out the records that are in `tables`.
-    ///
-    /// # Errors
-    /// Fails on a storage error or an undecodable record.
-    pub(crate) fn scan_hashed_except(
-        &self,
-        tables: &IngestedTables,
-        range: &ScanRange,
-        limit: ScanLimit,
-        common: HashBounds,
-        visit: &mut dyn FnMut(&[u8], &RecordView<'_>, u64),
-    ) -> Result<HashedPage, Failure> {
-        self.hash_page(range, common, false, visit, |each| self.engine.scan_except(tables, range, limit, each))
     }
 
     /// Like [`Replica::scan_hashed`], for the readable records of a range that the `corrupt` tables have lost.

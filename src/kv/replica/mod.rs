@@ -31,8 +31,8 @@ pub(crate) mod expiry;
 mod failure;
 mod flush_db;
 pub(crate) mod gc;
+mod images;
 mod in_place;
-mod ingest;
 mod key;
 mod large;
 mod leader;
@@ -81,6 +81,11 @@ pub(crate) use gc::chunks::SparedSet;
 pub use gc::floors::PurgeFloors;
 pub(crate) use gc::purger::Purger;
 pub(crate) use gc::rounds::{Gc, PurgeStep};
+#[cfg(test)]
+pub(crate) use images::SourcePartition;
+pub(crate) use images::{
+    ImageSource, Installation, InstalledImage, MAX_PIECES_IN_FLIGHT, MovingRange, ReceivedImage, to_failure,
+};
 pub use key::{CellKey, decode_key};
 pub(crate) use key::{cursor_for_key, is_valid_key};
 pub use large::MAX_FULL_SCAN;
@@ -207,6 +212,7 @@ pub struct Replica {
     waiting: BlockedClients,
     changes: Arc<ChangeFeed>,
     absent_watches: absent_watches::AbsentWatches,
+    image_exports: images::ImageExports,
 }
 
 /// The components that a replica depends on.
@@ -264,6 +270,7 @@ impl Replica {
             flushing: parking_lot::Mutex::default(),
             waiting: BlockedClients::default(),
             absent_watches: absent_watches::AbsentWatches::default(),
+            image_exports: images::ImageExports::default(),
         };
         // Compaction keeps all chunks until it is attached. `load_locks` reports an error.
         drop(replica.restore_staged_versions());
@@ -369,6 +376,11 @@ impl Replica {
     #[inline]
     pub(crate) fn large(&self) -> LargeOps<'_> {
         LargeOps::new(self)
+    }
+
+    /// The operations on images of moving partitions.
+    pub(crate) fn images(&self) -> images::Images<'_> {
+        images::Images(self)
     }
 
     /// Returns the registry of clients blocked on a key.

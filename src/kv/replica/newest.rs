@@ -45,6 +45,13 @@ impl NewestDots {
         self.databases.get(usize::from(database.0)).into_iter().for_each(raise);
     }
 
+    /// Raises every bound but that for earlier processes. Call it while the partition's writes stall.
+    pub(super) fn raise_all(&self, time: Time) {
+        for bound in self.databases.iter().chain([&self.keys, &self.txn_log]) {
+            bound.fetch_max(time.0, Ordering::AcqRel);
+        }
+    }
+
     /// The bound for what earlier processes have written.
     pub(super) fn recovered(&self) -> Time {
         Time(self.recovered.load(Ordering::Acquire))

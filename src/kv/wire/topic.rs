@@ -34,6 +34,8 @@ pub const DIAGNOSTICS: u8 = 17;
 pub const CHECK: u8 = 20;
 /// The digests of large collections, for the scrub.
 pub const SCRUB: u8 = 21;
+/// The SSTables of moving partitions.
+pub const IMAGE: u8 = 22;
 
 /// Who may send the requests of a topic.
 #[derive(Clone, Copy, Debug)]
@@ -69,6 +71,7 @@ pub fn describe(topic: u8) -> Option<(Access, &'static str)> {
         WATCH => (Access::Hidden, "request about a watched key"),
         CHECK => (Access::Member, "check request"),
         SCRUB => (Access::Member, "scrub request"),
+        IMAGE => (Access::Member, "image request"),
         DIAGNOSTICS => (Access::Member, "diagnostics request"),
         _ => return None,
     })

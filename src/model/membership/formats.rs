@@ -59,6 +59,9 @@ impl ProtocolLevel {
     /// A member probes its disk for another that compares its own.
     pub const DISK_PROBES: ProtocolLevel = ProtocolLevel(4);
 
+    /// A new replica copies the SSTables of its partitions, and its ledger says when it has finished that.
+    pub const IMAGES: ProtocolLevel = ProtocolLevel(4);
+
     /// The level as gossip and the ledger store it.
     #[must_use]
     pub fn formats(self) -> u64 {

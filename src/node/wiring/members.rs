@@ -85,6 +85,10 @@ impl Members for ClusterMembers {
         topology.member(node).is_some_and(|member| self.gossip.has_state_of(member.id))
     }
 
+    fn is_level_rising(&self) -> bool {
+        self.gossip.member_levels().into_iter().any(|level| level > self.level())
+    }
+
     fn is_connecting_back(&self, node: NodeNumber) -> bool {
         self.peer(node).is_some_and(|peer| peer.is_connecting_back())
     }

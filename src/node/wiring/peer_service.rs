@@ -128,6 +128,10 @@ impl NodeService {
                 Some((node, is_local_dc)) => Box::pin(self.anti_entropy.answer(node, is_local_dc, bytes)).await,
                 None => refused_non_member(),
             }),
+            topic::IMAGE => {
+                let (node, _) = self.member_and_locality(from.node)?;
+                Box::pin(self.anti_entropy.answer_image_request(node, bytes)).await
+            }
             topic::BROADCAST => self.commands.answer_broadcast(bytes),
             topic::LEADER | topic::TXN => Some(self.serve_records(request).await),
             topic::WAKEUP => Box::pin(Wakeups::new(coordinator)?.serve(from.node, bytes)).await,

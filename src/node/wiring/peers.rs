@@ -175,6 +175,7 @@ impl PeerWiring {
             hlc: Arc::clone(&self.hlc),
             replica: Arc::clone(&admin.replica),
             is_suspect: self.was_unclean,
+            has_run_before: self.incarnations.0 > Incarnation(0),
         };
         let repair = RepairServices::open_and_start(&self.env, settings, &admin.runner, deps)?;
         let hints = Arc::clone(&repair.hints);

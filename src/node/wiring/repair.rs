@@ -60,6 +60,8 @@ pub(crate) struct RepairDeps<'a> {
     pub(crate) replica: Arc<Replica>,
     /// Whether hints may have been lost when the previous incarnation ended.
     pub(crate) is_suspect: bool,
+    /// Whether there was one.
+    pub(crate) has_run_before: bool,
 }
 
 impl RepairServices {
@@ -71,7 +73,7 @@ impl RepairServices {
         deps: RepairDeps<'_>,
     ) -> Result<RepairServices, Error> {
         let hints = open_hint_store(env, settings, &deps)?;
-        let RepairDeps { me, current, members, hlc, replica, is_suspect } = deps;
+        let RepairDeps { me, current, members, hlc, replica, is_suspect, has_run_before } = deps;
         let handoff = HintedHandoff::new(HandoffParts {
             me,
             hints: Arc::clone(&hints),
@@ -110,6 +112,7 @@ impl RepairServices {
             move_bandwidth: Arc::clone(&move_bandwidth),
             max_skew: settings.duration("max-clock-skew"),
             is_suspect,
+            has_run_before,
         });
         let range_hashes = HashChecker::new(HashCheckerParts {
             me,

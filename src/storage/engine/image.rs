@@ -21,6 +21,7 @@ use crate::engine::recent::skipped_tables;
 use crate::engine::{Engine, EngineShared};
 use crate::error::Error;
 use crate::image::{Image, ImageError, ImageExport, ImageImport, ImageScope, ShardCopy};
+use crate::saved_hashes::SavedHashes;
 use crate::table::KeyBounds;
 use crate::types::Verdict;
 
@@ -169,7 +170,9 @@ impl EngineShared {
             if let Some(error @ Error::Poisoned { .. }) = self.wal.rejection() {
                 return Err(error);
             }
-            if self.tables.commit_images(images, &self.tables.saved_counts()?.encode_with(&added))? {
+            let counts = self.tables.saved_counts()?.encode_with(&added);
+            let hashes = self.hashes_with_images(images);
+            if self.tables.commit_images(images, &counts, &hashes)? {
                 break flusher;
             }
         };
@@ -186,6 +189,19 @@ impl EngineShared {
         self.update_space_state(&mut flusher);
         self.wakers.get().inspect(|wakes| wakes.compaction.wake());
         Ok(())
+    }
+
+    /// The hashes of the tables once they include `images`. The caller holds the flusher's lock.
+    fn hashes_with_images(&self, images: &[Image]) -> SavedHashes {
+        let mut saved = self.tables.saved_hashes();
+        for (index, summary) in images.iter().flat_map(|image| image.scope.shards().zip(&image.summaries)) {
+            let partition = PartitionId(index as u16);
+            match &summary.hashes {
+                Some(leaves) => saved.partitions.insert(partition, leaves.clone()),
+                None => saved.partitions.remove(&partition),
+            };
+        }
+        saved
     }
 
     /// A full disk or a damaged table fails only the image.

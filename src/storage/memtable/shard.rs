@@ -329,7 +329,7 @@ impl Shard {
         self.add_flushed_counts(counts);
         if let Some(hashes) = &mut self.range_hashes {
             match leaves {
-                Some(leaves) => hashes.restore(leaves),
+                Some(leaves) => hashes.restore_image(&leaves),
                 None => hashes.restart_scan(),
             }
         }

@@ -10,9 +10,10 @@ use annulus_base::types::Lsn;
 use crate::cursor::Cursor as _;
 use crate::error::Error;
 use crate::image::Image;
-use crate::manifest::{ManifestEdit, PlacedTable, counts_path, write_counts};
+use crate::manifest::{ManifestEdit, PlacedTable};
 use crate::range_drop::TableAge;
 use crate::run::{Run, RunCursor};
+use crate::saved_hashes::SavedHashes;
 use crate::table::{Compression, KeyBounds, ReadPattern, RunWriter, Table, set_lsn, table_path};
 use crate::table_set::{LiveManifest, TableSet};
 use crate::types::ScanRange;
@@ -93,14 +94,18 @@ impl TableSet {
         self.shared.commit_if(edit, &is_unchanged).map(drop)
     }
 
-    /// Installs the tables of `images` together with the encoded `counts`, which replace those of the last flush. Returns
+    /// Installs the tables of `images` together with the encoded `counts` and the `hashes`, which replace those of the last flush. Returns
     /// `false`, and changes nothing, if a compaction has just put a table in their way.
-    pub(crate) fn commit_images(&self, images: &mut [Image], counts: &[u8]) -> Result<bool, Error> {
+    pub(crate) fn commit_images(
+        &self,
+        images: &mut [Image],
+        counts: &[u8],
+        hashes: &SavedHashes,
+    ) -> Result<bool, Error> {
         let shared = &*self.shared;
         let number = shared.next_number();
         let remove_counts = || shared.discard(&ManifestEdit { key_counts: Some(number), ..ManifestEdit::default() });
-        let path = counts_path(&shared.context.dir, number);
-        write_counts(&*shared.context.disk, &path, counts).inspect_err(|_| remove_counts())?;
+        shared.write_counts(number, counts, hashes).inspect_err(|_| remove_counts())?;
         let edit =
             ManifestEdit { added: self.place_images(images), key_counts: Some(number), ..ManifestEdit::default() };
         let mut is_abandoned = false;

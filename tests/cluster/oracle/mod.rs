@@ -64,6 +64,14 @@ fn histories_with_uploads_are_those_of_a_single_redis() {
 }
 
 #[test]
+fn moves_with_images_lose_nothing() {
+    use Feature::*;
+    for (seed, pair) in [(3, [Joins, Kills]), (4, [Replacements, Damage])] {
+        Run::start(Mix::focus_on_pair(seed, 3, pair, &[SmallThresholds, Multi, Scripts])).complete();
+    }
+}
+
+#[test]
 fn pairs_of_events_lose_nothing() {
     use Feature::*;
     for (seed, pair) in [(1, [Backups, Kills]), (1, [Restores, Joins]), (2, [Replacements, Damage])] {

@@ -30,6 +30,12 @@ impl SmallThresholds {
         SmallThresholds::draw(&Mix::focus(seed, 3, &[Feature::SmallThresholds]))
     }
 
+    /// Shrinks exactly these.
+    pub(crate) fn of(values: &[(Threshold, usize)]) -> SmallThresholds {
+        values.iter().for_each(|(threshold, value)| threshold.set(*value));
+        SmallThresholds(values.to_vec())
+    }
+
     /// Shrinks a part of them, because a small threshold can keep work from reaching another.
     pub(crate) fn draw(mix: &Mix) -> SmallThresholds {
         let mut rng = Rng(mix.seed ^ 0x0074_6872);
@@ -40,6 +46,8 @@ impl SmallThresholds {
         let mut shrunk = Vec::new();
         for &threshold in THRESHOLDS {
             let is_drawn = rng.below(100) < percent && !(has_many_keys && ROUND_TRIP_THRESHOLDS.contains(&threshold));
+            // Otherwise few seeds would have both a move and images.
+            let is_drawn = is_drawn || percent > 0 && threshold == Threshold::MinImageBytes;
             let value = (threshold.least() * rng.pick(&[1, 1, 2, 4, 16])).min(threshold.production());
             let name = format!("{threshold:?}");
             if is_drawn && chosen.as_ref().is_none_or(|chosen| chosen.split(' ').any(|one| one == name)) {

@@ -9,7 +9,9 @@ use annulus::storage::{Durability, Options};
 use annulus_base::codec::continue_crc64_redis;
 use annulus_env::{Disk, OpenMode};
 use annulus_kv::replica::recount;
+use annulus_kv::thresholds::Threshold;
 
+use crate::oracle::thresholds::SmallThresholds;
 use crate::scenarios::damaged_tables::{KEYS, ONE_REACTOR, SETTINGS, damage_element, damage_middle, element};
 use crate::sim::cluster::{Cluster, Overrides};
 use crate::sim::faults::{Fault, node_name};
@@ -139,9 +141,20 @@ fn stale_chunks_are_outvoted_and_restored() {
     assert_eq!(trio.persistence_field(1, "scrub_passes"), "0");
 }
 
-/// The third node is replaced, and copies the string from the second, which has an outdated chunk.
 #[test]
 fn copy_of_a_wrong_collection_does_not_outvote_the_sound_one() {
+    replace_node_beside_a_wrong_collection();
+}
+
+#[test]
+fn image_with_a_wrong_collection_does_not_outvote_the_sound_one() {
+    let _thresholds = SmallThresholds::of(&[(Threshold::MinImageBytes, 16)]);
+    let mut trio = replace_node_beside_a_wrong_collection();
+    assert!(!trio.ask(2, "INFO").contains("move_ingested_bytes:0\r"));
+}
+
+/// The third node is replaced, and copies the string from the second, which has an outdated chunk.
+fn replace_node_beside_a_wrong_collection() -> Cluster {
     let mut trio = Cluster::with_nodes(3, 6719, ONE_REACTOR);
     trio.write_two_tables(1);
     trio.repair_like_previous_release(1, &["string"], 1);
@@ -171,6 +184,7 @@ fn copy_of_a_wrong_collection_does_not_outvote_the_sound_one() {
     trio.world.advance(20 * SECOND);
     assert!(trio.ask_at(0, "ONE", "GET string") == sound, "the only sound copy was replaced");
     assert!(trio.ask(0, "RING CHECK").contains("\"string\" (database 0)"));
+    trio
 }
 
 /// No replica can supply the lost chunk, but the rest of the string must stay, and so must a quorum.

@@ -6,8 +6,10 @@ use std::time::Duration;
 
 use annulus_base::types::SLOTS;
 use annulus_env::sim::Cached;
+use annulus_kv::thresholds::Threshold;
 use annulus_storage::{ScanLimit, ScanRange};
 
+use crate::oracle::thresholds::SmallThresholds;
 use crate::scenarios::key_locks_cluster::{MS, SECOND, replicas_first};
 use crate::sim::cluster::{Cluster, Overrides, PORT};
 use crate::sim::faults::{Fault, node_name};
@@ -248,6 +250,7 @@ fn queue_uploads(cluster: &mut Cluster, name: &'static str, keys: usize, pause: 
 
 #[test]
 fn uploads_outlive_the_loss_and_the_return_of_their_partitions() {
+    let _thresholds = SmallThresholds::of(&[(Threshold::MinImageBytes, 16)]);
     const KEYS: usize = 12;
     let mut cluster = found(3, 7019);
     queue_uploads(&mut cluster, "lost", KEYS, BACKGROUND_LIMIT);

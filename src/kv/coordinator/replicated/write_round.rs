@@ -460,7 +460,8 @@ impl<'a> WriteRound<'a> {
     }
 
     /// Gives a message that has found no room behind a transfer a new timeout. Once the writes have outlasted
-    /// any timeout, a replica may have been restored from a backup, and have synced, since it acknowledged.
+    /// any timeout, a replica may have been restored from a backup or have installed an image, and have synced, since it
+    /// acknowledged.
     fn follow_transfers(&mut self, completed: &CompletedMessage, flight: &mut InFlight<'_>) {
         let cluster = self.cluster;
         let begun = self.begun;
@@ -474,8 +475,14 @@ impl<'a> WriteRound<'a> {
                 let pace = cluster.members().pace_if_reachable(node);
                 pace.is_some_and(|pace| pace.connected_at <= Some(begun) && pace.silence < MAX_REQUEST_TIMEOUT)
             };
-            for write in self.writes.all.iter_mut().filter(|write| write.is_pending()) {
-                write.quorum.revoke(|node| node != cluster.me() && !has_kept_running(node));
+            let view = cluster.view();
+            let PendingWrites { all, bytes, .. } = &mut self.writes;
+            for write in all.iter_mut().filter(|write| write.is_pending()) {
+                let slot = slot_of(write.database, slice_of(bytes, &write.key));
+                let placement = view.topology.partition(view.topology.layout().partition_of(slot));
+                write
+                    .quorum
+                    .revoke(|node| placement.is_pending(node) || node != cluster.me() && !has_kept_running(node));
             }
         }
     }

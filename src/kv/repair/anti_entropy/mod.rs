@@ -7,19 +7,17 @@
 //! which may have lost hints. Otherwise the member with the lower number starts one daily, and after a cluster recovery.
 //!
 //! A move has three or more syncs for each partition, and each ends with an fsync on both sides. So its queue sets a job
-//! aside for that, and starts the next. A new replica stores most records through the [`Ingester`].
+//! aside for that, and starts the next. A new replica first gets most of a partition from the [`ImageCopier`].
 //!
 //! Invariant: a dirty mark is cleared, and a round advances, only after the partition was compared from start to end
 //! with unchanged replica lists. No partial progress is stored: after a failure the partition restarts, and only
 //! records that are still missing are transferred.
 
 pub(crate) mod coverage;
-mod ingester;
 pub(crate) mod locality;
 mod loss_repair;
 pub(crate) mod message;
 mod missing_collections;
-pub(crate) mod partition_copy;
 pub(crate) mod peer_queue;
 pub(crate) mod range_diff;
 pub(crate) mod service;
@@ -44,11 +42,11 @@ use tokio::time::Instant;
 use crate::hints::{DirtyMark, HintStore};
 use crate::ledger::SuspectData;
 use crate::peer::CallContext;
-use crate::repair::anti_entropy::ingester::Ingester;
 use crate::repair::anti_entropy::loss_repair::LossRepair;
 use crate::repair::anti_entropy::peer_queue::{MOVE_BACKOFF, PeerQueue, SyncReason};
 use crate::repair::anti_entropy::suspect_ranges::SuspectRanges;
 use crate::repair::anti_entropy::sync_job::{SyncContext, SyncJob, SyncProgress};
+use crate::repair::images::{CopyContext, ImageCopier};
 use crate::repair::rate_limit::BandwidthLimiter;
 use crate::repair::rebalance::{RebalanceProgress, Rebalancer};
 use crate::repair::{RepairTransport, ResponseWaker, is_shared};
@@ -59,7 +57,7 @@ const BANDWIDTH_WHILE_BEHIND: u64 = 1 << 20;
 /// Response timeout. The member may read a whole partition for one response.
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// How often the worker checks for work.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How often progress is published while the worker is busy.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(50);
 /// While other partitions are moving, those that were handed over are kept for this long and then dropped together. A
@@ -92,6 +90,35 @@ pub struct AntiEntropyParts {
     pub max_skew: Duration,
     /// Whether to compare all partitions immediately, because the last incarnation did not stop cleanly.
     pub is_suspect: bool,
+    /// Whether an earlier process has used the data.
+    pub has_run_before: bool,
+}
+
+impl AntiEntropyParts {
+    pub(super) fn is_available(&self, node: NodeNumber) -> bool {
+        self.transport.is_reachable(node) && self.transport.has_gossip_from(node)
+    }
+
+    /// The resources for a step that begins now.
+    pub(super) fn sync_context<'a>(
+        &'a self,
+        node: NodeNumber,
+        topology: &Topology,
+        waker: &'a Arc<ResponseWaker>,
+        stats: &'a AntiEntropyStats,
+    ) -> SyncContext<'a> {
+        let now = Instant::now();
+        let time = self.replica.clock().hlc_now();
+        SyncContext {
+            node,
+            replica: &self.replica,
+            transport: &*self.transport,
+            waker,
+            terms: CallContext { epoch: topology.epoch(), time, now, deadline: now + TIMEOUT },
+            max_skew: self.max_skew,
+            stats,
+        }
+    }
 }
 
 /// Anti-entropy counters since the start.
@@ -109,7 +136,7 @@ pub struct AntiEntropyStats {
     pub sent_bytes: AtomicU64,
     /// Bytes read, sent or merged for rebalancing.
     pub moved_bytes: AtomicU64,
-    /// Bytes of copied records that were stored without the WAL.
+    /// Bytes of the images that were installed.
     pub ingested_bytes: AtomicU64,
     /// Sync jobs that failed and must be repeated.
     pub failed: AtomicU64,
@@ -136,7 +163,7 @@ pub struct AntiEntropy {
     /// Additional queues for members in other data centres.
     extra_queues: BTreeMap<(NodeNumber, u8), PeerQueue>,
     rebalancer: Rebalancer,
-    ingester: Ingester,
+    images: ImageCopier,
     /// Partitions that are currently being synced for rebalancing.
     moves_in_progress: BTreeSet<PartitionId>,
     /// Since when there have been partitions that were handed over and are not dropped yet.
@@ -174,7 +201,7 @@ impl AntiEntropy {
         let suspect_ranges = Arc::new(SuspectRanges::new(Arc::clone(&waker)));
         AntiEntropy {
             parts,
-            ingester: Ingester::new(Arc::clone(&stats), Arc::clone(&waker)),
+            images: ImageCopier::new(Arc::clone(&stats), Arc::clone(&waker)),
             stats,
             waker,
             queues,
@@ -259,10 +286,6 @@ impl AntiEntropy {
         is_shared(placement, self.parts.me, node)
     }
 
-    fn is_available(&self, node: NodeNumber) -> bool {
-        self.parts.transport.is_reachable(node) && self.parts.transport.has_gossip_from(node)
-    }
-
     /// Chooses the next partition to sync with `node`, and the reason.
     fn next_partition(
         &self,
@@ -278,9 +301,10 @@ impl AntiEntropy {
             !is_moving(partition) && !queue.backed_off.contains_key(partition) && !queue.is_postponed(*partition, now)
         };
         let is_needed = |partition: &PartitionId| {
-            !self.rebalancer.can_spare(topology.partition(*partition), node, |other| self.is_available(other))
+            !self.rebalancer.can_spare(topology.partition(*partition), node, |other| self.parts.is_available(other))
         };
-        let rebalancer = self.rebalancer.due_with(node).filter(is_ready).find(is_needed);
+        let rebalancer =
+            self.rebalancer.due_with(node).filter(|it| self.images.permits_syncs(*it)).filter(is_ready).find(is_needed);
         if let Some(partition) = rebalancer {
             return Some((partition, SyncReason::Move));
         }
@@ -374,7 +398,7 @@ impl AntiEntropy {
 
     /// Runs one step of each job of a queue, and returns how long the queue will be idle.
     fn step(&mut self, node: NodeNumber, queue: &mut PeerQueue, topology: &Topology, now: Duration) -> Duration {
-        if !self.is_available(node) {
+        if !self.parts.is_available(node) {
             // Let other members supply the moving partitions.
             queue.cancel(|_, reason| matches!(reason, SyncReason::Move));
             return POLL_INTERVAL;
@@ -419,8 +443,6 @@ impl AntiEntropy {
         let Some((mut job, reason)) = queue.job.take() else { return POLL_INTERVAL };
         let limiters = self.limiters(matches!(reason, SyncReason::Move), self.adds_to_backlog(&job));
         let pause = limiters.map(|(limiter, limit)| limiter.delay(limit, now)).max().unwrap_or_default();
-        // The end of the ingest wakes the worker.
-        let pause = if self.ingester.is_full() && job.is_buffering() { POLL_INTERVAL } else { pause };
         if !pause.is_zero() {
             queue.job = Some((job, reason));
             return pause;
@@ -460,17 +482,7 @@ impl AntiEntropy {
     ) -> SyncProgress {
         let is_move = matches!(reason, SyncReason::Move);
         let adds_to_backlog = self.adds_to_backlog(job);
-        let begun = Instant::now();
-        let time = self.parts.replica.clock().hlc_now();
-        let context = SyncContext {
-            node,
-            replica: &self.parts.replica,
-            transport: &*self.parts.transport,
-            waker: &self.waker,
-            terms: CallContext { epoch: topology.epoch(), time, now: begun, deadline: begun + TIMEOUT },
-            max_skew: self.parts.max_skew,
-            stats: &self.stats,
-        };
+        let context = self.parts.sync_context(node, topology, &self.waker, &self.stats);
         let progress = job.work(&context).unwrap_or_else(|failure| {
             tracing::debug!(%failure, arc = job.partition.0, "cannot run anti-entropy for a partition now");
             SyncProgress::Failed
@@ -504,9 +516,9 @@ impl AntiEntropy {
     }
 
     /// Keeps what other jobs need to know of one that has ended.
-    fn record_outcome(&mut self, job: &mut SyncJob, progress: &SyncProgress) {
+    fn record_outcome(&mut self, job: &SyncJob, progress: &SyncProgress) {
         match progress {
-            SyncProgress::Done => self.rebalancer.keep_results(job),
+            SyncProgress::Done => self.rebalancer.keep_floor(job),
             SyncProgress::Refused | SyncProgress::Failed => {
                 AntiEntropyStats::add(&self.stats.failed, 1);
                 self.rebalancer.mark_failed(job.partition);
@@ -570,8 +582,11 @@ impl AntiEntropy {
             let push_only = self.rebalancer.is_outgoing(partition);
             let job = SyncJob::new(&self.parts.replica, partition, changed, push_only);
             let job = match (reason, &queue.range) {
-                (SyncReason::Move, _) if push_only => self.rebalancer.prepare(job, &self.parts.replica),
-                (SyncReason::Move, _) => self.rebalancer.prepare(job.accepting_partial(), &self.parts.replica),
+                (SyncReason::Move, _) => {
+                    let job = if push_only { job } else { job.accepting_partial() };
+                    let floor = self.rebalancer.unstored_floor(partition, changed);
+                    job.for_move(&self.parts.replica, self.images.copied_until(partition), floor)
+                }
                 (SyncReason::DataLoss, _) if topology.partition(partition).is_pending(node) => {
                     job.accepting_partial().pulling_only()
                 }
@@ -598,6 +613,7 @@ impl AntiEntropy {
             replica.set_repair_stalled(false);
             if data_loss.is_some() {
                 self.rebalancer.reset(topology);
+                self.images.reset();
                 replica.reopen_bootstraps();
                 self.extra_queues.values_mut().for_each(|queue| queue.cancel(|_, _| true));
             }
@@ -696,19 +712,17 @@ impl Worker for AntiEntropy {
 
     fn work(&mut self) -> WorkState {
         // Under a newer topology, the same partitions could need another handover.
-        if !self.finish_drop() {
-            return WorkState::Idle(POLL_INTERVAL);
-        }
         let now = self.parts.clock.monotonic();
-        let topology = Arc::clone(&self.parts.topology.borrow());
-        if !self.ingester.permits(&topology) {
+        if !self.finish_drop() || !self.images.finish_install(now) {
             return WorkState::Idle(POLL_INTERVAL);
         }
+        let topology = Arc::clone(&self.parts.topology.borrow());
         self.update_queues(&topology, now);
         self.rebalancer.apply_topology(&topology, |partition| self.parts.replica.has_data(partition).unwrap_or(true));
         self.track_data_loss(&topology, now);
         if now >= self.polled_copies_at + POLL_INTERVAL {
             self.polled_copies_at = now;
+            self.parts.replica.images().close_idle_exports(now);
             for node in self.rebalancer.awaited() {
                 self.rebalancer.set_copied(node, self.parts.transport.copied_partitions(node), &topology);
             }
@@ -716,9 +730,14 @@ impl Worker for AntiEntropy {
                 tracing::debug!(%failure, "cannot store the purge floors of copied partitions now");
             }
         }
+        let context = CopyContext { parts: &self.parts, rebalancer: &self.rebalancer, topology: &topology, now };
+        let pause = self.images.step(&context, &mut self.move_limiter).min(POLL_INTERVAL);
+        if self.images.is_installing() {
+            return WorkState::Idle(POLL_INTERVAL);
+        }
         let mut queues = std::mem::take(&mut self.queues);
         let mut extra_queues = std::mem::take(&mut self.extra_queues);
-        (self.moves_in_progress, self.jobs_in_progress) = (self.ingester.partitions().collect(), BTreeSet::new());
+        (self.moves_in_progress, self.jobs_in_progress) = (BTreeSet::new(), BTreeSet::new());
         let all = queues.iter().map(|(node, queue)| (*node, queue));
         for (node, queue) in all.chain(extra_queues.iter().map(|((node, _), queue)| (*node, queue))) {
             for (partition, is_move) in queue.partitions() {
@@ -728,11 +747,7 @@ impl Worker for AntiEntropy {
         }
         let all = queues.iter_mut().map(|(node, queue)| (*node, queue));
         let all = all.chain(extra_queues.iter_mut().map(|((node, _), queue)| (*node, queue)));
-        let pause = all.map(|(node, queue)| self.step(node, queue, &topology, now)).fold(POLL_INTERVAL, Duration::min);
-        let mut moves: Vec<_> =
-            queues.values_mut().chain(extra_queues.values_mut()).flat_map(PeerQueue::moves_mut).collect();
-        let has_taken_buffers = self.ingester.step(&self.parts, &mut moves, pause.is_zero(), now);
-        let pause = if has_taken_buffers { Duration::ZERO } else { pause };
+        let pause = all.map(|(node, queue)| self.step(node, queue, &topology, now)).fold(pause, Duration::min);
         (self.queues, self.extra_queues) = (queues, extra_queues);
         // Progress need not be published after every step.
         if !pause.is_zero() || now.saturating_sub(self.published_at) >= PUBLISH_INTERVAL {

@@ -36,7 +36,7 @@ pub(crate) struct Postponed {
 /// The anti-entropy state for one member.
 pub(crate) struct PeerQueue {
     pub(crate) job: Option<(SyncJob, SyncReason)>,
-    /// Earlier jobs of moves, which only wait for an ingest or for fsyncs. They do not count yet.
+    /// Earlier jobs of moves, which only wait for fsyncs. They do not count yet.
     pub(crate) ending: Vec<SyncJob>,
     /// When those are checked next.
     pub(crate) ending_at: Duration,
@@ -129,12 +129,6 @@ impl PeerQueue {
     pub(crate) fn partitions(&self) -> impl Iterator<Item = (PartitionId, bool)> + '_ {
         let current = self.job.iter().map(|(job, reason)| (job.partition, matches!(reason, SyncReason::Move)));
         current.chain(self.ending.iter().map(|job| (job.partition, true)))
-    }
-
-    /// Returns its jobs that sync for a move.
-    pub(crate) fn moves_mut(&mut self) -> impl Iterator<Item = &mut SyncJob> {
-        let current = self.job.iter_mut().filter(|(_, reason)| matches!(reason, SyncReason::Move));
-        current.map(|(job, _)| job).chain(&mut self.ending)
     }
 
     /// Whether the next job may start while this one waits.

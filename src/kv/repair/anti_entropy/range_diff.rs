@@ -131,11 +131,6 @@ impl RangeDiff {
         unknown.map(|index| self.key(index)).filter(|key| is_covered(key)).map(<[u8]>::to_vec).collect()
     }
 
-    /// Returns the hashes of the local records that the responder has too.
-    pub(crate) fn matched<'a>(&'a self, answer: &'a DiffResponse<'_>) -> impl Iterator<Item = u64> {
-        (0..self.hashes.len()).filter(|index| !answer.is_unknown(*index)).map(|index| self.hashes[index])
-    }
-
     /// Repeats the current range with `floor` if that is higher, and returns whether it is.
     pub(crate) fn raise_floor(&mut self, floor: Time) -> bool {
         let is_higher = floor > self.common.floor;

@@ -82,7 +82,11 @@ impl AntiEntropyService {
                 {
                     return refused(RefusalReason::Busy, "hints are still pending");
                 }
-                return self.run_in_background(move |replica| run_purge_step(replica, node, &purge)).await;
+                return self
+                    .run_in_background(topic::ANTI_ENTROPY, Priority::Low, move |replica| {
+                        run_purge_step(replica, node, &purge)
+                    })
+                    .await;
             }
             Some(RepairRequest::Hashes(HashRequest::Partitions(sum, of)))
                 if of.iter().all(|partition| partition.0 < partitions) =>
@@ -113,7 +117,7 @@ impl AntiEntropyService {
             _ => 1,
         };
         let limits = response_limits(request.hashes.len(), is_local_dc, bandwidth);
-        self.run_in_background(move |replica| {
+        self.run_in_background(topic::ANTI_ENTROPY, Priority::Low, move |replica| {
             let was_quarantined = replica.is_quarantined(request.partition);
             let (mut answer, mut flags) = respond_despite_damage(replica, &request, limits)?;
             if was_quarantined || replica.is_quarantined(request.partition) {
@@ -127,17 +131,19 @@ impl AntiEntropyService {
         .await
     }
 
-    /// Runs `make` on a low-priority thread that no client waits for, and returns its response.
-    async fn run_in_background(
+    /// Runs `make` on a thread that no client waits for, and returns its response.
+    pub(in crate::repair) async fn run_in_background(
         &self,
+        topic: u8,
+        priority: Priority,
         make: impl FnOnce(&Replica) -> Result<Vec<u8>, Failure> + Send + 'static,
     ) -> PeerMessage {
         let (sender, receiver) = oneshot::channel();
         let replica = Arc::clone(&self.replica);
         let job = Box::new(move || drop(sender.send(make(&replica))));
-        let queued = self.pool.run_apart("compare", Priority::Low, job);
+        let queued = self.pool.run_apart("compare", priority, job);
         match (queued, receiver.await) {
-            (Ok(()), Ok(Ok(bytes))) => PeerMessage::cold_answer_from(topic::ANTI_ENTROPY, bytes),
+            (Ok(()), Ok(Ok(bytes))) => PeerMessage::cold_answer_from(topic, bytes),
             (Ok(()), Ok(Err(failure))) => refused(RefusalReason::Failed, &failure.to_string()),
             // The node is shutting down, or no thread is available.
             _ => refused(RefusalReason::Busy, ""),

@@ -3,16 +3,16 @@
 //! ```text
 //! scan    hash local records until there are enough for a request
 //! await   the member returns the records that match none of the hashes
-//! merge   merge those records locally, or buffer them for an ingest; small collections come with their elements
+//! merge   merge those records locally; small collections come with their elements
 //! fetch   wait for a catch-up of each larger collection that is missing, and merge its record again
 //! send    send the records that the member is missing; then go on to the next range
-//! commit  wait until the local records are ingested and on disk
+//! commit  wait until the local records are on disk
 //! close   the member confirms that it has everything on disk
 //! ```
 //!
 //! An *incremental* job leaves out the records up to the purge floor, which a purge round has found on all replicas. It
-//! compares everything as soon as either side is not sure to have them still. A new replica is sure once it has a
-//! [`PartitionCopy`].
+//! compares everything as soon as either side is not sure to have them still. A new replica is sure once it has
+//! installed an [image](crate::repair::images).
 //!
 //! If the local replica may have gaps, or may have been restored with records that others have deleted and purged, this
 //! node defers to each complete member: a local version up to that member's fence that the member does not know is
@@ -27,7 +27,6 @@
 //! that are fenced, or have an old ballot or a missing base.
 
 mod commit;
-mod ingest;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,11 +40,9 @@ use crate::peer::CallContext;
 use crate::repair::anti_entropy::coverage::PeerCopy;
 use crate::repair::anti_entropy::message::{self, DiffRecord, RepairRequest};
 use crate::repair::anti_entropy::missing_collections::{MissingCollection, MissingCollections};
-use crate::repair::anti_entropy::partition_copy::{CopyRecorder, PartitionCopy};
 use crate::repair::anti_entropy::range_diff::RangeDiff;
 use crate::repair::anti_entropy::service::MAX_SCANNED_BYTES;
 use crate::repair::anti_entropy::sync_job::commit::CommitState;
-use crate::repair::anti_entropy::sync_job::ingest::JobIngest;
 use crate::repair::pending_requests::{PendingRequests, ResponseWaker};
 use crate::repair::{AntiEntropyStats, RepairTransport};
 use crate::replica::{
@@ -56,8 +53,6 @@ use crate::wire::{
     self, Frame, ITEMS_LIMIT, MessageBuilder, MessageKind, PeerMessage, PeerResponse, RefusalReason, WriteAnswer,
     WriteItem, topic,
 };
-
-pub(crate) use crate::repair::anti_entropy::sync_job::ingest::IngestShare;
 
 /// How much one step reads or merges.
 const STEP_LIMIT: ScanLimit = ScanLimit { entries: 4096, bytes: 256 << 10 };
@@ -122,12 +117,8 @@ pub(crate) struct SyncJob {
     has_gaps: bool,
     /// In a move, the floor that the caller has to store once the job has succeeded.
     move_floor: Option<Time>,
-    /// What an earlier job has copied into those gaps.
-    copy: Option<Arc<PartitionCopy>>,
-    /// Without that, what this job copies.
-    recorder: Option<CopyRecorder>,
-    /// Present if the job makes the first copy of a pending replica.
-    ingest: Option<JobIngest>,
+    /// The time up to which an image has filled those gaps.
+    copied_until: Time,
     has_refused: bool,
     /// Whether the member could not store a record.
     has_peer_failed: bool,
@@ -215,9 +206,7 @@ impl SyncJob {
             pull_only: false,
             has_gaps,
             move_floor: None,
-            copy: None,
-            recorder: None,
-            ingest: None,
+            copied_until: Time::ZERO,
             has_refused: false,
             has_peer_failed: false,
             missing: MissingCollections::default(),
@@ -256,18 +245,12 @@ impl SyncJob {
         self
     }
 
-    /// Like [`SyncJob::incremental`], for a move. A new replica relies on the `copy` of an earlier job, or makes one.
-    /// `floor` is that job's [`SyncJob::floor_to_store`], unless it is stored by now.
-    pub(crate) fn for_move(mut self, replica: &Replica, copy: Option<Arc<PartitionCopy>>, floor: Time) -> Self {
+    /// Like [`SyncJob::incremental`], for a move. An image has brought every write up to `copied_until`. `floor` is the
+    /// [`SyncJob::floor_to_store`] of an earlier job, unless it is stored by now.
+    pub(crate) fn for_move(mut self, replica: &Replica, copied_until: Time, floor: Time) -> Self {
         self.move_floor = Some(Time::ZERO);
+        self.copied_until = copied_until;
         self.diff.raise_floor(floor);
-        if self.has_gaps && copy.is_none() && replica.is_pending(self.partition) {
-            self.ingest = Some(JobIngest::new(self.partition));
-        }
-        if self.has_gaps {
-            self.recorder = copy.is_none().then(CopyRecorder::new);
-            self.copy = copy;
-        }
         self.incremental(replica)
     }
 
@@ -276,18 +259,10 @@ impl SyncJob {
         self.move_floor.filter(|floor| *floor > Time::ZERO)
     }
 
-    /// Takes the copy that the job has made. Call it only if the job has succeeded.
-    pub(crate) fn take_copy(&mut self) -> Option<PartitionCopy> {
-        let is_complete = !self.peer.is_quarantined && !self.peer.is_partial();
-        let recorder = self.recorder.take().filter(|recorder| recorder.is_useful() && is_complete)?;
-        let (tables, newest) = self.ingest.take().map(|ingest| (ingest.tables, ingest.newest)).unwrap_or_default();
-        Some(recorder.finish(tables, newest))
-    }
-
     fn is_complete_until(&self, replica: &Replica, floor: Time) -> bool {
-        match &self.copy {
-            Some(copy) => copy.is_complete_until(floor),
-            None => !self.has_gaps && replica.is_complete_until(self.partition, floor),
+        match self.has_gaps {
+            true => floor > Time::ZERO && self.copied_until >= floor,
+            false => replica.is_complete_until(self.partition, floor),
         }
     }
 
@@ -305,7 +280,7 @@ impl SyncJob {
         !self.push_only && matches!(&self.step, SyncStep::Merge(merging) if merging.count > 0)
     }
 
-    /// Whether everything is transferred, and only an ingest and the fsyncs of the two sides remain.
+    /// Whether everything is transferred, and only the fsyncs of the two sides remain.
     pub(crate) fn is_ending(&self) -> bool {
         matches!(self.step, SyncStep::Commit(_) | SyncStep::Close)
     }
@@ -323,9 +298,6 @@ impl SyncJob {
         blockers.retain(|locks| !locks.released.is_cancelled());
         if !blockers.is_empty() {
             return Ok(SyncProgress::Later(LOCK_POLL));
-        }
-        if let Some(progress) = self.merge_left(context)? {
-            return Ok(progress);
         }
         match std::mem::replace(&mut self.step, SyncStep::Scan) {
             SyncStep::Scan => self.scan(context),
@@ -345,26 +317,12 @@ impl SyncJob {
         let mut bytes = 0;
         let common = diff.common();
         let is_incremental = diff.is_incremental();
-        let copy = if is_incremental { self.copy.as_deref() } else { None };
-        let may_skip = is_incremental && copy.is_none();
-        let mut has_uncopied = false;
         let visit = &mut |key: &[u8], record: &RecordView<'_>, hash: u64| {
-            let copy = if record.newest_time() <= common.floor { copy } else { None };
-            match copy {
-                Some(copy) => has_uncopied |= !copy.contains(hash),
-                None => diff.add(key, hash),
-            }
+            diff.add(key, hash);
             bytes += key.len() + record.versions().map(|version| version.payload.len()).sum::<usize>();
         };
-        let page = match copy.and_then(|copy| copy.tables_until(common.floor)) {
-            Some(tables) => context.replica.scan_hashed_except(tables, &range, limit, common, visit)?,
-            None => context.replica.scan_hashed(&range, limit, common, may_skip, visit)?,
-        };
-        if has_uncopied {
-            diff.set_incremental(false);
-        } else {
-            diff.scanned_to(page.next);
-        }
+        let page = context.replica.scan_hashed(&range, limit, common, is_incremental, visit)?;
+        diff.scanned_to(page.next);
         Ok(SyncProgress::Busy(bytes + page.skipped_bytes))
     }
 
@@ -411,13 +369,6 @@ impl SyncJob {
                 }
                 if self.diff.raise_floor(answer.floor) {
                     return Ok(SyncProgress::Busy(0));
-                }
-                self.recorder.take_if(|recorder| {
-                    recorder.add_response(answer.fence, self.diff.matched(&answer));
-                    !recorder.is_useful()
-                });
-                if let Some(ingest) = &mut self.ingest {
-                    ingest.on_response(bytes.len(), answer.fence);
                 }
                 let floor = answer.floor;
                 let fence = answer.fence;
@@ -479,7 +430,7 @@ impl SyncJob {
                 }
                 let received = Received { cell: &cell, record, fence: answer.fence, attempts: 0 };
                 let merged = loop {
-                    match self.merge_or_buffer(&received, &fetched, context)? {
+                    match self.merge_received(&received, &fetched, context)? {
                         MergeResult::Cold => fetched = fetch(context.replica, &cell, records.clone())?,
                         merged => break merged,
                     }
@@ -489,9 +440,6 @@ impl SyncJob {
                     break;
                 }
                 self.on_merged(&received, merged, &mut merging.to_send, context)?;
-                if let Some(recorder) = &mut self.recorder {
-                    recorder.add_record(&cell, &record, self.diff.common());
-                }
                 bytes += remote.record.len();
                 merging.merged += 1;
                 AntiEntropyStats::add(&context.stats.received, usize::from(!self.push_only));
@@ -534,21 +482,6 @@ impl SyncJob {
         }
         self.step = self.after_merge(sending);
         Ok(progress)
-    }
-
-    fn merge_or_buffer(
-        &mut self,
-        received: &Received<'_>,
-        fetched: &[Fetched],
-        context: &SyncContext<'_>,
-    ) -> Result<MergeResult, Failure> {
-        let replica = context.replica;
-        let floor = self.diff.common().floor;
-        let Received { cell, record, fence, .. } = received;
-        match self.ingest.as_mut().and_then(|ingest| ingest.buffer_for(replica, received, floor)) {
-            Some(buffer) => replica.merge_or_buffer(cell, record, context.node, *fence, fetched, buffer),
-            None => self.merge_received(received, fetched, context),
-        }
     }
 
     fn merge_received(

@@ -132,6 +132,7 @@ impl TestMember {
             move_bandwidth: Arc::default(),
             max_skew: Duration::from_secs(1),
             is_suspect,
+            has_run_before: false,
         })
     }
 

@@ -127,10 +127,10 @@ impl CopyTest {
     }
 
     /// Sets the floors of the source and of the other replica, copies the partition, and syncs it with the other replica.
-    /// `meanwhile` runs when the record has arrived, before the copy ends.
+    /// The first sync stands in for an image. `meanwhile` runs when the record has arrived, before the copy ends.
     fn copy_and_sync(&self, floors_ms: [u64; 2], meanwhile: impl Fn()) {
         let CopyTest { topology, new, source, other } = self;
-        let mut first = new_job(new, topology).for_move(&new.replica, None, Time::ZERO);
+        let mut first = new_job(new, topology).for_move(&new.replica, Time::ZERO, Time::ZERO);
         for (member, ms) in [source, other].into_iter().zip(floors_ms) {
             member.replica.purge_step(PurgeStep::Floor, AWAY, Time::from_ms(ms), &[first.partition]).unwrap();
         }
@@ -139,7 +139,7 @@ impl CopyTest {
         run(&mut first, [new, source], topology, || false);
         let floor = first.floor_to_store().unwrap();
         assert_eq!(new.replica.gc().fence(first.partition), floor);
-        let mut second = new_job(new, topology).for_move(&new.replica, first.take_copy().map(Arc::new), floor);
+        let mut second = new_job(new, topology).for_move(&new.replica, floor, floor);
         run(&mut second, [new, other], topology, || false);
     }
 }
@@ -147,16 +147,11 @@ impl CopyTest {
 /// Only the other replica has the second key. The test can thus tell whether its records were left out.
 #[test]
 fn new_replica_skips_records_only_up_to_the_fence_of_its_source() {
-    for (floors_ms, is_quarantined, is_skipped) in
-        [([10, 10], false, true), ([8, 10], false, false), ([10, 10], true, false)]
-    {
+    for (floors_ms, is_skipped) in [([10, 10], true), ([8, 10], false)] {
         let test = CopyTest::new();
         test.other.put("{k}second", 5);
-        let quarantined =
-            if is_quarantined { test.source.replica.all_partitions().into_iter().collect() } else { Vec::new() };
-        test.source.replica.set_quarantined(quarantined);
         test.copy_and_sync(floors_ms, || ());
-        assert_eq!(test.new.has("{k}second"), !is_skipped, "{floors_ms:?} {is_quarantined}");
+        assert_eq!(test.new.has("{k}second"), !is_skipped, "{floors_ms:?}");
     }
 }
 
@@ -171,17 +166,6 @@ fn replica_rejects_a_purged_value_while_it_defers_to_another() {
         let merged = test.new.replica.merge_record(&cell, &purged.view(), origin, &[]);
         assert!(matches!(merged, Ok(MergeResult::Fenced(_))));
     });
-}
-
-#[test]
-fn stale_value_that_arrives_during_a_copy_is_removed() {
-    let test = CopyTest::new();
-    test.copy_and_sync([10, 10], || {
-        // The new replica has only its source's floor as a fence, and the source's own fence may be later.
-        test.new.replica.gc().floors.reset(test.new.replica.partition_of(Database(0), KEY.as_bytes()));
-        test.new.put("{k}purged", 5);
-    });
-    assert_eq!([KEY, "{k}purged"].map(|key| [test.new.has(key), test.other.has(key)]), [[true; 2], [false; 2]]);
 }
 
 #[test]

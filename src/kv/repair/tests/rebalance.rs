@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use annulus_base::types::{Database, Epoch, NodeNumber, PartitionId};
+use annulus_base::types::{Database, NodeNumber, PartitionId};
 use annulus_env::worker::{WorkState, Worker as _};
-use annulus_model::causality::{Actor, Ballot, Context, Derivation, Dot, RecordView, Time, Version, overwrite};
+use annulus_model::causality::Time;
 use annulus_model::ring::{Candidate, MoveId, Topology, TopologyChange};
 use annulus_storage::Durability;
 use tokio::sync::watch;
@@ -81,6 +81,7 @@ fn worker_following(topology: watch::Receiver<Arc<Topology>>, [one, two, new]: [
         move_bandwidth: Arc::default(),
         max_skew: Duration::from_secs(1),
         is_suspect: false,
+        has_run_before: false,
     })
 }
 
@@ -147,8 +148,6 @@ fn quarantined_member_does_not_count_towards_filling() {
     assert!(filled_after(30) > 0);
 }
 
-const INGESTED_VALUE_BYTES: usize = 200 << 10;
-
 /// Two sources with the same keys, each in a moving partition of its own, and the new node.
 struct Join {
     topology: watch::Sender<Arc<Topology>>,
@@ -176,40 +175,6 @@ impl Join {
         let (topology, receiver) = watch::channel(topology);
         let worker = worker_following(receiver, members.each_ref());
         Join { topology, members, keys, worker }
-    }
-
-    /// A join whose new node is pending, and has buffered its keys for an ingest that cannot run yet.
-    fn before_ingest() -> Join {
-        let mut join = Join::with_topology(joining(), NodeNumber(4), 30, Durability::None);
-        for member in &join.members[..2] {
-            join.keys.values().for_each(|key| member.put_value(key, &vec![1; INGESTED_VALUE_BYTES], 6));
-        }
-        join.new_replica().adopt_replica_lists(&join.topology.borrow()).unwrap();
-        join.run_without_new_pool(5000);
-        assert_eq!(join.worker.stats().received.load(Ordering::Relaxed), 30);
-        join
-    }
-
-    fn run_without_new_pool(&mut self, ms: usize) {
-        for _ in 0..ms {
-            self.worker.work();
-            self.members[..2].iter().for_each(|member| _ = member.machine.pool.run_until_idle());
-            self.members.iter().for_each(|member| member.machine.clock.advance(Duration::from_millis(1)));
-        }
-    }
-
-    /// The number of versions of `key` on the new node.
-    fn versions(&self, key: &str) -> usize {
-        let cell = Replica::cell(Database(0), key.as_bytes());
-        let mut count = 0;
-        let fetched = self.new_replica().fetch(vec![cell.clone()]).unwrap();
-        let visit = &mut |record: &RecordView<'_>| count = record.versions().count();
-        assert!(matches!(self.new_replica().read_record(&cell, &fetched, visit), Ok(ReadResult::Done(_))));
-        count
-    }
-
-    fn filled_keys(&self) -> usize {
-        self.worker.stats().moves.lock().filled.iter().filter(|(_, it)| self.keys.contains_key(it)).count()
     }
 
     fn cancel_moves(&self) {
@@ -303,48 +268,4 @@ fn loss_of_data_cancels_the_concurrent_syncs_with_another_data_centre() {
     println!("{undisturbed} syncs complete, and {after_loss} after a loss of data");
     // One on each of the eight queues for each of the two sources.
     assert_eq!((undisturbed, after_loss), (16, 0));
-}
-
-#[test]
-fn copy_counts_only_after_its_ingest_and_is_merged_with_writes_meanwhile() {
-    let mut join = Join::before_ingest();
-    assert_eq!((join.filled_keys(), join.new_replica().count(Database(0))), (0, 0));
-    let written = join.keys.values().next().unwrap().clone();
-    join.members[2].put_version(&written, b"concurrent", Dot::new(Actor::from_bits(8), Time::from_ms(7)));
-    let is_filled = (0..50_000).any(|_| {
-        join.step();
-        join.filled_keys() == 30
-    });
-    assert!(is_filled, "{} partitions", join.filled_keys());
-    for key in join.keys.values() {
-        assert_eq!(join.versions(key), 1 + usize::from(*key == written), "{key}");
-    }
-    let ingested = join.worker.stats().ingested_bytes.load(Ordering::Relaxed) as usize;
-    let logged = join.new_replica().visible_lsn().0 as usize;
-    assert_eq!([ingested, logged].map(|bytes| bytes / INGESTED_VALUE_BYTES), [29, 1]);
-    assert_eq!(join.new_replica().count(Database(0)), 30);
-}
-
-#[test]
-fn records_that_are_ingested_for_a_cancelled_move_are_handed_over() {
-    let mut join = Join::before_ingest();
-    join.cancel_moves();
-    join.run_without_new_pool(100);
-    (0..2000).for_each(|_| join.step());
-    assert_eq!(join.worker.stats().moves.lock().to_hand_over, 30);
-}
-
-#[test]
-fn only_results_of_old_ballots_are_ingested() {
-    let join = Join::before_ingest();
-    let (partition, key) = join.keys.first_key_value().unwrap();
-    let promised = join.new_replica().leadership().promised(*partition).unwrap();
-    let dot = |ms| Dot::new(Actor::from_bits(7), Time::from_ms(ms));
-    let can_ingest = |ballot| {
-        let derivation = Some(Derivation { base: dot(1), ballot });
-        let version = Version { dot: dot(2), payload: b"1", derivation, ..Version::default() };
-        let record = overwrite(&RecordView::default(), &Context::new(), Time::ZERO, version).unwrap().to_record();
-        join.new_replica().can_ingest(&Replica::cell(Database(0), key.as_bytes()), &record.view())
-    };
-    assert_eq!([Ballot::initial(Epoch(1)).unwrap(), promised].map(can_ingest), [true, false]);
 }

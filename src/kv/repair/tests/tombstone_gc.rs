@@ -193,6 +193,7 @@ fn sync_for_dropped_hints_ends_although_a_fence_rejects_a_write() {
         move_bandwidth: Arc::default(),
         max_skew: Duration::from_secs(1),
         is_suspect: false,
+        has_run_before: false,
     });
     for _ in 0..30_000 {
         anti_entropy.work();

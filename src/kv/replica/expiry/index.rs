@@ -40,6 +40,9 @@ const CHANGES_PER_SAVE: u64 = 1024;
 /// The time at which a partition with damaged records is scanned: none, until the damage is repaired.
 pub(super) const AFTER_REPAIR: Duration = Duration::MAX;
 
+/// The same for a partition whose records are being replaced.
+const AFTER_INSTALL: Duration = Duration::from_secs(u64::MAX);
+
 /// The engine key of the progress.
 pub(in crate::replica) const PROGRESS_KEY: [u8; 3] = {
     let [high, low] = (SLOTS + 255).to_be_bytes();
@@ -181,7 +184,10 @@ impl Replica {
         let skipped_tables = self.engine.skipped_due_tables();
         if std::mem::replace(&mut progress.skipped_tables, skipped_tables) != skipped_tables {
             tracing::warn!("a part of the expiry index cannot be read; the index is rebuilt");
-            progress.unindexed = self.all_unindexed();
+            progress.unindexed.retain(|_, from| *from == AFTER_INSTALL);
+            for (partition, from) in self.all_unindexed() {
+                progress.unindexed.entry(partition).or_insert(from);
+            }
             progress.scan = None;
             progress.stored_at = None;
             self.expiry.index.publish(progress);
@@ -197,6 +203,30 @@ impl Replica {
         drop(progress);
         self.store_index_progress(cursor_ms);
         self.is_index_progress_stored()
+    }
+
+    /// Runs `install`, which replaces the records of `partitions` without adding their entries, and has those scanned afterwards.
+    /// It must fsync the WAL before it does.
+    ///
+    /// # Errors
+    /// Fails without running it if a restart would not scan them too.
+    pub(in crate::replica) fn reindex_around<T>(
+        &self,
+        partitions: &[PartitionId],
+        install: impl FnOnce() -> T,
+    ) -> Result<T, Failure> {
+        let scan_from = |from: Duration| {
+            let mut progress = self.expiry.index.progress.lock();
+            progress.unindexed.extend(partitions.iter().map(|partition| (*partition, from)));
+            progress.scan.take_if(|scan| partitions.contains(&scan.partition));
+            progress.stored_at = None;
+            self.expiry.index.publish(&progress);
+            progress.stored_ms
+        };
+        self.store_index_progress(scan_from(AFTER_INSTALL));
+        let installed = self.is_index_progress_stored().then(install);
+        scan_from(Duration::ZERO);
+        installed.ok_or(Failure::Busy { waited_ms: 0 })
     }
 
     fn is_index_progress_stored(&self) -> bool {

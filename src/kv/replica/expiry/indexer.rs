@@ -1,6 +1,6 @@
 //! Keeps the [index](crate::replica::expiry::index) complete and small, while the timer has nothing else to do.
 //!
-//! It *scans* the partitions whose keys may have no entries: those written by earlier releases, salvaged ones, and all after
+//! It *scans* the partitions whose keys may have no entries: those written by earlier releases, salvaged or copied ones, and all after
 //! damage to the index. A partition with damaged records is scanned again after their repair, which also removes the flushed ones.
 //!
 //! It *prunes* the index if that has far more entries than the store has keys. A key that is deleted, evicted, flushed or

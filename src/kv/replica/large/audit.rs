@@ -161,6 +161,17 @@ impl CollectionAudit {
         self.versions.iter().map(|version| version.as_ref().map(|version| version.chunk_set)).collect()
     }
 
+    /// When this replica began to store each collection. A chunk set from an image has the earlier number of its source. Call it before
+    /// the first step.
+    pub(crate) fn begun_times(&self, replica: &Replica) -> Vec<Option<u64>> {
+        let facts = replica.ledger.facts();
+        let begun = |version: &AuditedVersion| {
+            let copied_at = facts.copied_at.get(&replica.partition_of_cell(&version.cell));
+            version.chunk_set.max(copied_at.map_or(0, |time| time.0))
+        };
+        self.versions.iter().map(|version| version.as_ref().map(begun)).collect()
+    }
+
     /// The result for each collection, once all are read.
     pub(crate) fn results(&self) -> Option<&[AuditResult]> {
         (self.results.len() == self.versions.len()).then_some(&self.results[..])

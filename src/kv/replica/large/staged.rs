@@ -115,6 +115,11 @@ impl StagedVersions {
         })
     }
 
+    /// Whether there is a version whose engine key `is_selected`.
+    pub(in crate::replica) fn has_any_of(&self, is_selected: impl Fn(&[u8]) -> bool) -> bool {
+        !self.matching(|id| is_selected(&id.cell)).is_empty()
+    }
+
     /// The header of the version `dot` of `cell`, if that is staged.
     pub(super) fn header(&self, cell: &[u8], dot: Dot) -> Option<Vec<u8>> {
         let versions = self.matching(|id| id.dot == dot && id.cell == cell);

@@ -80,6 +80,11 @@ impl Uploads {
         })
     }
 
+    /// Whether an upload is in use whose engine key `is_selected`.
+    pub(in crate::replica) fn has_any(&self, is_selected: impl Fn(&[u8]) -> bool) -> bool {
+        self.by_number.lock().values().filter_map(Weak::upgrade).any(|upload| is_selected(&upload.cell))
+    }
+
     /// Returns the upload with this number, unless it has been dropped or has lost chunks.
     pub(in crate::replica) fn get(&self, number: u64) -> Option<Arc<Upload>> {
         let upload = self.by_number.lock().get(&number)?.upgrade();

@@ -255,6 +255,13 @@ impl Leadership {
     }
 }
 
+impl PartitionState {
+    /// Has the ballots of all incoming versions checked, because an image has brought those of one source.
+    pub(super) fn end_bootstrap(&self) {
+        self.bootstrap_source.store(BOOTSTRAP_DONE, Ordering::Release);
+    }
+}
+
 impl Replica {
     /// Promises a ballot above any that this node can have promised before it lost data, which forces every leader to
     /// obtain a new promise from it for the selected partitions, unless they are intact. Blocks on disk.

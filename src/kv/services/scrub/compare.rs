@@ -54,6 +54,8 @@ enum AuditResponse {
 struct Audited {
     /// The versions that this node has opened.
     opened: Vec<Option<AuditedDot>>,
+    /// Their chunk sets.
+    chunk_sets: Vec<Option<u64>>,
     own: Vec<Finding>,
     /// Those of the replicas that have answered to the end.
     others: Vec<Vec<Finding>>,
@@ -72,10 +74,10 @@ impl Audited {
     }
 }
 
-/// Pairs a replica's results with its chunk sets, as far as it has reported them.
-fn findings(results: &[AuditResult], chunk_sets: &[Option<u64>]) -> Vec<Finding> {
-    let chunk_sets = chunk_sets.iter().copied().chain(std::iter::repeat(None));
-    results.iter().zip(chunk_sets).map(|(result, chunk_set)| Finding { result: *result, chunk_set }).collect()
+/// Pairs a replica's results with the times at which it began its chunk sets, as far as it has reported them.
+fn findings(results: &[AuditResult], begun: &[Option<u64>]) -> Vec<Finding> {
+    let begun = begun.iter().copied().chain(std::iter::repeat(None));
+    results.iter().zip(begun).map(|(result, begun)| Finding { result: *result, begun }).collect()
 }
 
 impl Scrub<'_> {
@@ -90,7 +92,7 @@ impl Scrub<'_> {
             is_answered = audited.others.len() + 1 == replicas;
             let mut undecided = Vec::new();
             for (index, cell) in cells.into_iter().enumerate() {
-                let Some(chunk_set) = audited.own[index].chunk_set else { continue };
+                let Some(chunk_set) = audited.chunk_sets[index] else { continue };
                 let verdict =
                     judge(audited.own[index], &audited.others_of(index), replicas, asked.len() == others.len());
                 let is_repairable = match verdict {
@@ -154,6 +156,7 @@ impl Scrub<'_> {
         let own_cells = cells.to_vec();
         let mut audit = scrubber.at_low_priority(move |replica| replica.large().open_audit(&own_cells)).await?;
         let chunk_sets = audit.chunk_sets();
+        let begun = audit.begun_times(&scrubber.replica);
         let opened = audit.versions();
         let mut versions = opened.clone();
         let mut reading = Vec::new();
@@ -176,7 +179,7 @@ impl Scrub<'_> {
             if let Some(own) = audit.results()
                 && reading.is_empty()
             {
-                return Ok(Audited { opened, own: findings(own, &chunk_sets), others });
+                return Ok(Audited { opened, chunk_sets, own: findings(own, &begun), others });
             }
             let goal = goal.clone();
             let step = scrubber.at_low_priority(move |replica| (audit.step(replica, &goal), audit));
@@ -238,7 +241,7 @@ fn answer(replica: &Replica, from: NodeId, request: AuditRequest, level: Protoco
         AuditRequest::Open { id, cells } => {
             let audit = replica.large().open_audit(&cells);
             let response = if level >= ProtocolLevel::AUDITED_CHUNK_SETS {
-                AuditResponse::OpenedChunkSets(audit.versions(), audit.chunk_sets())
+                AuditResponse::OpenedChunkSets(audit.versions(), audit.begun_times(replica))
             } else {
                 AuditResponse::Opened(audit.versions())
             };

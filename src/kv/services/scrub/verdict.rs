@@ -16,8 +16,8 @@ const ORIGINAL_MARGIN_MS: u64 = 2000;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Finding {
     pub(super) result: AuditResult,
-    /// `None` if it has not reported any, and so may be a copy.
-    pub(super) chunk_set: Option<u64>,
+    /// When it began its chunk set. `None` if it has not reported that, and so may be a copy.
+    pub(super) begun: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,15 +48,15 @@ pub(super) fn judge(own: Finding, others: &[Finding], replicas: usize, is_final:
         }
     };
     let of_same_version = |finding: &Finding| match finding.result {
-        AuditResult::Digest { version: theirs, digest } if theirs == version => Some((digest, finding.chunk_set)),
+        AuditResult::Digest { version: theirs, digest } if theirs == version => Some((digest, finding.begun)),
         _ => None,
     };
     let all: Vec<(u64, Option<u64>)> = others.iter().chain([&own]).filter_map(of_same_version).collect();
-    let begun_ms = |chunk_set: Option<u64>| chunk_set.map(|number| Time(number).wall_ms());
-    let oldest_ms = all.iter().filter_map(|(_, chunk_set)| begun_ms(*chunk_set)).min().unwrap_or_default();
-    let is_original = |chunk_set| begun_ms(chunk_set).is_some_and(|ms| ms - oldest_ms <= ORIGINAL_MARGIN_MS);
+    let begun_ms = |begun: Option<u64>| begun.map(|number| Time(number).wall_ms());
+    let oldest_ms = all.iter().filter_map(|(_, begun)| begun_ms(*begun)).min().unwrap_or_default();
+    let is_original = |begun| begun_ms(begun).is_some_and(|ms| ms - oldest_ms <= ORIGINAL_MARGIN_MS);
     let with = |wanted: u64| all.iter().filter(move |(digest, _)| *digest == wanted);
-    let witnesses = |wanted: u64| with(wanted).filter(|(_, chunk_set)| is_original(*chunk_set)).count().max(1);
+    let witnesses = |wanted: u64| with(wanted).filter(|(_, begun)| is_original(*begun)).count().max(1);
     let wins = |wanted: u64| {
         2 * with(wanted).count() > replicas
             && all.iter().all(|(other, _)| *other == wanted || witnesses(*other) < witnesses(wanted))
@@ -79,18 +79,18 @@ mod tests {
     use super::{Finding, Verdict, judge};
     use crate::replica::{AuditResult, AuditedDot};
 
-    const INCONSISTENT: Finding = Finding { result: AuditResult::Inconsistent, chunk_set: Some(1) };
-    const UNKNOWN: Finding = Finding { result: AuditResult::Unknown, chunk_set: None };
+    const INCONSISTENT: Finding = Finding { result: AuditResult::Inconsistent, begun: Some(1) };
+    const UNKNOWN: Finding = Finding { result: AuditResult::Unknown, begun: None };
 
     fn digest(time: u64, digest: u64) -> Finding {
-        Finding { result: AuditResult::Digest { version: AuditedDot(time, 1), digest }, chunk_set: Some(1) }
+        Finding { result: AuditResult::Digest { version: AuditedDot(time, 1), digest }, begun: Some(1) }
     }
 
     #[test]
     fn copy_is_no_second_witness() {
-        let copied = |finding| Finding { chunk_set: Some(Time::from_ms(60_000).0), ..finding };
+        let copied = |finding| Finding { begun: Some(Time::from_ms(60_000).0), ..finding };
         let [own, other] = [digest(1, 7), digest(1, 8)];
-        let unreported = Finding { chunk_set: None, ..other };
+        let unreported = Finding { begun: None, ..other };
         for (own, others, expected) in [
             (own, &[other, copied(other)][..], Verdict::Damaged),
             (own, &[copied(other), copied(other)], Verdict::Damaged),

@@ -7,7 +7,6 @@ use annulus_model::causality::Time;
 use annulus_storage::{Durability, Engine};
 
 use crate::repair::anti_entropy::range_diff::DiffProgress;
-use crate::repair::anti_entropy::sync_job::ingest::JobIngest;
 use crate::repair::anti_entropy::sync_job::{SendState, SyncContext, SyncJob, SyncProgress, SyncStep};
 use crate::replica::{Failure, Replica};
 use crate::thresholds::Threshold;
@@ -22,7 +21,7 @@ const GROUP_COMMIT_POLLS: u32 = 10;
 /// The end of a job whose ranges are all in sync.
 pub(super) struct CommitState {
     /// The WAL position that must be on stable storage.
-    pub(super) position: Lsn,
+    position: Lsn,
     polls: u32,
     /// The member's purge floor and fence in its last response.
     floor: Time,
@@ -55,10 +54,6 @@ impl SyncJob {
         committing: CommitState,
         context: &SyncContext<'_>,
     ) -> Result<SyncProgress, Failure> {
-        if self.ingest.as_ref().is_some_and(JobIngest::is_pending) {
-            self.step = SyncStep::Commit(committing);
-            return Ok(SyncProgress::Waiting);
-        }
         let CommitState { position, polls, floor, fence } = committing;
         let engine = context.replica.engine();
         let group_polls = if self.is_move() { GROUP_COMMIT_POLLS } else { 0 };
