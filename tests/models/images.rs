@@ -12,7 +12,8 @@
 //! 6. An image counts as no sync, so its source waits for no lock. The usual syncs follow, with every old replica. They leave out
 //!    the records up to a floor that the source's fence had reached.
 //! 7. They begin only once no round can count an acknowledgement of the discarded records: the highest request timeout after the
-//!    install, or after a restart. Such a write may not have reached the old replicas yet.
+//!    install, or after a restart. Such a write may not have reached the old replicas yet. A round that lasts longer revokes the
+//!    acknowledgements of pending replicas.
 //! 8. Before its first sync, the replica durably notes that its syncs have begun, with or without an image.
 //! 9. It installs no image after that.
 //!

@@ -5,7 +5,7 @@
 //! them. A purge round closes, syncs and votes in one step, and may then reach only some replicas with its fence or floor.
 //! The last replica suffers one loss of data, and has a WAL whose unsynced end a crash may remove. In every state, each sync
 //! must deliver the DEL, and the SET unless it is stale, if a full one would.
-//! A new replica may skip records once it has copied them, although a stale SET may reach it during the copy.
+//! `images.rs` checks when a new replica may skip records.
 //! Partial rounds and the WAL are explored apart, because together they take minutes.
 
 use crate::search::{Model, find_violation};
@@ -28,8 +28,6 @@ enum Rule {
     IgnoresGaps,
     /// A replica skips records up to a floor that its own fence has not reached.
     IgnoresFence,
-    /// A new replica skips records that it has not copied.
-    SkipsUncopied,
     /// A sync skips the records up to the lower fence.
     SkipsUpToFence,
     /// The floor's LSN is advanced before the floor has passed the records below it.
@@ -81,8 +79,6 @@ struct Replica {
     sample: Option<(u8, u8)>,
     has_gaps: bool,
     is_pending: bool,
-    /// The fence and the record of the replica that it has copied.
-    copy: Option<(u8, u8)>,
 }
 
 fn unless_purgeable(record: u8, floor: u8) -> u8 {
@@ -116,13 +112,7 @@ impl Replica {
     }
 
     fn after_crash(self) -> Replica {
-        Replica { store: self.synced, sample: None, copy: None, ..self }
-    }
-
-    fn may_skip_after_copy(&self, floor: u8, rule: Rule) -> bool {
-        let skipped = if self.store.record <= floor { unless_purgeable(self.store.record, floor) } else { NOTHING };
-        let is_copied = |record| skipped == NOTHING || skipped == record || rule == Rule::SkipsUncopied;
-        self.copy.is_some_and(|(fence, record)| fence >= floor && is_copied(record))
+        Replica { store: self.synced, sample: None, ..self }
     }
 }
 
@@ -152,7 +142,7 @@ impl State {
         let may_skip = |replica: &Replica| match self.rule {
             Rule::IgnoresGaps => replica.fence >= floor,
             Rule::IgnoresFence => !replica.has_gaps,
-            _ => replica.advertised_fence() >= floor || replica.may_skip_after_copy(floor, self.rule),
+            _ => replica.advertised_fence() >= floor,
         };
         let until = if self.rule == Rule::SkipsUpToFence { pair[0].fence.min(pair[1].fence) } else { floor };
         (floor > 0 && pair.iter().all(may_skip)).then_some(until)
@@ -222,19 +212,6 @@ impl State {
         }
     }
 
-    /// The outcomes of a new replica's first sync. Its fence rises only at the end, so a SET may arrive behind the comparison.
-    fn copies(mut self, source: usize, next: &mut Vec<State>) {
-        let (own, copied) = (self.replicas[FAULTY], self.replicas[source]);
-        if own.is_pending && own.copy.is_none() && self.sync([FAULTY, source], true) {
-            self.replicas[FAULTY].copy = Some((copied.advertised_fence(), copied.store.record));
-            next.push(self);
-            if own.fence < VALUE && self.replicas[FAULTY].store.record == NOTHING {
-                self.replicas[FAULTY].write(VALUE);
-                next.push(self);
-            }
-        }
-    }
-
     /// The steps that only the faulty replica takes.
     fn local_steps(&self, next: &mut Vec<State>) {
         let own = self.replicas[FAULTY];
@@ -262,7 +239,7 @@ impl State {
         let mut repaired = *self;
         if own.has_gaps && repaired.sync([FAULTY, 0], false) && repaired.sync([FAULTY, 1], false) {
             repaired.replicas[FAULTY] =
-                Replica { has_gaps: false, is_pending: false, copy: None, ..repaired.replicas[FAULTY] };
+                Replica { has_gaps: false, is_pending: false, ..repaired.replicas[FAULTY] };
             next.push(repaired);
         }
     }
@@ -297,7 +274,6 @@ impl Model for State {
             }
         }
         [0, FAULTY].into_iter().for_each(|runner| self.purge_rounds(runner, &mut next));
-        [0, 1].into_iter().for_each(|source| self.copies(source, &mut next));
         self.local_steps(&mut next);
         next.retain(|state| state.replicas[FAULTY].store.lsn <= MAX_LSN);
         next
@@ -342,11 +318,6 @@ fn replica_with_gaps_needs_a_full_sync() {
 #[test]
 fn replica_whose_fence_is_below_the_floor_needs_a_full_sync() {
     assert!(is_violated(Rule::IgnoresFence, Focus::PartialRounds, Some(Loss::UnnoticedRestore)));
-}
-
-#[test]
-fn new_replica_skips_only_what_it_has_copied() {
-    assert!(is_violated(Rule::SkipsUncopied, Focus::PartialRounds, Some(Loss::NewReplica)));
 }
 
 #[test]
