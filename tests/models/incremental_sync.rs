@@ -238,8 +238,7 @@ impl State {
         }
         let mut repaired = *self;
         if own.has_gaps && repaired.sync([FAULTY, 0], false) && repaired.sync([FAULTY, 1], false) {
-            repaired.replicas[FAULTY] =
-                Replica { has_gaps: false, is_pending: false, ..repaired.replicas[FAULTY] };
+            repaired.replicas[FAULTY] = Replica { has_gaps: false, is_pending: false, ..repaired.replicas[FAULTY] };
             next.push(repaired);
         }
     }

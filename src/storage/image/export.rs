@@ -5,7 +5,7 @@
 //! | a table within the range | its data and filter blocks |
 //! | a table that reaches beyond the range | its data blocks, except for the entries of the two at the ends |
 //! | a table in which a drop hides entries | the other entries |
-//! | the memtables and level 0 | their merged entries, as one run of level 1 |
+//! | the memtables and level 0 | their merged entries, as one run of level 1 for the old tables, and one for the rest |
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -52,9 +52,14 @@ impl ImageExport {
     pub(crate) fn new(scope: &ImageScope, view: &TableView, shards: Vec<ShardCopy>, old: &Replacements) -> Self {
         let range = scope.keys();
         let span = KeyBounds { from: &range.from, to: Some(&range.to) };
+        let cursor = |run: &Run| -> Box<dyn Cursor> {
+            Box::new(RunCursor::new(run.overlapping(span), &view.drops, (span, ReadPattern::Once)))
+        };
+        let is_recent = |run: &Run| run.overlapping(span).iter().any(|table| !old.contains_key(&table.info.number));
+        let (recent_runs, old_runs) =
+            view.levels[0].split_at(view.levels[0].iter().rposition(is_recent).map_or(0, |last| last + 1));
         let mut newest = memtables::cursors(&shards, &range.to);
-        let cursor = |run: &Run| RunCursor::new(run.overlapping(span), &view.drops, (span, ReadPattern::Once));
-        newest.extend(view.levels[0].iter().map(|run| Box::new(cursor(run)) as Box<dyn Cursor>));
+        newest.extend(recent_runs.iter().map(cursor));
 
         let partitions = &scope.partitions;
         let header = Item::Header { layout: scope.layout.partitions(), first: partitions.start, end: partitions.end };
@@ -67,8 +72,10 @@ impl ImageExport {
                     .extend(tables.iter().map(|it| Step::Unopened(Arc::clone(it), !old.contains_key(&it.info.number))));
             }
         }
-        steps.push_back(Step::Item(Item::Run { level: 1 }));
-        steps.push_back(Step::Entries(Box::new(MergeCursor::new(newest)), true));
+        for (cursors, is_recent) in [(old_runs.iter().map(cursor).collect(), false), (newest, true)] {
+            steps.push_back(Step::Item(Item::Run { level: 1 }));
+            steps.push_back(Step::Entries(Box::new(MergeCursor::new(cursors)), is_recent));
+        }
         steps.push_back(Step::Item(Item::End));
         ImageExport { range, drops: Arc::clone(&view.drops), steps, chain: Chain::default(), has_failed: false }
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use annulus_base::types::PartitionId;
+use annulus_base::types::{Database, PartitionId, slot_of};
 use annulus_kv::thresholds::Threshold;
 
 use crate::oracle::thresholds::SmallThresholds;
@@ -150,28 +150,25 @@ fn new_replica_copies_tables_and_keeps_the_writes_meanwhile() {
 
 #[test]
 fn syncs_wait_for_open_rounds_only_after_records_were_discarded() {
-    let seconds_after_last_install = [false, true].map(|writes| {
-        let mut replacement = Replacement::begin(6955, "");
-        let mut last = (0, Duration::ZERO);
-        replacement.run_until(|it| {
-            if writes {
-                (0..3).for_each(|_| it.write());
-            }
-            let installed = it.field("move_ingested_bytes:");
-            if installed > last.0 {
-                last = (installed, it.cluster.world.elapsed());
-            }
-            it.has_ended()
-        });
-        if !writes {
-            assert_eq!(replacement.field("exchange_records_received:"), 0);
+    let [idle, busy] = [false, true].map(|writes| {
+        let mut replacement = Replacement::prepare(6955, "");
+        drop(replacement.cluster.lose_disk(NEW, 0));
+        replacement.cluster.inject(Fault::Start(NEW));
+        replacement.run_until(|it| it.field("exchange_received_bytes:") > 0);
+        for tag in (0..TAGS).filter(|_| writes) {
+            replacement.cluster.expect_ok(0, &format!("SET {{{tag}}}0 new"));
         }
-        (replacement.cluster.world.elapsed() - last.1).as_secs()
+        assert_eq!(replacement.field("move_ingested_bytes:"), 0);
+        replacement.run_until(|it| it.field("move_ingested_bytes:") > 0);
+        let installed_at = replacement.cluster.world.elapsed();
+        let slots = Vec::from_iter((0..TAGS).map(|tag| slot_of(Database(0), format!("{{{tag}}}").as_bytes())));
+        replacement.run_until(|it| {
+            let facts = it.cluster.ledger_facts(NEW);
+            slots.iter().any(|slot| facts.copied_at.contains_key(&facts.layout.partition_of(*slot)))
+        });
+        replacement.cluster.world.elapsed() - installed_at
     });
-    assert!(
-        matches!(seconds_after_last_install, [idle, busy] if idle < 5 && busy >= 5),
-        "{seconds_after_last_install:?}"
-    );
+    assert!(idle < SECOND && busy > 9 * SECOND / 2, "{idle:?}, {busy:?}");
 }
 
 #[test]
@@ -207,8 +204,8 @@ fn copy_goes_on_after_its_sources_restart() {
         replacement.cluster.inject(Fault::Die(source, CrashKind::Kill));
         replacement.cluster.world.advance(2 * SECOND);
         replacement.cluster.inject(Fault::Start(source));
+        replacement.cluster.world.advance(2 * SECOND);
     }
-    replacement.cluster.wait_for_all();
     replacement.run_until(Replacement::has_ended);
     assert_eq!(replacement.field("exchange_records_received:"), 0);
     replacement.check(TAGS);

@@ -6,8 +6,10 @@ use std::time::Duration;
 
 use annulus_base::types::{Database, Lsn, PartitionId, slot_of};
 use annulus_kv::ledger::{Facts, Ledger};
+use annulus_kv::thresholds::Threshold;
 use annulus_storage::{ScanLimit, ScanRange};
 
+use crate::oracle::thresholds::SmallThresholds;
 use crate::scenarios::damaged_tables::damage_middle;
 use crate::scenarios::tombstone_gc::{now_ms, parse_purge_floor};
 use crate::sim::cluster::{Cluster, Overrides};
@@ -49,7 +51,7 @@ impl Cluster {
         });
     }
 
-    fn ledger_facts(&mut self, node: usize) -> Facts {
+    pub(super) fn ledger_facts(&mut self, node: usize) -> Facts {
         Ledger::peek(&self.world.machine(node_name(node)).disk(), Path::new("/data")).unwrap()
     }
 
@@ -201,15 +203,16 @@ fn cost_of_a_new_node(keys: u64, replaces: bool) -> (u64, u64) {
         after = if has_ended { after } else { read };
         has_ended
     });
-    // Its SSTables are no measure, because ingests compress better than the flushes of its sources.
+    // Its SSTables are no measure, because images compress better than the flushes of its sources.
     let keys = cluster.world.with_coordinator(node_name(new), |it| async move { it.replica().count(Database(0)) });
     (after - before, keys * 2000)
 }
 
 fn check_data_is_read_once(replaces: bool) {
+    let _thresholds = SmallThresholds::of(&[(Threshold::MinImageBytes, 16)]);
     let costs = [1000, 10_000].map(|keys| cost_of_a_new_node(keys, replaces));
     println!("bytes read and stored: {costs:?}");
-    // A scan reads ahead beyond the end of its page.
+    // The new node reads its copy too, for the expiry index.
     assert!(costs.iter().all(|(read, stored)| *read < 5 * stored / 2), "{costs:?}");
     assert!(costs[1].0 > costs[1].1 / 2 && costs[1].1 > 5 * costs[0].1, "the copy was not measured: {costs:?}");
 }
