@@ -52,8 +52,9 @@ impl ImageExport {
     pub(crate) fn new(scope: &ImageScope, view: &TableView, shards: Vec<ShardCopy>, old: &Replacements) -> Self {
         let range = scope.keys();
         let span = KeyBounds { from: &range.from, to: Some(&range.to) };
+        // The range may be much shorter than the readahead of a compaction.
         let cursor = |run: &Run| -> Box<dyn Cursor> {
-            Box::new(RunCursor::new(run.overlapping(span), &view.drops, (span, ReadPattern::Once)))
+            Box::new(RunCursor::new(run.overlapping(span), &view.drops, (span, ReadPattern::Scan)))
         };
         let is_recent = |run: &Run| run.overlapping(span).iter().any(|table| !old.contains_key(&table.info.number));
         let (recent_runs, old_runs) =
@@ -122,7 +123,7 @@ fn open(table: &Arc<Table>, range: &ScanRange, drops: &Arc<RangeDrops>, is_recen
     let live = ScanRange { from: range.from.clone().max(info.first.clone()), to: range.to.clone() };
     if drops.hiding(info).any(|(_, it)| it.drop.from < live.to && live.from < it.drop.to) {
         let span = KeyBounds { from: &live.from, to: Some(&live.to) };
-        let entries = RunCursor::new(std::slice::from_ref(table), drops, (span, ReadPattern::Once));
+        let entries = RunCursor::new(std::slice::from_ref(table), drops, (span, ReadPattern::Scan));
         return Ok(vec![Step::Entries(Box::new(entries), is_recent)]);
     }
     let data = StoredBlocks::data(file, info.bytes, &live)?;
