@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 
 use crate::check::look;
 use crate::history::{Dice, Run};
-use crate::store::{MODES, State, check, contents, key, open, options, put, record};
+use crate::store::{MODES, State, check, contents, key, open, options, put, record, write};
 
 const ALL: ScanLimit = ScanLimit { entries: usize::MAX, bytes: usize::MAX };
 /// The keys of the tests lie in the partitions 0, 31, 62, 93, 125, 156 and 187.
@@ -314,6 +314,40 @@ fn only_writes_of_its_partitions_wait_for_an_image() {
     let seen = seen.lock();
     assert!(seen.len() > 5 && seen.iter().all(|it| *it == [false, true, true, false]), "{seen:?}");
     assert_eq!(stalls(&target.engine), [false; 4]);
+}
+
+#[test]
+fn other_partitions_are_written_while_one_is_dropped() {
+    for seed in 0..10 {
+        let mut store = Store::used(seed, &small(), 300);
+        let written = Arc::new(Mutex::new(State::new()));
+        let (log, engine) = (Arc::clone(&written), Arc::downgrade(&store.engine));
+        store.machine.disk.meanwhile(move || {
+            let engine = engine.upgrade().unwrap();
+            let mut log = log.lock();
+            for _ in 0..4 * seed + 1 {
+                let (key, value) = (key(7000 + 7 * log.len() as u16), record(1, &[7; 200]));
+                let fetched = engine.fetch(&mut vec![key.clone()]).unwrap();
+                let update = engine.update(&key, fetched.first(), &mut write(&value)).unwrap();
+                if matches!(update, Update::Done(_)) {
+                    log.insert(key, value);
+                }
+            }
+        });
+        let range = ScanRange { from: (31_u16 * 64).to_be_bytes().to_vec(), to: (32_u16 * 64).to_be_bytes().to_vec() };
+        let mut select = || {
+            assert_eq!(store.engine.update(&key(1), None, &mut |_, _| Verdict::Keep).unwrap(), Update::Stalled);
+            vec![range.clone()]
+        };
+        store.engine.drop_in_partitions(&[PartitionId(31)], &mut select).unwrap();
+        store.machine.disk.heal();
+        assert!(!written.lock().is_empty());
+        store.state.retain(|key, _| partition_of(key).0 != 31);
+        store.state.append(&mut written.lock());
+        store.check();
+        store.work(seed as usize);
+        store.restart(&small()).check();
+    }
 }
 
 #[test]

@@ -134,7 +134,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Drops the local data of `partitions`, except for partitions that this node has regained meanwhile. Blocks on disk.
+    /// Drops the local data of the ascending `partitions`, except for partitions that this node has regained meanwhile. Blocks on disk.
     ///
     /// # Errors
     /// Returns storage errors, after which the data may remain.
@@ -142,7 +142,7 @@ impl Replica {
         let is_lost = |partition: &&PartitionId| {
             self.partition_state(**partition).is_some_and(|partition| !partition.is_owned.load(Ordering::Acquire))
         };
-        self.engine.drop_ranges(&mut || {
+        self.engine.drop_in_partitions(partitions, &mut || {
             let lost = Vec::from_iter(partitions.iter().filter(is_lost).copied());
             self.expiry.schedule.forget(|partition, _| lost.contains(&partition));
             self.large().abandon_except_uploads(&lost)

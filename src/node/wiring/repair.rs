@@ -72,7 +72,7 @@ impl RepairServices {
         runner: &WorkerRunner,
         deps: RepairDeps<'_>,
     ) -> Result<RepairServices, Error> {
-        let hints = open_hint_store(env, settings, &deps)?;
+        let hints = start_hint_store(env, settings, runner, &deps)?;
         let RepairDeps { me, current, members, hlc, replica, is_suspect, has_run_before } = deps;
         let handoff = HintedHandoff::new(HandoffParts {
             me,
@@ -83,7 +83,6 @@ impl RepairServices {
             hlc,
             bandwidth: settings.bytes("handoff-bandwidth"),
         });
-        hints.set_waker(runner.start(Priority::Low, Box::new(HintWorker::new(Arc::clone(&hints)))));
         let handoff_stats = handoff.stats();
         let handoff_waker = start_worker(runner, &handoff.waker(), handoff);
         let repair_bandwidth = Arc::new(AtomicU64::new(settings.bytes("repair-bandwidth")));
@@ -209,7 +208,12 @@ fn start_worker(runner: &WorkerRunner, notify: &ResponseWaker, worker: impl Work
     waker
 }
 
-fn open_hint_store(env: &Env, settings: &Settings, deps: &RepairDeps<'_>) -> Result<Arc<HintStore>, Error> {
+fn start_hint_store(
+    env: &Env,
+    settings: &Settings,
+    runner: &WorkerRunner,
+    deps: &RepairDeps<'_>,
+) -> Result<Arc<HintStore>, Error> {
     let data = Path::new(settings.text("data"));
     let hint_settings = hints::HintSettings {
         dir: data.join(HINTS_FOLDER),
@@ -223,6 +227,7 @@ fn open_hint_store(env: &Env, settings: &Settings, deps: &RepairDeps<'_>) -> Res
         settings: hint_settings.clone(),
     })?;
     hints.share_disk_queue(deps.replica.engine());
+    hints.set_waker(runner.start(Priority::Low, Box::new(HintWorker::new(Arc::clone(&hints)))));
     Ok(hints)
 }
 

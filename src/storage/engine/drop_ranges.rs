@@ -14,7 +14,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use annulus_base::types::Lsn;
+use annulus_base::types::{Lsn, PartitionId};
 use parking_lot::MutexGuard;
 
 use crate::engine::flush::Flusher;
@@ -40,8 +40,18 @@ impl Engine {
         self.drop_in_shards(&Vec::from_iter(0..self.shared.shards.len()), select_ranges).map(drop)
     }
 
-    /// Like [`Engine::drop_ranges`], for ranges within the ascending `shards`, whose writes alone wait. Returns the LSN of the
-    /// drop, if there was a range. The caller holds the drop lock.
+    /// Like [`Engine::drop_ranges`], for ranges within the ascending `partitions`. The writes of other partitions go on, unless
+    /// the last partition is among these.
+    ///
+    /// # Errors
+    /// As [`Engine::drop_ranges`].
+    pub fn drop_in_partitions(&self, partitions: &[PartitionId], select_ranges: SelectRanges<'_>) -> Result<(), Error> {
+        let _one = self.shared.drop_lock.lock();
+        let shards = Vec::from_iter(partitions.iter().map(|partition| usize::from(partition.0)));
+        self.drop_in_shards(&shards, select_ranges).map(drop)
+    }
+
+    /// Like [`Engine::drop_in_partitions`]. Returns the LSN of the drop, if there was a range. The caller holds the drop lock.
     pub(super) fn drop_in_shards(
         &self,
         shards: &[usize],
@@ -51,6 +61,9 @@ impl Engine {
         if let Some(refusal @ Error::Poisoned { .. }) = shared.wal.rejection() {
             return Err(refusal);
         }
+        // Any write may add to the due index, and so freeze the last shard's entries before the drop has removed them.
+        let all = Vec::from_iter(0..shared.shards.len());
+        let shards = if shards.contains(&shared.due_shard()) { &all } else { shards };
         shared.make_room_for_drop(&mut shared.flusher.lock());
         shards.iter().for_each(|index| shared.shard(*index).lock().block_writes());
         shared.drops.fetch_add(1, Ordering::Relaxed);

@@ -126,10 +126,7 @@ impl Engine {
 
     fn replace_shards(&self, shards: &[usize], images: &mut [Image]) -> Result<Lsn, Error> {
         let shared = &*self.shared;
-        // Any write may add to the due index, and so freeze the last shard's entries before the drop has removed them.
-        let all = Vec::from_iter(0..shared.shards.len());
-        let blocked = if shards.contains(&shared.due_shard()) { &all } else { shards };
-        let dropped = self.drop_in_shards(blocked, &mut || images.iter().map(|image| image.scope.keys()).collect())?;
+        let dropped = self.drop_in_shards(shards, &mut || images.iter().map(|image| image.scope.keys()).collect())?;
         let dropped = dropped.expect("there is an image");
         shared.save_key_counts()?;
         shared.add_images(images, dropped).inspect_err(|error| shared.image_failed(error))?;

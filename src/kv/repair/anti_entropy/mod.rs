@@ -60,8 +60,8 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How often progress is published while the worker is busy.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(50);
-/// While other partitions are moving, those that were handed over are kept for this long and then dropped together. A
-/// drop briefly blocks all writes, and compaction then rewrites every SSTable that it cuts.
+/// While other partitions are moving, those that were handed over are kept for this long and then dropped together.
+/// Compaction rewrites every SSTable that a drop cuts.
 const DROP_DELAY: Duration = Duration::from_secs(30);
 /// Time from a clean start to the first round.
 const FIRST_ROUND_DELAY: Duration = Duration::from_secs(3600);
@@ -631,7 +631,7 @@ impl AntiEntropy {
         }
     }
 
-    /// Drops `partitions` on a thread of normal priority. All writes wait for a drop, and on a busy machine their retries
+    /// Drops `partitions` on a thread of normal priority. Writes may wait for a drop, and on a busy machine their retries
     /// would starve this worker.
     fn start_drop(&mut self, partitions: Vec<PartitionId>) {
         let (sender, receiver) = oneshot::channel();

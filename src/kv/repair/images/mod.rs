@@ -274,8 +274,8 @@ impl ImageCopier {
                 self.leave_to_syncs(of_source.map(|(partition, _)| partition).collect());
             }
             Err(failure) => {
-                let (member, partition) = (source.0, transfer.range.first.0);
-                tracing::info!(%failure, member, partition, "cannot copy SSTables from a member now");
+                let partition = transfer.range.first.0;
+                tracing::info!(%failure, member = source.0, partition, "cannot copy SSTables from a member now");
                 self.count_failure(transfer.range.partitions().collect(), context.now);
             }
         }
