@@ -1,6 +1,7 @@
 //! Tests the disk space of read views, and that their entries stay the same while it is reduced.
 
 use std::ops::ControlFlow;
+use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_base::types::SLOTS;
@@ -19,6 +20,7 @@ struct Store {
     engine: Engine,
     random: SeededRandom,
     state: State,
+    value_bytes: usize,
 }
 
 fn key(number: u16) -> Vec<u8> {
@@ -53,14 +55,28 @@ impl Store {
     fn new(seed: u64, options: Options) -> Store {
         let machine = SimMachine::new(seed);
         let engine = open(&machine, &options).unwrap();
-        Store { machine, options, engine, random: SeededRandom::new(seed), state: State::new() }
+        Store { machine, options, engine, random: SeededRandom::new(seed), state: State::new(), value_bytes: 300 }
     }
 
-    /// Its levels have their default shape, and the garbage of earlier overwrites. They take 75% of the disk.
-    fn three_quarters_full() -> Store {
+    /// Its reserve of 384 KB is large beside the manifest and a WAL segment.
+    fn with_large_reserve() -> Store {
+        let sizes = Options { memtable_bytes: 64 << 10, segment_bytes: 64 << 10, ..options(Durability::None) };
+        Store { value_bytes: 3000, ..Store::new(1, Options { table_bytes: 64 << 10, ..sizes }) }
+    }
+
+    fn reach_reserve(&self) {
+        self.machine.disk.set_capacity(Some(self.machine.disk.used_bytes() + (300 << 10)));
+    }
+
+    fn with_default_levels() -> Store {
         let defaults = Options::new("/data".into(), Durability::None);
         let sizes = Options { memtable_bytes: 16 << 10, table_bytes: 8 << 10, segment_bytes: 64 << 10, ..defaults };
-        let mut store = Store::new(1, Options { block_bytes: 1024, ..sizes });
+        Store::new(1, Options { block_bytes: 1024, ..sizes })
+    }
+
+    /// Its levels have the garbage of earlier overwrites, and take 75% of the disk.
+    fn three_quarters_full() -> Store {
+        let mut store = Store::with_default_levels();
         (0..KEYS).for_each(|number| store.set(number.reverse_bits() >> (16 - KEYS.ilog2())));
         store.overwrite(KEYS / 4);
         store.machine.disk.set_capacity(Some(store.machine.disk.used_bytes() / 3 * 4));
@@ -73,7 +89,7 @@ impl Store {
 
     /// Writes a value that does not compress. The write must not be refused.
     fn set(&mut self, number: u16) {
-        let mut payload = [0; 300];
+        let mut payload = vec![0; self.value_bytes];
         self.random.fill(&mut payload);
         let (key, value) = (key(number), record(0, &payload));
         put(&self.machine, &self.engine, (&key, &value)).unwrap();
@@ -106,22 +122,106 @@ fn view_is_read_to_its_end_on_a_disk_that_is_three_quarters_full() {
     assert_eq!(store.engine.dropped_views(), 0);
 }
 
+/// A store with two views, of which the older takes far more space than the reserve.
+struct TwoViews {
+    store: Store,
+    older: Arc<ReadView>,
+    newer: ReadView,
+    newer_state: State,
+}
+
+impl TwoViews {
+    fn new() -> TwoViews {
+        let mut store = Store::with_large_reserve();
+        (0..400).for_each(|number| store.set(number));
+        let older = Arc::new(store.engine.read_view().unwrap());
+        (0..1200).for_each(|number| store.set(number % 400));
+        let (newer, newer_state) = (store.engine.read_view().unwrap(), store.state.clone());
+        (0..60).for_each(|number| store.set(number));
+        TwoViews { store, older, newer, newer_state }
+    }
+
+    #[track_caller]
+    fn check_that_only_the_older_is_dropped(&mut self) {
+        (0..30).for_each(|number| self.store.set(number));
+        assert_eq!(self.store.engine.dropped_views(), 1);
+        self.store.engine.writable().unwrap();
+        assert_eq!(loss(scan(&self.older, &keys(0, KEYS))), Some(ViewLoss::Dropped));
+        assert_eq!(loss(self.older.get(&key(1))), Some(ViewLoss::Dropped));
+        check(&self.newer, &self.newer_state, &keys(0, KEYS));
+    }
+}
+
 #[test]
 fn oldest_view_is_dropped_before_a_write_is_refused() {
-    let mut store = Store::new(1, options(Durability::None));
-    (0..400).for_each(|number| store.set(number));
-    let older = store.engine.read_view().unwrap();
-    (0..1200).for_each(|number| store.set(number % 400));
-    let (newer, state) = (store.engine.read_view().unwrap(), store.state.clone());
-    (0..60).for_each(|number| store.set(number));
-    // The reserve is 24 KB.
-    store.machine.disk.set_capacity(Some(store.machine.disk.used_bytes() + (20 << 10)));
-    (0..30).for_each(|number| store.set(number));
-    assert_eq!(store.engine.dropped_views(), 1);
-    store.engine.writable().unwrap();
-    assert_eq!(loss(scan(&older, &keys(0, KEYS))), Some(ViewLoss::Dropped));
-    assert_eq!(loss(older.get(&key(1))), Some(ViewLoss::Dropped));
-    check(&newer, &state, &keys(0, KEYS));
+    let mut views = TwoViews::new();
+    views.store.reach_reserve();
+    views.check_that_only_the_older_is_dropped();
+}
+
+#[test]
+fn newer_view_stays_while_a_read_still_uses_the_tables_of_the_dropped_one() {
+    let mut views = TwoViews::new();
+    let older = Arc::clone(&views.older);
+    let visit = |_: &[u8], _: &[u8]| {
+        let Store { machine, engine, .. } = &views.store;
+        for _ in 0..2 {
+            views.store.reach_reserve();
+            put(machine, engine, (&key(0), &record(0, b"later"))).unwrap();
+            engine.freeze().unwrap();
+            engine.writable().unwrap();
+        }
+        ControlFlow::Break(engine.dropped_views())
+    };
+    assert_eq!(older.scan(&keys(0, KEYS), visit).unwrap(), ControlFlow::Break(1));
+    views.check_that_only_the_older_is_dropped();
+}
+
+#[test]
+fn writes_go_before_all_views_if_that_read_does_not_end() {
+    let mut views = TwoViews::new();
+    let older = Arc::clone(&views.older);
+    let visit = |_: &[u8], _: &[u8]| {
+        views.store.reach_reserve();
+        for number in 0..200 {
+            views.store.set(number);
+            if views.store.engine.dropped_views() == 2 {
+                return ControlFlow::Break(2);
+            }
+        }
+        ControlFlow::Break(views.store.engine.dropped_views())
+    };
+    assert_eq!(older.scan(&keys(0, KEYS), visit).unwrap(), ControlFlow::Break(2));
+}
+
+#[test]
+fn newer_view_stays_after_a_write_has_found_no_space() {
+    let mut views = TwoViews::new();
+    let Store { machine, engine, .. } = &views.store;
+    put(machine, engine, (&key(0), &record(0, b"later"))).unwrap();
+    machine.disk.set_quota(Some(machine.disk.used_bytes()));
+    assert!(matches!(engine.freeze(), Err(Error::Full { .. })));
+    for _ in 0..20 {
+        machine.clock.advance(Duration::from_millis(250));
+        machine.pool.run_until_idle();
+    }
+    views.check_that_only_the_older_is_dropped();
+}
+
+#[test]
+fn view_is_dropped_at_the_reserve_although_nothing_is_written() {
+    let store = Store::with_large_reserve();
+    let Store { machine, engine, .. } = &store;
+    put(machine, engine, (&key(0), &record(0, b"first"))).unwrap();
+    engine.freeze().unwrap();
+    let view = engine.read_view().unwrap();
+    engine.drop_ranges(&mut || vec![keys(0, 1)]).unwrap();
+    machine.pool.run_until_idle();
+    store.reach_reserve();
+    // It wakes the compaction thread.
+    view.release(&keys(1, 2));
+    machine.pool.run_until_idle();
+    assert_eq!(loss(view.get(&key(0))), Some(ViewLoss::Dropped));
 }
 
 #[test]

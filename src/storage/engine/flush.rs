@@ -117,7 +117,7 @@ impl EngineShared {
 
     /// Admits or rejects new values according to the free disk space.
     pub(crate) fn update_space_state(&self, flusher: &mut MutexGuard<'_, Flusher>) {
-        let room = flusher.reserve.refresh(|| self.tables.reclaim_space());
+        let room = flusher.reserve.refresh(&self.tables);
         let before = self.wal.with_buffer(|buffer| std::mem::replace(&mut buffer.stall_causes().space, room));
         if before == DiskSpace::Ample && room != DiskSpace::Ample {
             self.record_error(&self.wal.full_error());
@@ -128,7 +128,8 @@ impl EngineShared {
 
     pub(super) fn make_space(&self, flusher: &mut MutexGuard<'_, Flusher>) -> Result<(), Error> {
         let wants_space = self.wal.wants_space();
-        if wants_space || flusher.reserve.space() != DiskSpace::Ample {
+        let wants_check = self.tables.read_views().wants_space_check.swap(false, Ordering::Relaxed);
+        if wants_space || wants_check || flusher.reserve.space() != DiskSpace::Ample {
             self.update_space_state(flusher);
         }
         if !wants_space {
@@ -314,6 +315,9 @@ impl EngineShared {
         }
         compactor.set_low_on_space(self.is_low_on_space());
         let step = compactor.step();
+        if self.tables.read_views().wants_space_check.load(Ordering::Relaxed) {
+            self.wake_flush();
+        }
         let is_full = matches!(step, Err(Error::Full { .. }));
         let (runs, is_working) = (self.tables.borrow_view().level0_runs(), matches!(step, Ok(JobProgress::Again)));
         self.background.add(if is_working && !compactor.is_waiting() { compactor.step_bytes() } else { 0 });

@@ -19,6 +19,7 @@ use std::sync::Arc;
 use annulus_env::{Disk, File, OpenMode};
 
 use crate::options::Options;
+use crate::table_set::TableSet;
 use crate::wal::DiskSpace;
 
 /// Name of the placeholder file.
@@ -135,18 +136,34 @@ impl DiskReserve {
         }
     }
 
-    /// Checks the free space, and recreates the placeholder file if there is enough. While there is too little, it calls
-    /// `reclaim` until that returns `false`.
-    pub(crate) fn refresh(&mut self, mut reclaim: impl FnMut() -> bool) -> DiskSpace {
+    /// Checks the free space, and recreates the placeholder file if there is enough. While there is too little, it removes
+    /// obsolete tables, and then drops read views.
+    pub(crate) fn refresh(&mut self, tables: &TableSet) -> DiskSpace {
+        let was_ample = self.space == DiskSpace::Ample;
         self.space = loop {
-            let space = self.measure();
-            if (space == DiskSpace::Ample && self.checks_since_misreport.is_none()) || !reclaim() {
+            // Before the measurement, so that a file is either gone by then or noticed here.
+            let is_freeing = tables.is_freeing_space();
+            let mut space = self.measure();
+            if space == DiskSpace::Ample && self.checks_since_misreport.is_none() {
                 break space;
             }
+            if tables.context().remove_obsolete_table() {
+                continue;
+            }
+            // The space that is on its way may suffice. Until the next check, writes use the upper half of the reserve.
+            if is_freeing && was_ample && space == DiskSpace::Reserve {
+                return DiskSpace::Ample;
+            }
+            let view = tables.read_views().oldest_that_takes_space().filter(|_| was_ample || !is_freeing);
+            if space == DiskSpace::Ample {
+                if !self.still_misreports(view.is_some()) {
+                    break space;
+                }
+                space = DiskSpace::Critical;
+            }
+            let Some(view) = view else { break space };
+            tables.read_views().drop_view(&view);
         };
-        if self.space == DiskSpace::Ample && self.still_misreports() {
-            self.space = DiskSpace::Critical;
-        }
         if self.space == DiskSpace::Ample && self.file_bytes == 0 {
             self.allocate_file((self.unit_bytes + MANIFEST_BYTES, 0));
         }
@@ -158,11 +175,11 @@ impl DiskReserve {
         self.space
     }
 
-    /// Whether the disk still accepts less than it reports. Periodically tests this by allocating.
-    fn still_misreports(&mut self) -> bool {
+    /// Whether the disk still accepts less than it reports. Tests this by allocating, periodically or if `is_urgent`.
+    fn still_misreports(&mut self, is_urgent: bool) -> bool {
         let Some(checks) = &mut self.checks_since_misreport else { return false };
         *checks += 1;
-        if checks.is_multiple_of(CHECKS_PER_PROBE) {
+        if is_urgent || checks.is_multiple_of(CHECKS_PER_PROBE) {
             self.release();
             self.allocate_file((self.unit_bytes.saturating_mul(RESERVE_MEMTABLES) + MANIFEST_BYTES, self.unit_bytes));
             if self.file_bytes > 0 {

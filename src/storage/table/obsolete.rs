@@ -4,6 +4,7 @@
 //! would have to be read several times before they stayed cached.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use crate::cache::BlockKey;
 use crate::table::meta_block::IndexBlock;
@@ -32,6 +33,7 @@ impl TableContext {
             }
         }
         let _ = self.disk.remove(&table_path(&self.dir, number));
+        self.unremoved_tables.fetch_sub(1, Ordering::Release);
         true
     }
 }

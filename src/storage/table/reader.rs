@@ -13,7 +13,7 @@ use std::cell::RefCell;
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::ops::{Deref, Range};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use annulus_env::{Disk, File, OpenMode, Priority};
@@ -96,6 +96,8 @@ pub(crate) struct TableContext {
     pub(crate) open_tables: OpenTables,
     /// Tables waiting to be removed.
     pub(crate) obsolete_tables: Mutex<Vec<ObsoleteTable>>,
+    /// The number of those, and of the tables that are being removed.
+    pub(crate) unremoved_tables: AtomicUsize,
     /// Called where the error arises, so that damage is known whatever its reader does with the error.
     pub(crate) on_damage: OnceLock<DamageHook>,
     /// Shared by the stores of a node.
@@ -113,6 +115,7 @@ impl TableContext {
             cache: BlockCache::new(cache_bytes),
             open_tables: OpenTables::new(open_tables),
             obsolete_tables: Mutex::default(),
+            unremoved_tables: AtomicUsize::new(0),
             on_damage: OnceLock::new(),
             queue: ArcSwap::default(),
             is_awaited: AtomicBool::new(false),
@@ -511,6 +514,7 @@ impl Drop for TableFile {
         if *self.obsolete.get_mut() {
             let index = self.metadata.take().map_or_else(Vec::new, |it| it.index.pinned_blocks().cloned().collect());
             let has_cached_records = *self.has_cached_records.get_mut();
+            self.context.unremoved_tables.fetch_add(1, Ordering::Release);
             self.context.obsolete_tables.lock().push(ObsoleteTable { number: self.number, index, has_cached_records });
         }
     }

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
@@ -47,6 +47,8 @@ pub(crate) struct HeldRange {
     pub(super) differences: TableView,
     /// Whether an attempt to shrink it has failed.
     pub(super) is_stuck: bool,
+    /// Shared by all ranges of a view. It is the last field, so that it outlives the tables.
+    pub(super) in_use: Arc<()>,
 }
 
 impl HeldRange {
@@ -77,6 +79,7 @@ impl HeldRange {
             tables: self.tables.within(span),
             differences: self.differences.within(span),
             is_stuck: self.is_stuck,
+            in_use: Arc::clone(&self.in_use),
         }
     }
 
@@ -98,6 +101,8 @@ pub(crate) struct HeldTables {
     /// Whether the ranges are small enough to be shrunk one at a time.
     pub(super) is_divided: bool,
     loss: ViewLoss,
+    /// Alive while any range is. A read or a comparison may still have one that the view has given up.
+    in_use: Weak<()>,
 }
 
 impl HeldTables {
@@ -139,14 +144,19 @@ pub(crate) struct OpenViews {
     /// Oldest first. This lock and that of each view are leaf locks.
     views: Mutex<Vec<Weak<Mutex<HeldTables>>>>,
     dropped: AtomicU64,
+    /// Whether the compaction thread has found the disk at its reserve. Only the holder of the flusher's lock drops
+    /// views, because two threads would each drop one for the same shortage.
+    pub(crate) wants_space_check: AtomicBool,
 }
 
 impl OpenViews {
     pub(crate) fn open(&self, view: &TableView) -> Arc<Mutex<HeldTables>> {
         let tables = TableView { id: view.id, levels: view.levels.clone(), drops: Arc::clone(&view.drops) };
-        let all = HeldRange { to: None, tables, differences: TableView::default(), is_stuck: false };
+        let all =
+            HeldRange { to: None, tables, differences: TableView::default(), is_stuck: false, in_use: Arc::new(()) };
+        let in_use = Arc::downgrade(&all.in_use);
         let ranges = BTreeMap::from([(Vec::new(), Arc::new(all))]);
-        let held = Arc::new(Mutex::new(HeldTables { ranges, is_divided: false, loss: ViewLoss::Released }));
+        let held = Arc::new(Mutex::new(HeldTables { ranges, is_divided: false, loss: ViewLoss::Released, in_use }));
         self.views.lock().push(Arc::downgrade(&held));
         held
     }
@@ -161,18 +171,23 @@ impl OpenViews {
         self.dropped.load(Ordering::Relaxed)
     }
 
-    /// Drops the oldest view that takes disk space. Returns `false` if there is none.
-    pub(crate) fn drop_oldest(&self) -> bool {
+    /// Whether tables of a dropped view are still in use. That ends with the current read or step.
+    pub(super) fn is_dropping(&self) -> bool {
         self.list().iter().any(|view| {
-            let mut held = view.lock();
-            let takes_space = held.takes_space();
-            if takes_space {
-                held.loss = ViewLoss::Dropped;
-                held.release_all();
-                self.dropped.fetch_add(1, Ordering::Relaxed);
-                tracing::warn!("dropped the snapshot of a backup, because the disk is nearly full");
-            }
-            takes_space
+            let held = view.lock();
+            held.loss == ViewLoss::Dropped && held.in_use.strong_count() > 0
         })
+    }
+
+    pub(crate) fn oldest_that_takes_space(&self) -> Option<Arc<Mutex<HeldTables>>> {
+        self.list().into_iter().find(|view| view.lock().takes_space())
+    }
+
+    pub(crate) fn drop_view(&self, view: &Mutex<HeldTables>) {
+        let mut held = view.lock();
+        held.loss = ViewLoss::Dropped;
+        held.release_all();
+        self.dropped.fetch_add(1, Ordering::Relaxed);
+        tracing::warn!("dropped the snapshot of a backup, because the disk is nearly full");
     }
 }

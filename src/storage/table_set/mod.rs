@@ -174,10 +174,10 @@ impl TableSet {
         while self.shared.remove_obsolete_table() {}
     }
 
-    /// Removes one table that no view references, or else drops the oldest read view that takes disk space. Returns
-    /// `false` if it can do neither.
-    pub(crate) fn reclaim_space(&self) -> bool {
-        self.shared.remove_obsolete_table() || self.shared.views.drop_oldest()
+    /// Whether files are about to be removed: obsolete tables, or those of a dropped read view.
+    pub(crate) fn is_freeing_space(&self) -> bool {
+        // In the order in which a table passes these states.
+        self.shared.views.is_dropping() || self.shared.context.unremoved_tables.load(Ordering::Acquire) > 0
     }
 
     /// Like [`TableSet::drop_ranges`], for drops that are already durable in the WAL. If the disk is full, they are

@@ -10,6 +10,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -32,8 +33,7 @@ const STEP_BYTES: usize = 256 << 10;
 const STEP_TIME: Duration = Duration::from_micros(250);
 const CLOCK_ENTRIES: usize = 8;
 
-/// Shrinks views one range at a time, and drops one if that is not enough. It runs between compactions, so that
-/// they cannot outrun it.
+/// Shrinks views one range at a time. It runs between compactions, so that they cannot outrun it.
 #[derive(Default)]
 pub(crate) struct ViewShrinker {
     job: Option<ShrinkJob>,
@@ -48,7 +48,10 @@ impl ViewShrinker {
         let Some(mut job) = self.job.take().or_else(|| ShrinkJob::choose(shared)) else {
             // The flush thread checks the reserve only as clients write, and compactions may fill the disk in between.
             let is_full = || shared.free_bytes() < shared.options.disk_reserve_bytes();
-            return Ok((!shared.views.list().is_empty() && is_full() && shared.views.drop_oldest()).then_some(0));
+            if !shared.views.list().is_empty() && is_full() && shared.views.oldest_that_takes_space().is_some() {
+                shared.views.wants_space_check.store(true, Ordering::Relaxed);
+            }
+            return Ok(None);
         };
         let Some(view) = job.view.upgrade().filter(|view| !view.lock().ranges.is_empty()) else { return Ok(Some(0)) };
         let range = match job.compare(shared) {
@@ -61,6 +64,7 @@ impl ViewShrinker {
                 tables: job.base,
                 differences: open_differences(shared, job.writer)?,
                 is_stuck: false,
+                in_use: Arc::clone(&job.old.in_use),
             },
             Err(error) if job.is_harmless(&error) => {
                 tracing::warn!(%error, "cannot reduce the disk space that a range of a snapshot takes");
@@ -77,12 +81,13 @@ impl ViewShrinker {
 struct ShrinkJob {
     view: Weak<Mutex<HeldTables>>,
     from: Vec<u8>,
-    old: Arc<HeldRange>,
     /// The current tables that the range will hold.
     base: TableView,
     /// The entries of `old` and of `base`.
     entries: CursorPair,
     writer: RunWriter,
+    /// The last field, so that the view counts as in use until all files are free.
+    old: Arc<HeldRange>,
 }
 
 impl ShrinkJob {
@@ -102,7 +107,7 @@ impl ShrinkJob {
         let entries = CursorPair::new(old.cursor(span, ReadPattern::Once), cursor_of(&base, span, ReadPattern::Once));
         let age = TableAge { max_lsn: Lsn(0), cleaned: 0 };
         let writer = shared.run_writer((LEVELS as u8 - 1, Compression::Zstd(1)), age);
-        Some(ShrinkJob { view, from, old, base, entries, writer })
+        Some(ShrinkJob { view, from, base, entries, writer, old })
     }
 
     /// Returns the bytes of entries that it has processed, or `None` once all differences are written.
