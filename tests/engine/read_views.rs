@@ -1,15 +1,16 @@
 //! Tests the disk space of read views, and that their entries stay the same while it is reduced.
 
 use std::ops::ControlFlow;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_base::types::SLOTS;
-use annulus_env::Random as _;
 use annulus_env::sim::{SeededRandom, SimMachine};
-use annulus_storage::{Durability, Engine, Error, Options, ReadView, ScanRange, ViewLoss};
+use annulus_env::{Disk as _, Random as _};
+use annulus_storage::{Durability, Engine, Error, Options, ReadView, ScanRange, ViewLoss, salvage};
 
-use crate::store::{State, contents, open, options, put, record};
+use crate::store::{State, contents, note, open, options, put, record};
 
 const KEYS: u16 = 8192;
 
@@ -296,5 +297,30 @@ fn views_keep_their_entries_while_they_shrink() {
             let machine = store.machine.kill();
             assert!(is_all_live(&machine, &open(&machine, &store.options).unwrap()), "seed {seed}");
         }
+    }
+}
+
+#[test]
+fn salvage_without_a_manifest_takes_no_differences_for_records() {
+    let mut store = Store::new(1, options(Durability::None));
+    (0..100).for_each(|number| store.set(number));
+    store.engine.freeze().unwrap();
+    let _view = store.engine.read_view().unwrap();
+    let Store { machine, options, engine, state, .. } = store;
+    for first in (0..100).step_by(10) {
+        machine.disk.set_capacity(Some(machine.disk.used_bytes() + 2 * options.reserved_disk_bytes() - 1));
+        engine.drop_ranges(&mut || vec![keys(first, first + 10)]).unwrap();
+        machine.pool.run_until_idle();
+    }
+    assert_eq!(engine.dropped_views(), 0);
+
+    let machine = machine.kill();
+    machine.disk.set_capacity(None);
+    let is_manifest = |path: &Path| path.extension().is_some_and(|kind| kind == "manifest" || kind == "mirror");
+    machine.disk.files().iter().filter(|path| is_manifest(path)).for_each(|path| machine.disk.lose(path));
+    machine.disk.make_dir(Path::new("/keep")).unwrap();
+    salvage(&machine.env(), &options, Path::new("/keep"), &|_, value| note(None, value)).unwrap();
+    for (key, value) in contents(&open(&machine, &options).unwrap(), 50).unwrap() {
+        assert!(state.get(&key) == Some(&value), "{key:?} never had this record");
     }
 }

@@ -5,12 +5,15 @@
 //!              1 | value   the key has this value
 //! ```
 //!
-//! They are stored in SSTables that no manifest names, so the next open removes them.
+//! They are stored in SSTables of the level [`DIFFERENCES_LEVEL`]. No manifest names those, so the next open removes them.
 
 use std::cmp::Ordering;
 
 use crate::cursor::Cursor;
 use crate::error::Error;
+
+/// No store has this level, so a salvage without a manifest can tell these tables from those with records.
+pub(crate) const DIFFERENCES_LEVEL: u8 = u8::MAX;
 
 pub(super) fn encode(value: Option<&[u8]>, difference: &mut Vec<u8>) {
     difference.clear();

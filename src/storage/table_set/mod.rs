@@ -49,6 +49,7 @@ pub(crate) use crate::compaction::{Compactor, PartQueue, PartStep};
 pub(crate) use crate::flush::{Flush, FlushInfo};
 pub(crate) use crate::manifest::ManifestEdit;
 pub(crate) use crate::range_drop::RangeDrop;
+pub(crate) use crate::table_set::differences::DIFFERENCES_LEVEL;
 pub use crate::table_set::held::ViewLoss;
 pub(crate) use crate::table_set::held::{HeldRange, HeldTables, OpenViews};
 pub(crate) use crate::table_set::next_view::build_view;

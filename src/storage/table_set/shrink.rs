@@ -22,7 +22,7 @@ use crate::range_drop::TableAge;
 use crate::run::Run;
 use crate::table::{Compression, KeyBounds, ReadPattern, RunWriter, Table, TableFile};
 use crate::table_set::TableSetShared;
-use crate::table_set::differences::{CursorPair, encode};
+use crate::table_set::differences::{CursorPair, DIFFERENCES_LEVEL, encode};
 use crate::table_set::held::{HeldRange, HeldTables, cursor_of};
 use crate::view::{LEVELS, TableView};
 
@@ -106,7 +106,7 @@ impl ShrinkJob {
         let base = view_of(main_run(&current.within(span)).cloned());
         let entries = CursorPair::new(old.cursor(span, ReadPattern::Once), cursor_of(&base, span, ReadPattern::Once));
         let age = TableAge { max_lsn: Lsn(0), cleaned: 0 };
-        let writer = shared.run_writer((LEVELS as u8 - 1, Compression::Zstd(1)), age);
+        let writer = shared.run_writer((DIFFERENCES_LEVEL, Compression::Zstd(1)), age);
         Some(ShrinkJob { view, from, base, entries, writer, old })
     }
 

@@ -15,6 +15,7 @@ use crate::offline::inspection::list_readable;
 use crate::offline::salvage::{Loss, LossKind, Salvaged};
 use crate::range_drop::{NumberedDrop, RangeDrop, RangeDrops};
 use crate::table::{self, LostKeys, TableInfo, TableReport, table_path};
+use crate::table_set::DIFFERENCES_LEVEL;
 use crate::types::ScanRange;
 use crate::wal::{self, ReplayedOp, WalMetadata, Write};
 
@@ -159,6 +160,7 @@ impl Assessment {
                 continue;
             };
             let info = match &found.properties {
+                Some(own) if own.level == DIFFERENCES_LEVEL => continue,
                 Some(own) => info_without_manifest((*number, found.bytes), own, &remains),
                 // Its age and range are unknown, so its readable blocks go below all other tables.
                 None => TableInfo { number: *number, bytes: found.bytes, ..unknown_info() },

@@ -10,9 +10,10 @@
 //!   writes: a later write may survive while an earlier one to another key is lost. Each segment becomes a run newer
 //!   than all before it, and a new WAL is started.
 //! - **Without a manifest**, or with one that lost its last edits (files it lists are gone, and unlisted ones exist),
-//!   every table is used unless a valid frame records its removal. Of two tables with the same key, the one with the
-//!   greater LSN is newer: flushes happen in LSN order, and compaction gives its outputs the greatest LSN of its inputs
-//!   and greater file numbers. Tables that were already replaced do no harm below their replacements.
+//!   every table is used unless a valid frame records its removal, or it has the differences of a read view.
+//!   Of two tables with the same key, the one with the greater LSN is newer: flushes happen in LSN order, and compaction
+//!   gives its outputs the greatest LSN of its inputs and greater file numbers. Tables that were already replaced do no
+//!   harm below their replacements.
 //! - **Records that depend on lost ones** are replaced by their owner, in a run newer than all others.
 //! - **Key counts** are recomputed from the surviving records, with a function that the owner of the records supplies.
 //!
