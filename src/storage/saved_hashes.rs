@@ -14,8 +14,8 @@
 //! either right or does not belong to the current counts, even if an older release has used the store meanwhile.
 
 use std::collections::BTreeMap;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use annulus_base::codec::{Crc64, Reader, put_u16, put_u64, put_varint};
 use annulus_base::types::{Lsn, PartitionId, PartitionLayout};
@@ -23,12 +23,11 @@ use annulus_env::{Disk, OpenMode};
 
 use crate::error::Error;
 use crate::range_hash::{LEAVES, LeafHashes};
+use crate::table::{TableContext, write_file};
 
 const VERSION: u8 = 1;
 /// All leaves of all databases take far less.
 const MAX_FILE_BYTES: u64 = 256 << 20;
-/// Bytes written between two fsyncs, which bounds what a commit waits for.
-const SYNC_BYTES: usize = 256 << 10;
 
 /// A copy of range hashes that can be restored after a restart.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -88,14 +87,14 @@ pub(crate) fn hashes_path(dir: &Path, number: u64) -> PathBuf {
 
 impl HashesFile<'_> {
     /// Writes and syncs the file, unless there are no hashes or no space for them. The caller must sync the directory.
-    pub(crate) fn write(&self, disk: &dyn Disk, hashes: &SavedHashes) -> Result<(), Error> {
+    pub(crate) fn write(&self, context: &Arc<TableContext>, hashes: &SavedHashes) -> Result<(), Error> {
         if hashes.partitions.is_empty() {
             return Ok(());
         }
         let path = hashes_path(self.dir, self.number);
-        match write_file(disk, &path, &hashes.encode_after(self.crc())).map_err(|source| Error::io(&path, source)) {
+        match write_file(context, &path, hashes.encode_after(self.crc())) {
             Err(Error::Full { .. }) => {
-                let _ = disk.remove(&path);
+                let _ = context.disk.remove(&path);
                 Ok(())
             }
             written => written,
@@ -113,15 +112,6 @@ impl HashesFile<'_> {
         crc.update(self.counts);
         crc
     }
-}
-
-fn write_file(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let file = disk.open(path, OpenMode::CreateNew)?;
-    for (offset, piece) in (0..).step_by(SYNC_BYTES).zip(bytes.chunks(SYNC_BYTES)) {
-        file.write_at(piece, offset)?;
-        file.sync()?;
-    }
-    Ok(())
 }
 
 fn read_file(disk: &dyn Disk, path: &Path) -> Option<Vec<u8>> {
@@ -159,6 +149,7 @@ fn decode(bytes: &[u8], mut crc: Crc64, layout: PartitionLayout) -> Option<Saved
 #[cfg(test)]
 mod tests {
     use std::path::Path;
+    use std::sync::Arc;
 
     use annulus_base::codec::{Crc64, crc64};
     use annulus_base::types::{Lsn, PartitionId, PartitionLayout};
@@ -167,6 +158,7 @@ mod tests {
 
     use super::{HashesFile, SavedHashes, decode, hashes_path, read_file};
     use crate::range_hash::LeafHashes;
+    use crate::table::TableContext;
 
     /// A `*.hashes` file of format version 1, in hexadecimal.
     const GOLDEN: &str = include_str!("../../tests/data/hashes-1.txt");
@@ -197,7 +189,8 @@ mod tests {
     fn file_matches_the_golden_one_and_only_its_own_key_counts() {
         let (disk, dir, layout) = (SimDisk::new(1), Path::new(""), PartitionLayout::default());
         let file = |number, counts: &'static [u8]| HashesFile { dir, number, counts };
-        file(5, b"counts").write(&disk, &example()).expect("a sound disk");
+        let context = TableContext::new(Arc::new(disk.clone()), dir.into(), 0, 1);
+        file(5, b"counts").write(&context, &example()).expect("a sound disk");
         let bytes = read_file(&disk, &hashes_path(dir, 5)).expect("it was written");
         assert_eq!(bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>(), GOLDEN.trim());
         assert_eq!(file(5, b"counts").read(&disk, layout), Some(example()));

@@ -1,8 +1,9 @@
 //! The sizes in which background work uses the disk, with and without clients.
 
-use annulus_env::Priority;
+use annulus_base::types::{PartitionId, PartitionLayout, SLOTS};
 use annulus_env::sim::{Cached, SimMachine};
-use annulus_storage::{BackgroundIo, Durability, Engine, Options};
+use annulus_env::{Disk as _, OpenMode, Priority};
+use annulus_storage::{BackgroundIo, Durability, Engine, Options, ScanLimit};
 
 use crate::store::{self, put};
 
@@ -83,6 +84,28 @@ fn flush_uses_small_units_beside_clients_of_any_store_on_its_disk() {
     other.request_sync(1);
     let io = io_of(&other, || engine.freeze().unwrap());
     assert!(io.bytes > RUN_BYTES && io.units == io.bytes.div_ceil(UNIT_BYTES), "{io:?}");
+}
+
+#[test]
+fn range_hashes_are_saved_in_small_units() {
+    let (machine, engine) = open(Cached::Always);
+    for partition in (0..PartitionLayout::default().partitions()).map(PartitionId) {
+        while engine.hash_existing(partition, ScanLimit { entries: 1, bytes: 1 }, &|_, _| 0).unwrap().is_some() {}
+    }
+    for slot in 0..SLOTS {
+        put(&machine, &engine, (&[&slot.to_be_bytes()[..], &[0; 5]].concat(), b"record")).unwrap();
+    }
+    engine.request_sync(1);
+    let io = io_of(&engine, || engine.freeze().unwrap());
+    let [table, hashes] = ["table", "hashes"].map(|kind| {
+        let path = machine.disk.files().into_iter().find(|path| path.extension().is_some_and(|it| it == kind));
+        machine.disk.open(&path.unwrap(), OpenMode::Read).unwrap().len().unwrap()
+    });
+    assert!(hashes > UNIT_BYTES, "{hashes}");
+    assert_eq!(
+        io,
+        BackgroundIo { units: table.div_ceil(UNIT_BYTES) + hashes.div_ceil(UNIT_BYTES), bytes: table + hashes }
+    );
 }
 
 #[test]

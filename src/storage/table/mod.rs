@@ -52,4 +52,4 @@ pub(crate) use run_writer::{RunOptions, RunWriter};
 pub(crate) use stored::{StoredBlocks, check_stored, set_lsn};
 pub use verify::LostKeys;
 pub(crate) use verify::{TableReport, verify};
-pub(crate) use writer::TableOptions;
+pub(crate) use writer::{TableOptions, write_file};

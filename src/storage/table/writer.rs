@@ -81,19 +81,11 @@ struct DeferredBlock {
 impl TableWriter {
     /// Creates the file `path`, which must not exist.
     pub(crate) fn create(context: &Arc<TableContext>, path: &Path, options: TableOptions) -> Result<Self, Error> {
-        let file = context.disk.open(path, OpenMode::CreateNew).map_err(|source| Error::io(path, source))?;
+        let buffer = Vec::with_capacity(UNIT_BYTES + 2 * options.block_bytes);
         Ok(TableWriter {
             path: path.to_owned(),
             options,
-            out: Output {
-                file,
-                context: Arc::clone(context),
-                buffer: Vec::with_capacity(UNIT_BYTES + 2 * options.block_bytes),
-                offset: 0,
-                written_back: 0,
-                synced: 0,
-                sync_bytes: SYNC_BYTES,
-            },
+            out: Output::create(context, path, buffer).map_err(|source| Error::io(path, source))?,
             compression: CompressionChoice::default(),
             data: BlockBuilder::default(),
             data_first: Vec::new(),
@@ -288,6 +280,11 @@ fn put_separator(out: &mut Vec<u8>, before: &[u8], key: &[u8]) {
     out.extend_from_slice(key.get(..len).unwrap_or(key));
 }
 
+/// Creates and syncs a file that is no table, in the same units.
+pub(crate) fn write_file(context: &Arc<TableContext>, path: &Path, bytes: Vec<u8>) -> Result<(), Error> {
+    Output::create(context, path, bytes).and_then(|mut out| out.finish()).map_err(|source| Error::io(path, source))
+}
+
 /// The file and its write buffer.
 struct Output {
     file: Box<dyn File>,
@@ -300,6 +297,12 @@ struct Output {
 }
 
 impl Output {
+    fn create(context: &Arc<TableContext>, path: &Path, buffer: Vec<u8>) -> io::Result<Output> {
+        let file = context.disk.open(path, OpenMode::CreateNew)?;
+        let context = Arc::clone(context);
+        Ok(Output { file, context, buffer, offset: 0, written_back: 0, synced: 0, sync_bytes: SYNC_BYTES })
+    }
+
     fn position(&self) -> u64 {
         self.offset + self.buffer.len() as u64
     }

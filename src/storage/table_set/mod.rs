@@ -409,7 +409,7 @@ impl TableSetShared {
     pub(crate) fn write_counts(&self, number: u64, counts: &[u8], hashes: &SavedHashes) -> Result<(), Error> {
         let TableContext { disk, dir, .. } = &**self.context();
         write_counts(&**disk, &counts_path(dir, number), counts)?;
-        HashesFile { dir, number, counts }.write(&**disk, hashes)
+        HashesFile { dir, number, counts }.write(self.context(), hashes)
     }
 
     fn remove_counts(&self, number: u64) {
