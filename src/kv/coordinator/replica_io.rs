@@ -24,7 +24,7 @@ const STALL_RETRY: Duration = Duration::from_millis(100);
 /// A page of a transfer waits this long at most for flushes and compaction.
 pub(super) const MAX_PACE_PAUSE: Duration = Duration::from_secs(2);
 /// Jobs of catch-ups that may run at once.
-const COPY_THREADS: usize = 8;
+pub(super) const COPY_THREADS: usize = 8;
 
 /// Limits the total time that a stalled operation is retried.
 #[derive(Default)]

@@ -5,6 +5,7 @@ use std::cell::Cell;
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use annulus_base::types::{Database, Lsn, PartitionLayout, Span};
@@ -12,9 +13,11 @@ use annulus_env::sim::{Cached, SimMachine};
 use annulus_env::{Env, Pool, PoolFull, Priority, Step, Wake};
 use annulus_model::causality::{Hlc, Time};
 use annulus_storage::{Access, Durability, Engine, Options};
+use futures_util::FutureExt as _;
 use tokio::sync::Notify;
 use tokio::task::{LocalSet, yield_now};
 
+use crate::coordinator::replica_io::{COPY_THREADS, ReplicaIo};
 use crate::coordinator::request::cell_operations;
 use crate::coordinator::{Batch, BatchProgress, CommitQueue, Coordinator, DurabilityError, GlobalRequest};
 use crate::ledger::Ledger;
@@ -292,6 +295,32 @@ fn kept_bytes_includes_scratch_memory() {
     node.execute(&mut batch, &input);
     batch.clear(0);
     assert!(batch.kept_bytes() >= PAIR_BYTES / 2, "{}", batch.kept_bytes());
+}
+
+#[test]
+fn catch_up_reads_and_fsyncs_off_the_pool() {
+    let node = TestNode::new(1, Durability::Sync);
+    let io = ReplicaIo::new(Arc::clone(node.coordinator.replica()), Arc::new(FullPool(node.machine.env().pool)));
+    assert!(matches!(node.run(io.on_copy_thread(|| Ok(7))), Ok(7)));
+    let position = node.try_set("k").expect("writes are admitted");
+    assert!(!node.engine().is_synced(position));
+    node.run(io.await_copy_durable(position)).expect("a sound disk");
+    assert!(node.engine().is_synced(position));
+}
+
+#[test]
+fn catch_up_threads_are_limited_even_if_their_callers_are_dropped() {
+    let node = TestNode::new(1, Durability::None);
+    let runs = Arc::new(AtomicUsize::new(0));
+    let job = || {
+        let runs = Arc::clone(&runs);
+        node.coordinator.io.on_copy_thread(move || Ok(runs.fetch_add(1, Ordering::Relaxed)))
+    };
+    for _ in 0..3 * COPY_THREADS {
+        assert!(job().now_or_never().is_none());
+    }
+    node.machine.pool.run_until_idle();
+    assert!(matches!(node.run(job()), Ok(COPY_THREADS)));
 }
 
 #[test]
