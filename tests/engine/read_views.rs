@@ -123,6 +123,30 @@ fn view_is_read_to_its_end_on_a_disk_that_is_three_quarters_full() {
     assert_eq!(store.engine.dropped_views(), 0);
 }
 
+#[test]
+fn view_is_shrunk_before_the_merge_of_a_long_backlog() {
+    let mut store = Store { value_bytes: 3000, ..Store::with_default_levels() };
+    (0..200).for_each(|number| store.set(number * 40));
+    let (view, state) = (store.engine.read_view().unwrap(), store.state.clone());
+    // New keys between the old ones make compaction replace all tables.
+    (0..200).for_each(|number| store.set(number * 77 % 200 * 40 + 1));
+    let Store { machine, engine, options, random, .. } = &store;
+    for run in 0..16 {
+        let mut payload = vec![0; 14_000];
+        random.fill(&mut payload);
+        put(machine, engine, (&key(run * 40 + 2), &record(0, &payload))).unwrap();
+        engine.freeze().unwrap();
+    }
+    let capacity = machine.disk.used_bytes() + 2 * options.reserved_disk_bytes() + (8 << 10);
+    machine.disk.set_capacity(Some(capacity));
+    while machine.pool.step() {
+        let free = capacity - machine.disk.used_bytes();
+        assert!(free >= 6 * options.memtable_bytes, "with {free} bytes free, a flush would drop the view");
+    }
+    assert_eq!(engine.dropped_views(), 0);
+    check(&view, &state, &keys(0, KEYS));
+}
+
 /// A store with two views, of which the older takes far more space than the reserve.
 struct TwoViews {
     store: Store,

@@ -139,12 +139,16 @@ impl ShrinkJob {
     }
 }
 
-/// Space is short once a copy of half of the store would reach the reserve. Until the reserve is near, compactions that
-/// writes wait for go first.
+/// Space is short once a copy of half of the store would reach the reserve. Compactions that writes wait for go first, as
+/// long as there is room to merge the longest backlog of level 0.
 fn is_due(shared: &TableSetShared, current: &TableView) -> bool {
-    let reserve = shared.options.reserved_disk_bytes();
-    let is_behind = current.level0_runs() >= shared.options.slowdown_runs();
-    let margin = if is_behind { reserve } else { reserve.max(current.bytes() / 2) };
+    let options = &shared.options;
+    let reserve = options.reserved_disk_bytes();
+    let mut margin = reserve.max(current.bytes() / 2);
+    if current.level0_runs() >= options.slowdown_runs() {
+        let backlog = options.memtable_bytes.saturating_mul(options.stop_runs as u64);
+        margin = margin.min(reserve.saturating_add(backlog));
+    }
     shared.free_bytes() < reserve.saturating_add(margin)
 }
 
