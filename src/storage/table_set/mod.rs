@@ -49,6 +49,7 @@ pub(crate) use crate::compaction::{Compactor, PartQueue, PartStep};
 pub(crate) use crate::flush::{Flush, FlushInfo};
 pub(crate) use crate::manifest::ManifestEdit;
 pub(crate) use crate::range_drop::RangeDrop;
+pub(crate) use crate::table_set::differences::DIFFERENCES_LEVEL;
 pub use crate::table_set::held::ViewLoss;
 pub(crate) use crate::table_set::held::{HeldRange, HeldTables, OpenViews};
 pub(crate) use crate::table_set::next_view::build_view;
@@ -174,10 +175,10 @@ impl TableSet {
         while self.shared.remove_obsolete_table() {}
     }
 
-    /// Removes one table that no view references, or else drops the oldest read view that takes disk space. Returns
-    /// `false` if it can do neither.
-    pub(crate) fn reclaim_space(&self) -> bool {
-        self.shared.remove_obsolete_table() || self.shared.views.drop_oldest()
+    /// Whether files are about to be removed: obsolete tables, or those of a dropped read view.
+    pub(crate) fn is_freeing_space(&self) -> bool {
+        // In the order in which a table passes these states.
+        self.shared.views.is_dropping() || self.shared.context.unremoved_tables.load(Ordering::Acquire) > 0
     }
 
     /// Like [`TableSet::drop_ranges`], for drops that are already durable in the WAL. If the disk is full, they are
@@ -408,7 +409,7 @@ impl TableSetShared {
     pub(crate) fn write_counts(&self, number: u64, counts: &[u8], hashes: &SavedHashes) -> Result<(), Error> {
         let TableContext { disk, dir, .. } = &**self.context();
         write_counts(&**disk, &counts_path(dir, number), counts)?;
-        HashesFile { dir, number, counts }.write(&**disk, hashes)
+        HashesFile { dir, number, counts }.write(self.context(), hashes)
     }
 
     fn remove_counts(&self, number: u64) {
