@@ -13,6 +13,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 /// Size limit of a reply. The status of a thousand nodes is far smaller.
 const MAX_REPLY_BYTES: usize = 16 << 20;
+/// An incomplete reply is scanned again after each read, so the buffer starts large.
+const FIRST_READ_BYTES: usize = 64 << 10;
 /// Limit for arrays within arrays. Decoding and dropping a reply are recursive.
 const MAX_REPLY_DEPTH: usize = 32;
 
@@ -171,7 +173,9 @@ impl NodeClient {
     pub(crate) async fn pipeline(&mut self, requests: &[u8], count: usize) -> io::Result<Vec<OwnedFrame>> {
         self.stream.write_all(requests).await?;
         self.stream.flush().await?;
-        let (mut received, mut read, mut replies) = (Vec::new(), 0, Vec::with_capacity(count));
+        let mut received = Vec::with_capacity(FIRST_READ_BYTES);
+        let mut read = 0;
+        let mut replies = Vec::with_capacity(count);
         while replies.len() < count {
             match decode_reply(received.get(read..).unwrap_or_default())? {
                 Some((frame, bytes)) => {

@@ -196,7 +196,7 @@ fn plan_read(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
         let has_since = options.since.is_some();
         let page = backups.read(&token, slots, &cursor, options, encode_piece).await?;
         let encode = move || {
-            let mut out = Vec::new();
+            let mut out = Vec::with_capacity(page.bytes);
             // A page has only types that are the same in RESP3.
             put_page(&page, has_since, slew, &mut Reply::new(&mut out, Protocol::Resp2))?;
             Ok(out)

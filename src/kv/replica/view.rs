@@ -1,7 +1,7 @@
 //! A read-only view of this replica's records and chunks at one moment, from which a cluster backup reads.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range, RangeInclusive};
 
 use annulus_base::types::{DATABASES, Database, SLOTS};
 use annulus_model::causality::{RecordDraft, Time};
@@ -10,7 +10,7 @@ use annulus_model::collection::{element_bytes, has_chunks};
 use annulus_storage::{ChangedRanges, ReadView, ScanLimit, ScanRange};
 
 use crate::replica::cell_op::view;
-use crate::replica::key::{chunk_key, key_head, renumber};
+use crate::replica::key::{chunk_key, chunk_number, key_head, renumber};
 use crate::replica::large::CHUNK_TOMBSTONE;
 use crate::replica::{Failure, Replica};
 
@@ -18,6 +18,10 @@ use crate::replica::{Failure, Replica};
 const CACHED_CHUNKS: usize = 256;
 /// A page also ends after this many ranges, or slots with large collections, each of which needs a new cursor.
 const MAX_SEEKS: usize = 256;
+/// A reader of a whole collection scans this many bytes of chunks at a time.
+const SCAN_BYTES: usize = 64 << 10;
+/// It looks chunks up once it has scanned this much. That bounds the waste if it needs them in another order, as in an old tree.
+const MAX_SCANNED_BYTES: usize = 512 << 10;
 
 /// The replica as it was at one moment.
 pub(crate) struct ReplicaView {
@@ -137,9 +141,60 @@ impl ReplicaView {
         Ok(reached)
     }
 
-    /// Returns a reader for the chunks of the collection at the engine key `cell`.
+    /// Returns a reader for the chunks of the collection at the engine key `cell`. It expects mostly ascending numbers.
     pub(crate) fn chunks(&self, cell: &[u8], chunk_set: u64) -> ViewChunks<'_> {
-        ViewChunks::new(chunk_key(cell, chunk_set, 0), |cell| Ok(self.store.get(cell)?))
+        let chunks = ViewChunks::new(chunk_key(cell, chunk_set, 0), |cell| Ok(self.store.get(cell)?));
+        ViewChunks { scanned: Some(ScannedChunks::new(&self.store)), ..chunks }
+    }
+}
+
+/// Chunks that were read ahead. A lookup of each would search all runs, and decompress a block for every chunk in it.
+struct ScannedChunks<'a> {
+    store: &'a ReadView,
+    /// A chunk in one of these ranges exists only if it has a place.
+    ranges: Vec<RangeInclusive<i64>>,
+    /// Where each chunk is in `bytes`.
+    places: BTreeMap<i64, Range<usize>>,
+    bytes: Vec<u8>,
+    /// With the keys, so that tombstones count too.
+    scanned_bytes: usize,
+}
+
+impl<'a> ScannedChunks<'a> {
+    fn new(store: &'a ReadView) -> Self {
+        ScannedChunks { store, ranges: Vec::new(), places: BTreeMap::new(), bytes: Vec::new(), scanned_bytes: 0 }
+    }
+
+    /// Scans from the chunk `number` on, unless that is known already. Returns whether it is known now. `cell` is the engine key
+    /// of any chunk in the set.
+    fn load(&mut self, cell: &[u8], number: i64) -> Result<bool, Failure> {
+        if self.ranges.iter().any(|range| range.contains(&number)) {
+            return Ok(true);
+        }
+        if self.scanned_bytes >= MAX_SCANNED_BYTES {
+            return Ok(false);
+        }
+        let next_known = self.ranges.iter().map(|range| *range.start()).filter(|start| *start > number).min();
+        let last = next_known.map_or(i64::MAX, |start| start - 1);
+        let mut range = ScanRange { from: cell.to_vec(), to: cell.to_vec() };
+        renumber(&mut range.from, number);
+        renumber(&mut range.to, last);
+        range.to.push(0);
+        let limit = self.scanned_bytes + SCAN_BYTES;
+        let stopped = self.store.scan(&range, |cell, chunk| {
+            let Some(number) = chunk_number(cell) else { return ControlFlow::Continue(()) };
+            self.places.insert(number, self.bytes.len()..self.bytes.len() + chunk.len());
+            self.bytes.extend_from_slice(chunk);
+            self.scanned_bytes += cell.len() + chunk.len();
+            if self.scanned_bytes >= limit { ControlFlow::Break(number) } else { ControlFlow::Continue(()) }
+        })?;
+        self.ranges.push(number..=stopped.break_value().unwrap_or(last));
+        Ok(true)
+    }
+
+    fn get(&self, number: i64) -> Option<&[u8]> {
+        let chunk = &self.bytes[self.places.get(&number)?.clone()];
+        (chunk != CHUNK_TOMBSTONE).then_some(chunk)
     }
 }
 
@@ -151,6 +206,7 @@ pub struct ViewChunks<'a> {
     get: ReadCell<'a>,
     cell: Vec<u8>,
     cache: BTreeMap<i64, Option<Vec<u8>>>,
+    scanned: Option<ScannedChunks<'a>>,
     /// The reason why a chunk was unreadable.
     pub(crate) failure: Option<Failure>,
 }
@@ -158,21 +214,27 @@ pub struct ViewChunks<'a> {
 impl<'a> ViewChunks<'a> {
     /// Reads the chunk set that has the chunk `cell` with `get`.
     pub(super) fn new(cell: Vec<u8>, get: impl FnMut(&[u8]) -> Result<Option<Vec<u8>>, Failure> + 'a) -> Self {
-        ViewChunks { get: Box::new(get), cell, cache: BTreeMap::new(), failure: None }
+        ViewChunks { get: Box::new(get), cell, cache: BTreeMap::new(), scanned: None, failure: None }
+    }
+
+    fn record_failure(&mut self, failure: Failure) -> MissingChunk {
+        self.failure = Some(failure);
+        MissingChunk::Unreadable
     }
 
     fn fetch(&mut self, number: i64) -> Result<Option<Vec<u8>>, MissingChunk> {
         renumber(&mut self.cell, number);
-        let found = (self.get)(&self.cell).map_err(|failure| {
-            self.failure = Some(failure);
-            MissingChunk::Unreadable
-        })?;
+        let found = (self.get)(&self.cell).map_err(|failure| self.record_failure(failure))?;
         Ok(found.filter(|chunk| chunk != CHUNK_TOMBSTONE))
     }
 }
 
 impl ChunkAccess for ViewChunks<'_> {
     fn get(&mut self, number: i64) -> Result<Option<&[u8]>, MissingChunk> {
+        let is_scanned = self.scanned.as_mut().map_or(Ok(false), |scanned| scanned.load(&self.cell, number));
+        if is_scanned.map_err(|failure| self.record_failure(failure))? {
+            return Ok(self.scanned.as_ref().and_then(|scanned| scanned.get(number)));
+        }
         if !self.cache.contains_key(&number) {
             if self.cache.len() >= CACHED_CHUNKS {
                 self.cache.clear();

@@ -41,6 +41,8 @@ impl ProtocolLevel {
     pub const BACKUP_FLOORS: ProtocolLevel = ProtocolLevel(4);
     /// Replicas release the ranges that a backup has read, and tell it why they no longer have a range.
     pub const BACKUP_RELEASES: ProtocolLevel = ProtocolLevel(4);
+    /// Replicas encode several collections for a backup in one request.
+    pub const BACKUP_COLLECTIONS: ProtocolLevel = ProtocolLevel(4);
     /// Replicas tell the scrub when they began to store a large collection.
     pub const AUDITED_CHUNK_SETS: ProtocolLevel = ProtocolLevel(4);
 

@@ -35,6 +35,8 @@ pub(super) enum BackupRequest {
     Floors(u64, Vec<u16>),
     /// The range will not be read again.
     Release(u64, KeyRange),
+    /// The encodings of large collections that each fit into one piece: their engine keys, and the indexes of their versions.
+    Collections(u64, Vec<(Blob, usize)>),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -56,6 +58,8 @@ pub(super) enum BackupResponse {
     Floors(Vec<u64>),
     /// The node no longer has these keys of the snapshot, for this reason.
     Lost(String),
+    /// The whole encodings of the first collections. The reader asks for the others piece by piece.
+    Collections(Vec<Blob>),
 }
 
 /// The engine keys from the first up to the second.

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use annulus_base::types::{Database, NodeNumber, PartitionId, SLOTS, Slot, ValueKind};
 use annulus_model::causality::{RecordView, Time, Version};
-use annulus_model::collection::{has_chunks, key_expiry, without_expired};
+use annulus_model::collection::{element_bytes, has_chunks, key_expiry, without_expired};
 use annulus_model::membership::ProtocolLevel;
 use annulus_model::ring::Topology;
 use annulus_storage::{ChangedRanges, ScanRange};
@@ -24,6 +24,7 @@ use crate::replica::{Failure, Moment, combine_encoded, decode_key};
 use crate::services::backup::changes::{unchanged_parts, union};
 use crate::services::backup::message::{BACKUP, BackupRequest, BackupResponse, KeyRange};
 use crate::services::backup::{BackupSibling, Backups, EncodePiece};
+use crate::thresholds::Threshold;
 use crate::wire::Blob;
 
 /// A page ends at this size.
@@ -92,6 +93,8 @@ pub struct BackupPage {
     pub keys_with_siblings: usize,
     /// The ranges of positions that are left out, because they are as in [`BackupReadOptions::since`]. In ascending order.
     pub unchanged: Vec<ScanRange>,
+    /// Its approximate size as a reply.
+    pub bytes: usize,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -115,6 +118,25 @@ struct LargeCursor {
     expiry: Option<u64>,
     offset: u64,
     position: Vec<u8>,
+}
+
+/// A key's value, as the records of a majority show it.
+struct MergedKey {
+    cell: Blob,
+    expiry: Option<u64>,
+    value: MergedValue,
+    /// Whether it has further concurrent values, which are left out.
+    loses_siblings: bool,
+}
+
+enum MergedValue {
+    Ready(BackupValue),
+    /// The chunks of a large collection are still to be read, from the version with this index in a node's record.
+    InChunks {
+        node: NodeNumber,
+        version: usize,
+        bytes: usize,
+    },
 }
 
 /// Why a node has not supplied its part.
@@ -235,7 +257,8 @@ type Floors = BTreeMap<PartitionId, Vec<(NodeNumber, Time)>>;
 
 impl Reader<'_> {
     fn into_page(self, next: Option<Vec<u8>>) -> BackupPage {
-        BackupPage { items: self.items, next, keys_with_siblings: self.keys_with_siblings, unchanged: self.unchanged }
+        let Reader { items, keys_with_siblings, unchanged, bytes, .. } = self;
+        BackupPage { items, next, keys_with_siblings, unchanged, bytes }
     }
 
     fn is_full(&self) -> bool {
@@ -436,17 +459,78 @@ impl Reader<'_> {
         }
         keys.retain(|cell, _| *cell.0 < *covered);
         let Some(floors) = self.ask_for_floors(&sources, &keys).await else { return Ok(()) };
+        let mut merged = Vec::with_capacity(keys.len());
         for (index, (cell, copies)) in keys.into_iter().enumerate() {
             yield_periodically(index).await;
-            let Some(large) = self.add_key(&cell, &copies, &floors)? else { continue };
-            (self.cursor.from, self.cursor.large) = (cell.0.to_vec(), Some(large));
-            self.read_large().await?;
-            if *self.cursor.from == *cell.0 || self.is_full() {
-                return Ok(());
+            let Some(key) = self.merge_key(cell, &copies, &floors)? else { continue };
+            // It may fill the page, and the collections after it would have been read in vain.
+            let is_last = matches!(key.value, MergedValue::InChunks { bytes, .. } if bytes > Threshold::WholeCollectionBytes.get());
+            if is_last {
+                covered = [&key.cell.0[..], &[0]].concat();
+            }
+            merged.push(key);
+            if is_last {
+                break;
             }
         }
-        self.cursor.from = covered;
+        if self.read_small_collections(&sources, &mut merged).await && self.add_keys(merged).await? {
+            self.cursor.from = covered;
+        }
         Ok(())
+    }
+
+    /// Reads the small collections among `keys` with one request to each node. Returns `false` if one has failed.
+    async fn read_small_collections(&mut self, sources: &[NodeNumber], keys: &mut [MergedKey]) -> bool {
+        if self.coordinator.cluster().is_some_and(|cluster| cluster.level() < ProtocolLevel::BACKUP_COLLECTIONS) {
+            return true;
+        }
+        for source in sources.iter().copied() {
+            let mut wanted = Vec::new();
+            let mut values = Vec::new();
+            for key in keys.iter_mut() {
+                if let MergedValue::InChunks { node, version, bytes } = key.value
+                    && node == source
+                    && bytes <= Threshold::WholeCollectionBytes.get()
+                {
+                    wanted.push((key.cell.clone(), version));
+                    values.push(&mut key.value);
+                }
+            }
+            if wanted.is_empty() {
+                continue;
+            }
+            let response = self.ask(source, &BackupRequest::Collections(self.token.id, wanted)).await;
+            let Ok(BackupResponse::Collections(encodings)) = response else {
+                self.give_up(source, response);
+                return false;
+            };
+            for (value, Blob(bytes)) in values.into_iter().zip(encodings) {
+                *value = MergedValue::Ready(BackupValue::Piece { offset: 0, bytes, is_last: true });
+            }
+        }
+        true
+    }
+
+    /// Adds `keys` to the page, and returns whether all are complete. Otherwise the cursor is where to continue.
+    async fn add_keys(&mut self, keys: Vec<MergedKey>) -> Result<bool, Failure> {
+        for MergedKey { cell, expiry, value, loses_siblings } in keys {
+            self.keys_with_siblings += usize::from(loses_siblings);
+            match value {
+                MergedValue::Ready(value) => {
+                    self.push(&cell, expiry, value)?;
+                    self.cursor.failed.clear();
+                }
+                MergedValue::InChunks { node, version, .. } => {
+                    self.cursor.from = cell.0.to_vec();
+                    self.cursor.large = Some(LargeCursor { node, version, expiry, offset: 0, position: Vec::new() });
+                    self.read_large().await?;
+                    if *self.cursor.from == *cell.0 || self.is_full() {
+                        return Ok(false);
+                    }
+                }
+            }
+        }
+        Ok(true)
     }
 
     /// Returns the floors that are needed to combine the records of `keys`, or `None` if one of `sources` has failed.
@@ -476,8 +560,8 @@ impl Reader<'_> {
         Some(floors)
     }
 
-    /// Adds the value of a key, if it has one. For a large collection, returns where to read it instead.
-    fn add_key(&mut self, cell: &Blob, copies: &Copies, floors: &Floors) -> Result<Option<LargeCursor>, Failure> {
+    /// Merges the records of a key. Returns `None` if it has no value.
+    fn merge_key(&self, cell: Blob, copies: &Copies, floors: &Floors) -> Result<Option<MergedKey>, Failure> {
         let record_of =
             |node: NodeNumber| copies.iter().find(|(from, _)| *from == node).map_or(&[][..], |(_, record)| &*record.0);
         let merged = match floors.get(&self.coordinator.replica().partition_of_cell(&cell.0)) {
@@ -490,41 +574,37 @@ impl Reader<'_> {
         let is_hash = winner.kind == ValueKind::Hash;
         let expiry = if is_hash { key_expiry(winner.payload, winner.expiry) } else { winner.expiry };
         let expiry = expiry.map(|expiry| self.now.slew.to_wall_ms(expiry));
-        if merged.may_have_siblings()
-            && winner.kind.visible() == ValueKind::String
-            && let Some(siblings) = self.encode_siblings(&merged)
-        {
-            return self.push(cell, expiry, BackupValue::Siblings(siblings)).map(|()| None);
+        let mut strings = Vec::new();
+        // No command reads a collection that a string hides.
+        if merged.may_have_siblings() && winner.kind.visible() == ValueKind::String {
+            strings.extend(merged.unexpired(own_ms).filter(|version| version.kind.visible() == ValueKind::String));
         }
-        if !has_chunks(winner.kind, winner.payload) {
+        let has_siblings = strings.len() > 1;
+        let keeps_siblings = has_siblings
+            && self.options.with_siblings
+            && strings.iter().all(|version| version.kind == ValueKind::String);
+        let value = if keeps_siblings {
+            MergedValue::Ready(BackupValue::Siblings(self.encode_siblings(strings)))
+        } else if has_chunks(winner.kind, winner.payload) {
+            let bytes = element_bytes(winner.kind, winner.payload);
+            let locate = |(node, record): &(NodeNumber, Blob)| {
+                let version = RecordView::decode(&record.0).ok()?.versions().position(|it| it.dot == winner.dot)?;
+                Some(MergedValue::InChunks { node: *node, version, bytes })
+            };
+            copies.iter().find_map(locate).expect("a merged version comes from one of the records")
+        } else {
             let unexpired = if is_hash { without_expired(winner.payload, own_ms) } else { None };
-            let value = unexpired.unwrap_or_else(|| winner.payload.to_vec());
-            return self.push(cell, expiry, BackupValue::Whole(winner.kind, value)).map(|()| None);
-        }
-        let locate = |(node, record): &(NodeNumber, Blob)| {
-            let version = RecordView::decode(&record.0).ok()?.versions().position(|it| it.dot == winner.dot)?;
-            Some(LargeCursor { node: *node, version, expiry, offset: 0, position: Vec::new() })
+            MergedValue::Ready(BackupValue::Whole(winner.kind, unexpired.unwrap_or_else(|| winner.payload.to_vec())))
         };
-        Ok(Some(copies.iter().find_map(locate).expect("a merged version comes from one of the records")))
+        Ok(Some(MergedKey { cell, expiry, value, loses_siblings: has_siblings && !keeps_siblings }))
     }
 
-    /// Encodes a record's strings if there are several, or else counts the key if any is left out. No command reads a
-    /// collection that a string hides.
-    fn encode_siblings(&mut self, record: &RecordView<'_>) -> Option<Vec<u8>> {
-        let mut strings: Vec<_> =
-            record.unexpired(self.now.own_ms()).filter(|version| version.kind.visible() == ValueKind::String).collect();
-        if strings.len() < 2 {
-            return None;
-        }
-        if !self.options.with_siblings || strings.iter().any(|version| version.kind != ValueKind::String) {
-            self.keys_with_siblings += 1;
-            return None;
-        }
+    fn encode_siblings(&self, mut strings: Vec<Version<'_>>) -> Vec<u8> {
         strings.sort_unstable_by_key(Version::order);
-        Some(BackupSibling::encode_all(strings.iter().map(|version| BackupSibling {
+        BackupSibling::encode_all(strings.iter().map(|version| BackupSibling {
             expiry: version.expiry.map_or(0, |expiry| self.now.slew.to_wall_ms(expiry)),
             value: version.payload,
-        })))
+        }))
     }
 
     /// Adds pieces of the large collection at the cursor until it ends or the page is full. If its replica fails, the

@@ -12,15 +12,17 @@ use annulus_model::collection::{Unreadable, chunk_set_id};
 use annulus_storage::{ScanLimit, ScanRange};
 use tokio::sync::oneshot;
 
-use crate::replica::{Failure, ViewChunks};
+use crate::replica::{Failure, ReplicaView, ViewChunks};
 use crate::services::backup::Backups;
 use crate::services::backup::message::{BACKUP, BackupRequest, BackupResponse, KeyRange};
 use crate::services::backup::snapshots::Snapshot;
 use crate::thresholds::Threshold;
-use crate::wire::PeerMessage;
+use crate::wire::{Blob, PeerMessage};
 
 /// Small enough that a page delays neither clients' disk reads nor the other messages of its connection for long.
 const PAGE_LIMIT: ScanLimit = ScanLimit { entries: 2048, bytes: 256 << 10 };
+/// A page counts the estimated size of its collections, so their encodings rarely reach this limit.
+const COLLECTIONS_BYTES: usize = 2 * PAGE_LIMIT.bytes;
 
 /// A large collection in a snapshot.
 #[derive(Clone, Copy, Debug)]
@@ -80,10 +82,11 @@ impl Backups {
         | PageOfRanges(id, _)
         | Floors(id, _)
         | Release(id, _)
+        | Collections(id, _)
         | Piece { id, .. }
         | Changes { id, .. }) = request;
         let Some(snapshot) = self.snapshots.get(id) else { return BackupResponse::Unknown };
-        let slew = self.replica.clock().now().slew;
+        let encoder = Encoder { encode_piece, slew: self.replica.clock().now().slew };
         let read = match request {
             Keep(_) => return BackupResponse::Done,
             Close(_) => {
@@ -111,8 +114,9 @@ impl Backups {
                 self.changes(snapshot, since, ScanRange::from(&range)).await.map(|it| (it, 0))
             }
             Piece { cell, version, position, .. } => {
-                self.in_background(move || snapshot.piece(&cell.0, version, &position.0, slew, encode_piece)).await
+                self.in_background(move || snapshot.piece(&cell.0, version, &position.0, encoder)).await
             }
+            Collections(_, wanted) => self.in_background(move || Ok(snapshot.collections(&wanted, encoder))).await,
         };
         match read {
             Ok((response, bytes)) => {
@@ -138,7 +142,7 @@ impl Backups {
     }
 }
 
-/// Both methods return the response and the number of bytes read.
+/// These methods return the response and the number of bytes read.
 impl Snapshot {
     fn page(&self, ranges: VecDeque<ScanRange>) -> Result<(BackupResponse, usize), Failure> {
         let mut records = Vec::new();
@@ -155,17 +159,43 @@ impl Snapshot {
         cell: &[u8],
         version: usize,
         position: &[u8],
-        slew: ClockSlew,
-        encode_piece: EncodePiece,
+        encoder: Encoder,
     ) -> Result<(BackupResponse, usize), Failure> {
-        let record = self.view.record(cell)?;
+        let Piece { bytes, next } = encoder.encode(&self.view, cell, version, position)?;
+        Ok((BackupResponse::Piece(bytes[..].into(), next.as_deref().map(Into::into)), bytes.len()))
+    }
+
+    /// Stops before a collection that is unreadable. The request for its first piece then reports why.
+    fn collections(&self, wanted: &[(Blob, usize)], encoder: Encoder) -> (BackupResponse, usize) {
+        let mut encodings = Vec::with_capacity(wanted.len());
+        let mut total = 0;
+        for (cell, version) in wanted {
+            let Ok(Piece { bytes, next: None }) = encoder.encode(&self.view, &cell.0, *version, &[]) else { break };
+            encodings.push(bytes[..].into());
+            total += bytes.len();
+            if total >= COLLECTIONS_BYTES {
+                break;
+            }
+        }
+        (BackupResponse::Collections(encodings), total)
+    }
+}
+
+#[derive(Clone, Copy)]
+struct Encoder {
+    encode_piece: EncodePiece,
+    slew: ClockSlew,
+}
+
+impl Encoder {
+    /// Encodes the piece at `position` of a collection, which is the version with this index in the record at `cell`.
+    fn encode(self, view: &ReplicaView, cell: &[u8], version: usize, position: &[u8]) -> Result<Piece, Failure> {
+        let record = view.record(cell)?;
         let record = RecordView::decode(&record).map_err(|_| Unreadable)?;
         let version = record.versions().nth(version).ok_or(Unreadable)?;
-        let mut chunks = self.view.chunks(cell, chunk_set_id(version.kind, version.payload)?);
-        let source = LargeSource { kind: version.kind, header: version.payload, slew };
-        let Ok(Piece { bytes, next }) = encode_piece(source, position, &mut chunks) else {
-            return Err(chunks.failure.unwrap_or_else(|| Unreadable.into()));
-        };
-        Ok((BackupResponse::Piece(bytes[..].into(), next.as_deref().map(Into::into)), bytes.len()))
+        let mut chunks = view.chunks(cell, chunk_set_id(version.kind, version.payload)?);
+        let source = LargeSource { kind: version.kind, header: version.payload, slew: self.slew };
+        let piece = (self.encode_piece)(source, position, &mut chunks);
+        piece.map_err(|_| chunks.failure.unwrap_or_else(|| Unreadable.into()))
     }
 }
