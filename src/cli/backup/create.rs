@@ -137,15 +137,18 @@ async fn write_objects(backup: &Backup) -> Result<Manifest> {
 /// Returns what the ranges build on, which is also the first state of the backup's checkpoint.
 async fn choose_bases(backup: &Backup) -> Result<Vec<Base>> {
     let Backup { snapshot, destination, progress, .. } = backup;
-    let (location, cluster, is_full) = (&destination.location, &snapshot.cluster, backup.options.is_full);
+    let location = &destination.location;
+    let cluster = &snapshot.cluster;
+    let is_full = backup.options.is_full;
     let latest = latest_of(location, cluster, progress).await?;
     let resumed = checkpoint_to_resume(location, cluster, latest.as_ref(), is_full, progress).await?;
     if let Some(Checkpoint { id, .. }) = &resumed {
         progress.note(&format!("reusing what the unfinished backup {id} has stored"));
     }
-    let ranges = bases(location, latest.as_ref().filter(|_| !is_full), resumed.as_ref(), progress).await?;
-    let id = destination.id.clone();
-    backup.checkpoint.begin(Checkpoint { id, cluster: cluster.clone(), is_full, ranges: ranges.clone() }).await;
+    let previous = if is_full { None } else { latest.as_ref() };
+    let ranges = bases(location, previous, resumed.as_ref(), progress).await?;
+    let first = Checkpoint { id: destination.id.clone(), cluster: cluster.clone(), is_full, ranges: ranges.clone() };
+    backup.checkpoint.begin(first).await;
     Ok(ranges)
 }
 
@@ -188,7 +191,8 @@ pub(super) async fn bases(
     checkpoint: Option<&Checkpoint>,
     progress: &Progress,
 ) -> Result<Vec<Base>> {
-    let (inventory, width) = (Inventory::take(location).await?, SLOTS / RANGES);
+    let inventory = Inventory::take(location).await?;
+    let width = SLOTS / RANGES;
     let base = |index| {
         let slots = (index * width, index * width + width - 1);
         let is_usable = |base: &&Base| base.range.slots == slots && inventory.check(location, &base.range).is_ok();
@@ -228,7 +232,8 @@ struct Backup {
 impl Backup {
     async fn write_range(&self, base: Base) -> Result<SlotRange> {
         let Backup { snapshot, destination, checkpoint, options, progress } = self;
-        let (slots, parts) = (base.range.slots, base.parts.clone());
+        let slots = base.range.slots;
+        let parts = base.parts.clone();
         // If an object of the base turns out to be damaged, the range is read again.
         let is_read_once = base.range.layers.is_empty();
         let mut writer = RangeWriter::new(destination, base).await?;
@@ -245,14 +250,18 @@ impl Backup {
                     reader.release_finished().await?;
                 }
                 if saved_at.elapsed() >= CHECKPOINT_INTERVAL {
-                    let base = writer.save(reader.complete_copy_of().filter(|_| is_complete)).await?;
+                    let copy_of = if is_complete { reader.complete_copy_of() } else { None };
+                    let base = writer.save(copy_of).await?;
                     checkpoint.update(&destination.location, base, true).await?;
                     saved_at = Instant::now();
                 }
             }
             is_complete &= reader.complete_copy_of().is_some();
         }
-        let range = SlotRange { snapshot: is_complete.then(|| snapshot.token.clone()), ..writer.finish().await? };
+        let mut range = writer.finish().await?;
+        if is_complete {
+            range.snapshot = Some(snapshot.token.clone());
+        }
         let has_new_objects = range.objects().any(|(name, _)| writer_of(name) == Some(&destination.id));
         checkpoint.update(&destination.location, range.clone().into(), has_new_objects).await?;
         snapshot.read(slots).release(slots).await?;
@@ -261,7 +270,8 @@ impl Backup {
 }
 
 async fn write_page(writer: &mut RangeWriter, page: &[PagePart], time_ms: u64, progress: &Progress) -> Result<()> {
-    let (mut keys, mut bytes) = (0, 0);
+    let mut keys = 0;
+    let mut bytes = 0;
     for part in page {
         match part {
             PagePart::Piece(piece) => {
