@@ -9,6 +9,7 @@ use annulus_env::sim::SimMachine;
 use crate::image::format::{Chain, Item, TableKeys};
 use crate::image::{Image, ImageError, ImageImport, ImageScope, PartitionSummary};
 use crate::key_counts::{self, KeyCounts, SlotDb};
+use crate::saved_hashes::SavedHashes;
 use crate::table_set::tests::{TombstoneFilter, options};
 use crate::table_set::{LoadedTables, TableSet};
 use crate::{CountDelta, Engine, Update};
@@ -158,13 +159,13 @@ fn image_keeps_its_files_if_a_table_is_in_the_way() {
         let entry = Item::Entry { key: &[0, 16], value };
         [import(&tables, encode(&[HEADER, SUMMARY, Item::Run { level: 2 }, entry, PART_END, Item::End])).unwrap()]
     };
-    assert!(tables.commit_images(&mut image(b"old"), &[]).unwrap());
+    assert!(tables.commit_images(&mut image(b"old"), &[], &SavedHashes::default()).unwrap());
     let mut images = image(b"new");
     let files = machine.disk.files();
-    assert!(!tables.commit_images(&mut images, &[]).unwrap());
+    assert!(!tables.commit_images(&mut images, &[], &SavedHashes::default()).unwrap());
     assert_eq!(machine.disk.files(), files);
     tables.make_room_for(&images).unwrap();
-    assert!(tables.commit_images(&mut images, &[]).unwrap());
+    assert!(tables.commit_images(&mut images, &[], &SavedHashes::default()).unwrap());
     drop(images);
     assert_eq!(tables.view().get(&[0, 16]).unwrap().as_deref(), Some(&b"new"[..]));
 }
