@@ -296,6 +296,8 @@ fn source_reports_its_damage_and_ends_the_export() {
 fn only_writes_of_its_partitions_wait_for_an_image() {
     let (source, mut target) = (Store::used(1, &small(), 100), Store::new(2, &small()));
     target.fill(0..7);
+    target.engine.freeze().unwrap();
+    target.machine.pool.run_until_idle();
     let receive = || import(&target.engine, &MIDDLE, &export(&source.engine, &MIDDLE, 700).unwrap()).unwrap();
     let stalls = |engine: &Engine| {
         [0, 1, 3, 4].map(|it| engine.update(&key(it), None, &mut |_, _| Verdict::Keep).unwrap() == Update::Stalled)
@@ -314,6 +316,28 @@ fn only_writes_of_its_partitions_wait_for_an_image() {
     let seen = seen.lock();
     assert!(seen.len() > 5 && seen.iter().all(|it| *it == [false, true, true, false]), "{seen:?}");
     assert_eq!(stalls(&target.engine), [false; 4]);
+}
+
+#[test]
+fn no_table_is_written_while_writes_wait_for_an_image() {
+    let [source, mut target] = [1, 2].map(|seed| {
+        let mut store = Store::new(seed, &small());
+        store.fill(0..3000);
+        store.engine.freeze().unwrap();
+        store.machine.pool.run_until_idle();
+        store.fill(0..7);
+        store
+    });
+    target.state = target.after_copy(&source, &[MIDDLE]);
+    let image = import(&target.engine, &MIDDLE, &export(&source.engine, &MIDDLE, 700).unwrap()).unwrap();
+    let mut at_stall = Vec::new();
+    let mut is_wanted = || {
+        at_stall = tables(&target.machine);
+        true
+    };
+    target.engine.install_images(vec![image], &mut is_wanted).unwrap();
+    assert!(tables(&target.machine).iter().all(|table| at_stall.contains(table)));
+    target.restart(&small()).check();
 }
 
 #[test]

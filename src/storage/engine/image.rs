@@ -14,6 +14,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use annulus_base::types::{Lsn, PartitionId};
+use annulus_env::Priority;
 use parking_lot::MutexGuard;
 
 use crate::engine::flush::Flusher;
@@ -116,8 +117,11 @@ impl Engine {
             "an image stays with its engine"
         );
         let _no_repair = shared.corrupt_tables.repair_lock.lock();
-        let _no_drop = shared.drop_lock.lock();
         shared.check_room_for_image()?;
+        // These two take long, and leave little to do while the writes stall.
+        Priority::Low.for_io(|| shared.tables.split_around(&images)).inspect_err(|error| shared.image_failed(error))?;
+        self.freeze()?;
+        let _no_drop = shared.drop_lock.lock();
         shards.iter().for_each(|index| shared.shard(*index).lock().block_writes());
         let installed = is_wanted().then(|| self.replace_shards(&shards, &mut images)).transpose();
         shards.iter().for_each(|index| shared.shard(*index).lock().unblock_writes());

@@ -1,7 +1,7 @@
 //! Places the tables of images, in ranges that have been dropped.
 //!
 //! Each run keeps its level, so the store takes the shape of the source and compaction has no more to do than it had there.
-//! From level 2 down a level has one run, whose tables may still reach into the ranges. Those are first rewritten without them.
+//! From level 2 down a level has one run, whose tables may still reach into the ranges. Those are split before the drop, while writes go on.
 
 use std::sync::Arc;
 
@@ -46,42 +46,58 @@ impl TableSet {
         Ok(())
     }
 
-    /// Rewrites the tables that are in the way of `images`, which ascend.
+    /// Splits the tables that are in the way of `images` at their bounds, so that the drop removes whole tables. The images ascend.
+    pub(crate) fn split_around(&self, images: &[Image]) -> Result<(), Error> {
+        self.rewrite_obstacles(images, true)
+    }
+
+    /// Rewrites the tables that are still in the way of `images` after the drop.
     pub(crate) fn make_room_for(&self, images: &[Image]) -> Result<(), Error> {
+        self.rewrite_obstacles(images, false)
+    }
+
+    fn rewrite_obstacles(&self, images: &[Image], keeps_ranges: bool) -> Result<(), Error> {
         let ranges: Vec<_> = images.iter().map(|image| image.scope.keys()).collect();
         for (image, range) in images.iter().zip(&ranges) {
+            let is_obstacle =
+                |table: &&Arc<Table>| !keeps_ranges || table.info.first < range.from || table.info.last >= range.to;
             for level in image.runs.iter().map(|run| run.level).filter(|level| *level > 1) {
                 loop {
                     let view = self.view();
                     let run = view.levels[usize::from(level)].first();
-                    let Some(table) = run.and_then(|run| overlapping(run, range).first()) else { break };
-                    self.rewrite_around(&view, table, level, &ranges)?;
+                    let Some(table) = run.and_then(|run| overlapping(run, range).iter().find(is_obstacle)) else {
+                        break;
+                    };
+                    self.split_table(&view, table, level, &ranges, keeps_ranges)?;
                 }
             }
         }
         Ok(())
     }
 
-    /// Replaces `table` with tables that overlap none of the dropped `ranges`, unless compaction changes it meanwhile.
-    fn rewrite_around(
+    /// Replaces `table` with tables that cross no bound of `ranges`, unless compaction changes it meanwhile.
+    fn split_table(
         &self,
         view: &TableView,
         table: &Arc<Table>,
         level: u8,
         ranges: &[ScanRange],
+        keeps_ranges: bool,
     ) -> Result<(), Error> {
         let mut writer = self.shared.run_writer((level, Compression::Zstd(1)), table.info.age());
         let mut from = &[][..];
-        for range in ranges.iter().map(Some).chain([None]) {
-            let gap = KeyBounds { from, to: range.map(|range| &range.from[..]) };
-            if *from <= *table.info.last && gap.to.is_none_or(|to| from < to && *table.info.first < *to) {
-                let mut entries = RunCursor::new(std::slice::from_ref(table), &view.drops, (gap, ReadPattern::Once));
+        let bounds =
+            ranges.iter().flat_map(|range| [(Some(&range.from[..]), true), (Some(&range.to[..]), keeps_ranges)]);
+        for (to, is_kept) in bounds.chain([(None, true)]) {
+            if is_kept && *from <= *table.info.last && to.is_none_or(|to| from < to && *table.info.first < *to) {
+                let part = KeyBounds { from, to };
+                let mut entries = RunCursor::new(std::slice::from_ref(table), &view.drops, (part, ReadPattern::Once));
                 while entries.advance()? {
                     writer.add(entries.key(), entries.value())?;
                 }
                 writer.end_table()?;
             }
-            from = range.map_or(from, |range| &range.to);
+            from = to.unwrap_or(from);
         }
         let mut added: Vec<_> = writer.finish()?.into_iter().map(|info| PlacedTable { level, run: 0, info }).collect();
         let old = &table.info;
