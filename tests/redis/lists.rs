@@ -167,7 +167,7 @@ fn node_that_joins_a_single_node_copies_its_list() {
     let mut newcomer = Server::begin(&["--join", &format!("127.0.0.1:{}", server.peer_port())]);
     newcomer.wait_until_it_answers();
     // Its partition moves in one of the last of some twenty steps.
-    let is_copied = || newcomer.connect().line("INFO cluster").contains("collection_copies:1");
+    let is_copied = || newcomer.connect().line("INFO keyspace").contains("db0:keys=1,");
     wait_at_most(std::time::Duration::from_secs(180), "the copy", is_copied);
     server.wait_until_it_answers();
     wait_until("a push", || newcomer.connect().line("RPUSH jobs last").starts_with(':'));

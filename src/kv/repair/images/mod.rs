@@ -38,8 +38,6 @@ use crate::thresholds::Threshold;
 
 /// After this many failed images, a partition is left to the syncs, which can also use damaged and quarantined replicas.
 const MAX_FAILURES: u8 = 6;
-/// An install fsyncs each file while writes stall, and even a small image has a few files.
-const MAX_INSTALLED_IMAGES: usize = 32;
 /// How long a received image waits for others, and for uploads to its partitions to end.
 const MAX_INSTALL_DELAY: Duration = Duration::from_secs(10);
 
@@ -166,8 +164,7 @@ impl ImageCopier {
             return POLL_INTERVAL;
         }
         let now = context.now;
-        let is_full =
-            self.received_bytes() >= Threshold::ImageBytes.get() as u64 || self.received.len() >= MAX_INSTALLED_IMAGES;
+        let is_full = self.received_bytes() >= Threshold::ImageBytes.get() as u64;
         if self.transfer.is_none() && !is_full && now >= self.retry_at {
             self.start_transfer(context);
         }
