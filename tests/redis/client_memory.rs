@@ -152,17 +152,18 @@ fn ping_does_not_wait_for_replies_that_cannot_be_spilled() {
     assert!(readers[0].reply() == reply, "the reader was not closed to make room");
 }
 
-/// Lets twelve clients send `words` at once, and checks that each gets `reply` and that some have waited for memory.
+/// Lets twenty clients send `words` at once, and checks that some wait for memory and that each gets `reply`. Their replies exceed
+/// the buffers and the sockets together, so some wait even if the node runs one read after another.
 fn check_reads_take_turns(server: &Server, words: &[&[u8]], reply: &[u8]) {
     let waits = metric(server, "annulus_memory_waits_total");
-    let mut readers: Vec<Connection> = (0..12).map(|_| server.connect()).collect();
+    let mut readers: Vec<Connection> = (0..20).map(|_| server.connect()).collect();
     readers.iter_mut().for_each(|reader| reader.check(&[("PING", "+PONG\r\n")]));
     // All requests arrive before the first is executed.
     server.stand_still();
     readers.iter_mut().for_each(|reader| reader.send(words));
     server.signal(Signal::CONT);
+    wait_until("that a read waits", || metric(server, "annulus_memory_waits_total") > waits);
     assert!(readers.iter_mut().all(|reader| reader.reply() == reply));
-    assert!(metric(server, "annulus_memory_waits_total") > waits);
     assert_eq!(metric(server, "annulus_memory_refusals_total"), 0);
 }
 
