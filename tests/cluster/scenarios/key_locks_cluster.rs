@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use annulus_base::types::{Database, slot_of};
 use annulus_model::ring::{Topology, TopologyChange};
 
 use crate::sim::client::PendingReply;
@@ -46,6 +47,16 @@ pub(crate) struct LockCluster {
 pub(crate) fn topology_of(cluster: &mut Cluster, node: usize) -> Arc<Topology> {
     cluster.world.with_coordinator(node_name(node), |coordinator| async move {
         Arc::clone(&coordinator.cluster().unwrap().view().topology)
+    })
+}
+
+/// Whether the partition of `key` is moving to `node`.
+pub(crate) fn is_moving_to(cluster: &mut Cluster, node: usize, key: &str) -> bool {
+    let slot = slot_of(Database(0), key.as_bytes());
+    cluster.world.with_coordinator(node_name(node), move |coordinator| async move {
+        let own = coordinator.cluster().unwrap();
+        let topology = &own.view().topology;
+        topology.partition(topology.layout().partition_of(slot)).is_pending(own.me())
     })
 }
 

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use crate::scenarios::anti_entropy::coordinator_counter;
-use crate::scenarios::key_locks_cluster::{KEY_IN_FIRST_SLOT, MS, SECOND, find_key, incr_both, preference_list};
+use crate::scenarios::key_locks_cluster::{
+    KEY_IN_FIRST_SLOT, MS, SECOND, find_key, incr_both, is_moving_to, preference_list,
+};
 use crate::sim::client::PendingReply;
 use crate::sim::cluster::Cluster;
 use crate::sim::cluster_shape::SETTLE_TIME;
@@ -152,6 +154,34 @@ fn slow_write_does_not_count_a_replica_that_has_restarted() {
         let reply = cluster.await_reply(&pending).unwrap();
         assert!(reply.starts_with(if restarts { "-TIMEOUT" } else { "+OK" }), "{reply}");
     }
+}
+
+/// It may have discarded the first copy for an image.
+#[test]
+fn slow_write_is_sent_again_to_a_pending_replica() {
+    let mut cluster = Cluster::with_nodes(3, 6804, &[("memtable-bytes", "64MB"), ("write-consistency", "ALL")]);
+    cluster.world.advance(SETTLE_TIME);
+    let new = cluster.join(0);
+    // The move cannot end without these links.
+    [1, 2].into_iter().for_each(|other| cluster.inject(Fault::Hold(new, other)));
+    while cluster.ask(0, "RING").contains("moving-arcs\r\n:0\r") {
+        cluster.world.advance(100 * MS);
+    }
+    cluster.world.advance(SECOND);
+    let key = ["a", "b", "c", "d"].into_iter().find(|key| is_moving_to(&mut cluster, new, key)).unwrap();
+    [1, 2, new].into_iter().for_each(|other| cluster.inject(Fault::Delay(0, other, 60)));
+    let pending = cluster.send_long(0, &format!("SET {key} {}", "x".repeat(MB * 3 / 5)));
+    cluster.world.advance(100 * MS);
+    cluster.world.network.limit_bandwidth(MB as u32 / 10);
+    cluster.world.advance(5400 * MS);
+    cluster.inject(Fault::Hold(0, 2));
+    cluster.world.network.limit_bandwidth(100 * MB as u32);
+    cluster.world.advance(600 * MS);
+    assert!(!pending.is_finished());
+    let sent_before = cluster.world.network.sent_bytes();
+    cluster.inject(Fault::Release(0, 2));
+    assert_eq!(cluster.await_reply(&pending).unwrap(), "+OK\r\n");
+    assert!(cluster.world.network.sent_bytes() > sent_before + MB * 3 / 5);
 }
 
 #[test]

@@ -91,6 +91,16 @@ impl PendingWrite {
     }
 }
 
+/// How long a round has taken.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum RoundLength {
+    Usual,
+    /// Longer than any request timeout.
+    Long,
+    /// Long, and its writes have been sent to the pending replicas again.
+    Repeated,
+}
+
 /// The local write of one operation.
 pub(super) struct LocalWrite<'a> {
     /// The index of the operation.
@@ -265,6 +275,7 @@ pub(super) struct WriteRound<'a> {
     terms: CallContext,
     /// The start of the first round that has sent the writes.
     begun: Instant,
+    length: RoundLength,
     /// Whether the writes belong to several callers, so that none waits for a lock.
     pub(super) is_shared: bool,
     writes: PendingWrites,
@@ -282,6 +293,7 @@ impl<'a> WriteRound<'a> {
             cluster,
             terms,
             begun: terms.now,
+            length: RoundLength::Usual,
             is_shared: false,
             writes: PendingWrites::default(),
             stale_bytes: 0,
@@ -417,10 +429,29 @@ impl<'a> WriteRound<'a> {
         } else {
             self.send(&mut flight, |_, _| true);
         }
+        loop {
+            self.await_decisions(&mut flight, retry_at.take()).await;
+            if !self.repeat_to_pending_replicas(&mut flight) {
+                break;
+            }
+        }
+        let flushed = self.writes.all.iter().filter(|write| write.is_flushed).flat_map(|write| &write.indexes);
+        let unfinished = UnfinishedWrites {
+            flushed: flushed.copied().collect(),
+            locked: self.take_locked(),
+            deposed: self.take_deposed(),
+            late: self.late_writes(),
+            failed: self.failures(),
+        };
+        self.finish_in_background(flight.into_sent());
+        unfinished
+    }
+
+    async fn await_decisions(&mut self, flight: &mut InFlight<'_>, mut retry_at: Option<Instant>) {
         while self.writes.all.iter().any(|write| write.is_pending() && !write.is_locked) {
             match flight.next_completed(retry_at).await {
                 Some(completed) => {
-                    self.follow_transfers(&completed, &mut flight);
+                    self.follow_transfers(&completed, flight);
                     self.writes.receive(&completed, self.cluster, self.terms.epoch);
                     let is_retrying = self.retry_disconnected();
                     if self.writes.all.iter().any(PendingWrite::needs_resend) {
@@ -439,7 +470,7 @@ impl<'a> WriteRound<'a> {
                         break;
                     }
                     self.writes.bypass_relays();
-                    self.resend(&mut flight, &view);
+                    self.resend(flight, &view);
                 }
                 None => break,
             }
@@ -447,42 +478,58 @@ impl<'a> WriteRound<'a> {
                 retry_at.get_or_insert_with(|| Instant::now() + RETRY_PAUSE);
             }
         }
-        let flushed = self.writes.all.iter().filter(|write| write.is_flushed).flat_map(|write| &write.indexes);
-        let unfinished = UnfinishedWrites {
-            flushed: flushed.copied().collect(),
-            locked: self.take_locked(),
-            deposed: self.take_deposed(),
-            late: self.late_writes(),
-            failed: self.failures(),
-        };
-        self.finish_in_background(flight.into_sent());
-        unfinished
+    }
+
+    /// After a long round, a pending replica may have discarded a write for an image, and synced before the old replicas had it.
+    /// Sends it once more where the quorum needs it, and returns whether it has.
+    fn repeat_to_pending_replicas(&mut self, flight: &mut InFlight<'_>) -> bool {
+        if self.length != RoundLength::Long {
+            return false;
+        }
+        self.length = RoundLength::Repeated;
+        let view = self.cluster.view();
+        let PendingWrites { all, bytes, .. } = &mut self.writes;
+        for write in all.iter_mut().filter(|write| write.quorum.status() == QuorumStatus::Met) {
+            let slot = slot_of(write.database, slice_of(bytes, &write.key));
+            let placement = view.topology.partition(view.topology.layout().partition_of(slot));
+            write.quorum.revoke(|node| placement.is_pending(node));
+            write.resend_to.clear();
+            if write.quorum.status() != QuorumStatus::Met {
+                let others = placement.nodes().filter(|node| *node != self.cluster.me());
+                write.resend_to.extend(others.filter(|node| placement.is_pending(*node)));
+                write.quorum.retry(&write.resend_to);
+            }
+        }
+        let is_needed = all.iter().any(PendingWrite::needs_resend);
+        if is_needed {
+            self.renew_deadline(flight);
+            self.resend(flight, &view);
+        }
+        is_needed
+    }
+
+    fn renew_deadline(&mut self, flight: &mut InFlight<'_>) {
+        let now = Instant::now();
+        (self.terms.now, self.terms.deadline) = (now, now + self.cluster.options().timeout);
+        flight.terms = self.terms;
     }
 
     /// Gives a message that has found no room behind a transfer a new timeout. Once the writes have outlasted
-    /// any timeout, a replica may have been restored from a backup or have installed an image, and have synced, since it
-    /// acknowledged.
+    /// any timeout, a replica may have been restored from a backup, and have synced, since it acknowledged.
     fn follow_transfers(&mut self, completed: &CompletedMessage, flight: &mut InFlight<'_>) {
         let cluster = self.cluster;
         let begun = self.begun;
-        let now = Instant::now();
         if completed.is_queue_full && cluster.members().pace(completed.node).is_transferring() {
-            (self.terms.now, self.terms.deadline) = (now, now + cluster.options().timeout);
-            flight.terms = self.terms;
+            self.renew_deadline(flight);
         }
-        if now > begun + MAX_REQUEST_TIMEOUT {
+        if begun.elapsed() > MAX_REQUEST_TIMEOUT {
+            self.length = self.length.max(RoundLength::Long);
             let has_kept_running = |node| {
                 let pace = cluster.members().pace_if_reachable(node);
                 pace.is_some_and(|pace| pace.connected_at <= Some(begun) && pace.silence < MAX_REQUEST_TIMEOUT)
             };
-            let view = cluster.view();
-            let PendingWrites { all, bytes, .. } = &mut self.writes;
-            for write in all.iter_mut().filter(|write| write.is_pending()) {
-                let slot = slot_of(write.database, slice_of(bytes, &write.key));
-                let placement = view.topology.partition(view.topology.layout().partition_of(slot));
-                write
-                    .quorum
-                    .revoke(|node| placement.is_pending(node) || node != cluster.me() && !has_kept_running(node));
+            for write in self.writes.all.iter_mut().filter(|write| write.is_pending()) {
+                write.quorum.revoke(|node| node != cluster.me() && !has_kept_running(node));
             }
         }
     }
