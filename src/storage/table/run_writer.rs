@@ -16,7 +16,7 @@ use crate::table::bounds::shorten_between;
 use crate::table::decoded_block::DecodedBlock;
 use crate::table::info::TableInfo;
 use crate::table::reader::{TableContext, table_path};
-use crate::table::writer::{SYNC_BYTES, TableOptions, TableWriter};
+use crate::table::writer::{TableOptions, TableWriter};
 
 /// Options for writing a run.
 #[derive(Clone, Copy, Debug)]
@@ -39,7 +39,6 @@ pub(crate) struct RunWriter {
     current: Option<(u64, TableWriter)>,
     entry_bytes: EntryBytes,
     finished: Vec<TableInfo>,
-    sync_bytes: u64,
 }
 
 /// Uncompressed entry bytes of the current table.
@@ -52,20 +51,7 @@ struct EntryBytes {
 impl RunWriter {
     /// Creates an empty run that takes its table numbers from `numbers`.
     pub(crate) fn new(context: Arc<TableContext>, numbers: Arc<AtomicU64>, options: RunOptions) -> Self {
-        RunWriter {
-            context,
-            numbers,
-            options,
-            current: None,
-            entry_bytes: EntryBytes::default(),
-            finished: Vec::new(),
-            sync_bytes: SYNC_BYTES,
-        }
-    }
-
-    /// Sets the bytes that are written between two fsyncs, from the next table on.
-    pub(crate) fn set_sync_bytes(&mut self, bytes: u64) {
-        self.sync_bytes = bytes;
+        RunWriter { context, numbers, options, current: None, entry_bytes: EntryBytes::default(), finished: Vec::new() }
     }
 
     /// Adds an entry, and counts it as expiring if `filter` says so. `key` must be greater than all earlier keys.
@@ -103,8 +89,7 @@ impl RunWriter {
         if self.current.is_none() {
             let number = self.numbers.fetch_add(1, Ordering::Relaxed);
             let path = table_path(&self.context.dir, number);
-            let mut writer = TableWriter::create(&self.context, &path, self.options.table)?;
-            writer.set_sync_bytes(self.sync_bytes);
+            let writer = TableWriter::create(&self.context, &path, self.options.table)?;
             self.current = Some((number, writer));
         }
         Ok(self.current.as_mut().map(|(_, writer)| writer).expect("a table was just created"))

@@ -29,8 +29,10 @@ use crate::table::reader::TableContext;
 /// After this many incompressible blocks in a row, only one in [`RETRY_BLOCKS`] is tried, until one compresses.
 const MAX_FAILED_COMPRESSIONS: u32 = 32;
 const RETRY_BLOCKS: u32 = 16;
-/// Bytes written between two fsyncs, by default.
-pub(super) const SYNC_BYTES: u64 = 1 << 20;
+/// Bytes written between two fsyncs beside clients. That costs two fifths of the disk's rate.
+const SYNC_BYTES: u64 = 1 << 20;
+/// The same without clients.
+const IDLE_SYNC_BYTES: u64 = 8 << 20;
 
 /// Options for writing a table.
 #[derive(Clone, Copy, Debug)]
@@ -100,10 +102,6 @@ impl TableWriter {
             keys: 0,
             raw_blocks: 0,
         })
-    }
-
-    pub(super) fn set_sync_bytes(&mut self, bytes: u64) {
-        self.out.sync_bytes = bytes;
     }
 
     /// The file's current length, without index and filters.
@@ -293,14 +291,13 @@ struct Output {
     offset: u64,
     written_back: u64,
     synced: u64,
-    sync_bytes: u64,
 }
 
 impl Output {
     fn create(context: &Arc<TableContext>, path: &Path, buffer: Vec<u8>) -> io::Result<Output> {
         let file = context.disk.open(path, OpenMode::CreateNew)?;
         let context = Arc::clone(context);
-        Ok(Output { file, context, buffer, offset: 0, written_back: 0, synced: 0, sync_bytes: SYNC_BYTES })
+        Ok(Output { file, context, buffer, offset: 0, written_back: 0, synced: 0 })
     }
 
     fn position(&self) -> u64 {
@@ -319,7 +316,8 @@ impl Output {
         for start in (0..bytes).step_by(UNIT_BYTES) {
             self.file.write_at(&self.buffer[start..start + UNIT_BYTES], self.offset)?;
             self.offset += UNIT_BYTES as u64;
-            if self.offset - self.synced >= self.sync_bytes {
+            let sync_bytes = if self.context.queue.load().has_clients() { SYNC_BYTES } else { IDLE_SYNC_BYTES };
+            if self.offset - self.synced >= sync_bytes {
                 self.sync()?;
             } else {
                 self.write_back(self.offset)?;

@@ -18,9 +18,6 @@ use crate::view::TableView;
 
 /// Each pass of level 1 rewrites level 2, so ingested tables go below that.
 const FIRST_DEEP_LEVEL: usize = 3;
-/// Bytes written between two fsyncs. A flush syncs more often, which costs it two fifths of the disk's rate. Here the
-/// writers of the ingested keys wait meanwhile.
-const SYNC_BYTES: u64 = 8 << 20;
 
 impl TableSet {
     /// Writes and syncs the accepted entries of `parts`, which ascend. The tables get the LSN of the last flush.
@@ -29,7 +26,6 @@ impl TableSet {
         let level = deep_level(&view);
         let age = TableAge { max_lsn: self.flushed_to(), cleaned: 0 };
         let mut writer = self.shared.run_writer((level as u8, Compression::Zstd(1)), age);
-        writer.set_sync_bytes(SYNC_BYTES);
         // The last key so far, if its table has room in the deep level.
         let mut deep_end = None;
         // Whether a later ingest needs room after that key.
