@@ -50,7 +50,7 @@ pub fn backup_commands() -> [Command; 5] {
         option("keep", "N", "Afterwards, delete all but this cluster's N latest backups and its latest with keys")
             .value_parser(value_parser!(u32).range(1..)),
         switch("full", "Share nothing with earlier complete backups"),
-        option("jobs", "N", "Parallel reads, 1 to 8; more delay clients more [default: 1, or 4 with --no-throttle]")
+        option("jobs", "N", "Parallel reads, 1 to 8; more delay clients more [default: 2, or 4 with --no-throttle]")
             .value_parser(value_parser!(u16).range(1..=i64::from(RANGES))),
         switch("no-throttle", "Read faster, with 4 jobs, even if that delays clients"),
     ]);
@@ -179,8 +179,8 @@ async fn run_backup(flags: &ArgMatches) -> Result<()> {
     // An unusable location should not cost the cluster a snapshot.
     Manifest::list(&location).await?;
     let is_throttled = !flags.get_flag("no-throttle");
-    // Several jobs can saturate the nodes' cores.
-    let jobs = flags.get_one::<u16>("jobs").copied().unwrap_or(if is_throttled { 1 } else { 4 }).into();
+    // One job leaves the nodes idle half of the time, and four can saturate their cores.
+    let jobs = flags.get_one::<u16>("jobs").copied().unwrap_or(if is_throttled { 2 } else { 4 }).into();
     let options = BackupOptions { is_full: flags.get_flag("full"), jobs, is_throttled };
     let job = async |snapshot: &Arc<Snapshot>, interrupt: &CancellationToken| {
         let created = create(snapshot, &location, options, interrupt).await;
