@@ -11,7 +11,7 @@ pub trait Filter: Send + Sync {
     fn judge(&self, key: &[u8], value: &[u8], depth: Depth) -> FilterDecision;
 
     /// Called before the decisions take effect. It must persist any state that they rely on, so that they remain
-    /// justified after a crash. Also called before the store is sampled, and should discard cached answers.
+    /// justified after a crash. Also called before a compaction or a sample begins, and should discard cached answers.
     ///
     /// # Errors
     /// If that state could not be persisted; the decisions are then discarded.

@@ -7,13 +7,13 @@
 //! 1. An image counts only if it is complete and intact. Otherwise the replica asks another source, or gives up on images.
 //! 2. A quarantined replica is no source.
 //! 3. An image replaces all records of the partition.
-//! 4. It is installed only if its source had applied the same flushes.
+//! 4. It is installed only if its source had applied every flush that the replica has.
 //! 5. Before writes resume, the fence rises to the source's floor, and the bound on the stored dots to the source's.
 //! 6. An image counts as no sync, so its source waits for no lock. The usual syncs follow, with every old replica. They leave out
 //!    the records up to a floor that the source's fence had reached.
 //! 7. They begin only once no round can count an acknowledgement of the discarded records: the highest request timeout after the
-//!    install, or after a restart. Such a write may not have reached the old replicas yet. A round that lasts longer revokes the
-//!    acknowledgements of pending replicas.
+//!    install, or after a restart. Such a write may not have reached the old replicas yet. A round that lasts longer sends the write
+//!    to the pending replicas again, once the old ones have it.
 //! 8. Before its first sync, the replica durably notes that its syncs have begun, with or without an image.
 //! 9. It installs no image after that.
 //!
@@ -282,7 +282,7 @@ impl State {
 
     fn drop_records(&mut self, image: Image) {
         let pending = &mut self.replicas[PENDING];
-        if image.contents.has_flushed != pending.has_flushed && self.rule != Rule::IgnoresFlushes {
+        if pending.has_flushed && !image.contents.has_flushed && self.rule != Rule::IgnoresFlushes {
             self.process.received = None;
             return;
         }

@@ -25,6 +25,8 @@ use crate::thresholds::Threshold;
 
 /// An export keeps tables on disk, so it is closed if no piece is requested for this long.
 const EXPORT_TTL: Duration = Duration::from_secs(30);
+/// A group of images ends with the one that reaches this many files, which bounds the stall of its install.
+const INSTALL_FILES: usize = 64;
 /// The most pieces that a receiver may request at a time.
 pub(crate) const MAX_PIECES_IN_FLIGHT: u32 = 16;
 
@@ -76,6 +78,7 @@ pub(crate) struct InstalledImage {
 pub(crate) struct Installation {
     /// Empty if it has failed.
     pub(crate) installed: BTreeMap<PartitionId, InstalledImage>,
+    pub(crate) installed_bytes: u64,
     /// The partitions that may have lost records, even if it has failed.
     pub(crate) discarded: BTreeSet<PartitionId>,
 }
@@ -129,11 +132,12 @@ impl Images<'_> {
     ) -> Result<Option<ImageSource>, Failure> {
         let replica = self.0;
         let stored_bytes = replica.stored_bytes();
-        if stored_bytes < Threshold::MinImageBytes.get() as u64 {
+        // A replica that has lost data says nothing about the size of the others.
+        if stored_bytes < Threshold::MinImageBytes.get() as u64 && replica.data_loss().is_none() {
             return Ok(None);
         }
         let owned = replica.ownership.iter().filter(|state| state.is_owned.load(Ordering::Acquire)).count();
-        let fitting = Threshold::ImageBytes.get() as u64 * owned as u64 / stored_bytes;
+        let fitting = Threshold::ImageBytes.get() as u64 * owned as u64 / stored_bytes.max(1);
         range.epochs.truncate(fitting.max(1) as usize);
 
         let before = replica.ledger.facts();
@@ -246,16 +250,32 @@ impl Images<'_> {
         store.uploads.has_any(is_inside) || store.staged.has_any_of(is_inside)
     }
 
-    /// Replaces pending partitions with `images`, which ascend: all of them, or none. Blocks on disk.
+    /// Replaces pending partitions with `images`, which ascend. Blocks on disk.
     pub(crate) fn install(self, images: Vec<ReceivedImage>) -> Installation {
+        let mut outcome = Installation::default();
+        let mut images = images.into_iter().peekable();
+        while images.peek().is_some() {
+            let mut group = Vec::new();
+            let mut files = 0;
+            while let Some(image) = images.next_if(|_| files < INSTALL_FILES) {
+                files += image.tables.file_count();
+                group.push(image);
+            }
+            self.install_group(group, &mut outcome);
+        }
+        outcome
+    }
+
+    /// Installs all of `images`, or none.
+    fn install_group(self, images: Vec<ReceivedImage>, outcome: &mut Installation) {
         let replica = self.0;
+        let bytes: u64 = images.iter().map(|image| image.tables.bytes()).sum();
         let (tables, origins): (Vec<_>, Vec<_>) =
             images.into_iter().map(|it| (it.tables, (it.range, it.source))).unzip();
         let sources =
             origins.iter().flat_map(|(range, source)| range.partitions().zip(source.partitions.iter().copied()));
         let sources = BTreeMap::from_iter(sources);
         let partitions = Vec::from_iter(sources.keys().copied());
-        let mut outcome = Installation::default();
         let mut is_wanted = || {
             if !origins.iter().all(|(range, source)| self.may_install(range, source)) {
                 return false;
@@ -272,12 +292,13 @@ impl Images<'_> {
                 let result =
                     |it: &SourcePartition| InstalledImage { fence: Time(it.fence), floor: Time(it.floor), floor_lsn };
                 outcome.installed.extend(sources.iter().map(|(partition, source)| (*partition, result(source))));
+                outcome.installed_bytes += bytes;
+                partitions.iter().for_each(|partition| replica.ownership[usize::from(partition.0)].end_bootstrap());
             }
             Ok(None) => {}
             Err(failure) => tracing::warn!(%failure, "cannot install the copies of moving partitions"),
         }
         partitions.iter().for_each(|partition| replica.txn_log.mark_txn_log_nonempty(*partition));
-        outcome
     }
 
     fn may_install(self, range: &MovingRange, source: &ImageSource) -> bool {
@@ -285,8 +306,9 @@ impl Images<'_> {
         let is_replaceable = |partition| {
             replica.is_pending(partition) && !replica.has_lost(partition) && !self.have_syncs_begun(partition)
         };
-        let has_same_flushes = source.flush_times == self.flush_times();
-        self.is_current(range) && range.partitions().all(is_replaceable) && has_same_flushes && !self.is_in_use(range)
+        // The source may have more: no topology has the flushes from its time as a standalone node.
+        let has_all_flushes = source.flush_times.iter().zip(self.flush_times()).all(|(applied, own)| *applied >= own);
+        self.is_current(range) && range.partitions().all(is_replaceable) && has_all_flushes && !self.is_in_use(range)
     }
 
     /// Call it while the partition's writes stall.
@@ -294,7 +316,6 @@ impl Images<'_> {
         let replica = self.0;
         replica.gc.floors.raise_fence(partition, Time(source.floor));
         replica.newest[usize::from(partition.0)].raise_all(Time(source.newest));
-        replica.ownership[usize::from(partition.0)].end_bootstrap();
     }
 
     /// Durably records that the syncs of pending partitions begin, with the floors of their images. Blocks on disk.

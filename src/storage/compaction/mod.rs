@@ -172,7 +172,7 @@ impl Compactor {
         // `flushed`.
         let (flushed, view) = (self.shared.flushed_to(), self.shared.view());
         match self.choose(StoreState { view: &view, flushed, is_low_on_space: self.is_low_on_space, now })? {
-            NextCompaction::Compact(CompactionPlan::Merge(plan)) => self.start_job(&view, plan),
+            NextCompaction::Compact(CompactionPlan::Merge(plan)) => self.start_job(&view, plan)?,
             NextCompaction::Compact(CompactionPlan::Move { table, level }) => self.move_table(&table, level)?,
             NextCompaction::Continue => {}
             NextCompaction::Idle => return Ok(JobProgress::Done),
@@ -207,10 +207,13 @@ impl Compactor {
         Ok(NextCompaction::Compact(required))
     }
 
-    fn start_job(&mut self, view: &TableView, plan: MergePlan) {
+    fn start_job(&mut self, view: &TableView, plan: MergePlan) -> Result<(), Error> {
+        // An image may have replaced the records that the filter has cached.
+        self.queue.filter.settle()?;
         let plan = Arc::new(plan);
         self.queue.start(job::parts(&self.shared, view, &plan, 1 + self.queue.helpers().len()));
         self.job = Some(plan);
+        Ok(())
     }
 
     fn end_job(&mut self, JobOutcome { outputs, bytes, error }: JobOutcome) -> Result<(), Error> {

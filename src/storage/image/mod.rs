@@ -81,6 +81,12 @@ impl Image {
     pub fn bytes(&self) -> u64 {
         self.runs.iter().flat_map(|run| &run.tables).map(|table| table.info.bytes).sum()
     }
+
+    /// The number of its files. An install fsyncs each while writes stall.
+    #[must_use]
+    pub fn file_count(&self) -> usize {
+        self.runs.iter().map(|run| run.tables.len()).sum()
+    }
 }
 
 impl Drop for Image {

@@ -16,7 +16,7 @@ const KEYS: usize = 100;
 
 impl Cluster {
     /// Recovers a stopped node without the `lost` ones, and starts it.
-    fn recover(&mut self, survivor: usize, lost: &[usize]) {
+    pub(super) fn recover(&mut self, survivor: usize, lost: &[usize]) {
         let lost: Vec<String> = lost.iter().map(|node| node_name(*node).to_owned()).collect();
         let env = self.world.machine(node_name(survivor)).start().env;
         let done = recover(&env, Path::new("/data"), &lost, SalvageMode::Write).unwrap();
@@ -25,7 +25,7 @@ impl Cluster {
     }
 
     /// Waits until a node exits because it is no longer standalone, and restarts it.
-    fn restart_as_member(&mut self, node: usize) {
+    pub(super) fn restart_as_member(&mut self, node: usize) {
         self.world.advance_until(20 * SECOND, |events| events.count(node_name(node), "ended: Accompanied") == 1);
         self.inject(Fault::Die(node, CrashKind::Kill));
         self.inject(Fault::Start(node));

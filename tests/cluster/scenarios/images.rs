@@ -8,6 +8,7 @@ use annulus_kv::thresholds::Threshold;
 
 use crate::oracle::thresholds::SmallThresholds;
 use crate::scenarios::damaged_tables::damage_middle;
+use crate::scenarios::key_locks_cluster::is_moving_to;
 use crate::sim::cluster::{Cluster, Overrides};
 use crate::sim::faults::{Fault, Rng, node_name};
 use crate::sim::machine::CrashKind;
@@ -233,6 +234,63 @@ fn flush_during_a_copy_leaves_no_key() {
     replacement.run_until(Replacement::has_ended);
     replacement.cluster.world.advance(10 * SECOND);
     replacement.check(0);
+}
+
+#[test]
+fn copy_gives_up_on_images_that_flushes_keep_outdating() {
+    let mut replacement = Replacement::prepare(6959, "");
+    drop(replacement.cluster.lose_disk(NEW, 0));
+    replacement.cluster.inject(Fault::Start(NEW));
+    replacement.run_until(|it| it.field("exchange_received_bytes:") > 0);
+    replacement.run_until(|it| {
+        assert_eq!(it.cluster.ask(0, "SELECT 5\nFLUSHDB\nSELECT 0"), "+OK\r\n".repeat(3));
+        it.cluster.world.advance(SECOND);
+        it.field("exchange_records_received:") > TAGS * KEYS_PER_TAG / 2
+    });
+    let received = replacement.field("exchange_received_bytes:");
+    assert!(received < 2 * TAGS * KEYS_PER_TAG * VALUE_BYTES as u64, "{received} bytes");
+    replacement.run_until(Replacement::has_ended);
+    replacement.check(TAGS);
+}
+
+/// No topology has that flush, so the new node never applies it.
+#[test]
+fn node_that_was_flushed_while_standalone_is_a_source() {
+    let _thresholds = SmallThresholds::of(&THRESHOLDS);
+    let mut cluster = Cluster::with_nodes(1, 6960, &[]);
+    for command in ["SET old 1", "FLUSHALL", "SET new 2"] {
+        cluster.expect_ok(0, command);
+    }
+    let new = cluster.join(0);
+    cluster.restart_as_member(0);
+    cluster.world.advance(60 * SECOND);
+    assert!(!cluster.ask(new, "INFO").contains("move_ingested_bytes:0\r"));
+    assert_eq!(["old", "new"].map(|key| cluster.local_get(new, key)), [None, Some("2".to_owned())]);
+}
+
+#[test]
+fn pending_replica_keeps_its_writes_after_a_forced_recovery() {
+    let Replacement { mut cluster, _thresholds, .. } = Replacement::prepare(6961, "");
+    let new = cluster.join(0);
+    while cluster.ask(0, "RING").contains("moving-arcs\r\n:0\r") {
+        cluster.world.advance(SECOND / 10);
+    }
+    cluster.inject(Fault::Die(2, CrashKind::Kill));
+    cluster.world.advance(SECOND / 2);
+    let mut keys = Vec::from_iter((0..TAGS).map(|tag| format!("{{{tag}}}late")));
+    keys.iter().for_each(|key| cluster.expect_ok(0, &format!("SET {key} 1")));
+    cluster.world.advance(SECOND / 10);
+    keys.retain(|key| is_moving_to(&mut cluster, new, key));
+    assert!(keys.len() > 5, "{keys:?}");
+    for node in [0, 1, new] {
+        cluster.inject(Fault::Die(node, CrashKind::Kill));
+    }
+    cluster.recover(new, &[0, 1]);
+    cluster.inject(Fault::Start(2));
+    cluster.world.advance(90 * SECOND);
+    for key in keys {
+        assert_eq!(cluster.get(2, &key).as_deref(), Some("1"), "{key}");
+    }
 }
 
 #[test]

@@ -36,14 +36,15 @@ use crate::repair::{AntiEntropyParts, AntiEntropyStats, ResponseWaker};
 use crate::replica::{Installation, InstalledImage, MovingRange, ReceivedImage};
 use crate::thresholds::Threshold;
 
-/// After this many failed images, a partition is left to the syncs, which can also use damaged and quarantined replicas.
-const MAX_FAILURES: u8 = 6;
+/// After this many failed transfers or installs in a row, the rest is left to the syncs, which can also use damaged and
+/// quarantined replicas.
+const MAX_FAILURES: u32 = 6;
 /// How long a received image waits for others, and for uploads to its partitions to end.
 const MAX_INSTALL_DELAY: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy)]
 enum Stage {
-    Wanted { failures: u8 },
+    Wanted,
     Settled(Option<InstalledImage>),
     Syncing(Option<InstalledImage>),
 }
@@ -53,12 +54,6 @@ struct PendingPartition {
     changed: Epoch,
     stage: Stage,
     syncs_not_before: Duration,
-}
-
-struct RunningInstall {
-    partitions: Vec<PartitionId>,
-    bytes: u64,
-    outcome: oneshot::Receiver<Installation>,
 }
 
 /// What a step of the copier uses.
@@ -79,15 +74,23 @@ pub(super) struct ImageCopier {
     transfer: Option<(NodeNumber, Transfer)>,
     /// The number of transfers begun. It chooses the source, so that a failure is followed by another.
     transfers: usize,
+    /// Since the last that succeeded.
+    failed_transfers: u32,
+    failed_installs: u32,
     retry_at: Duration,
     received: Vec<ReceivedImage>,
     first_received_at: Duration,
-    install: Option<RunningInstall>,
+    install: Option<oneshot::Receiver<Installation>>,
 }
 
-/// A write at `LOCAL_QUORUM` of a new data centre is on its pending replicas, and on a majority of only one other data centre. The
-/// syncs may miss that majority if there are several.
+/// Whether the syncs will bring back every acknowledged write that the pending replica `me` has.
+///
+/// After a forced recovery, it may have the last copy. A write at `LOCAL_QUORUM` of a new data centre is on its pending replicas,
+/// and on a majority of only one other data centre. The syncs may miss that majority if there are several.
 fn may_discard_records(topology: &Topology, placement: &PartitionPlacement, me: NodeNumber) -> bool {
+    if placement.since(me).is_some_and(|since| placement.changed.is_recovered_since(since)) {
+        return false;
+    }
     let old = || placement.replicas.iter().map(|replica| replica.node);
     old().any(|node| topology.in_same_dc(node, me)) || old().zip(old().skip(1)).all(|(a, b)| topology.in_same_dc(a, b))
 }
@@ -101,6 +104,8 @@ impl ImageCopier {
             pending: BTreeMap::new(),
             transfer: None,
             transfers: 0,
+            failed_transfers: 0,
+            failed_installs: 0,
             retry_at: Duration::ZERO,
             received: Vec::new(),
             first_received_at: Duration::ZERO,
@@ -133,7 +138,7 @@ impl ImageCopier {
     /// Records the end of an install, or returns `false` while it runs.
     pub(super) fn finish_install(&mut self, now: Duration) -> bool {
         let Some(mut install) = self.install.take() else { return true };
-        let outcome = match install.outcome.try_recv() {
+        let outcome = match install.try_recv() {
             Ok(outcome) => outcome,
             Err(TryRecvError::Closed) => Installation::default(),
             Err(TryRecvError::Empty) => {
@@ -150,9 +155,11 @@ impl ImageCopier {
             }
         }
         if outcome.installed.is_empty() {
-            self.count_failure(install.partitions, now);
+            self.failed_installs += 1;
+            self.back_off(self.failed_installs, now);
         } else {
-            self.stats.ingested_bytes.fetch_add(install.bytes, Ordering::Relaxed);
+            self.failed_installs = 0;
+            self.stats.ingested_bytes.fetch_add(outcome.installed_bytes, Ordering::Relaxed);
         }
         true
     }
@@ -200,7 +207,7 @@ impl ImageCopier {
             let is_wanted = !has_begun && may_discard_records(topology, placement, parts.me);
             self.pending.entry(placement.id).or_insert(PendingPartition {
                 changed: placement.changed,
-                stage: if is_wanted { Stage::Wanted { failures: 0 } } else { Stage::Settled(None) },
+                stage: if is_wanted { Stage::Wanted } else { Stage::Settled(None) },
                 syncs_not_before: if is_wanted && is_resumed { now + MAX_REQUEST_TIMEOUT } else { now },
             });
         }
@@ -220,7 +227,7 @@ impl ImageCopier {
         context: &'a CopyContext<'_>,
     ) -> impl Iterator<Item = (PartitionId, Vec<NodeNumber>)> + 'a {
         let is_received = |partition| self.received.iter().any(|image| image.range.bounds().contains(partition));
-        let wanted = self.pending.iter().filter(|(_, pending)| matches!(pending.stage, Stage::Wanted { .. }));
+        let wanted = self.pending.iter().filter(|(_, pending)| matches!(pending.stage, Stage::Wanted));
         wanted.filter(move |(partition, _)| !is_received(*partition)).map(|(partition, _)| {
             let sources = context.rebalancer.first_sources(context.topology.partition(*partition));
             (*partition, sources.filter(|node| context.parts.is_available(*node)).collect())
@@ -264,6 +271,7 @@ impl ImageCopier {
             }
             Ok(TransferProgress::Done(image, bytes)) => {
                 limiter.consume(bytes);
+                self.failed_transfers = 0;
                 if self.received.is_empty() {
                     self.first_received_at = context.now;
                 }
@@ -276,7 +284,8 @@ impl ImageCopier {
             Err(failure) => {
                 let partition = transfer.range.first.0;
                 tracing::info!(%failure, member = source.0, partition, "cannot copy SSTables from a member now");
-                self.count_failure(transfer.range.partitions().collect(), context.now);
+                self.failed_transfers += 1;
+                self.back_off(self.failed_transfers, context.now);
             }
         }
         Duration::ZERO
@@ -296,8 +305,6 @@ impl ImageCopier {
             return;
         }
         images.sort_by_key(|image| image.range.first);
-        let partitions = images.iter().flat_map(|image| image.range.partitions()).collect();
-        let bytes = images.iter().map(|image| image.tables.bytes()).sum();
         let (sender, outcome) = oneshot::channel();
         let waker = Arc::clone(&self.waker);
         let job = move || {
@@ -306,20 +313,20 @@ impl ImageCopier {
         };
         // A job that cannot start closes the channel.
         _ = context.parts.pool.run_apart("install", Priority::Normal, Box::new(job));
-        self.install = Some(RunningInstall { partitions, bytes, outcome });
+        self.install = Some(outcome);
     }
 
-    fn count_failure(&mut self, partitions: Vec<PartitionId>, now: Duration) {
-        self.retry_at = now + POLL_INTERVAL;
+    /// The first retry is immediate, because it goes to another source.
+    fn back_off(&mut self, failures: u32, now: Duration) {
         AntiEntropyStats::add(&self.stats.failed, 1);
-        for partition in partitions {
-            if let Some(pending) = self.pending.get_mut(&partition)
-                && let Stage::Wanted { failures } = pending.stage
-            {
-                let failures = failures + 1;
-                pending.stage = if failures < MAX_FAILURES { Stage::Wanted { failures } } else { Stage::Settled(None) };
-            }
+        if failures < MAX_FAILURES {
+            self.retry_at = now + POLL_INTERVAL * (2_u32.pow(failures - 1) - 1);
+            return;
         }
+        tracing::warn!("cannot copy SSTables; the moving partitions are copied record by record, which is slower");
+        (self.failed_transfers, self.failed_installs) = (0, 0);
+        self.transfer = None;
+        self.leave_to_syncs(self.pending.keys().copied().collect());
     }
 
     /// Gives up the images of those `partitions` that have none installed.
@@ -327,7 +334,7 @@ impl ImageCopier {
         self.received.retain(|image| !partitions.iter().any(|partition| image.range.bounds().contains(partition)));
         for partition in partitions {
             if let Some(pending) = self.pending.get_mut(&partition)
-                && matches!(pending.stage, Stage::Wanted { .. })
+                && matches!(pending.stage, Stage::Wanted)
             {
                 pending.stage = Stage::Settled(None);
             }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use annulus_base::types::DATABASES;
 use annulus_model::causality::Time;
 use annulus_storage::ImageImport;
 
@@ -112,8 +113,9 @@ impl Transfer {
             postcard::from_bytes(payload(&frame)?).map_err(|_| invalid("its response is malformed"))?;
         let Some(source) = source else { return Ok(TransferProgress::Declined) };
         let mut times = source.partitions.iter().flat_map(|it| [it.fence, it.floor, it.newest]);
-        if !(1..=self.range.epochs.len()).contains(&source.partitions.len()) || times.any(|it| Time(it) >= Time::LIMIT)
-        {
+        let has_valid_lengths = (1..=self.range.epochs.len()).contains(&source.partitions.len())
+            && source.flush_times.len() == usize::from(DATABASES);
+        if !has_valid_lengths || times.any(|it| Time(it) >= Time::LIMIT) {
             return Err(invalid("its response is malformed"));
         }
         // The chunk sets that this node begins must get other numbers than those in the image.
