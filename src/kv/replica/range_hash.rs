@@ -38,7 +38,7 @@ impl Replica {
         let (disk, dir) = self.ledger.place();
         // A failed store is reported elsewhere.
         if let Ok(saved) = self.engine.save_range_hashes()
-            && let Err(error) = range_hash_file::save(&**disk, dir, &saved)
+            && let Err(error) = range_hash_file::save(&self.engine, &**disk, dir, &saved)
         {
             tracing::debug!(%error, "cannot save the range hashes");
         }

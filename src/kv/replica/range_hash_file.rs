@@ -7,8 +7,8 @@ use std::io::{self, ErrorKind};
 use std::path::Path;
 
 use annulus_base::types::PartitionLayout;
-use annulus_env::{Disk, OpenMode};
-use annulus_storage::SavedHashes;
+use annulus_env::Disk;
+use annulus_storage::{Engine, SavedHashes};
 
 const FILE_NAME: &str = "range-hashes";
 const NEXT_NAME: &str = "range-hashes.next";
@@ -19,12 +19,10 @@ pub(super) fn load(disk: &dyn Disk, dir: &Path, layout: PartitionLayout) -> Opti
 }
 
 /// Replaces the file. The directory is not fsynced, because the previous file is as valid as it was.
-pub(super) fn save(disk: &dyn Disk, dir: &Path, saved: &SavedHashes) -> io::Result<()> {
+pub(super) fn save(engine: &Engine, disk: &dyn Disk, dir: &Path, saved: &SavedHashes) -> io::Result<()> {
     let next = dir.join(NEXT_NAME);
     remove_if_present(disk, &next)?;
-    let file = disk.open(&next, OpenMode::CreateNew)?;
-    file.write_at(&saved.encode(), 0)?;
-    file.sync()?;
+    engine.write_range_hashes(&next, saved).map_err(io::Error::other)?;
     disk.rename(&next, &dir.join(FILE_NAME))
 }
 

@@ -1,11 +1,14 @@
 //! The engine's API for per-partition range hashes: see [`crate::range_hash`].
 
+use std::path::Path;
+
 use annulus_base::types::{PartitionId, SLOTS};
 
 use crate::engine::{Engine, EngineShared};
 use crate::error::Error;
 use crate::range_hash::{LeafHashes, RangeHashes};
 use crate::saved_hashes::SavedHashes;
+use crate::table::write_file;
 use crate::types::{ScanLimit, ScanRange};
 
 impl EngineShared {
@@ -43,6 +46,14 @@ impl Engine {
         let partitions = (0..).zip(0..self.shared.shards.len()).filter_map(copy).collect();
         self.sync_to(self.appended())?;
         Ok(SavedHashes { lsn, partitions })
+    }
+
+    /// Creates and fsyncs a file with `saved`, through the disk queue. Blocks, so call it only on the pool.
+    ///
+    /// # Errors
+    /// The file exists, or the disk is full or failed.
+    pub fn write_range_hashes(&self, path: &Path, saved: &SavedHashes) -> Result<(), Error> {
+        write_file(self.shared.tables.context(), path, saved.encode())
     }
 
     /// Restores the hashes of the partitions that are unchanged since they were saved. Call it right after
