@@ -3,6 +3,7 @@
 import itertools
 import statistics
 
+from rounds.background import tables as background
 from rounds.markdown import Records, markdown
 
 TERABYTE = 1e12
@@ -60,18 +61,16 @@ def keys(records: Records) -> str:
 
 def terabyte(records: Records) -> str:
     """The time to move a terabyte at each measured rate."""
-    join = records["moves"]["parts"]["join"]["found"]
-    backup = records["backup"]["results"]
+    idle = records["background"]["rates"]
     soak_run = records["soak"]["results"]
-    rates = {
-        "Join, strings": join["due_bytes"] / 1e6 / join["moving_seconds"],
-        "Replacement, mixed data": soak_run["events"]["replace"]["mb_per_second"],
-        "Full backup, strings and a list": backup["megabytes"] / backup["tools"]["full backup"]["seconds"],
-        "Full backup, mixed data, throttled for the clients": soak_run["events"]["backup"]["mb_per_second"],
-        "Restore into three nodes, strings and a list": backup["megabytes"] / backup["tools"]["restore into three nodes"]["seconds"],
-        "Restore into three nodes, mixed data, without clients": soak_run["restore"]["mb_per_second"],
-    }
-    return markdown(["Operation", "Hours per TB"], [[label, f"{TERABYTE / 1e6 / rate / 3600:.1f}"] for label, rate in rates.items()])
+    busy = {"replacement": soak_run["events"]["replace"], "backup": soak_run["events"]["backup"]}
+
+    def hours(mb_per_second: float) -> str:
+        return f"{TERABYTE / 1e6 / mb_per_second / 3600:.1f}"
+
+    labels = {"join": "Join", "decommission": "Decommission", "replacement": "Replacement", "backup": "Full backup", "restore": "Restore"}
+    rows = [[label, hours(background.rate(idle[name])), hours(busy[name]["mb_per_second"]) if name in busy else ""] for name, label in labels.items()]
+    return markdown(["Hours per TB, extrapolated", "Without clients", "At half of the cluster's capacity"], rows)
 
 
 def soak_phase(samples: list[dict[str, str]]) -> list[str]:
@@ -168,5 +167,5 @@ def backup(records: Records) -> str:
     latencies = [[name, *(f"{by_jobs[jobs]:.1f}" for jobs in ("0", "1", "4"))] for name, by_jobs in found["p99_ms"].items()]
     return "\n".join([
         markdown([f"{found['keys']:,} keys, {found['megabytes']:.0f} MB", "Seconds", "MB/s", "MB written", "Tool's memory, MB"], tools),
-        markdown([f"p99 at {found['rate']:,} requests/s, ms", "No backup", "One job (default)", "`--jobs 4`"], latencies),
+        markdown([f"p99 at {found['rate']:,} requests/s, ms", "No backup", "`--jobs 1`", "`--jobs 4`"], latencies),
     ])

@@ -1,5 +1,5 @@
 """What is recorded in bench/results, brought to where people read it: its README.md, the project's README,
-docs/performance.md, and two pictures.
+docs/performance.md, docs/sizing.md, and two pictures.
 
 A page has places for it, between `<!-- figures: NAME -->` and `<!-- end -->`; all else on it is written by hand.
 The text of bench/results/README.md is in bench/results.md.in.
@@ -18,7 +18,8 @@ from rounds import chosen, plot, summary
 
 RESULTS = ROOT / "bench" / "results"
 # Each page, and the file that has its text.
-PAGES = {page: page for page in (ROOT / "README.md", ROOT / "docs" / "performance.md")} | {RESULTS / "README.md": ROOT / "bench" / "results.md.in"}
+PAGES = {page: page for page in (ROOT / "README.md", ROOT / "docs" / "performance.md", ROOT / "docs" / "sizing.md")}
+PAGES[RESULTS / "README.md"] = ROOT / "bench" / "results.md.in"
 PLACE = re.compile(r"(?<=<!-- figures: )(\S+)( -->\n).*?(?=<!-- end -->)", re.DOTALL)
 
 

@@ -8,6 +8,7 @@ import re
 import statistics
 
 from rounds import application_rows, chosen, consumers, engine_rows, nodes_table, operations_tables, plot, scaling_table, ycsb_table
+from rounds.background import tables as background
 from rounds.complexity import report as complexity
 from rounds.machines import tables as emulated
 from rounds.markdown import Records, markdown
@@ -229,35 +230,15 @@ def types(records: Records) -> str:
 
 
 def moves(records: Records) -> str:
-    """Duration and cost of membership changes and repair."""
-    join, refill, latency, purge, alike, grow = (
-        records["moves"]["parts"][name]["found"] for name in ("join", "refill", "latency", "purge", "alike", "grow")
-    )
-
-    def p99(operation: str) -> list[str]:
-        both = (statistics.median(pair[phase][operation]["p99_ms"] for pair in latency["pairs"]) for phase in ("quiet", "moving"))
-        return [f"{operation.upper()} p99 at {latency['rate']:,}/s, before and during rebalancing", ", ".join(f"{value:.1f} ms" for value in both)]
-
+    """Duration and cost of tombstone collection, anti-entropy and autoscaling."""
+    purge, alike, grow = (records["moves"]["parts"][name]["found"] for name in ("purge", "alike", "grow"))
     purged = "not observed" if purge["purged_seconds"] is None else f"{purge['purged_seconds']:.0f} s"
     rows = [
-        [f"Add a fourth node, which receives {join['due_bytes'] / 1e9:.1f} GB{busy(records, 'join')}", f"{join['seconds']:.0f} s"],
-        *join_rates(join),
-        [f"Replace a node that held {refill['bytes'] / 1e9:.1f} GB{busy(records, 'refill')}", f"{refill['seconds']:.0f} s"],
-        p99("get"),
-        p99("set"),
         [f"Collect {purge['deletes'] / 1e6:g}M tombstones{busy(records, 'purge')}", purged],
         [f"Anti-entropy check of two in-sync nodes, {alike['keys'] / 1e6:g}M keys", f"{alike['comparison_bytes']:.0f} bytes"],
         ["Autoscaling: from tripled load until a new node serves keys", f"{grow['decided_seconds'] + grow['served_seconds']:.0f} s"],
     ]
     return markdown(["Operation", "Result"], rows)
-
-
-def join_rates(join: dict) -> list[list[str]]:
-    """The rate of a join from its first move on, and that of a copy of the files if one was measured."""
-    rates = [("The rate of that join, from its first move on", join["due_bytes"] / join["moving_seconds"])]
-    if "copy_seconds" in join:
-        rates.append(("A copy of the SSTables over loopback, with fsync", join["copied_bytes"] / join["copy_seconds"]))
-    return [[label, f"{value / 1e6:.0f} MB/s"] for label, value in rates]
 
 
 def busy(records: Records, part: str) -> str:
@@ -294,12 +275,13 @@ def method(records: Records) -> str:
         "large-set": ("One set of 10M members", "bench/types --members 10000000"),
         "engines": ("Engine", f"bench/engines/run{'' if scale == 1 else f' --scale {scale:g}'}"),
         "keys": ("Many keys", "bench/keys"),
-        "soak": ("Soak test", f"bench/soak --large-factor {records['soak']['options']['large_factor']}"),
+        "soak": ("Soak test", "bench/soak --gigabytes {gigabytes:g} --large-factor {large_factor} --minutes {minutes:g}".format(**records["soak"]["options"])),
         "long": ("Long commands", "bench/long"),
         "large": ("Large values", "bench/large"),
         "cache": ("Cache hit ratio", "bench/cache"),
         "tls": ("TLS", "bench/tls"),
         "backup": ("Backups", "bench/backup"),
+        "background": ("Background work", "bench/background"),
     }
     commands |= {"ycsb": ("More data than memory", "bench/ycsb")} if "ycsb" in records else {}
     if "applications" in records:
@@ -310,7 +292,7 @@ def method(records: Records) -> str:
     flags = "".join(f" {flag}" for flag in dict.fromkeys(flag for part in parts for flag in part["flags"]))
     machines += [part["machine"] for part in parts]
     dates = ", ".join(sorted({date(part["machine"]) for part in parts}))
-    rows.append(["Rebalancing", f"`bench/moves{flags}`; `bench/moves --only grow`", dates])
+    rows.append(["Repair and autoscaling", f"`bench/moves{flags}`; `bench/moves --only grow`", dates])
     setup = sorted(set(re.findall(r"\d+ cores|Linux \d+\.\d+|(?:Valkey|Kvrocks|etcd|RocksDB|fjall) \d+(?:\.\d+)+", " ".join(machines))), key=str.lower)
     return markdown(["Figures", "Command", "Date"], rows, 3) + f"\nSetup: {', '.join(setup)}.\n"
 
@@ -380,6 +362,8 @@ BLOCKS = {
     "types": types,
     "long": long_commands,
     "moves": moves,
+    "background-latency": lambda records: background.latency_table(records["background"]),
+    "background-rates": lambda records: background.rates_table(records["background"]),
     "nodes": nodes_table.table,
     "engines": engines,
     "keys": operations_tables.keys,

@@ -4,20 +4,27 @@ import contextlib
 import ctypes
 import json
 import mmap
+import multiprocessing
 import os
 import pathlib
 import subprocess
+import time
 from collections.abc import Iterator
 
+from harness.dataset import DataSet
 from harness.servers import ServerFailed
-from rounds import load, trios
+from rounds import load, pressure, trios
 from rounds.moves.members import Members, Metrics
 
 SOURCE = pathlib.Path(__file__).with_name("disk.c")
-OPERATIONS = ("get", "set")
+# At equal rates, a GET would always arrive in the same phase of a commit.
+RATES = {"get": 487, "set": 500}
 CLIENT_KEYS = 5_000
 CLIENT_PREFIX = "client:"
 CONNECTIONS = 10
+WRITERS = 4
+AGEING_FLAGS = ["--purge-interval", "5s"]
+AGEING_SECONDS = 40
 Percentiles = dict[str, dict[str, float]]
 
 
@@ -42,6 +49,28 @@ class Cluster(Members):
         node = super().add()
         node.command = lambda command=node.command: [*self.prefix, *command()]
         return node
+
+    def fill(self, megabytes: int) -> None:
+        """Writes the data set, and lets purge rounds pass it. By default they do within minutes, so most data of a node is that old."""
+        data = DataSet(megabytes * 1_000_000)
+        parts = [{"part": slice(first, data.count, WRITERS)} for first in range(WRITERS)]
+        writers = [multiprocessing.Process(target=data.write, args=(self.entry().port,), kwargs=part, daemon=True) for part in parts]
+        for writer in writers:
+            writer.start()
+        pressure.join(writers)
+        for node in self.servers:
+            self.restart(node, [*node.options, *AGEING_FLAGS])
+        time.sleep(AGEING_SECONDS)
+        for node in self.servers:
+            self.restart(node, node.options[: -len(AGEING_FLAGS)])
+        self.rest()
+
+    def restart(self, node: trios.AnnulusNode, options: list[str]) -> None:
+        """Stops a node, and starts it with these options."""
+        node.stop()
+        node.options = options
+        node.start()
+        self.wait_whole()
 
     def empty_page_cache(self) -> None:
         """Makes the next reads of the SSTables go to the disk."""
@@ -76,11 +105,11 @@ class Clients:
 
 
 @contextlib.contextmanager
-def running_clients(cluster: Cluster, rate: int) -> Iterator[Clients]:
+def running_clients(cluster: Cluster) -> Iterator[Clients]:
     """Runs the clients until the block ends."""
     with contextlib.ExitStack() as stack:
         processes = {}
-        for operation in OPERATIONS:
+        for operation, rate in RATES.items():
             words = [load.PROGRAM, "open", cluster.entry().port, operation, rate, "stdin", CONNECTIONS, CLIENT_KEYS, load.VALUE_BYTES, CLIENT_PREFIX]
             processes[operation] = stack.enter_context(subprocess.Popen([str(word) for word in words], stdin=subprocess.PIPE, stdout=subprocess.PIPE))
             stack.callback(processes[operation].kill)

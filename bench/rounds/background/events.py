@@ -9,7 +9,6 @@ from collections.abc import Callable, Iterator
 
 from harness.resp import Connection
 from harness.servers import ServerFailed, annulus_binary, plain_environment
-from rounds import trios
 from rounds.background.cluster import Cluster, stored_bytes
 from rounds.long_run import info
 from rounds.moves.members import Metrics, call
@@ -120,24 +119,16 @@ def repair(cluster: Cluster) -> Event:
     yield 0
 
 
-def restart(cluster: Cluster, node: trios.AnnulusNode, options: list[str]) -> None:
-    """Stops a node, and starts it with these options."""
-    node.stop()
-    node.options = options
-    node.start()
-    cluster.wait_whole()
-
-
 def scrub(cluster: Cluster) -> Event:
     """The last node scrubs its data within half a minute. That is faster than by default, unless it has under 240 MB."""
     node = cluster.servers[-1]
     options = node.options
-    restart(cluster, node, [*options, "--scrub-interval", "1m"])
+    cluster.restart(node, [*options, "--scrub-interval", "1m"])
     cluster.wait("the start of the scrub", lambda: info(node)["scrub_read_bytes"] != "0")
     yield 0
     cluster.wait("the scrub", lambda: info(node)["scrub_passes"] != "0", PATIENCE_SECONDS)
     yield 0
-    restart(cluster, node, options)
+    cluster.restart(node, options)
 
 
 def compaction(cluster: Cluster) -> Event:

@@ -21,7 +21,10 @@ def latency_table(found: dict) -> str:
         [name.capitalize(), f"{event['seconds']:.0f}", f"{rate(event):.0f}" if event["bytes"] else "", cell(event, "get"), cell(event, "set")]
         for name, event in found["latency"].items()
     ]
-    return markdown(["With clients, on modelled disks", "Seconds", "MB/s", "GET p99, and ratio", "SET p99, and ratio"], rows)
+    table = markdown(["With clients, on modelled disks", "Seconds", "MB/s", "GET p99, and ratio", "SET p99, and ratio"], rows)
+    if backup := found["latency"].get("backup"):
+        table += f"\nThe backup had {rate(backup) / rate(backup['without_clients']):.2f} of its rate without clients.\n"
+    return table
 
 
 def rates_table(found: dict) -> str:

@@ -2,19 +2,17 @@
 
 import itertools
 
-from rounds.moves import alike, grow, join, latency, purge, realistic, refill
+from rounds.moves import alike, grow, purge
 
-# All parts in the order of the table. Each has a `measure`; `latency` has a table of its own, the others have rows of one.
-PARTS = {"join": join, "realistic": realistic, "refill": refill, "latency": latency, "purge": purge, "alike": alike, "grow": grow}
+# All parts in the order of the table. Each has a `measure` and `rows`.
+PARTS = {"purge": purge, "alike": alike, "grow": grow}
 
 
 def markdown(parts: dict[str, dict]) -> str:
     """The tables of what was measured so far."""
     shown = {name: parts[name] for name in PARTS if name in parts}
     lines = [f"{machine} `bench/moves{only}`." for machine, only in machines(shown)]
-    if "latency" in shown:
-        lines += ["", latency.markdown(shown["latency"]["found"]).rstrip()]
-    rows = [row for name, part in shown.items() if name != "latency" for row in PARTS[name].rows(part["found"])]
+    rows = [row for name, part in shown.items() for row in PARTS[name].rows(part["found"])]
     if rows:
         lines += ["", "| | | goal |", "| --- | ---: | --- |", *(f"| {' | '.join(row)} |" for row in rows)]
     return "\n".join(lines) + "\n"
