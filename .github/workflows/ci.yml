@@ -19,7 +19,7 @@ jobs:
     timeout-minutes: 120
     # The tests compare with the Redis of Debian 12. They mount filesystems and create network namespaces.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --init --privileged
     steps:
       - uses: actions/checkout@v6

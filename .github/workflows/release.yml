@@ -16,7 +16,7 @@ jobs:
     timeout-minutes: 120
     # The binary needs the C library of this distribution, or a later one. The quick start runs in namespaces of its own.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --init --privileged
     steps:
       - uses: actions/checkout@v6

@@ -266,7 +266,7 @@ pub(crate) fn pairs(frame: OwnedFrame) -> Value {
 /// Converts a nested map, which arrives as a flat list of names and values, to a JSON object.
 pub(crate) fn object(list: &Value) -> Map<String, Value> {
     let items = list.as_array().map_or(&[][..], Vec::as_slice);
-    items.chunks_exact(2).map(|pair| (text(&pair[0]), pair[1].clone())).collect()
+    items.as_chunks::<2>().0.iter().map(|pair| (text(&pair[0]), pair[1].clone())).collect()
 }
 
 /// Converts a frame to JSON. Arrays become lists.

@@ -22,7 +22,6 @@ pub fn reference_commands() -> [Command; 2] {
 }
 
 /// Prints the completion script for `program`.
-#[must_use]
 pub fn print_completions(mut program: Command, flags: &ArgMatches) -> ExitCode {
     let shell = *flags.get_one::<Shell>("shell").expect("the argument is required");
     // The generator panics if a write fails, and a closed pipe (`| head`) is not an error.

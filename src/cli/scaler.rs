@@ -175,7 +175,7 @@ async fn wait_for_exit(child: io::Result<Child>) -> io::Result<Option<String>> {
     let (mut child, begun) = (child?, Instant::now());
     loop {
         if let Some(how) = child.ended()? {
-            return Ok(Some(how).filter(|_| !matches!(child.ended_well(), Ok(Some(true)))));
+            return Ok((!matches!(child.ended_well(), Ok(Some(true)))).then_some(how));
         }
         if begun.elapsed() >= COMMAND_TIMEOUT {
             child.stop();

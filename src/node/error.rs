@@ -233,7 +233,6 @@ impl Error {
 
     /// Returns the exit code: 0 for an orderly end, 2 if the user must change the input, and 1 if the machine or the
     /// data is at fault.
-    #[must_use]
     pub fn exit_code(&self) -> ExitCode {
         match self {
             Error::Asked | Error::Left { .. } => ExitCode::SUCCESS,

@@ -19,7 +19,7 @@ const PEERS_PER_CHECK: usize = 8;
 
 /// Tests the peers that have failed and, if this node reloads its credentials, all others in turn. Never returns.
 pub(super) async fn test_periodically(admin: &NodeAdmin) {
-    for turn in 0_usize.. {
+    for turn in (0..=usize::MAX).cycle() {
         sleep(INTERVAL).await;
         let mut nodes = failing_peers(admin);
         if admin.security.reloads_credentials() {

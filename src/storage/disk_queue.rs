@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use annulus_env::{File, Priority};
-use parking_lot::ReentrantMutex;
+use parking_lot::{ReentrantMutex, ReentrantMutexGuard};
 
 /// The size of a unit beside clients. Common disks transfer it in about the time of an fsync, and not at half their rate.
 pub(crate) const UNIT_BYTES: usize = 128 << 10;
@@ -58,7 +58,7 @@ impl DiskQueue {
 
     /// Runs `io`, which returns when the disk has transferred `bytes`.
     pub(crate) fn run<T>(&self, bytes: u64, io: impl FnOnce() -> T) -> T {
-        let _turn = match Priority::current() {
+        let turn = match Priority::current() {
             Priority::Normal => self.turn.try_lock(),
             Priority::Low => self.turn.try_lock_for(MAX_WAIT),
         };
@@ -67,7 +67,10 @@ impl DiskQueue {
         // If a client's store comes in between, its next one makes up for it.
         let left = self.bytes_until_quiet.load(Ordering::Relaxed);
         self.bytes_until_quiet.store(left.saturating_sub(bytes), Ordering::Relaxed);
-        io()
+        let result = io();
+        // Otherwise this thread could take every turn.
+        turn.into_iter().for_each(ReentrantMutexGuard::unlock_fair);
+        result
     }
 
     /// The largest read that may start now.

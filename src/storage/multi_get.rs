@@ -22,9 +22,9 @@ const INLINE_KEYS: usize = 8;
 pub struct MultiGet<'a> {
     shared: &'a EngineShared,
     /// The locked shards, without duplicates.
-    shards: SmallVec<[MutexGuard<'a, Shard>; INLINE_KEYS]>,
+    shards: SmallVec<MutexGuard<'a, Shard>, INLINE_KEYS>,
     /// In the caller's order.
-    keys: SmallVec<[Key<'a>; INLINE_KEYS]>,
+    keys: SmallVec<Key<'a>, INLINE_KEYS>,
 }
 
 struct Key<'a> {
@@ -40,12 +40,12 @@ impl Engine {
     #[must_use]
     pub fn multi_get<'a>(&'a self, keys: impl Iterator<Item = &'a [u8]>) -> MultiGet<'a> {
         let shared = self.shared();
-        let mut keys: SmallVec<[Key<'a>; INLINE_KEYS]> =
+        let mut keys: SmallVec<Key<'a>, INLINE_KEYS> =
             keys.map(|key| Key { probe: HashedKey::new(key), shard: shared.shard_index(key), found: None }).collect();
-        let mut order: SmallVec<[(usize, usize); INLINE_KEYS]> =
+        let mut order: SmallVec<(usize, usize), INLINE_KEYS> =
             keys.iter().enumerate().map(|(index, key)| (key.shard, index)).collect();
         order.sort_unstable();
-        let mut shards = SmallVec::<[MutexGuard<'a, Shard>; INLINE_KEYS]>::new();
+        let mut shards = SmallVec::<MutexGuard<'a, Shard>, INLINE_KEYS>::new();
         let mut last = None;
         for (shard, index) in order {
             if last.replace(shard) != Some(shard) {

@@ -41,7 +41,7 @@ pub(crate) struct RangeHashes {
     slots: usize,
     total: u64,
     /// By database. There is usually only one, which is stored inline.
-    leaves: SmallVec<[(u8, Box<[u64]>); 1]>,
+    leaves: SmallVec<(u8, Box<[u64]>), 1>,
     /// `None` once the initial scan is complete.
     scan: Option<Box<InitialScan>>,
     /// During a recovery, the keys whose replaced entries in the tables are still part of the hashes.

@@ -15,7 +15,7 @@ const PAGE: u16 = 16;
 #[derive(Clone, Debug, Default)]
 pub(super) struct SlotCounts {
     /// Sorted by the first (slot, database) of each page.
-    pages: SmallVec<[(SlotDb, [i64; PAGE as usize]); 1]>,
+    pages: SmallVec<(SlotDb, [i64; PAGE as usize]), 1>,
 }
 
 impl SlotCounts {
@@ -35,7 +35,7 @@ impl SlotCounts {
 
     /// Zeroes the non-zero counters that `keep` rejects, and removes pages that are all zero.
     pub(super) fn retain(&mut self, mut keep: impl FnMut(SlotDb, i64) -> bool) {
-        self.pages.retain(|(first, counts)| {
+        self.pages.retain_mut(|(first, counts)| {
             for (place, count) in (0..).zip(counts.iter_mut()) {
                 if *count != 0 && !keep(SlotDb { slot: first.slot + place, ..*first }, *count) {
                     *count = 0;

@@ -13,7 +13,7 @@
 
 use annulus_base::types::Lsn;
 use parking_lot::{Mutex, MutexGuard};
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use crate::ExclusiveLock;
 use crate::companions::Companions;
@@ -72,16 +72,16 @@ pub struct Transaction<'a> {
     access: Access,
     /// Bytes of table records that may still be copied.
     read_budget: usize,
-    shards: SmallVec<[(usize, MutexGuard<'a, Shard>); INLINE_KEYS]>,
+    shards: SmallVec<(usize, MutexGuard<'a, Shard>), INLINE_KEYS>,
     /// Sorted and without duplicates.
     keys: Vec<Key<'a>>,
     /// Indices into `keys`, in the order in which the caller listed the keys.
-    caller_order: SmallVec<[usize; INLINE_KEYS]>,
+    caller_order: SmallVec<usize, INLINE_KEYS>,
     /// Position in `named` of the key expected next. Commands usually access their keys in that order, and scripts
     /// access the last one repeatedly, so most accesses need no search.
     next: usize,
     /// The newest state of each updated key, in order of first update.
-    staged: SmallVec<[UpdatedKey; 1]>,
+    staged: SmallVec<UpdatedKey, 1>,
     /// Staged writes of companion cells, see [`Transaction::read_companion`].
     companions: Companions,
     quota: StagingQuota,
@@ -188,10 +188,10 @@ impl Engine {
         }
         keys.iter().skip(1).for_each(|key| prefetch_all(shared.shard(shared.shard_index(key))));
         // Sort by inline prefixes, so that full keys are rarely compared.
-        let mut sorted: SmallVec<[_; INLINE_KEYS]> =
+        let mut sorted: SmallVec<_, INLINE_KEYS> =
             keys.iter().enumerate().map(|(named, key)| (prefix(key), *key, named)).collect();
         sorted.sort_unstable();
-        let (keys, named) = (Vec::with_capacity(keys.len()), smallvec![0; keys.len()]);
+        let (keys, named) = (Vec::with_capacity(keys.len()), smallvec::from_elem(0, keys.len()));
         let (shards, staged, companions) = (SmallVec::new(), SmallVec::new(), Companions::default());
         let (next, refusal, share) = (0, None, StagingQuota::default());
         let mut transaction = Transaction {
@@ -517,7 +517,7 @@ impl<'a> Transaction<'a> {
 
     fn commit_many(&mut self) -> Lsn {
         let (staged, mut companions) = (std::mem::take(&mut self.staged), std::mem::take(&mut self.companions));
-        let mut appended = SmallVec::<[_; INLINE_KEYS]>::with_capacity(staged.len() + companions.len());
+        let mut appended = SmallVec::<_, INLINE_KEYS>::with_capacity(staged.len() + companions.len());
         let cells: Vec<LocatedCell<'_>> =
             companions.iter_mut().map(|(cell, staged)| self.locate(cell, staged)).collect();
         let records = staged.iter().map(|UpdatedKey { staged, growth, .. }| (&staged.delta, &*staged.entry, *growth));
@@ -525,7 +525,7 @@ impl<'a> Transaction<'a> {
         let records = records.chain(others);
         let rotated = self.shared.wal.append_all((&[], self.quota.bytes()), records, |each| appended.push(each));
         let (mut old, mut counts) =
-            (SmallVec::<[_; INLINE_KEYS]>::with_capacity(appended.len()), DatabaseDeltas::default());
+            (SmallVec::<_, INLINE_KEYS>::with_capacity(appended.len()), DatabaseDeltas::default());
         let (of_keys, of_others) = appended.split_at(staged.len());
         for (UpdatedKey { key, staged: StagedEntry { entry, delta }, .. }, appended) in staged.into_iter().zip(of_keys)
         {

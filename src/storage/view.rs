@@ -177,7 +177,7 @@ impl TableView {
     /// overlap those misses, which it would otherwise take one after another.
     #[inline]
     fn lookup(&self, probe: &TableProbe<'_>) -> Result<TableLookup, Error> {
-        let mut slots = SmallVec::<[_; INLINE_RUNS]>::new();
+        let mut slots = SmallVec::<_, INLINE_RUNS>::new();
         for run in self.runs() {
             slots.push(run.filter_slot(probe.key));
         }

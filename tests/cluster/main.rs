@@ -313,8 +313,6 @@
 //! | a batch of evictions outlives its request | `evictions_are_reported_although_their_request_was_dropped` |
 //! | a cancelled start of a backup closes its views | `dropped_start_of_a_backup_leaves_no_snapshot_open` |
 
-#![expect(clippy::unwrap_used, reason = "what fails here fails the test")]
-
 pub(crate) mod checkers;
 mod oracle;
 pub(crate) mod scenarios;

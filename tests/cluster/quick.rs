@@ -1,7 +1,6 @@
 //! The simulated clusters that plain `cargo test` runs: a few modules of `main.rs`, which has them all.
 
 #![allow(dead_code, unused_imports, reason = "the other scenarios use the rest of the simulator")]
-#![expect(clippy::unwrap_used, reason = "what fails here fails the test")]
 
 pub(crate) mod checkers;
 pub(crate) mod sim;

@@ -180,7 +180,7 @@ fn last_partition_leaves_the_due_index_in_its_store() {
     let due_keys = |store: &Store| store.engine.due_page(&DueEntry::default(), u64::MAX, ALL).unwrap().entries;
     let [source, target] = [1, 2].map(|seed| {
         let mut store = Store::new(seed, &small());
-        for name in [b'f', b'm'] {
+        for name in *b"fm" {
             store.engine.freeze().unwrap();
             let key = vec![0x3f, 0xff, 0, seed as u8, name];
             assert!(matches!(store.engine.move_due(&key, None, Some(DueTime::Exact(5))), Ok(Update::Done(_))));

@@ -1,8 +1,6 @@
 //! Storage engine integration tests: random workloads checked against a model, power loss at every disk write, failing,
 //! full and corrupt disks, and racing threads. Most run on the simulated machine and are reproducible from a seed.
 
-#![expect(clippy::unwrap_used, reason = "what fails here fails the test")]
-
 mod allocations;
 mod background_io;
 mod backpressure;

@@ -145,7 +145,7 @@ fn digest(command: &str, reply: &str) -> String {
         Some("HGETALL") => sorted(4),
         _ => reply.to_owned(),
     };
-    format!("{:x}", Sha256::digest(reply))[..16].to_owned()
+    Sha256::digest(reply)[..8].iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 fn bulk(bytes: &[u8]) -> Vec<u8> {

@@ -8,6 +8,9 @@ runs:
       shell: bash
     - run: rustup component add clippy rustfmt
       shell: bash
+    - uses: actions/setup-node@v6
+      with:
+        node-version-file: compat/package.json
     - uses: mamba-org/setup-micromamba@v3
       with:
         init-shell: none

@@ -117,8 +117,7 @@ impl FromStr for NodeId {
         if digits.len() != 40 {
             return Err(ParseNodeIdError);
         }
-        for (byte, pair) in id.iter_mut().zip(digits.chunks_exact(2)) {
-            let [high, low] = pair else { return Err(ParseNodeIdError) };
+        for (byte, [high, low]) in id.iter_mut().zip(digits.as_chunks().0) {
             *byte = (hex_value(*high)? << 4) | hex_value(*low)?;
         }
         Ok(NodeId(id))

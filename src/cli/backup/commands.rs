@@ -87,7 +87,6 @@ pub fn backup_commands() -> [Command; 5] {
 }
 
 /// Runs one of [`backup_commands`] as the main job of this process, and returns the exit code.
-#[must_use]
 pub fn run_backup_command(name: &str, flags: &ArgMatches) -> ExitCode {
     annulus_env::os::keep_new_files_private();
     let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build();

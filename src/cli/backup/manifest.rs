@@ -236,7 +236,11 @@ impl Manifest {
 /// Encodes `value` as JSON, after a line with its checksum.
 pub(super) fn add_checksum(value: &impl Serialize, magic: &str, version: u32) -> Vec<u8> {
     let json = serde_json::to_string(value).expect("it has only strings as map keys") + "\n";
-    format!("{magic} {version} {:x}\n{json}", Sha256::digest(&json)).into_bytes()
+    format!("{magic} {version} {}\n{json}", checksum(&json)).into_bytes()
+}
+
+fn checksum(json: &str) -> String {
+    Sha256::digest(json).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Returns the JSON in the result of [`add_checksum`], or what is wrong with it.
@@ -249,7 +253,7 @@ pub(super) fn verify_checksum<'a>(bytes: &'a [u8], magic: &str, max_version: u32
     if !(1..=max_version).contains(&version) {
         return Err(format!("has format version {version}, but this release reads only versions up to {max_version}"));
     }
-    if words.next() != Some(&format!("{:x}", Sha256::digest(json))) {
+    if words.next() != Some(&checksum(json)) {
         return Err("is damaged: checksum mismatch".to_owned());
     }
     Ok(json)

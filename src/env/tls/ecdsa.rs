@@ -73,7 +73,7 @@ mod tests {
     fn p256_signature_fits_only_its_key_and_message() {
         let secrets = [1, 2].map(|byte| p256::ecdsa::SigningKey::from_slice(&[byte; 32]).expect("a valid scalar"));
         let signature: p256::ecdsa::Signature = secrets[0].sign_prehash(&Sha512::digest(b"signed")).expect("a hash");
-        let [key, other_key] = secrets.map(|secret| secret.verifying_key().to_encoded_point(false));
+        let [key, other_key] = secrets.map(|secret| secret.verifying_key().to_sec1_point(false));
         check(&EcdsaSha512::P256, key.as_bytes(), other_key.as_bytes(), signature.to_der().as_bytes());
     }
 
@@ -81,7 +81,7 @@ mod tests {
     fn p384_signature_fits_only_its_key_and_message() {
         let secrets = [1, 2].map(|byte| p384::ecdsa::SigningKey::from_slice(&[byte; 48]).expect("a valid scalar"));
         let signature: p384::ecdsa::Signature = secrets[0].sign_prehash(&Sha512::digest(b"signed")).expect("a hash");
-        let [key, other_key] = secrets.map(|secret| secret.verifying_key().to_encoded_point(false));
+        let [key, other_key] = secrets.map(|secret| secret.verifying_key().to_sec1_point(false));
         check(&EcdsaSha512::P384, key.as_bytes(), other_key.as_bytes(), signature.to_der().as_bytes());
     }
 }

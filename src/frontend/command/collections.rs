@@ -62,7 +62,7 @@ impl ScanOptions {
                     return Err(CommandError::SYNTAX);
                 }
             } else if is_word(option, "MATCH") {
-                options.pattern = Some(index + 1).filter(|_| value != b"*");
+                options.pattern = (value != b"*").then_some(index + 1);
             } else {
                 return Err(CommandError::SYNTAX);
             }

@@ -17,7 +17,7 @@ use annulus_kv::ledger::Secret;
 use annulus_model::causality::Context;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use hmac::{Hmac, Mac};
+use hmac::{Hmac, KeyInit as _, Mac};
 use sha2::Sha256;
 
 use crate::command::error::{CommandError, Result};

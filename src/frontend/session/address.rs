@@ -56,8 +56,8 @@ mod tests {
         let tcp = SocketAddr::from(([10, 0, 0, 1], 7));
         let local = SocketAddr::from(([127, 0, 0, 1], 0));
         for (address, sent) in [(ClientAddress::Tcp(tcp), tcp), (ClientAddress::Unix("/run/a.sock".into()), local)] {
-            let encoded = postcard::to_allocvec(&address).unwrap();
-            assert_eq!(encoded, postcard::to_allocvec(&sent).unwrap());
+            let encoded = postcard::to_vec(&address).unwrap();
+            assert_eq!(encoded, postcard::to_vec(&sent).unwrap());
             assert_eq!(postcard::from_bytes::<ClientAddress>(&encoded).unwrap(), ClientAddress::Tcp(sent));
         }
     }

@@ -131,7 +131,7 @@ pub struct Session {
     /// Chosen by `CONSISTENCY ORDERING`. Otherwise the server's setting applies.
     pub ordering: Option<CommandOrdering>,
     /// The distinct levels at which the connection has written since its last `WAIT`.
-    pub write_levels: SmallVec<[ConsistencyLevel; 1]>,
+    pub write_levels: SmallVec<ConsistencyLevel, 1>,
     /// In a cluster, the writes that `WAIT` reports on.
     pub writes: ClientWrites,
     /// Its pub/sub subscriptions, if any.

@@ -591,11 +591,11 @@ pub(super) fn coordinates(placement: &PartitionPlacement, node: NodeNumber) -> b
 /// Caches the reachability and latency of each member for the duration of one segment.
 pub(super) struct ReachabilityCache<'a> {
     cluster: &'a Cluster,
-    known: SmallVec<[(NodeNumber, Option<Latency>); 4]>,
+    known: SmallVec<(NodeNumber, Option<Latency>), 4>,
 }
 
 /// Members in order of preference.
-pub(crate) type NodeOrder = SmallVec<[NodeNumber; 4]>;
+pub(crate) type NodeOrder = SmallVec<NodeNumber, 4>;
 
 /// How much a member's slowest responses add to its expected latency. They may have waited for a lock or for another
 /// node, which is no reason to read from a distant replica instead.
@@ -639,7 +639,7 @@ impl<'a> ReachabilityCache<'a> {
 
     /// The reachable replicas of a partition: this node first, then by response time.
     pub(super) fn order(&mut self, placement: &PartitionPlacement) -> NodeOrder {
-        let mut order: SmallVec<[(Latency, NodeNumber); 4]> =
+        let mut order: SmallVec<(Latency, NodeNumber), 4> =
             placement.nodes().filter_map(|node| self.latency(node).map(|speed| (speed, node))).collect();
         if !self.cluster.may_use_own_replica(placement) {
             order.retain(|(_, node)| *node != self.cluster.me);

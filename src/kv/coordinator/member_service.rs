@@ -91,7 +91,7 @@ impl MemberService {
 
     /// Prefetches the first records of the short `requests` into the CPU cache.
     pub fn prefetch(&self, requests: &[Frame]) {
-        let mut keys = SmallVec::<[_; PREFETCH_RECORDS]>::new();
+        let mut keys = SmallVec::<_, PREFETCH_RECORDS>::new();
         for request in requests {
             let room = PREFETCH_RECORDS - keys.len();
             match PeerRequest::decode(request) {

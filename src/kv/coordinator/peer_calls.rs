@@ -66,7 +66,7 @@ impl<Request: Serialize, Response: Serialize + DeserializeOwned> Rpc<Request, Re
 }
 
 pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_allocvec(value).expect("encoding into memory cannot fail")
+    postcard::to_vec(value).expect("encoding into memory cannot fail")
 }
 
 /// Requests that were sent. Dropping this discards their answers.

@@ -203,7 +203,7 @@ impl Receipt {
     /// Encodes [`Receipt::keys`] for another node.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        postcard::to_allocvec(&self.keys()).expect("encoding into memory cannot fail")
+        postcard::to_vec(&self.keys()).expect("encoding into memory cannot fail")
     }
 
     /// Merges the receipt of the node that executed the command. Ignores one that cannot be decoded.

@@ -129,7 +129,7 @@ fn largest_targets(mut waiting: Vec<HintsForNode>) -> Vec<HintsForNode> {
 
 /// Encodes a value. `None` encodes to no bytes, which retracts the previous value.
 pub(super) fn encode<T: Serialize>(value: Option<&T>) -> Vec<u8> {
-    value.map_or_else(Vec::new, |value| postcard::to_allocvec(value).expect("encoding into memory cannot fail"))
+    value.map_or_else(Vec::new, |value| postcard::to_vec(value).expect("encoding into memory cannot fail"))
 }
 
 /// Decodes a value from the start of `bytes`.

@@ -45,7 +45,7 @@ use annulus_model::membership::ProtocolLevel;
 use arc_swap::ArcSwap;
 use copies::{NAMES, ValidCopy};
 pub use error::Error;
-use parking_lot::Mutex;
+use parking_lot::FairMutex;
 pub use state::{Cause, Facts, Membership, Running, Secret, SuspectData, TopologyValue};
 pub(crate) use state::{Flush, KnownIncarnations, PartitionFacts};
 
@@ -66,7 +66,7 @@ struct Inner {
     dir: PathBuf,
     _lock: Box<dyn FileLock>,
     shown: ArcSwap<Facts>,
-    writer: Mutex<Writer>,
+    writer: FairMutex<Writer>,
 }
 
 /// The writer's state. Its mutex serialises writes.
@@ -158,7 +158,7 @@ impl Ledger {
 
     fn with(disk: Arc<dyn Disk>, dir: &Path, lock: Box<dyn FileLock>, facts: Facts, sequence: u64) -> Self {
         let shown = ArcSwap::from_pointee(facts);
-        let writer = Mutex::new(Writer { sequence, is_poisoned: false });
+        let writer = FairMutex::new(Writer { sequence, is_poisoned: false });
         Ledger { inner: Arc::new(Inner { disk, dir: dir.to_owned(), _lock: lock, shown, writer }) }
     }
 

@@ -36,7 +36,7 @@ use annulus_base::codec::{Reader, put_u16};
 use annulus_base::types::{ClusterId, Incarnation, NodeId, plain};
 use annulus_env::{Random, Stream};
 use annulus_model::membership::ProtocolLevel;
-use hmac::{Hmac, Mac as _};
+use hmac::{Hmac, KeyInit as _, Mac as _};
 use sha2::Sha256;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 

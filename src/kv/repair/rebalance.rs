@@ -53,7 +53,7 @@ pub(super) struct Rebalancer {
     /// Moving partitions that this node must sync with their old replicas.
     incoming: BTreeSet<PartitionId>,
     /// For partitions that need it, the members of this data centre one of which must be copied from first.
-    sources: BTreeMap<PartitionId, SmallVec<[NodeNumber; 4]>>,
+    sources: BTreeMap<PartitionId, SmallVec<NodeNumber, 4>>,
     /// The partitions fully copied by those sources that are new replicas themselves.
     copied: BTreeMap<NodeNumber, BTreeSet<(Epoch, PartitionId)>>,
     /// The partitions due to be synced with each node, precomputed because it is consulted for every job.

@@ -29,7 +29,7 @@ pub struct KeySet {
     /// The engine keys, concatenated.
     bytes: Vec<u8>,
     /// The end offset of each key.
-    ends: SmallVec<[usize; 4]>,
+    ends: SmallVec<usize, 4>,
 }
 
 impl KeySet {
@@ -212,7 +212,7 @@ impl Replica {
         if self.is_locked_exclusively() && keys.keys().any(|key| self.is_expiry_undecided(key, fetched)) {
             return Ok(LockResult::Busy);
         }
-        let mut refs: SmallVec<[&[u8]; 4]> = keys.keys().collect();
+        let mut refs: SmallVec<&[u8], 4> = keys.keys().collect();
         Ok(match self.engine.begin(&refs, fetched, (keys.access, MAX_TXN_BYTES))? {
             Begin::Ready(transaction) => LockResult::Ready(LockedKeys::new(transaction)),
             Begin::Cold => {

@@ -208,7 +208,7 @@ pub struct Replica {
     siblings_resolved: AtomicU64,
     // Greatest number of actors in a record written here.
     actors: AtomicU64,
-    flushing: parking_lot::Mutex<flush_db::DroppedFlushes>,
+    flushing: parking_lot::FairMutex<flush_db::DroppedFlushes>,
     waiting: BlockedClients,
     changes: Arc<ChangeFeed>,
     absent_watches: absent_watches::AbsentWatches,
@@ -267,7 +267,7 @@ impl Replica {
             actor: AtomicU64::new(options.actor.bits()),
             ownership: (0..partitions).map(|_| PartitionState::default()).collect(),
             options,
-            flushing: parking_lot::Mutex::default(),
+            flushing: parking_lot::FairMutex::default(),
             waiting: BlockedClients::default(),
             absent_watches: absent_watches::AbsentWatches::default(),
             image_exports: images::ImageExports::default(),

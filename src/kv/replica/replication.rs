@@ -173,7 +173,7 @@ impl Replica {
 
     /// Like [`Replica::prefetch_keys`] for the first [`LOOK_AHEAD`] engine keys, if there are several.
     pub(crate) fn prefetch_cells<'a>(&self, cells: impl Iterator<Item = &'a [u8]>) {
-        let cells: SmallVec<[&[u8]; LOOK_AHEAD]> = cells.take(LOOK_AHEAD).collect();
+        let cells: SmallVec<&[u8], LOOK_AHEAD> = cells.take(LOOK_AHEAD).collect();
         if cells.len() > 1 {
             cells.iter().for_each(|cell| self.prefetch_partition(self.partition_of_cell(cell)));
             self.engine.prefetch_keys(cells.as_slice());
@@ -485,7 +485,7 @@ impl Replica {
 /// Decodes and [`combine`]s replicas' records of one key, each with [`ReplicaRecord::complete_until`]. An empty one stands
 /// for none.
 pub(crate) fn combine_encoded<'a>(records: impl Iterator<Item = (&'a [u8], Time)>) -> Result<Record, Failure> {
-    let mut answers = SmallVec::<[ReplicaRecord<'a>; 4]>::new();
+    let mut answers = SmallVec::<ReplicaRecord<'a>, 4>::new();
     for (bytes, complete_until) in records {
         let record = if bytes.is_empty() { Ok(RecordView::default()) } else { RecordView::decode(bytes) };
         answers.push(ReplicaRecord { record: record.map_err(unreadable_record)?, complete_until });

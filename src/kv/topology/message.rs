@@ -124,7 +124,7 @@ impl TopologyResponse {
 }
 
 fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_allocvec(value).expect("writing to a vector cannot fail")
+    postcard::to_vec(value).expect("writing to a vector cannot fail")
 }
 
 fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Option<T> {

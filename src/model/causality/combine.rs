@@ -24,7 +24,7 @@ pub struct ReplicaRecord<'a> {
 /// # Errors
 /// [`DraftError`] if the result would have too many actors or versions.
 pub fn combine(answers: &[ReplicaRecord<'_>]) -> Result<Record, DraftError> {
-    let cut: SmallVec<[Option<Record>; 4]> = answers.iter().map(|it| without_stale(&it.record, answers)).collect();
+    let cut: SmallVec<Option<Record>, 4> = answers.iter().map(|it| without_stale(&it.record, answers)).collect();
     let mut records = answers.iter().zip(&cut).map(|(answer, cut)| cut.as_ref().map_or(answer.record, Record::view));
     let first = records.next().unwrap_or_default();
     let mut merged: Option<Record> = None;

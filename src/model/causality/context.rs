@@ -26,7 +26,7 @@ pub struct ContextFull;
 /// earlier.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Context {
-    entries: SmallVec<[Dot; INLINE]>,
+    entries: SmallVec<Dot, INLINE>,
 }
 
 impl Context {

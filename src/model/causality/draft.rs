@@ -46,7 +46,7 @@ pub enum DraftError {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecordDraft<'a> {
     pub(super) context: Context,
-    pub(super) versions: SmallVec<[Version<'a>; INLINE]>,
+    pub(super) versions: SmallVec<Version<'a>, INLINE>,
     /// Context entries that are marked for pruning.
     pub(super) prunable: Option<Box<PrunableEntries>>,
 }

@@ -53,7 +53,7 @@ impl Hlc {
         let (least, bound) = (now.max(after.successor()), self.bound(now));
         // Relaxed suffices: only this value is shared, and its modification order makes the results distinct.
         let step = |last: u64| (Time(last) <= bound && after <= bound).then(|| Time(last).successor().max(least).0);
-        match self.last.fetch_update(Ordering::Relaxed, Ordering::Relaxed, step) {
+        match self.last.try_update(Ordering::Relaxed, Ordering::Relaxed, step) {
             Ok(last) => Time(last).successor().max(least),
             Err(last) => self.next_out_of_bound(Time(last), (now, least), bound),
         }

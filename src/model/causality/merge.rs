@@ -57,7 +57,7 @@ pub fn merge<'a>(
         let next = match (&own, &other) {
             (None, None) => break,
             (Some(own), Some(other)) => {
-                (Some(own).filter(|_| own.dot <= other.dot), Some(other).filter(|_| other.dot <= own.dot))
+                ((own.dot <= other.dot).then_some(own), (other.dot <= own.dot).then_some(other))
             }
             (own, other) => (own.as_ref(), other.as_ref()),
         };

@@ -27,7 +27,7 @@
 //!
 //! The caller evaluates conditions (`NX`, `XX`) beforehand, and keeps the old record if it needs it.
 
-use smallvec::smallvec;
+use smallvec::SmallVec;
 
 use crate::causality::{Context, Derivation, Dot, DraftError, MAX_VERSIONS, RecordDraft, RecordView, Time, Version};
 
@@ -62,7 +62,7 @@ pub fn overwrite<'a>(
     if needs_no_trim(old, floor) {
         return Ok(RecordDraft {
             context: context_after_write(old, seen, version.dot)?,
-            versions: smallvec![version],
+            versions: SmallVec::from([version]),
             prunable: None,
         });
     }
@@ -84,7 +84,7 @@ pub fn delete<'a>(old: &RecordView<'a>, seen: &Context, floor: Time, dot: Dot) -
     if needs_no_trim(old, floor) {
         return Ok(RecordDraft {
             context: context_after_write(old, seen, dot)?,
-            versions: smallvec![],
+            versions: SmallVec::new(),
             prunable: None,
         });
     }

@@ -14,7 +14,7 @@ pub(super) const LINEAR_SEARCH_MAX: usize = 8;
 #[derive(Clone, Debug, Default)]
 pub struct ElementSet<'a> {
     /// The inline capacity is small, because each command moves this struct several times.
-    elements: SmallVec<[Element<'a>; 2]>,
+    elements: SmallVec<Element<'a>, 2>,
     /// The position of each name, once there are more than [`LINEAR_SEARCH_MAX`]. Clients choose the names, so the
     /// hasher is randomly seeded.
     index: Option<HashMap<&'a [u8], usize, RandomState>>,

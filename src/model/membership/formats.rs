@@ -118,7 +118,7 @@ impl Membership {
     pub fn publish_formats(&mut self) {
         let offered = if self.holds_upgrade { self.protocol_level() } else { ProtocolLevel::LATEST };
         let published = PublishedFormats { offered: offered.formats(), used: self.stored_formats };
-        let value = postcard::to_allocvec(&published).expect("encoding into memory cannot fail");
+        let value = postcard::to_vec(&published).expect("encoding into memory cannot fail");
         // Cannot fail: this is the first value that a node publishes, and its length barely changes.
         let _ = self.set(Key::FORMATS, &value);
     }

@@ -216,7 +216,7 @@ impl GossipMessage {
     /// Encodes the message.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        postcard::to_allocvec(self).expect("encoding into memory cannot fail")
+        postcard::to_vec(self).expect("encoding into memory cannot fail")
     }
 
     /// Decodes a message.

@@ -160,7 +160,7 @@ impl Membership {
         }
         let value = match accusations.is_empty() {
             true => Vec::new(),
-            false => postcard::to_allocvec(&accusations).expect("encoding into memory cannot fail"),
+            false => postcard::to_vec(&accusations).expect("encoding into memory cannot fail"),
         };
         // If its other values leave no room, this node accuses nobody new; other nodes will.
         let _ = self.set(Key::SUSPECTS, &value);

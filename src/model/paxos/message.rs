@@ -218,7 +218,7 @@ mod tests {
     fn messages_round_trip() {
         let value = PaxosValue::new(b"ring").unwrap();
         let request = PaxosRequest::Accept(Accept { instance: Epoch(300), ballot: ballot(7, 3), value: value.clone() });
-        let bytes = postcard::to_allocvec(&request).unwrap();
+        let bytes = postcard::to_vec(&request).unwrap();
         assert_eq!(bytes.len(), 1 + 2 + 1 + 20 + 1 + 4);
         assert_eq!(postcard::from_bytes::<PaxosRequest>(&bytes), Ok(request));
         let accepted = Some((ballot(6, 2), value.clone()));
@@ -226,7 +226,7 @@ mod tests {
             PaxosResponse::Promise(Promise { instance: Epoch(1), ballot: ballot(7, 3), accepted }),
             PaxosResponse::Decided(Decided { instance: Epoch(2), value }),
         ] {
-            let bytes = postcard::to_allocvec(&answer).unwrap();
+            let bytes = postcard::to_vec(&answer).unwrap();
             assert_eq!(postcard::from_bytes::<PaxosResponse>(&bytes), Ok(answer));
         }
     }
@@ -236,9 +236,9 @@ mod tests {
         let long = vec![0; MAX_VALUE_BYTES + 1];
         assert_eq!(PaxosValue::new(&long), Err(ValueTooLong { bytes: MAX_VALUE_BYTES + 1 }));
         assert!(PaxosValue::new(&long[1..]).is_ok());
-        let bytes = postcard::to_allocvec(long.as_slice()).unwrap();
+        let bytes = postcard::to_vec(long.as_slice()).unwrap();
         assert!(postcard::from_bytes::<PaxosValue>(&bytes).is_err());
-        assert!(postcard::from_bytes::<PaxosValue>(&postcard::to_allocvec(&long[1..]).unwrap()).is_ok());
+        assert!(postcard::from_bytes::<PaxosValue>(&postcard::to_vec(&long[1..]).unwrap()).is_ok());
         assert!(postcard::from_bytes::<PaxosValue>(&[0xff, 0xff, 0xff, 0xff, 0x0f, 1]).is_err(), "4 GB only announced");
     }
 

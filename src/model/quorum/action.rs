@@ -6,7 +6,7 @@ use smallvec::SmallVec;
 use crate::causality::DraftError;
 
 /// A short list of nodes.
-pub type NodeList = SmallVec<[NodeNumber; 4]>;
+pub type NodeList = SmallVec<NodeNumber, 4>;
 
 /// The form of response that a member is asked for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,7 +34,7 @@ pub enum QuorumAction {
     /// Do nothing: responses are pending, or everything is done.
     Wait,
     /// Send these requests.
-    Ask(SmallVec<[QuorumRequest; 4]>),
+    Ask(SmallVec<QuorumRequest, 4>),
     /// Send the merged record to these members and wait for their acknowledgements.
     WriteBack(NodeList),
     /// The result is ready. Send the merged record to these members without waiting.
@@ -51,7 +51,7 @@ impl QuorumAction {
         nodes: impl IntoIterator<Item = NodeNumber>,
         ask: impl FnMut(NodeNumber) -> QuorumRequest,
     ) -> QuorumAction {
-        let asks: SmallVec<[QuorumRequest; 4]> = nodes.into_iter().map(ask).collect();
+        let asks: SmallVec<QuorumRequest, 4> = nodes.into_iter().map(ask).collect();
         if asks.is_empty() { QuorumAction::Wait } else { QuorumAction::Ask(asks) }
     }
 }

@@ -52,7 +52,7 @@ impl LiveDot {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CellDigest {
     /// The live versions, sorted by dot.
-    pub live: SmallVec<[LiveDot; 1]>,
+    pub live: SmallVec<LiveDot, 1>,
     /// The context entries above the purge floor.
     pub context: Context,
     /// The replica's purge floor for the partition.
@@ -114,7 +114,7 @@ impl CellDigest {
             };
             mine.live.iter().filter_map(survives).collect::<Vec<_>>()
         };
-        let mut live: SmallVec<[LiveDot; 1]> = SmallVec::from_vec(kept(self, other));
+        let mut live: SmallVec<LiveDot, 1> = SmallVec::from_vec(kept(self, other));
         live.extend(kept(other, self).into_iter().filter(|theirs| !self.contains(theirs.dot)));
         live.sort_unstable_by_key(|live| live.dot);
         let (floor, hlc) = (self.floor.max(other.floor), self.hlc.max(other.hlc));

@@ -57,7 +57,7 @@ impl QueryQuorum {
         QueryQuorum {
             requirement: requirement.into(),
             epoch,
-            order: NodeList::from_slice(order),
+            order: NodeList::from(order),
             form: ResponseForm::Context,
             asked: none,
             answered: none,

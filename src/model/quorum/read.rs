@@ -21,7 +21,7 @@
 use std::sync::Arc;
 
 use annulus_base::types::{Epoch, NodeNumber};
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use crate::causality::{DraftError, Record, ReplicaRecord, Time, combine};
 use crate::quorum::{
@@ -64,7 +64,7 @@ pub struct ReadQuorum {
     /// The reachable members, nearest first.
     order: NodeList,
     phase: ReadPhase,
-    responses: SmallVec<[MemberResponse; 3]>,
+    responses: SmallVec<MemberResponse, 3>,
     /// Members that were asked for a record or a digest and have not failed.
     asked: MemberSet,
     /// Members whose record is awaited.
@@ -95,7 +95,7 @@ impl ReadQuorum {
         ReadQuorum {
             requirement,
             epoch,
-            order: SmallVec::from_slice(order),
+            order: SmallVec::from(order),
             phase: ReadPhase::Asking,
             responses: response,
             asked: none,
@@ -268,7 +268,7 @@ impl ReadQuorum {
                     return QuorumAction::Wait;
                 };
                 self.sent = self.sent.union(self.requirement.set_of([node]));
-                QuorumAction::WriteBack(smallvec![node])
+                QuorumAction::WriteBack(SmallVec::from([node]))
             }
             ReadPhase::Comparing | ReadPhase::Writing | ReadPhase::Done => QuorumAction::Wait,
         }
@@ -331,7 +331,7 @@ impl ReadQuorum {
         match node.filter(|_| is_stale && !self.sent.contains(index)) {
             Some(node) => {
                 self.sent.insert(index);
-                QuorumAction::Done(smallvec![node])
+                QuorumAction::Done(SmallVec::from([node]))
             }
             None => QuorumAction::Wait,
         }
@@ -384,7 +384,7 @@ impl ReadQuorum {
     fn ask_one_more(&mut self) -> QuorumAction {
         let out = self.asked.union(self.failed);
         match self.requirement.substitute((self.answered(), out), &self.order) {
-            Some(node) => QuorumAction::Ask(smallvec![self.request(node)]),
+            Some(node) => QuorumAction::Ask(SmallVec::from([self.request(node)])),
             None => QuorumAction::Wait,
         }
     }
@@ -396,10 +396,10 @@ impl ReadQuorum {
         let matching = self.digests(self.responders.without(self.fetching)).find(|(_, digest)| matches(digest));
         if let Some((index, _)) = matching {
             self.fetching.insert(index);
-            return QuorumAction::Ask(smallvec![QuorumRequest {
+            return QuorumAction::Ask(SmallVec::from([QuorumRequest {
                 node: self.requirement.nodes()[index],
-                form: ResponseForm::Record
-            }]);
+                form: ResponseForm::Record,
+            }]));
         }
         let others = self.answered().without(MemberSet::single(slow));
         if self.requirement.substitute((others, self.asked.union(self.failed)), &self.order).is_none() {

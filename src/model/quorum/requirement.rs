@@ -73,8 +73,8 @@ struct Quota {
 /// Members are identified by index: first those of the current list in order, then those that are only in the new list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QuorumRequirement {
-    nodes: SmallVec<[NodeNumber; 4]>,
-    quotas: SmallVec<[Quota; 2]>,
+    nodes: SmallVec<NodeNumber, 4>,
+    quotas: SmallVec<Quota, 2>,
 }
 
 fn majority(count: usize) -> usize {
@@ -113,7 +113,7 @@ impl QuorumRequirement {
         local_dc: Option<DcIndex>,
     ) {
         let mut all = MemberSet::EMPTY;
-        let mut dcs: SmallVec<[(DcIndex, MemberSet); 4]> = SmallVec::new();
+        let mut dcs: SmallVec<(DcIndex, MemberSet), 4> = SmallVec::new();
         for member in list_members {
             let index = self.index_or_insert(member.node);
             all.insert(index);
@@ -232,7 +232,7 @@ impl QuorumRequirement {
     #[must_use]
     pub(crate) fn substitute(&self, (have, out): (MemberSet, MemberSet), order: &[NodeNumber]) -> Option<NodeNumber> {
         let is_fresh = |node: &NodeNumber| self.index_of(*node).is_some_and(|index| !out.contains(index));
-        let fresh: SmallVec<[NodeNumber; 4]> = order.iter().copied().filter(is_fresh).collect();
+        let fresh: SmallVec<NodeNumber, 4> = order.iter().copied().filter(is_fresh).collect();
         let useful = self.choose(have, &fresh);
         fresh.into_iter().find(|node| self.index_of(*node).is_some_and(|index| useful.contains(index)))
     }

@@ -86,7 +86,7 @@ impl QuorumTopology {
         count(PreferenceLists { current: &now, next: next.as_deref(), local: self.local, client_dc })
     }
 
-    fn list_members(&self, replicas: &[ReplicaEntry]) -> SmallVec<[ListMember; 4]> {
+    fn list_members(&self, replicas: &[ReplicaEntry]) -> SmallVec<ListMember, 4> {
         replicas.iter().filter_map(|replica| Some(self.find(replica.node)?.member)).collect()
     }
 

@@ -127,12 +127,12 @@ impl Topology {
                 factors: self.replicas.overrides.clone().into_iter().collect(),
             };
             match (&self.global_log, &self.groups) {
-                (log, Some(groups)) => postcard::to_extend(&(body, extension, log, groups), vec![VERSION]),
-                (Some(log), None) => postcard::to_extend(&(body, extension, log), vec![LOG_VERSION]),
-                (None, None) => postcard::to_extend(&(body, extension), vec![METADATA_VERSION]),
+                (log, Some(groups)) => postcard::serialize_with_flavor(&(body, extension, log, groups), vec![VERSION]),
+                (Some(log), None) => postcard::serialize_with_flavor(&(body, extension, log), vec![LOG_VERSION]),
+                (None, None) => postcard::serialize_with_flavor(&(body, extension), vec![METADATA_VERSION]),
             }
         } else {
-            postcard::to_extend(&body, vec![FIRST_VERSION])
+            postcard::serialize_with_flavor(&body, vec![FIRST_VERSION])
         };
         encoded.expect("writing to a vector cannot fail")
     }

@@ -21,7 +21,7 @@ pub struct ReplicaEntry {
 
 /// A preference list of distinct nodes, grouped by data centre in name order. The first node of each data centre is
 /// shown to Redis clients as the master.
-pub type PreferenceList = SmallVec<[ReplicaEntry; 3]>;
+pub type PreferenceList = SmallVec<ReplicaEntry, 3>;
 
 /// The nodes that store a partition.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -103,7 +103,7 @@ impl AutoscaleTask {
             (self.scaling, self.decided) = Default::default();
             None
         };
-        let mut report = LoadReport::new(load, &rules, Some(&self.decided).filter(|_| is_controller));
+        let mut report = LoadReport::new(load, &rules, is_controller.then_some(&self.decided));
         report.hot_key_percent = task.admin.hot_keys.hottest_percent(task.admin.env.clock.monotonic());
         // Every node receives every report, so the members of a large cluster publish fewer.
         let is_recent = |(at, was_controller): (Duration, bool)| {

@@ -62,7 +62,7 @@ impl LoadReport {
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {
-        postcard::to_allocvec(&(self, self.hot_key_percent)).expect("encoding to memory cannot fail")
+        postcard::to_vec(&(self, self.hot_key_percent)).expect("encoding to memory cannot fail")
     }
 
     /// Decodes a report. Returns `None` if the bytes are malformed.
@@ -130,7 +130,7 @@ mod tests {
     fn load_report_round_trips_and_fits_gossip_value() {
         let load = NodeLoad { processor: 71, reactor: 90, waits: 0 };
         let report = LoadReport::new(load, &AutoscaleRules::default(), None);
-        let older = postcard::to_allocvec(&report).unwrap();
+        let older = postcard::to_vec(&report).unwrap();
         assert_eq!(LoadReport::decode(&older).as_ref(), Some(&report));
         let report = LoadReport { hot_key_percent: 80, ..report };
         assert!(report.encode().len() < 16 && LoadReport::decode(&report.encode()) == Some(report));

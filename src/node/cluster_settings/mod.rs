@@ -167,7 +167,7 @@ impl State {
         let unapplied = self.unapplied.iter().map(|(name, unapplied)| drift(name, &unapplied.reason));
         let all: Vec<SettingDrift> = unapplied.chain(overridden).collect();
         if all != self.published {
-            let encoded = postcard::to_allocvec(&all).expect("encoding to memory cannot fail");
+            let encoded = postcard::to_vec(&all).expect("encoding to memory cannot fail");
             if let Err(error) = admin.gossip.set_value(Key::SETTINGS, &encoded) {
                 tracing::warn!(%error, "cannot gossip which cluster-wide settings this node does not follow");
             }

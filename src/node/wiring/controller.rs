@@ -52,7 +52,7 @@ impl ControllerTask {
         let mut controller = Controller::new(&self.agreement.current().topology());
         let (mut scale, begun) = (AutoscaleTask::default(), Instant::now());
         let mut published = None;
-        for poll in 1_u32.. {
+        for poll in (1..=u32::MAX).cycle() {
             sleep(POLL_INTERVAL).await;
             let topology = self.agreement.current().topology();
             let Some(me) = topology.member_by_id(self.me).map(|member| member.number) else { continue };

@@ -63,7 +63,7 @@ impl RebalanceReport {
         if *self == RebalanceReport::default() {
             return Vec::new();
         }
-        postcard::to_allocvec(self).expect("encoding to memory cannot fail")
+        postcard::to_vec(self).expect("encoding to memory cannot fail")
     }
 
     /// Decodes a report. Returns `None` if the bytes are malformed.

@@ -315,7 +315,7 @@ fn table_with_large_overlap_moves_down_in_slices() {
         let CompactionPlan::Merge(merge) = plan else { panic!("they overlap") };
         let bytes: u64 = merge.inputs.iter().flatten().map(|table| table.info.bytes).sum();
         assert!(bytes < 14 * store.options.table_bytes, "{bytes} bytes at once");
-        store.compactor.start_job(&store.tables.view(), merge);
+        store.compactor.start_job(&store.tables.view(), merge).expect("sound");
         store.compact().expect("sound");
         jobs += 1;
     }
@@ -354,7 +354,7 @@ fn compaction_is_discarded_if_an_ingest_has_filled_its_gap() {
     let Some(CompactionPlan::Merge(merge)) = move_down(&view, limits, 2, &UnreadableTables::default()) else {
         panic!("the two tables overlap");
     };
-    store.compactor.start_job(&view, merge);
+    store.compactor.start_job(&view, merge).expect("sound");
     drop(view);
     place(&store, 3, &ingested);
     store.compact().expect("sound");

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use parking_lot::Mutex;
+use parking_lot::{FairMutex, Mutex};
 
 use crate::engine::due_damage::DueDamage;
 use crate::engine::{Engine, EngineShared, VisitEntry};
@@ -31,7 +31,7 @@ pub(crate) struct CorruptTables {
     blocking_table: Mutex<Option<PathBuf>>,
     pub(super) due: Mutex<DueDamage>,
     /// Held while corrupt tables are rewritten and replaced.
-    pub(super) repair_lock: Mutex<()>,
+    pub(super) repair_lock: FairMutex<()>,
 }
 
 impl EngineShared {

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use annulus_base::types::{Lsn, PartitionId};
-use parking_lot::MutexGuard;
+use parking_lot::FairMutexGuard;
 
 use crate::engine::flush::Flusher;
 use crate::engine::{Engine, EngineShared};
@@ -94,7 +94,7 @@ impl Engine {
         }
         if let Ok(Some((_, generation))) = &done {
             shared.keep_from(*generation);
-            MutexGuard::unlocked(&mut no_flush, || shared.tables.remove_obsolete_tables());
+            FairMutexGuard::unlocked(&mut no_flush, || shared.tables.remove_obsolete_tables());
         }
         // A full disk may have space now, and the caller is likely to write next.
         shared.update_space_state(&mut no_flush);
@@ -113,7 +113,7 @@ type ShardedDrop = (usize, usize, Arc<RangeDrop>);
 impl EngineShared {
     /// Releases the reserve if space is low. A drop writes a little (in the callback, the marker and the edit) before
     /// it frees much.
-    pub(super) fn make_room_for_drop(&self, flusher: &mut MutexGuard<'_, Flusher>) {
+    pub(super) fn make_room_for_drop(&self, flusher: &mut FairMutexGuard<'_, Flusher>) {
         self.update_space_state(flusher);
         if flusher.reserve.space() == DiskSpace::Critical {
             flusher.reserve.release();

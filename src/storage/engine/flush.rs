@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use annulus_base::types::Lsn;
 use annulus_env::{Priority, Step};
-use parking_lot::MutexGuard;
+use parking_lot::FairMutexGuard;
 
 use crate::cursor::Cursor;
 use crate::engine::commit::WalTask;
@@ -116,7 +116,7 @@ impl EngineShared {
     }
 
     /// Admits or rejects new values according to the free disk space.
-    pub(crate) fn update_space_state(&self, flusher: &mut MutexGuard<'_, Flusher>) {
+    pub(crate) fn update_space_state(&self, flusher: &mut FairMutexGuard<'_, Flusher>) {
         let room = flusher.reserve.refresh(&self.tables);
         let before = self.wal.with_buffer(|buffer| std::mem::replace(&mut buffer.stall_causes().space, room));
         if before == DiskSpace::Ample && room != DiskSpace::Ample {
@@ -126,7 +126,7 @@ impl EngineShared {
         }
     }
 
-    pub(super) fn make_space(&self, flusher: &mut MutexGuard<'_, Flusher>) -> Result<(), Error> {
+    pub(super) fn make_space(&self, flusher: &mut FairMutexGuard<'_, Flusher>) -> Result<(), Error> {
         let wants_space = self.wal.wants_space();
         let wants_check = self.tables.read_views().wants_space_check.swap(false, Ordering::Relaxed);
         if wants_space || wants_check || flusher.reserve.space() != DiskSpace::Ample {
@@ -148,7 +148,7 @@ impl EngineShared {
     }
 
     /// Runs one flush step. Returns `Done` if no memtable is waiting to be flushed.
-    pub(super) fn flush_step(&self, flusher: &mut MutexGuard<'_, Flusher>) -> Result<JobProgress, Error> {
+    pub(super) fn flush_step(&self, flusher: &mut FairMutexGuard<'_, Flusher>) -> Result<JobProgress, Error> {
         if self.wal.with_buffer(|buffer| buffer.wants_release()) {
             self.release_kept();
         }
@@ -210,7 +210,7 @@ impl EngineShared {
         (0..self.shards.len()).map(frozen).collect()
     }
 
-    fn end_flush(&self, finished: FrozenGeneration, flusher: &mut MutexGuard<'_, Flusher>) -> Result<(), Error> {
+    fn end_flush(&self, finished: FrozenGeneration, flusher: &mut FairMutexGuard<'_, Flusher>) -> Result<(), Error> {
         let stays = self.wal.with_buffer(|buffer| {
             buffer.stall_causes().background_full = false;
             buffer.on_flushed()

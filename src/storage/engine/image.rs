@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use annulus_base::types::{Lsn, PartitionId};
 use annulus_env::Priority;
-use parking_lot::MutexGuard;
+use parking_lot::FairMutexGuard;
 
 use crate::engine::flush::Flusher;
 use crate::engine::recent::skipped_tables;
@@ -140,7 +140,7 @@ impl Engine {
 
 impl EngineShared {
     /// Starts the next generation, and freezes the active entries of `shards`.
-    fn freeze_shards(&self, shards: Range<usize>, flusher: &mut MutexGuard<'_, Flusher>) -> Result<(), Error> {
+    fn freeze_shards(&self, shards: Range<usize>, flusher: &mut FairMutexGuard<'_, Flusher>) -> Result<(), Error> {
         let frozen = loop {
             self.make_space(flusher)?;
             match self.wal.with_buffer(|buffer| buffer.rotate().then(|| buffer.frozen_generations().pop()).flatten()) {

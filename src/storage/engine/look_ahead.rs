@@ -15,13 +15,13 @@ const INLINE_KEYS: usize = 16;
 impl Engine {
     /// Runs all prefetch stages for `keys`: their shards, their index slots, and their entries.
     pub fn prefetch_keys(&self, keys: &[impl AsRef<[u8]>]) {
-        let mut handles = SmallVec::<[_; INLINE_KEYS]>::new();
+        let mut handles = SmallVec::<_, INLINE_KEYS>::new();
         for key in keys {
             let handle = self.prefetch_handle(key.as_ref());
             prefetch_all(self.shared.shard(handle.shard));
             handles.push(handle);
         }
-        let mut lines = SmallVec::<[_; 5 * INLINE_KEYS]>::new();
+        let mut lines = SmallVec::<_, { 5 * INLINE_KEYS }>::new();
         for (key, handle) in keys.iter().zip(&handles) {
             let Some(shard) = self.shared.shard(handle.shard).try_lock() else { continue };
             shard.index_addresses(handle.tag, |address| lines.push(address));

@@ -54,7 +54,7 @@ use std::time::Duration;
 
 use annulus_base::types::{Database, Lsn, PartitionId, Slot};
 use annulus_env::{Env, FileLock, Wake};
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{FairMutex, Mutex, RwLock};
 
 use crate::count_delta::Bucket;
 use crate::engine::commit::WalRequest;
@@ -153,11 +153,11 @@ pub(crate) struct EngineShared {
     // Guarded.
     shards: Box<[PaddedShard]>,
     hook: RwLock<Option<DurableHook>>,
-    flusher: Mutex<Flusher>,
+    flusher: FairMutex<Flusher>,
     /// Held by range drops and ingests, and by whatever must not see one half done.
-    drop_lock: Mutex<()>,
+    drop_lock: FairMutex<()>,
     /// Held across lookups in the tables, and taken before the drop lock. No write needs it.
-    hash_recovery: Mutex<Option<HashRecovery>>,
+    hash_recovery: FairMutex<Option<HashRecovery>>,
     last_error: Mutex<Option<String>>,
     corrupt_tables: CorruptTables,
 }

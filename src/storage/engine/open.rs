@@ -13,7 +13,7 @@ use std::{io, iter};
 
 use annulus_base::types::Lsn;
 use annulus_env::{Disk, Env, FileLock, Priority, Step, Wake};
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{FairMutex, Mutex, RwLock};
 
 use crate::engine::commit::{Committer, request_queue};
 use crate::engine::corruption::CorruptTables;
@@ -98,9 +98,9 @@ impl Engine {
             due: DueIndex::default(),
             shards: memory.shards.into_iter().map(|shard| PaddedShard(Mutex::new(shard))).collect(),
             hook: RwLock::new(None),
-            flusher: Mutex::new(Flusher::new(spare)),
-            drop_lock: Mutex::new(()),
-            hash_recovery: Mutex::new(None),
+            flusher: FairMutex::new(Flusher::new(spare)),
+            drop_lock: FairMutex::new(()),
+            hash_recovery: FairMutex::new(None),
             last_error: Mutex::new(None),
             corrupt_tables: CorruptTables::default(),
         });

@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use annulus_base::types::{PartitionId, SLOTS};
-use parking_lot::MutexGuard;
+use parking_lot::FairMutexGuard;
 
 use crate::count_delta::CountDelta;
 use crate::engine::{DatabaseDeltas, Engine, PendingInsert, VisitEntry, growth};
@@ -32,7 +32,7 @@ pub struct TableRepair<'a> {
     tables: RewrittenTables,
     lost: Vec<ScanRange>,
     blocked: BTreeSet<usize>,
-    _one: MutexGuard<'a, ()>,
+    _one: FairMutexGuard<'a, ()>,
 }
 
 impl Engine {

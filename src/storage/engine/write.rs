@@ -113,7 +113,7 @@ impl Engine {
 
 /// Changes in the number of keys, per database.
 #[derive(Default)]
-pub(crate) struct DatabaseDeltas(SmallVec<[(u8, i64); 2]>);
+pub(crate) struct DatabaseDeltas(SmallVec<(u8, i64), 2>);
 
 impl DatabaseDeltas {
     /// Adds `keys` to the delta of `database`. For most updates it is zero.

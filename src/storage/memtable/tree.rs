@@ -378,7 +378,7 @@ impl MemtableTree {
             // Split at the end for ascending inserts, which leaves full leaves behind.
             let keep = if index + 1 == LEAF_ENTRIES { LEAF_ENTRIES - 1 } else { LEAF_ENTRIES / 2 };
             let leaf = dir_entry.leaf.split(keep);
-            let tied = Some(leaf.positions[0]).filter(|_| leaf.prefixes[0] == dir_entry.first);
+            let tied = (leaf.prefixes[0] == dir_entry.first).then_some(leaf.positions[0]);
             let tail = tied.and_then(|position| self.entry(position)).map_or(0, |entry| tail(entry.key()));
             self.leaves.insert(at + 1, DirectoryEntry { first: leaf.prefixes[0], tail, leaf });
         }

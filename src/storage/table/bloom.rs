@@ -213,7 +213,7 @@ mod tests {
         for key in 0..50 {
             old.insert(key);
         }
-        let old = [vec![super::FILTER_GROWABLE], postcard::to_allocvec(&old).expect("plain values")].concat();
+        let old = [vec![super::FILTER_GROWABLE], postcard::to_vec(&old).expect("plain values")].concat();
         any_bytes::check(vec![Bloom::encode(&keys, 0), old], |bytes| {
             if let Ok(bloom) = Bloom::decode(bytes) {
                 assert!(keys.iter().filter(|key| bloom.may_contain(**key)).count() <= keys.len());

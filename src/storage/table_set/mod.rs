@@ -26,7 +26,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use annulus_base::types::Lsn;
 use annulus_env::Clock;
 use arc_swap::{ArcSwap, Guard};
-use parking_lot::Mutex;
+use parking_lot::FairMutex;
 
 use crate::background_stats::{BackgroundCounters, WorkDone};
 use crate::cache::{CacheStats, FilterMemory};
@@ -81,7 +81,7 @@ pub(crate) struct TableSetShared {
     view: ArcSwap<TableView>,
     views: OpenViews,
     counters: BackgroundCounters,
-    manifest: Mutex<LiveManifest>,
+    manifest: FairMutex<LiveManifest>,
 }
 
 struct LiveManifest {

@@ -12,7 +12,7 @@ use std::sync::atomic::AtomicU64;
 use annulus_base::types::{Lsn, PartitionLayout};
 use annulus_env::{Disk, Env};
 use arc_swap::ArcSwap;
-use parking_lot::Mutex;
+use parking_lot::FairMutex;
 
 use crate::background_stats::BackgroundCounters;
 use crate::error::Error;
@@ -163,7 +163,12 @@ impl LoadedTables {
             view: ArcSwap::from_pointee(view),
             views: OpenViews::default(),
             counters: BackgroundCounters::default(),
-            manifest: Mutex::new(LiveManifest { file, state, pending_drops: Vec::new(), repaired: BTreeSet::new() }),
+            manifest: FairMutex::new(LiveManifest {
+                file,
+                state,
+                pending_drops: Vec::new(),
+                repaired: BTreeSet::new(),
+            }),
         };
         Ok(TableSet { shared: Arc::new(shared) })
     }

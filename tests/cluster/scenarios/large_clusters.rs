@@ -205,7 +205,7 @@ fn time_until(cluster: &mut Cluster, nodes: &[usize], is_done: impl Fn(&str) -> 
         let pending: Vec<_> = left.iter().map(|node| (*node, cluster.send(*node, "INFO cluster"))).collect();
         left.clear();
         for (node, reply) in pending {
-            left.extend(Some(node).filter(|_| !is_done(&cluster.await_reply(&reply).unwrap())));
+            left.extend((!is_done(&cluster.await_reply(&reply).unwrap())).then_some(node));
         }
     }
     cluster.world.elapsed() - begun

@@ -176,7 +176,7 @@ impl GossipModel {
     /// Sends the topology to the members below `from` in the broadcast tree. A relay first notifies them, and they ask.
     fn pass_on(&mut self, from: usize, is_proposer: bool) {
         let is_live = |id| !self.nodes[from].closed.contains(&self.indexes[&id]);
-        let targets = self.topology.broadcast_targets(Some(self.id(from)).filter(|_| !is_proposer), is_live);
+        let targets = self.topology.broadcast_targets((!is_proposer).then(|| self.id(from)), is_live);
         let mut sending = Duration::ZERO;
         for id in targets {
             sending += Duration::from_secs(self.topology_bytes as u64) / UPLINK_BYTES;

@@ -83,7 +83,6 @@ pub(super) enum Job {
 
 impl LiveImport {
     /// Runs as the main job of this process, and returns the exit code.
-    #[must_use]
     pub fn run(self) -> ExitCode {
         annulus_env::os::keep_new_files_private();
         let console = Console::new();

@@ -238,7 +238,7 @@ impl Reading<'_> {
             }
             Step::SortedSet => {
                 let words = into_strings(reply)?;
-                for pair in words.chunks_exact(2) {
+                for pair in words.as_chunks::<2>().0 {
                     // Servers format scores differently, and the addition turns -0 into 0.
                     add(value, (&pair[0], parse_double(&pair[1]).map(|score| (score + 0.0).to_bits())));
                 }
@@ -327,7 +327,7 @@ fn add(sum: &mut u64, item: impl Hash) {
 /// Returns a string from a flat list of names and values.
 pub(super) fn map_field(map: &[OwnedFrame], name: &str) -> io::Result<Vec<u8>> {
     let is_name = |frame: &OwnedFrame| matches!(frame, OwnedFrame::BulkString(found) | OwnedFrame::SimpleString(found) if found == name.as_bytes());
-    into_bytes(map.chunks_exact(2).find(|pair| is_name(&pair[0])).ok_or_else(unexpected_reply)?[1].clone())
+    into_bytes(map.as_chunks::<2>().0.iter().find(|pair| is_name(&pair[0])).ok_or_else(unexpected_reply)?[1].clone())
 }
 
 /// Decodes a HyperLogLog. Equal ones may differ in their encoding and in the count that they cache.
@@ -336,7 +336,7 @@ fn hyperloglog_registers(bytes: &[u8]) -> Option<Vec<u8>> {
     let mut registers = Vec::new();
     match header.strip_prefix(b"HYLL")?.first()? {
         0 if body.len() == HYPERLOGLOG_REGISTERS / 4 * 3 => {
-            for three in body.chunks_exact(3) {
+            for three in body.as_chunks::<3>().0 {
                 let bits = u32::from_le_bytes([three[0], three[1], three[2], 0]);
                 registers.extend([0, 6, 12, 18].map(|shift| (bits >> shift & 0x3F) as u8));
             }

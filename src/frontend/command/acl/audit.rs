@@ -50,7 +50,7 @@ impl Services {
     /// Keeps only the values that are known to be no secrets.
     fn redact_settings(&self, pairs: &mut [Vec<u8>]) {
         let settings = self.admin.settings();
-        for pair in pairs.chunks_exact_mut(2) {
+        for pair in pairs.as_chunks_mut::<2>().0 {
             let name = setting_name(&pair[0]);
             // CONFIG GET shows `requirepass`, as in Redis.
             let is_public =

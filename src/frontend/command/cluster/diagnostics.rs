@@ -103,10 +103,10 @@ impl Services {
     fn own_diagnostics(&self, request: DiagnosticsRequest) -> Vec<u8> {
         let now = self.feeds.clock.monotonic();
         let encoded = match request {
-            DiagnosticsRequest::HotKeys => postcard::to_allocvec(&self.hot_keys.rates(now)),
-            DiagnosticsRequest::SlowLog { count } => postcard::to_allocvec(&self.slow_log.newest(count.min(MAX_COUNT))),
-            DiagnosticsRequest::SharedClients => postcard::to_allocvec(&shared_client_lines(self)),
-            DiagnosticsRequest::Summary => postcard::to_allocvec(&self.own_summary(now)),
+            DiagnosticsRequest::HotKeys => postcard::to_vec(&self.hot_keys.rates(now)),
+            DiagnosticsRequest::SlowLog { count } => postcard::to_vec(&self.slow_log.newest(count.min(MAX_COUNT))),
+            DiagnosticsRequest::SharedClients => postcard::to_vec(&shared_client_lines(self)),
+            DiagnosticsRequest::Summary => postcard::to_vec(&self.own_summary(now)),
         };
         encoded.unwrap_or_default()
     }
@@ -157,7 +157,7 @@ pub(super) fn parse_count(args: Args<'_>) -> Result<usize> {
 /// Makes a command wait for the answers of all members, which [`take_answers`] returns.
 pub(in crate::command) fn ask_members(planning: &mut PlanContext<'_>, request: DiagnosticsRequest) {
     let answers = planning.services.collect_diagnostics(request);
-    planning.batch.wait_for_bytes(async move { Ok(postcard::to_allocvec(&answers.await).unwrap_or_default()) });
+    planning.batch.wait_for_bytes(async move { Ok(postcard::to_vec(&answers.await).unwrap_or_default()) });
 }
 
 pub(in crate::command) fn take_answers<T: DeserializeOwned>(

@@ -293,10 +293,10 @@ impl SharedScripts {
             (&FLUSH, []) => self.cache.clear(),
             (&KILL, []) => answer.push(self.kill_here(ScriptKind::Eval) as u8),
             (&KILL_FUNCTION, []) => answer.push(self.kill_here(ScriptKind::Function) as u8),
-            (&LONGEST_RUN, []) => answer = postcard::to_allocvec(&self.longest_run()).ok()?,
+            (&LONGEST_RUN, []) => answer = postcard::to_vec(&self.longest_run()).ok()?,
             (&RUNNING_FUNCTION, []) => {
                 if let Some(running) = self.running_function() {
-                    answer = postcard::to_allocvec(&running).ok()?;
+                    answer = postcard::to_vec(&running).ok()?;
                 }
             }
             _ => return None,

@@ -346,7 +346,7 @@ impl Services {
     /// Describes a replica's report of a changed key, if it concerns a tracking client.
     fn key_change<'a>(&self, item: &FeedItem<'a>, from: NodeNumber) -> Option<KeyChange<'a>> {
         let (coordinator, FeedItem { database, key, dot, .. }) = (&self.coordinator, *item);
-        let stored = Some(dot).filter(|_| item.reported == Reported::Stored);
+        let stored = (item.reported == Reported::Stored).then_some(dot);
         if !self.tracking.observe(key, stored) {
             return None;
         }

@@ -74,7 +74,7 @@ pub(super) struct ExpiryReports {
 
 #[derive(Default)]
 struct Reporters {
-    nodes: SmallVec<[NodeNumber; 4]>,
+    nodes: SmallVec<NodeNumber, 4>,
     is_published: bool,
 }
 

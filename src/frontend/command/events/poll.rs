@@ -61,7 +61,7 @@ pub async fn follow_feeds(services: Arc<Services>) {
 
 async fn fetch_page(services: &Services, node: NodeNumber, poll: FeedPoll) -> (NodeNumber, FeedPoll, Option<FeedPage>) {
     let fetch = async {
-        let request = postcard::to_extend(&poll, vec![POLL]).ok()?;
+        let request = postcard::serialize_with_flavor(&poll, vec![POLL]).ok()?;
         let (_, answer) = services.coordinator.cluster()?.ask(&[node], topic::FEED, &request).next().await?;
         let (page, items) = postcard::take_from_bytes::<FeedPage>(&answer).ok()?;
         Some(FeedPage { items: items.to_vec(), ..page })
@@ -83,7 +83,7 @@ pub fn answer_feed_request(services: &Services, from: NodeId, request: &[u8]) ->
                 // The task has to end the new subscription if it is not renewed.
                 services.feeds.wake.notify_one();
             }
-            answer = postcard::to_allocvec(&page).ok()?;
+            answer = postcard::to_vec(&page).ok()?;
             answer.extend_from_slice(&page.items);
         }
         (&WAKE_UP, []) => services.feeds.mark_due(node),

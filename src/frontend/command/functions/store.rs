@@ -59,7 +59,7 @@ impl Library {
             compressed: &compressed,
             functions: listed.collect(),
         };
-        let stored = postcard::to_allocvec(&stored).expect("encoding into memory cannot fail");
+        let stored = postcard::to_vec(&stored).expect("encoding into memory cannot fail");
         Library { source, functions, stored }
     }
 

@@ -72,7 +72,7 @@ impl SearchShape {
     }
 
     /// Returns the score ranges that contain its points, in the order in which Redis scans them.
-    pub(super) fn score_ranges(self, centre: GeoPoint) -> SmallVec<[Range<u64>; 9]> {
+    pub(super) fn score_ranges(self, centre: GeoPoint) -> SmallVec<Range<u64>, 9> {
         let (longitudes, latitudes) = self.bounds(centre);
         let mut cell = centre.cell(self.steps(centre.latitude));
         let is_covered = cell.neighbour(1, 0).latitudes().1 >= latitudes.1
@@ -90,7 +90,7 @@ impl SearchShape {
                     || columns > 0 && cell.longitudes().1 > longitudes.1)
         };
         let around = [(0, 0), (1, 0), (-1, 0), (0, 1), (0, -1), (1, 1), (1, -1), (-1, 1), (-1, -1)];
-        let mut found: SmallVec<[GeoCell; 9]> = SmallVec::new();
+        let mut found: SmallVec<GeoCell, 9> = SmallVec::new();
         for (rows, columns) in around.into_iter().filter(|way| is_needed(*way)) {
             let neighbour = cell.neighbour(rows, columns);
             // With large cells, some neighbours are the same cell.

@@ -77,7 +77,7 @@ fn plan_geoadd(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
         return Err(CommandError::SYNTAX);
     }
     let points = (first..args.count()).step_by(3).map(|index| Ok((parse_point(args, index)?.score(), index + 2)));
-    let scored: SmallVec<[(f64, usize); 1]> = points.collect::<Result<_>>()?;
+    let scored: SmallVec<(f64, usize), 1> = points.collect::<Result<_>>()?;
     if scored.is_empty() {
         return Err(CommandError::SYNTAX);
     }

@@ -24,12 +24,11 @@ fn murmur(bytes: &[u8]) -> u64 {
     const SEED: u64 = 0xadc8_3b19;
     let mix = |hash: u64| hash ^ hash >> 47;
     let mut hash = SEED ^ (bytes.len() as u64).wrapping_mul(FACTOR);
-    let mut words = bytes.chunks_exact(8);
-    for word in &mut words {
-        let word = u64::from_le_bytes(word.try_into().unwrap_or_default()).wrapping_mul(FACTOR);
+    let (words, rest) = bytes.as_chunks();
+    for word in words {
+        let word = u64::from_le_bytes(*word).wrapping_mul(FACTOR);
         hash = (hash ^ mix(word).wrapping_mul(FACTOR)).wrapping_mul(FACTOR);
     }
-    let rest = words.remainder();
     if !rest.is_empty() {
         let word = rest.iter().rev().fold(0, |word, byte| word << 8 | u64::from(*byte));
         hash = (hash ^ word).wrapping_mul(FACTOR);

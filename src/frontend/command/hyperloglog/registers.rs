@@ -178,7 +178,7 @@ impl<'a> HllRegisters<'a> {
         if found.rank >= rank {
             return Ok(false);
         }
-        let mut new: SmallVec<[u8; 8]> = SmallVec::new();
+        let mut new: SmallVec<u8, 8> = SmallVec::new();
         let (ahead, behind) = (register - found.registers.start, found.registers.end - register - 1);
         for (count, rank) in [(ahead, found.rank), (1, rank), (behind, found.rank)] {
             match (count, rank) {

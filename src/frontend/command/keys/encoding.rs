@@ -60,7 +60,7 @@ impl EncodingLimits {
     pub(in crate::command) fn all(&self) -> impl Iterator<Item = (&'static str, i64)> {
         let values = self.0.iter().map(|value| value.load(Ordering::Relaxed));
         LIMITS.iter().zip(values).flat_map(|(Limit { names: [name, older], .. }, value)| {
-            let older = Some((*older, value)).filter(|_| older != name);
+            let older = (older != name).then_some((*older, value));
             std::iter::once((*name, value)).chain(older)
         })
     }

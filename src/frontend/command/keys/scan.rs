@@ -88,7 +88,7 @@ impl ScanArguments {
                 let count = integer(value)?;
                 parsed.count = usize::try_from(count).ok().filter(|count| *count > 0).ok_or(CommandError::SYNTAX)?;
             } else if is_word(option, "MATCH") {
-                parsed.pattern = Some(index + 1).filter(|_| value != b"*");
+                parsed.pattern = (value != b"*").then_some(index + 1);
             } else if is_word(option, "TYPE") {
                 let named = ValueKind::ALL.into_iter().find(|kind| is_word(value, kind.name()));
                 parsed.type_filter = named.map_or(TypeFilter::None, TypeFilter::Only);
@@ -121,7 +121,7 @@ pub(in crate::command) fn parse_cursor(text: &[u8]) -> Option<u64> {
 fn plan_keys(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     let most = planning.services.admin.tunables().keys_reply_max.load(Ordering::Relaxed);
     let limit = PageLimit::All(usize::try_from(most).unwrap_or(usize::MAX));
-    let pattern = Some(Operand::Input(args.span(1))).filter(|_| args.get(1) != b"*");
+    let pattern = (args.get(1) != b"*").then(|| Operand::Input(args.span(1)));
     let request = PageRequest { cursor: 0, end_slot: SLOTS, limit, pattern };
     planning.batch.push_global(planning.session.database, GlobalRequest::Page(request));
     Ok(())

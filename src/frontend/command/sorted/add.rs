@@ -111,7 +111,7 @@ fn plan_pairs<'a>(
     pairs: impl ExactSizeIterator<Item = (&'a [u8], usize)>,
 ) -> Result<()> {
     let scored = pairs.map(|(score, member)| Ok((parse_double(score).ok_or(CommandError::NOT_FLOAT)?, member)));
-    let scored: SmallVec<[(f64, usize); 1]> = scored.collect::<Result<_>>()?;
+    let scored: SmallVec<(f64, usize), 1> = scored.collect::<Result<_>>()?;
     plan_add(planning, args, options, &scored);
     Ok(())
 }
@@ -143,7 +143,7 @@ pub(in crate::command) fn plan_add(
 fn add_members(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Draft<'_>) -> Effect {
     let [options, count, score] = inputs.numbers;
     let Options { rule, counts_changed } = Options::from_bits(options);
-    let mut pairs: SmallVec<[Scored<'_>; 1]> = SmallVec::new();
+    let mut pairs: SmallVec<Scored<'_>, 1> = SmallVec::new();
     if count == 1 {
         pairs.push((f64::from_bits(score as u64), inputs.operand));
     } else {

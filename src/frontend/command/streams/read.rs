@@ -317,7 +317,7 @@ fn read_group(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Dra
             if ids.last() != Some(&stream.last()) || current.is_some_and(|current| current.expiry.is_some()) {
                 wakes = Wakes::Group(group.tag());
             }
-            deliver((stream, changes), (&group, Some(tag).filter(|_| flags & NO_ACK == 0)), &ids, now_ms)?;
+            deliver((stream, changes), (&group, (flags & NO_ACK == 0).then_some(tag)), &ids, now_ms)?;
             stream.touch_consumer((group.tag(), consumer), now_ms, changes)?;
             reply_name(reply, &words);
             reply_entries(reply, &found)?;

@@ -232,7 +232,7 @@ fn plan_reads(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
 
 /// Serialises the operations into an operand, or their results into an answer.
 fn encode<T: Serialize>(values: &[T]) -> Vec<u8> {
-    postcard::to_allocvec(values).expect("encoding in-memory numbers cannot fail")
+    postcard::to_vec(values).expect("encoding in-memory numbers cannot fail")
 }
 
 fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Vec<T> {

@@ -350,7 +350,7 @@ fn set_params(options: SetOptions, expiry: Option<u64>, value: Operand) -> Param
     let old = if options.reply == SetReply::Old { ANSWER_OLD } else { 0 };
     // A value of any type may be replaced, but only a string can be returned or compared.
     let reads_value = options.reply == SetReply::Old || options.condition.compared_index().is_some();
-    let kind = Some(ValueKind::String).filter(|_| reads_value);
+    let kind = reads_value.then_some(ValueKind::String);
     Params {
         kind,
         numbers: [expiry.map_or(0, |expiry| expiry as i64), condition, keep | old],

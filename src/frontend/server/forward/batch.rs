@@ -50,7 +50,7 @@ struct LeaderQueue {
 #[derive(PartialEq, Eq)]
 struct BatchKey {
     /// The leader, then the other candidates sorted by node number if the command depends on each of them.
-    members: SmallVec<[NodeNumber; 8]>,
+    members: SmallVec<NodeNumber, 8>,
     levels: ConsistencyLevels,
     database: Database,
     protocol: RespVersion,
@@ -84,7 +84,7 @@ impl Reactor {
         {
             return None;
         }
-        let mut members = SmallVec::from_slice(members);
+        let mut members = SmallVec::from(&members[..]);
         members.get_mut(1..)?.sort_unstable();
         let cluster = self.services.coordinator.cluster()?;
         let answers = |node: &NodeNumber| cluster.is_responsive(*node);

@@ -188,10 +188,10 @@ impl Reactor {
         if !coordinator.can_piggyback() {
             return;
         }
-        let keys: SmallVec<[_; 8]> =
+        let keys: SmallVec<_, 8> =
             commands.iter().map(|command| Some((command.database, first_key(command.args)?))).collect();
         if keys.len() > 1 {
-            let prefetch: SmallVec<[_; LOOK_AHEAD]> = keys.iter().flatten().copied().take(LOOK_AHEAD).collect();
+            let prefetch: SmallVec<_, LOOK_AHEAD> = keys.iter().flatten().copied().take(LOOK_AHEAD).collect();
             coordinator.replica().prefetch_keys(&prefetch);
         }
         for (command, key) in commands.iter_mut().zip(keys) {

@@ -47,7 +47,7 @@ struct DurabilityWait {
 /// The state that a connection keeps while it waits.
 enum Parked {
     All(Box<BufferSet>),
-    Replies { output: Box<[u8]>, count: usize, calls: SmallVec<[CommandCall; 1]> },
+    Replies { output: Box<[u8]>, count: usize, calls: SmallVec<CommandCall, 1> },
 }
 
 impl Connection {

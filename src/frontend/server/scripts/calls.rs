@@ -11,7 +11,7 @@ use crate::status::{Stats, error_code};
 /// The calls of one run of a script. Commands are named by their index in the command table.
 #[derive(Default)]
 pub(super) struct ScriptCalls {
-    commands: SmallVec<[(usize, usize); 4]>,
+    commands: SmallVec<(usize, usize), 4>,
     /// Keyspace hits and misses of the read-only commands.
     pub(super) lookups: LookupCounts,
     /// The latest is last.

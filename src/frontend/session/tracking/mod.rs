@@ -105,11 +105,11 @@ struct Table {
 }
 
 /// Sorted by id, each with whether all its reads have included this node's replica.
-type Readers = SmallVec<[(ClientId, bool); 1]>;
+type Readers = SmallVec<(ClientId, bool), 1>;
 
 /// A change that only some replicas have reported so far.
 struct DelayedBroadcast {
-    nodes: SmallVec<[NodeNumber; 4]>,
+    nodes: SmallVec<NodeNumber, 4>,
     /// The version, if all reports name the same one.
     dot: Option<Dot>,
     since: Duration,

@@ -78,7 +78,7 @@ impl SessionTracking {
 struct HeldKey {
     is_read: bool,
     /// The versions that have been reported meanwhile.
-    dots: SmallVec<[Option<Dot>; 1]>,
+    dots: SmallVec<Option<Dot>, 1>,
     /// The number of the first report.
     first_report: u64,
 }

@@ -313,7 +313,7 @@ impl Leader {
         let usable: BTreeSet<_> = live.filter(|node| self.cluster.can_stand_in(*node)).collect();
         let view = self.cluster.view();
         let lists = view.topology.partitions().iter().flat_map(|it| std::iter::once(&it.replicas).chain(&it.next));
-        for nodes in lists.map(nodes_of).chain([NodeOrder::from_slice(view.topology.voters())]) {
+        for nodes in lists.map(nodes_of).chain([NodeOrder::from(view.topology.voters())]) {
             slow.retain(|node| {
                 let is_better = |other| usable.contains(&other) && unfit.disk_rank(other) < unfit.disk_rank(*node);
                 !nodes.contains(node) || is_majority(&nodes, is_better)

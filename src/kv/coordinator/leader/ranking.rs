@@ -55,7 +55,7 @@ impl Cluster {
     }
 
     fn rank(&self, nodes: &[NodeNumber], includes_me: bool, is_last: fn(&Responsiveness) -> bool) -> NodeOrder {
-        let mut ranked = SmallVec::<[(bool, NodeNumber); 4]>::new();
+        let mut ranked = SmallVec::<(bool, NodeNumber), 4>::new();
         for node in nodes.iter().copied() {
             if node == self.me() {
                 ranked.extend(includes_me.then_some((false, node)));

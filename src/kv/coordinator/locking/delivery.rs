@@ -19,7 +19,7 @@ use crate::coordinator::locking::message::KeyRecord;
 use crate::replica::{MAX_TXN_BYTES, OmittedString};
 use crate::thresholds::Threshold;
 
-pub(super) type Nodes = SmallVec<[NodeNumber; 4]>;
+pub(super) type Nodes = SmallVec<NodeNumber, 4>;
 
 /// Messages after which a replica without a lock gets a hint instead.
 const MAX_SENDS: u8 = 16;

@@ -95,7 +95,7 @@ impl ExecutorTask {
                 log: self.executor.log,
                 batch: batch.sequence,
                 mark,
-                holders: Nodes::from_slice(&[me, peers[0], peers[1]]),
+                holders: Nodes::from([me, peers[0], peers[1]]),
                 begun: self.txns.replica.clock().hlc_now(),
                 reads: Default::default(),
             });
@@ -210,7 +210,7 @@ impl ExecutorTask {
             let record = RecordView::decode(&key.record).unwrap_or_default();
             hasher.add(Some(key.ballot), key.floor, &record, overlay.time.own_ms());
             let cell = Blob(Arc::clone(cell));
-            let replicas = Nodes::from_slice(&batch.peers);
+            let replicas = Nodes::from(&batch.peers[..]);
             keys.push(AskedKey { cell, replicas, leader: None, promise: Some(key.ballot), limits: ReadLimits::NONE });
         }
         let position = self.position_of_grants(&batch.grants, overlay);
@@ -259,7 +259,7 @@ impl ExecutorTask {
         let begun = grants.begun.min(replica.clock().hlc_now()).0;
         self.drop_replies();
         let me = self.cluster.me();
-        let listed = Bug::EntryListsOnlyExecutor.is_planted().then(|| Nodes::from_slice(&[me]));
+        let listed = Bug::EntryListsOnlyExecutor.is_planted().then(|| Nodes::from([me]));
         let mut delivery = self.address(section, listed);
         let Some(term) = &mut self.state.term else { return BatchOutcome::Aborted };
         let completions = std::mem::take(&mut *batch.completions.lock());
@@ -285,7 +285,7 @@ impl ExecutorTask {
             }
             return self.give_batch_up(is_read).await;
         };
-        let delivery = self.address(delivery.section, Some(Nodes::from_slice(&[me, holder])));
+        let delivery = self.address(delivery.section, Some(Nodes::from([me, holder])));
         self.end_early(entry.is_some(), delivery, count, is_read).await
     }
 

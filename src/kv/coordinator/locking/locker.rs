@@ -68,7 +68,7 @@ struct WantedKey {
 #[derive(Default)]
 struct KeyVotes {
     /// Each as the position of an answer in the round, and of the key in that answer.
-    positions: SmallVec<[(u32, u32); 3]>,
+    positions: SmallVec<(u32, u32), 3>,
     /// Whether further votes are of no use. One may still replace a lock holder whose disk is full.
     is_decided: bool,
     has_deferral: bool,

@@ -38,7 +38,7 @@ pub(super) enum ReplicaOp {
 }
 
 /// Requests to several replicas.
-pub(super) type ReplicaRequests = SmallVec<[ReplicaRequest; 4]>;
+pub(super) type ReplicaRequests = SmallVec<ReplicaRequest, 4>;
 
 /// A message in flight.
 pub(super) struct SentMessage {
@@ -161,7 +161,7 @@ impl<'a> InFlight<'a> {
     fn dispatch(&mut self, message: &PeerMessage, requests: &[ReplicaRequest], sent_at: Instant) {
         let node = requests[0].node;
         let epoch = self.terms.epoch;
-        let requests = ReplicaRequests::from_slice(requests);
+        let requests = ReplicaRequests::from(requests);
         let sent_epoch = if self.has_recent_topology { self.cluster.epoch_to_send(message, epoch) } else { epoch };
         // A replica learns from the time left whether a read starves. Other messages keep a whole timeout without progress.
         let now = if message.is_timed_by_progress() { self.terms.now } else { sent_at };

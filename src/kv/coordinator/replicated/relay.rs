@@ -30,7 +30,7 @@ use crate::peer::CallContext;
 use crate::wire::{WriteItem, WriteOrigin};
 
 /// Nodes of one data centre.
-type Nodes = SmallVec<[NodeNumber; 4]>;
+type Nodes = SmallVec<NodeNumber, 4>;
 
 /// A replica that relays a write to others.
 struct Relay {
@@ -121,8 +121,8 @@ impl PendingWrites {
 
 /// Chooses a relay for each remote data centre with several replicas: the first responsive one in the preference list.
 /// This spreads the relaying across members.
-fn choose_relays(job: usize, write: &PendingWrite, cluster: &Cluster, view: &ClusterView) -> SmallVec<[Relay; 2]> {
-    let mut relays = SmallVec::<[Relay; 2]>::new();
+fn choose_relays(job: usize, write: &PendingWrite, cluster: &Cluster, view: &ClusterView) -> SmallVec<Relay, 2> {
+    let mut relays = SmallVec::<Relay, 2>::new();
     if write.origin != WriteOrigin::Fresh {
         return relays;
     }
@@ -146,13 +146,13 @@ fn choose_relays(job: usize, write: &PendingWrite, cluster: &Cluster, view: &Clu
 }
 
 /// Groups the members outside this data centre by data centre.
-fn remote_data_centres(quorum_topology: &QuorumTopology, members: &[NodeNumber]) -> SmallVec<[(DcIndex, Nodes); 2]> {
-    let mut data_centres = SmallVec::<[(DcIndex, Nodes); 2]>::new();
+fn remote_data_centres(quorum_topology: &QuorumTopology, members: &[NodeNumber]) -> SmallVec<(DcIndex, Nodes), 2> {
+    let mut data_centres = SmallVec::<(DcIndex, Nodes), 2>::new();
     for node in members {
         let Some(dc) = quorum_topology.dc_of(*node).filter(|dc| *dc != quorum_topology.local()) else { continue };
         match data_centres.iter_mut().find(|(known, _)| *known == dc) {
             Some((_, nodes)) => nodes.push(*node),
-            None => data_centres.push((dc, Nodes::from_slice(&[*node]))),
+            None => data_centres.push((dc, Nodes::from([*node]))),
         }
     }
     data_centres

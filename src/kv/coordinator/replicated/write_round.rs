@@ -43,7 +43,7 @@ use crate::wire::{self, RefusalReason, WriteAnswer, WriteItem};
 #[derive(Clone)]
 pub(super) struct PendingWrite {
     /// The operations that produced it. The last one's record subsumes those of the others.
-    pub(super) indexes: SmallVec<[usize; 1]>,
+    pub(super) indexes: SmallVec<usize, 1>,
     pub(super) database: Database,
     pub(super) key: Range<usize>,
     pub(super) record: Range<usize>,
@@ -52,9 +52,9 @@ pub(super) struct PendingWrite {
     pub(super) level: ConsistencyLevel,
     pub(super) quorum: WriteQuorum,
     /// Replicas to resend the record to, for example because they used another topology.
-    pub(super) resend_to: SmallVec<[NodeNumber; 4]>,
+    pub(super) resend_to: SmallVec<NodeNumber, 4>,
     /// Replicas that could not be reached, had no room, or whose connection closed before they answered.
-    pub(super) disconnected: SmallVec<[NodeNumber; 4]>,
+    pub(super) disconnected: SmallVec<NodeNumber, 4>,
     /// Whether any of its operations was preceded by a majority query.
     pub(super) has_queried: bool,
     /// Whether it was superseded by a flush that this node did not know of when it wrote.
@@ -134,7 +134,7 @@ pub(super) struct UnfinishedWrites {
 /// A write whose ballot was superseded before a majority stored it.
 pub(super) struct DeposedWrite {
     /// The operations that produced it.
-    pub(super) indexes: SmallVec<[usize; 1]>,
+    pub(super) indexes: SmallVec<usize, 1>,
     pub(super) key: (Database, Vec<u8>),
     pub(super) source: Derivation,
     /// The consistency level of the write.
@@ -308,7 +308,7 @@ impl<'a> WriteRound<'a> {
         round.begun = begun;
         round.writes = writes;
         for write in &mut round.writes.all {
-            let members = NodeOrder::from_slice(write.quorum.members());
+            let members = NodeOrder::from(write.quorum.members());
             write.quorum.retry(&members);
             write.resend_to.clear();
             write.disconnected.clear();
@@ -371,7 +371,7 @@ impl<'a> WriteRound<'a> {
         // The batch waits for its WAL position, so the local copy is durable before the client is answered.
         quorum.acknowledged(self.cluster.me(), self.terms.epoch);
         all.push(PendingWrite {
-            indexes: SmallVec::from_slice(&[index]),
+            indexes: SmallVec::from([index]),
             database,
             key: place,
             record,
@@ -614,7 +614,7 @@ impl<'a> WriteRound<'a> {
         for write in all.iter_mut().filter(|write| write.quorum.status() != QuorumStatus::Met) {
             let partition = view.topology.layout().partition_of(slot_of(write.database, slice_of(bytes, &write.key)));
             let requirement = view.requirement(write.level, partition);
-            write.resend_to = SmallVec::from_slice(requirement.nodes());
+            write.resend_to = SmallVec::from(requirement.nodes());
             write.quorum.restart(requirement, epoch);
             write.quorum.acknowledged(self.cluster.me(), epoch);
             let flushed = Time(view.topology.flushed_to(write.database));

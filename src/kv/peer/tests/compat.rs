@@ -5,7 +5,7 @@ use std::time::Duration;
 use annulus_env::sim::SimNet;
 use annulus_env::{Net as _, Stream};
 use annulus_model::membership::ProtocolLevel;
-use hmac::{Hmac, Mac as _};
+use hmac::{Hmac, KeyInit as _, Mac as _};
 use sha2::Sha256;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;

@@ -29,8 +29,8 @@ pub(crate) fn local_sources(
     partition: &PartitionPlacement,
     me: NodeNumber,
     down: &BTreeSet<NodeNumber>,
-) -> SmallVec<[NodeNumber; 4]> {
-    let near = |list: &[ReplicaEntry]| -> SmallVec<[NodeNumber; 4]> {
+) -> SmallVec<NodeNumber, 4> {
+    let near = |list: &[ReplicaEntry]| -> SmallVec<NodeNumber, 4> {
         let nodes = list.iter().map(|replica| replica.node);
         nodes.filter(|node| !down.contains(node) && topology.in_same_dc(*node, me)).collect()
     };

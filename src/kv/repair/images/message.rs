@@ -23,10 +23,10 @@ mod tests {
     #[test]
     fn messages_have_a_fixed_format() {
         let open = ImageRequest::Open { id: 1, range: MovingRange { first: PartitionId(2), epochs: vec![Epoch(3)] } };
-        assert_eq!(postcard::to_allocvec(&open).unwrap(), [0, 1, 2, 1, 3]);
-        assert_eq!(postcard::to_allocvec(&ImageRequest::Piece { id: 1, index: 2, bytes: 3 }).unwrap(), [1, 1, 2, 3]);
+        assert_eq!(postcard::to_vec(&open).unwrap(), [0, 1, 2, 1, 3]);
+        assert_eq!(postcard::to_vec(&ImageRequest::Piece { id: 1, index: 2, bytes: 3 }).unwrap(), [1, 1, 2, 3]);
         let partitions = vec![SourcePartition { fence: 2, floor: 3, newest: 4 }];
         let source = ImageSource { partitions, clock: 5, flush_times: vec![6] };
-        assert_eq!(postcard::to_allocvec(&Some(source)).unwrap(), [1, 1, 2, 3, 4, 5, 1, 6]);
+        assert_eq!(postcard::to_vec(&Some(source)).unwrap(), [1, 1, 2, 3, 4, 5, 1, 6]);
     }
 }

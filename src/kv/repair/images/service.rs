@@ -16,7 +16,7 @@ impl AntiEntropyService {
             ImageRequest::Open { id, range } => {
                 let open = move |replica: &Replica| {
                     let source = replica.images().open_export(node, id, range)?;
-                    Ok(postcard::to_allocvec(&source).unwrap_or_default())
+                    Ok(postcard::to_vec(&source).unwrap_or_default())
                 };
                 // It takes locks that clients need.
                 self.run_in_background(topic::IMAGE, Priority::Normal, open).await

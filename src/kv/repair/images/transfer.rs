@@ -128,7 +128,7 @@ impl Transfer {
     }
 
     fn send(&mut self, request: &ImageRequest, context: &SyncContext<'_>) -> Result<(), Failure> {
-        let message = PeerMessage::cold(topic::IMAGE, &postcard::to_allocvec(request).unwrap_or_default());
+        let message = PeerMessage::cold(topic::IMAGE, &postcard::to_vec(request).unwrap_or_default());
         let sent = self.requests.send(context.node, self.requested, &message, &context.terms, context.transport);
         sent.map_err(|_| invalid("it cannot be reached"))
     }

@@ -25,7 +25,7 @@ use annulus_base::codec::{Reader, put_u16, put_varint};
 use annulus_base::types::{Database, PartitionId, SLOTS};
 use annulus_model::collection::chunks::CHUNK_TAG;
 use annulus_storage::{DueChanges, DueEntry, DueTime, Engine, ScanLimit, TableRepair, Update};
-use parking_lot::Mutex;
+use parking_lot::FairMutex;
 
 use crate::replica::expiry::indexer::PartitionScan;
 use crate::replica::{Failure, Replica};
@@ -54,7 +54,7 @@ const PREFIX: [u8; 2] = [CHUNK_TAG, 1];
 #[derive(Debug, Default)]
 pub(super) struct ExpiryIndex {
     /// Only background work takes this lock, and may hold it while it waits for the disk.
-    pub(super) progress: Mutex<Progress>,
+    pub(super) progress: FairMutex<Progress>,
     is_complete: AtomicBool,
 }
 

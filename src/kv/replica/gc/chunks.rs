@@ -77,7 +77,7 @@ impl Drop for SparedSet {
 struct LiveChunkSets {
     key: Vec<u8>,
     /// The chunk sets that the key's versions reference.
-    chunk_sets: SmallVec<[u64; 2]>,
+    chunk_sets: SmallVec<u64, 2>,
     /// Chunk sets up to this number were created before the lookup.
     until: u64,
     /// Remaining uses of this entry.
@@ -153,7 +153,7 @@ impl ChunkGc {
                 let large = |version: &Version<'_>| large_count(version.kind, version.payload).is_some();
                 let chunk_sets =
                     record.versions().filter(large).map(|version| chunk_set_id(version.kind, version.payload));
-                if let Ok(chunk_sets) = chunk_sets.collect::<Result<SmallVec<[u64; 2]>, _>>() {
+                if let Ok(chunk_sets) = chunk_sets.collect::<Result<SmallVec<u64, 2>, _>>() {
                     // A new chunk set's number is later than every time in its key's record.
                     let until = chunk_sets.iter().copied().fold(record.newest_time().0, u64::max);
                     cached =

@@ -86,7 +86,7 @@ impl LargeOps<'_> {
         {
             return Lsn(0);
         }
-        let operations: SmallVec<[&Operation; 16]> = std::iter::once(first).chain(matching).collect();
+        let operations: SmallVec<&Operation, 16> = std::iter::once(first).chain(matching).collect();
         let arena_len = work.arena.len();
         let done = outcomes.len();
         self.try_coalesced(&operations, &mut work, outcomes).unwrap_or_else(|| {
@@ -147,7 +147,7 @@ impl CoalescedOps<'_> {
                 .as_ref()?
                 .first_chunk(&self.query(action, operand_bytes(action.params().operand, work.input, work.arena)))
         };
-        let numbers: SmallVec<[i64; 16]> = operations.iter().map_while(first_chunk).collect();
+        let numbers: SmallVec<i64, 16> = operations.iter().map_while(first_chunk).collect();
         self.store.prefetch(numbers.into_iter());
         let params = operations.first()?.action.params();
         if let (Some(LargeValue::List(list)), Reach::End { end }) = (&self.large, params.reach) {

@@ -257,7 +257,7 @@ pub(in crate::replica) fn put_full(record: &RecordView<'_>, all: &[(Dot, Vec<u8>
 }
 
 /// Replacement payloads by dot.
-type Payloads = SmallVec<[(Dot, Vec<u8>); 1]>;
+type Payloads = SmallVec<(Dot, Vec<u8>), 1>;
 
 fn put_with_payloads(record: &RecordView<'_>, payloads: &[(Dot, Vec<u8>)], out: &mut Vec<u8>) {
     let mut plan = RecordDraft::from_record(record);

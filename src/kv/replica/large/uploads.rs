@@ -17,7 +17,7 @@ use annulus_base::types::{Database, NodeNumber, PartitionId};
 use annulus_model::causality::Time;
 use annulus_model::collection::string::CHUNK_BYTES;
 use annulus_storage::ScanRange;
-use hmac::{Hmac, Mac};
+use hmac::{Hmac, KeyInit as _, Mac};
 use parking_lot::Mutex;
 use sha2::Sha256;
 

@@ -207,7 +207,7 @@ impl Drop for LockWaiter {
 }
 
 /// The batches that have locked something.
-pub(crate) type Blockers = SmallVec<[Arc<BatchLocks>; 2]>;
+pub(crate) type Blockers = SmallVec<Arc<BatchLocks>, 2>;
 
 /// What one log has locked.
 struct Held {
@@ -227,7 +227,7 @@ impl Held {
 }
 
 /// An engine key that needs no allocation unless it is long.
-type InlineCell = SmallVec<[u8; 48]>;
+type InlineCell = SmallVec<u8, 48>;
 
 /// What a long batch had locked. A command that has waited for it may have too little time left.
 struct Released {
@@ -260,7 +260,7 @@ struct LockTable {
     restored_marks: BTreeMap<PartitionId, Arc<Mark>>,
 }
 
-type Logs = SmallVec<[PartitionId; 4]>;
+type Logs = SmallVec<PartitionId, 4>;
 
 impl LockTable {
     /// The logs that have locked `cell`, its database or its partition.
@@ -413,7 +413,7 @@ impl KeyLocks {
             let mut cells = Vec::new();
             for cell in unmerged.keys() {
                 put_bytes(&mut cells, cell);
-                table.logs_by_cell.entry(InlineCell::from_slice(cell)).or_default().push(log);
+                table.logs_by_cell.entry(InlineCell::from(&cell[..])).or_default().push(log);
             }
             let locks = BatchLocks::new(log, next, unmerged.clone());
             table.held.insert(log, Held { locks, cells, databases: DatabaseSet::default(), is_stored: false });
@@ -453,7 +453,7 @@ impl KeyLocks {
                 return is_free || !is_global_log(log);
             }
             if is_free || is_global_log(log) {
-                table.logs_by_cell.entry(InlineCell::from_slice(cell)).or_default().push(log);
+                table.logs_by_cell.entry(InlineCell::from(cell)).or_default().push(log);
                 put_bytes(&mut own.cells, cell);
                 own.is_stored = false;
             }

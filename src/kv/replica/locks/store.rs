@@ -154,7 +154,7 @@ impl Replica {
         let mut table = self.locks.table.lock();
         for cell in cells {
             put_bytes(&mut held.cells, cell);
-            table.logs_by_cell.entry(InlineCell::from_slice(cell)).or_default().push(log);
+            table.logs_by_cell.entry(InlineCell::from(cell)).or_default().push(log);
         }
         table.held.insert(log, held);
         self.locks.holders.store(table.held.len(), Ordering::Release);

@@ -42,7 +42,7 @@ pub(crate) struct BuiltVersion {
     /// The set as it was built, and with the changes since.
     pub set: Arc<SparedSet>,
     pub chunks: ChunkSource,
-    pub holders: SmallVec<[NodeNumber; 4]>,
+    pub holders: SmallVec<NodeNumber, 4>,
 }
 
 impl LockedKey {

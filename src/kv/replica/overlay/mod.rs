@@ -71,7 +71,7 @@ pub(crate) struct LockedKey {
     /// The greatest purge floor among the replicas.
     pub floor: Time,
     /// The replicas whose locks count: a majority that includes the leader.
-    pub holders: SmallVec<[NodeNumber; 4]>,
+    pub holders: SmallVec<NodeNumber, 4>,
     /// Whether all of those store the whole record.
     pub is_in_sync: bool,
     /// The strings that the record omits, each with a replica that has it, or `None` for the local one.

@@ -172,7 +172,7 @@ impl Overlay {
 
     /// The records to commit, each with its engine key and lock holders. They are in the order of the keys or of their writes, and
     /// those of one key stay together and in order.
-    pub(crate) fn records(&self, by_time: bool) -> impl Iterator<Item = (&[u8], &[u8], SmallVec<[NodeNumber; 4]>)> {
+    pub(crate) fn records(&self, by_time: bool) -> impl Iterator<Item = (&[u8], &[u8], SmallVec<NodeNumber, 4>)> {
         // The head of an engine key nearly always decides, and is compared without following a pointer.
         let head = |row: &Row| row.cell.first_chunk().map_or(0, |head| u64::from_be_bytes(*head));
         let written = self.keys.rows.iter().filter(|row| !row.records.is_empty());

@@ -31,7 +31,7 @@ pub(crate) struct TxnLogCell {
 pub(crate) struct TxnHistory(BTreeMap<Ballot, u64>);
 
 /// The records of one key. It has several only if each is a delta on top of the previous one.
-pub(in crate::replica) type KeyRecords = SmallVec<[Vec<u8>; 1]>;
+pub(in crate::replica) type KeyRecords = SmallVec<Vec<u8>, 1>;
 
 /// Adds the next record of a key, replacing the previous one if the two can be merged. `bytes` follows their size.
 pub(in crate::replica) fn push_record(records: &mut KeyRecords, mut record: Vec<u8>, bytes: &mut usize) {

@@ -66,7 +66,7 @@ impl Acks {
 #[derive(Debug, Default)]
 pub struct ClientWrites {
     /// The positions of the keys written since the last [`ClientWrites::seal`].
-    keys: SmallVec<[u64; 4]>,
+    keys: SmallVec<u64, 4>,
     /// Whether any key may have been written since then.
     has_any_key: bool,
     /// Whether one of them may have reached fewer replicas than its level guarantees.
@@ -74,7 +74,7 @@ pub struct ClientWrites {
     /// The own time before the first of these writes.
     since_ms: Option<u64>,
     /// The other nodes that have run some of them, unless their level put them on a majority.
-    executors: SmallVec<[NodeNumber; 4]>,
+    executors: SmallVec<NodeNumber, 4>,
     /// Whether [`ClientWrites::seal`] was ever called.
     has_waited: bool,
     /// Whether it has ever found a write.
@@ -92,7 +92,7 @@ pub(super) struct WriteGroup {
     /// The positions of their keys. Only [`WriteGroup::merge_ranges`] puts them in order.
     pub(super) ranges: Vec<Range<u64>>,
     pub(super) since_ms: u64,
-    pub(super) executors: SmallVec<[NodeNumber; 4]>,
+    pub(super) executors: SmallVec<NodeNumber, 4>,
 }
 
 impl WriteGroup {

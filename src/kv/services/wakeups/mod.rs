@@ -91,7 +91,7 @@ impl ReplicaFinder<'_> {
             let placement = view.placement(partition);
             let nodes = cluster.leader_candidates(placement);
             let majority = placement.replicas.len() / 2 + 1;
-            (partition, nodes.get(..majority).map(NodeOrder::from_slice))
+            (partition, nodes.get(..majority).map(NodeOrder::from))
         });
         nodes.clone()
     }

@@ -209,7 +209,7 @@ pub fn insert(before: List<'_>, element: &[u8], after: List<'_>, out: &mut Vec<u
 
 /// Appends the list with `elements` pushed at `end`, one after another.
 pub fn push<'e>(list: List<'_>, end: ListEnd, elements: impl Iterator<Item = &'e [u8]>, out: &mut Vec<u8>) {
-    let elements: SmallVec<[&[u8]; 16]> = elements.collect();
+    let elements: SmallVec<&[u8], 16> = elements.collect();
     let bytes = elements.iter().map(|element| element.len() + 2).sum::<usize>();
     put_header(list.count + elements.len(), list.elements.len() + bytes, out);
     match end {

@@ -19,7 +19,7 @@ use crate::collection::sorted::{Scored, ScoredElement, SortedSet, order, put_ele
 pub(super) const FIRST_NODE_NUMBER: i64 = 1 << 32;
 
 /// The member of a bound. Most are short, because only a prefix is needed.
-pub(super) type Bound = SmallVec<[u8; 32]>;
+pub(super) type Bound = SmallVec<u8, 32>;
 
 /// A decoded child entry of a branch.
 #[derive(Clone, Debug, PartialEq)]
@@ -284,7 +284,7 @@ impl<'a> Branch<'a> {
         for bound in self.bounds.elements() {
             let ScoredElement { score, member, .. } = bound?;
             let ChildRef { number, count, .. } = found.next().ok_or(Unreadable)??;
-            children.push(Child { number, count, score, member: Bound::from_slice(member) });
+            children.push(Child { number, count, score, member: Bound::from(member) });
         }
         if found.next().is_none() { Ok(children) } else { Err(Unreadable) }
     }

@@ -81,7 +81,7 @@ pub fn add<'a>(
 ) -> Result<AddOutcome, AddError> {
     let members = ElementSet::from_names(pairs.iter().map(|(_, member)| *member));
     let found = set.find(&members)?;
-    let mut scores: SmallVec<[Option<f64>; 4]> = found.iter().map(|found| found.map(|element| element.score)).collect();
+    let mut scores: SmallVec<Option<f64>, 4> = found.iter().map(|found| found.map(|element| element.score)).collect();
     let mut added = AddOutcome::default();
     for (score, member) in pairs {
         let Some(known) = members.index_of(member).and_then(|position| scores.get_mut(position)) else { continue };
@@ -94,8 +94,8 @@ pub fn add<'a>(
     if added.new + added.changed == 0 {
         return Ok(added);
     }
-    let mut removed: SmallVec<[Range<usize>; 4]> = SmallVec::new();
-    let mut new: SmallVec<[Scored<'a>; 4]> = SmallVec::new();
+    let mut removed: SmallVec<Range<usize>, 4> = SmallVec::new();
+    let mut new: SmallVec<Scored<'a>, 4> = SmallVec::new();
     for ((member, score), found) in members.elements().iter().zip(scores).zip(found) {
         let Some(score) = score.filter(|score| found.is_none_or(|element| element.score != *score)) else { continue };
         removed.extend(found.map(|element| element.start..element.end));
@@ -113,7 +113,7 @@ pub fn add<'a>(
 /// Fails if the set cannot be decoded.
 pub fn remove(set: &SortedSet<'_>, members: &ElementSet<'_>, out: &mut Vec<u8>) -> Result<usize, Unreadable> {
     let found = set.find(members)?;
-    let mut removed: SmallVec<[Range<usize>; 4]> =
+    let mut removed: SmallVec<Range<usize>, 4> =
         found.iter().flatten().map(|element| element.start..element.end).collect();
     if !removed.is_empty() {
         removed.sort_unstable_by_key(|range| range.start);

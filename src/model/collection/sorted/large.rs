@@ -47,11 +47,11 @@ pub struct LargeSortedSet {
     members: LargeMap<ScoreCodec>,
     tree: RankTree,
     /// Edits that the buckets have and the tree does not, oldest first: score, member, and whether it is added.
-    staged: Vec<(f64, SmallVec<[u8; 32]>, bool)>,
+    staged: Vec<(f64, SmallVec<u8, 32>, bool)>,
 }
 
 /// The edits of one command, which are usually one or two.
-type Edits<'a> = SmallVec<[TreeEdit<'a>; 2]>;
+type Edits<'a> = SmallVec<TreeEdit<'a>, 2>;
 
 impl LargeSortedSet {
     /// Converts the inline `value` to a large sorted set in a new chunk set.
@@ -245,7 +245,7 @@ impl LargeSortedSet {
     ) -> Result<(), MissingChunk> {
         let edits = diff(before, after)?;
         self.edit_buckets(&edits, chunks)?;
-        let owned = |&((score, member), is_present): &TreeEdit<'_>| (score, SmallVec::from_slice(member), is_present);
+        let owned = |&((score, member), is_present): &TreeEdit<'_>| (score, SmallVec::from(member), is_present);
         self.staged.extend(edits.iter().map(owned));
         if self.staged.len() < MAX_STAGED_EDITS { Ok(()) } else { self.flush(chunks) }
     }

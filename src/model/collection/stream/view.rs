@@ -150,7 +150,7 @@ impl<'a> StreamView<'a> {
         let wanted = if is_reverse { limit - count } else { limit };
         let Some(rows) = self.tree_rows(from)?.filter(|_| wanted > 0) else { return Ok(Cow::Borrowed(newer)) };
         // An empty key stands for an end of the tree, which is found without a lookup.
-        let bound = |id: StreamId, is_end: bool| key(&[], Some(id).filter(|_| !is_end));
+        let bound = |id: StreamId, is_end: bool| key(&[], (!is_end).then_some(id));
         let keys = (bound(from, from == StreamId::default()), bound(to, to >= self.edge.last));
         let Range { start, end } = rows.rank_range(RowClass::Entry, (&keys.0, &keys.1))?;
         let (older, mut found) = (wanted.min(end - start), Vec::new());

@@ -111,7 +111,7 @@ fn liveness_of_a_hundred_nodes_takes_milliseconds() {
     let zone = |id: &NodeId| ZonedMember { id: *id, zone: id.to_string() };
     node.set_members(&ids.iter().map(zone).collect::<Vec<_>>(), &[], Duration::ZERO);
     let accusations: Vec<(NodeId, Incarnation, u64)> = dead.iter().map(|id| (*id, Incarnation(1), 1)).collect();
-    let value = postcard::to_allocvec(&accusations).expect("plain values");
+    let value = postcard::to_vec(&accusations).expect("plain values");
     let delta = |id: &NodeId| {
         let is_dead = dead.contains(id);
         let entries = Some(VersionedValue { key: Key::SUSPECTS, version: 1, value: value.clone().into() });

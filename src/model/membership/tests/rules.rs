@@ -183,7 +183,7 @@ fn down_takes_two_accusers_in_two_zones() {
     assert_eq!(nodes[0].liveness(id(silent), now), Liveness::Suspected(suspected(&[0])));
     // A second accuser, and a third of another zone.
     let accuse = |by: usize, heartbeat: u64| {
-        let value = postcard::to_allocvec(&vec![(id(silent), Incarnation(0), heartbeat)]).unwrap();
+        let value = postcard::to_vec(&vec![(id(silent), Incarnation(0), heartbeat)]).unwrap();
         let entries = vec![VersionedValue { key: Key::SUSPECTS, version: 1, value: value.into() }];
         GossipDelta {
             nodes: vec![NodeDelta { node: id(by), incarnation: Incarnation(1), heartbeat: 1, since: 0, entries }],
@@ -209,7 +209,7 @@ fn newer_heartbeat_or_incarnation_refutes_accusations() {
         let mut nodes = member_nodes(4, 1);
         hear(&mut nodes[0], &[line(3, 1, 8)], START);
         for (by, heartbeat) in [(1, 7), (2, 8)] {
-            let value = postcard::to_allocvec(&vec![(id(3), Incarnation(1), heartbeat as u64)]).unwrap();
+            let value = postcard::to_vec(&vec![(id(3), Incarnation(1), heartbeat as u64)]).unwrap();
             let entries = vec![VersionedValue { key: Key::SUSPECTS, version: 1, value: value.into() }];
             let update = NodeDelta { node: id(by), incarnation: Incarnation(1), heartbeat: 1, since: 0, entries };
             nodes[0].apply(&GossipDelta { nodes: vec![update] }, START);
@@ -259,7 +259,7 @@ fn a_closed_connection_reroutes_at_once_and_accuses_nobody() {
 #[test]
 fn accusation_by_a_silent_node_is_ignored() {
     let mut nodes = member_nodes(4, 1);
-    let value = postcard::to_allocvec(&vec![(id(3), Incarnation(0), 0_u64)]).unwrap();
+    let value = postcard::to_vec(&vec![(id(3), Incarnation(0), 0_u64)]).unwrap();
     let entries = vec![VersionedValue { key: Key::SUSPECTS, version: 1, value: value.into() }];
     let update = NodeDelta { node: id(1), incarnation: Incarnation(1), heartbeat: 1, since: 0, entries };
     nodes[0].apply(&GossipDelta { nodes: vec![update] }, START);

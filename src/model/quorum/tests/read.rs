@@ -5,7 +5,7 @@ use proptest::collection::vec;
 use proptest::prelude::{
     Just, ProptestConfig, Strategy, TestCaseError, prop_assert, prop_assert_eq, prop_oneof, proptest,
 };
-use smallvec::smallvec;
+use smallvec::SmallVec;
 
 use crate::causality::{Context, Record, RecordDraft, Time};
 use crate::quorum::tests::{blind_set, empty_record, list_members, lists, live, merged, node, nodes, set};
@@ -351,7 +351,7 @@ fn slow_member_is_hedged_and_later_repaired() {
     replicas.answer(&mut read, ask);
     assert_eq!(
         read.hedge(node(1)),
-        QuorumAction::Ask(smallvec![QuorumRequest { node: node(3), form: ResponseForm::Digest }])
+        QuorumAction::Ask(SmallVec::from([QuorumRequest { node: node(3), form: ResponseForm::Digest }]))
     );
     assert_eq!(read.hedge(node(1)), QuorumAction::Wait, "nobody is left");
     replicas.answer(&mut read, QuorumRequest { node: node(3), form: ResponseForm::Digest });
@@ -364,11 +364,15 @@ fn slow_member_is_hedged_and_later_repaired() {
     );
     let mut other = read.clone();
     let matching = QuorumRequest { node: node(3), form: ResponseForm::Record };
-    assert_eq!(other.hedge(node(2)), QuorumAction::Ask(smallvec![matching]), "it has said the same");
+    assert_eq!(other.hedge(node(2)), QuorumAction::Ask(SmallVec::from([matching])), "it has said the same");
     replicas.answer(&mut read, QuorumRequest { node: node(2), form: ResponseForm::Record });
     assert_eq!((replicas.done.as_deref(), read.merged()), (Some(&[][..]), Some(&record)));
     let late = RecordResponse { record: empty_record(), floor: Time::ZERO, hlc: Time(1) };
-    assert_eq!(read.on_record(node(1), NOW, late), QuorumAction::Done(smallvec![node(1)]), "it lacks what was read");
+    assert_eq!(
+        read.on_record(node(1), NOW, late),
+        QuorumAction::Done(SmallVec::from([node(1)])),
+        "it lacks what was read"
+    );
 }
 
 #[test]
@@ -407,7 +411,7 @@ fn member_that_hangs_mid_read_is_hedged() {
     );
     assert_eq!(
         read.hedge(node(2)),
-        QuorumAction::Ask(smallvec![QuorumRequest { node: node(3), form: ResponseForm::Digest }])
+        QuorumAction::Ask(SmallVec::from([QuorumRequest { node: node(3), form: ResponseForm::Digest }]))
     );
     replicas.asks = vec![
         QuorumRequest { node: node(3), form: ResponseForm::Digest },
@@ -421,7 +425,7 @@ fn member_that_hangs_mid_read_is_hedged() {
         let ask = replicas.asks.remove(0);
         replicas.answer(&mut read, ask);
     }
-    assert_eq!(read.hedge(node(2)), QuorumAction::WriteBack(smallvec![node(3)]), "neither has both siblings");
+    assert_eq!(read.hedge(node(2)), QuorumAction::WriteBack(SmallVec::from([node(3)])), "neither has both siblings");
     assert_eq!(read.hedge(node(2)), QuorumAction::Wait, "nobody is left");
 }
 

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use annulus_base::types::Epoch;
 use proptest::collection::vec;
 use proptest::prelude::{ProptestConfig, Strategy, prop_assert, prop_assert_eq, prop_oneof, proptest};
-use smallvec::smallvec;
+use smallvec::SmallVec;
 
 use crate::causality::{Context, Time};
 use crate::quorum::tests::{blind_set, empty_record, list_members, lists, node, nodes, set};
@@ -119,7 +119,7 @@ fn query_joins_the_contexts_of_a_majority() {
     let mut query = QueryQuorum::new(requirement, NOW, &nodes(&[2, 1, 3]));
     query.ask_for_versions();
     let ask = |number| QuorumRequest { node: node(number), form: ResponseForm::Digest };
-    assert_eq!(query.begin(), QuorumAction::Ask(smallvec![ask(1), ask(2)]));
+    assert_eq!(query.begin(), QuorumAction::Ask(SmallVec::from([ask(1), ask(2)])));
     let (at_1, at_2) = (blind_set(&empty_record(), (1, 5)), blind_set(&empty_record(), (2, 7)));
     assert_eq!(query.on_digest(node(2), NOW, &digest(&at_2)), QuorumAction::Wait);
     assert_eq!(query.on_digest(node(2), NOW, &digest(&at_2)), QuorumAction::Wait, "once");
@@ -130,7 +130,7 @@ fn query_joins_the_contexts_of_a_majority() {
     let mut lost = query.clone();
     assert_eq!(lost.failed(node(1)), QuorumAction::GiveUp);
     assert_eq!(lost.timeout(9).to_string(), "write got 1 of 2 contexts in 9 ms; it was not executed");
-    assert_eq!(query.on_digest(node(1), NOW, &digest(&at_1)), QuorumAction::Done(smallvec![]));
+    assert_eq!(query.on_digest(node(1), NOW, &digest(&at_1)), QuorumAction::Done(SmallVec::new()));
     let contexts = query.result();
     assert_eq!((contexts.context.len(), contexts.merged.live.len(), contexts.is_already_deleted), (2, 2, false));
     let next = set(&at_1, contexts.context, (1, 8));
@@ -155,7 +155,7 @@ fn delete_sees_the_versions_live_after_merging() {
         let mut query = QueryQuorum::new(quorum.clone(), NOW, &nodes(&[1, 2]));
         query.ask_for_versions();
         query.on_digest(node(1), NOW, &digest(answers[0]));
-        assert_eq!(query.on_digest(node(2), NOW, &digest(answers[1])), QuorumAction::Done(smallvec![]));
+        assert_eq!(query.on_digest(node(2), NOW, &digest(answers[1])), QuorumAction::Done(SmallVec::new()));
         let contexts = query.result();
         assert_eq!((contexts.merged.live.len(), contexts.is_already_deleted), (live, is_already_deleted));
     };

@@ -10,7 +10,7 @@ use crate::ring::plan::data_centre::DataCentre;
 use crate::ring::plan::share::{self, PlacementGoal};
 
 /// Nodes by index.
-pub(super) type NodeIndices = SmallVec<[usize; 4]>;
+pub(super) type NodeIndices = SmallVec<usize, 4>;
 
 /// The cost of a planning step, relative to the placement before planning.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -43,7 +43,7 @@ use crate::ring::replication::ReplicationFactors;
 use crate::ring::{Member, PartitionPlacement};
 
 /// A planned preference list.
-pub(super) type PlannedList = SmallVec<[NodeNumber; 3]>;
+pub(super) type PlannedList = SmallVec<NodeNumber, 3>;
 
 /// Returns the target list of each partition, with `replicas` per data centre. `partitions` is the current placement.
 /// If the cluster has `groups`, updates them.

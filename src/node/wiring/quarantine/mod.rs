@@ -348,7 +348,7 @@ impl QuarantineMonitor {
         let replica = Arc::clone(&self.replica);
         if self.on_pool(move || replica.increment_incarnation()).await {
             let range = [self.incarnations.1.0, self.replica.stored_incarnation().0];
-            let value = postcard::to_allocvec(&range).expect("numbers can be encoded");
+            let value = postcard::to_vec(&range).expect("numbers can be encoded");
             if let Err(error) = self.gossip.set_value(Key::INCARNATIONS, &value) {
                 tracing::warn!(%error, "cannot gossip this node's incarnation");
             }

@@ -34,8 +34,8 @@ impl QuarantineReport {
         let (base, own_id) =
             ((&self.progress, suspects), self.progress.as_ref().map_or(0, |progress| progress.loss_id));
         let encoded = match own_id == 0 && bitmap.is_empty() && ids.iter().all(|id| *id == 0) {
-            true => postcard::to_allocvec(&base),
-            false => postcard::to_allocvec(&(base, (own_id, bitmap, ids))),
+            true => postcard::to_vec(&base),
+            false => postcard::to_vec(&(base, (own_id, bitmap, ids))),
         };
         encoded.expect("sets of numbers can be encoded")
     }

@@ -146,6 +146,6 @@ pub(super) fn fill<P: Default + Serialize + DeserializeOwned>(
     while let Some(position) = next.take_if(|_| bytes.len() < PIECE_BYTES) {
         next = step(position, &mut bytes)?;
     }
-    let next = next.map(|position| postcard::to_allocvec(&position).expect("writing to a vector cannot fail"));
+    let next = next.map(|position| postcard::to_vec(&position).expect("writing to a vector cannot fail"));
     Ok(Piece { bytes, next })
 }

@@ -43,7 +43,7 @@ pub(super) enum Cell {
 
 impl Cell {
     fn key(self, log: PartitionId) -> Vec<u8> {
-        postcard::to_extend(&self, key_prefix(log)).expect("encoding into memory cannot fail")
+        postcard::serialize_with_flavor(&self, key_prefix(log)).expect("encoding into memory cannot fail")
     }
 }
 

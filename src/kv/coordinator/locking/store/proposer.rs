@@ -114,7 +114,7 @@ impl LogAccess<'_> {
     fn next_ballot(self) -> Result<(Ballot, Quorum), Failure> {
         let view = self.cluster.view();
         let placement = view.topology.global_log().ok_or(Failure::Moved)?;
-        let sets = [NodeList::from_slice(&placement.acceptors), NodeList::from_slice(view.topology.voters())];
+        let sets = [NodeList::from(&placement.acceptors[..]), NodeList::from(view.topology.voters())];
         let quorum = self.quorum_of(sets, &view.topology)?;
         let me = self.cluster.me();
         let mut proposer = self.voter_log().proposer.lock();
@@ -124,7 +124,7 @@ impl LogAccess<'_> {
     }
 
     fn quorum_of(self, sets: [NodeList; 2], topology: &Topology) -> Result<Quorum, Failure> {
-        let remote = NodeList::from_slice(&topology.remote_log_copies());
+        let remote = NodeList::from(&topology.remote_log_copies()[..]);
         self.if_reachable(Quorum::new(sets, remote, |node| topology.member(node).is_some()))
     }
 
@@ -143,7 +143,7 @@ impl LogAccess<'_> {
     }
 
     async fn fetch_pieces(self, entry: &Entry, sources: &[NodeNumber]) -> Result<BTreeMap<u64, Blob>, Failure> {
-        let mut sources = NodeList::from_slice(sources);
+        let mut sources = NodeList::from(sources);
         sources.insert(0, self.cluster.me());
         let mut pieces = BTreeMap::new();
         for (piece, info) in &entry.pieces {

@@ -5,7 +5,7 @@ use smallvec::SmallVec;
 
 use crate::coordinator::locking::store::message::{Entry, StoreResponse};
 
-pub(super) type NodeList = SmallVec<[NodeNumber; 8]>;
+pub(super) type NodeList = SmallVec<NodeNumber, 8>;
 
 /// The nodes that store a log.
 pub(super) struct Quorum {

@@ -14,7 +14,7 @@ use annulus_base::types::NodeNumber;
 use annulus_model::causality::{Context, Record, RecordView, Time};
 use annulus_model::quorum::{CellDigest, LiveDot, NodeList, QuorumAction, QuorumRequest, RecordResponse, ResponseForm};
 use annulus_storage::PrefetchHandle;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 use tokio::time::Instant;
 
 use crate::coordinator::cell_loader::{CellLoader, POLLS_PER_KEY};
@@ -68,7 +68,7 @@ struct ReadRound<'a, 'b> {
     /// Whether the reads belong to several callers, so that none waits for a lock or for replicas that hang.
     is_shared: bool,
     /// Prefetches of the local records that are written next.
-    prefetches: SmallVec<[PrefetchHandle; 2]>,
+    prefetches: SmallVec<PrefetchHandle, 2>,
     /// Remaining pauses for deltas of large collections. Limited because no requests are sent meanwhile.
     polls_left: usize,
     /// Fills in the receipt, if one was requested.
@@ -195,7 +195,7 @@ impl ReadRound<'_, '_> {
     /// Prefetches the local records of the next reads. Those of plain writes are prefetched while the other replicas are queried.
     fn prefetch_from(&self, job: usize) {
         let reads = self.reads[job..].iter().take(LOOK_AHEAD).filter(|read| read.reads_records());
-        let keys: SmallVec<[_; LOOK_AHEAD]> =
+        let keys: SmallVec<_, LOOK_AHEAD> =
             reads.map(|read| (read.database, self.batch.operand(read.key, self.input))).collect();
         self.coordinator.replica.prefetch_keys(&keys);
     }
@@ -263,7 +263,7 @@ impl ReadRound<'_, '_> {
         if job >= self.active || self.reads[job].is_isolated() {
             return;
         }
-        let mut actions: SmallVec<[QuorumAction; 2]> = smallvec![first];
+        let mut actions: SmallVec<QuorumAction, 2> = SmallVec::from([first]);
         while let Some(action) = actions.pop() {
             match action {
                 QuorumAction::Wait => {}
@@ -593,7 +593,7 @@ impl ReadRound<'_, '_> {
             ReplicaResponse::EpochMismatch(newer) => {
                 self.cluster.members().on_topology_mismatch(node, newer);
                 self.retry_at.get_or_insert_with(|| Instant::now() + EPOCH_PAUSE);
-                self.retries.extend_from_slice(&completed.requests);
+                self.retries.extend(&completed.requests);
                 for job in jobs {
                     let action = self.reads[job].hedge(node);
                     self.perform(job, action).await;

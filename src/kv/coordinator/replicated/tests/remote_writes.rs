@@ -33,7 +33,7 @@ fn write_forwarded_to_self_is_handed_back() {
     let trio = TestCluster::new();
     let (mut batch, input) = trio.batch(1, "k", WRITE, b"v", ConsistencyLevel::Quorum);
     // This node was no replica when the write was planned, but is the first one when it is sent.
-    let members = NodeOrder::from_slice(&[NodeNumber(1), NodeNumber(2)]);
+    let members = NodeOrder::from([NodeNumber(1), NodeNumber(2)]);
     let coordinator = &*trio.members[0].coordinator;
     let cluster = coordinator.cluster().expect("one of three");
     let outcomes = trio.run(async {

@@ -129,7 +129,7 @@ impl LargeList {
     fn halve_to_fit<'a>(&self, elements: List<'a>, parts: &mut Vec<List<'a>>) -> Result<(), Unreadable> {
         let (count, limits) = (elements.count(), self.limits());
         if count < 2 || !limits.has_index || limits.fits_chunk((count, elements.bytes())) {
-            parts.extend(Some(elements).filter(|_| count > 0));
+            parts.extend((count > 0).then_some(elements));
             return Ok(());
         }
         let (front, back) = elements.split_at(count / 2)?;

@@ -250,7 +250,7 @@ fn header(large: &LargeList) -> Vec<u8> {
 
 #[test]
 fn indexed_encoding_is_stable() {
-    let (mut cells, all) = (MemoryChunks::default(), [b'a', b'b', b'c'].map(|byte| vec![byte; 30]));
+    let (mut cells, all) = (MemoryChunks::default(), b"abc".map(|byte| vec![byte; 30]));
     let mut large = indexed(&all, 64, &mut cells);
     large.remove(&[1], &mut cells).expect("there");
     let index: &[&[u8]] = &[b"\x3e\x02\x00", b"\x00\x01\x00\x01", b"\x04\x01\x04\x01"];

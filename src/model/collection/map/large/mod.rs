@@ -484,7 +484,7 @@ impl<F: ElementCodec> LargeMap<F> {
         let new = after.elements().iter().filter(|element| !is_old(element));
         let new = new.map(|element| (element.name, Some(*element)));
         let edits = gone.chain(new).map(|(name, element)| (self.buckets.bucket_of(hash(name)), name, element));
-        let mut edits: SmallVec<[BucketEdit<'_>; 2]> = edits.collect();
+        let mut edits: SmallVec<BucketEdit<'_>, 2> = edits.collect();
         edits.sort_by_key(|(number, ..)| *number);
         let mut rest = &edits[..];
         while let Some((number, ..)) = rest.first().copied() {

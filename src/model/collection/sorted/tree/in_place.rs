@@ -32,7 +32,7 @@ struct PathNode {
 }
 
 /// The visited nodes, level by level and in order within a level.
-type Paths = SmallVec<[PathNode; 4]>;
+type Paths = SmallVec<PathNode, 4>;
 
 impl RankTree {
     /// Applies sorted edits to a tree that is not empty. Returns those that are left to [`RankTree::edit_many`].

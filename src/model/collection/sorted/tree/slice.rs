@@ -13,7 +13,7 @@ use crate::collection::sorted::branch::{Branch, ChildRef};
 use crate::collection::sorted::tree::{RankTree, decode_branch, decode_leaf};
 
 /// Adjacent children of a branch.
-type ChildRange = SmallVec<[ChildRef; 2]>;
+type ChildRange = SmallVec<ChildRef, 2>;
 
 /// Collects elements in order into an inline value.
 #[derive(Debug)]
