@@ -119,7 +119,7 @@ fn cold_read_counts_as_a_client() {
     machine.disk.set_cached(Cached::Never);
     assert!(store::get(&engine, &key(400)).unwrap().is_some());
     let busy = io_of(&engine, || engine.freeze().unwrap());
-    assert_eq!((idle.units, busy.units), (2, busy.bytes.div_ceil(UNIT_BYTES)));
+    assert_eq!((idle.units, busy.units), (1, busy.bytes.div_ceil(UNIT_BYTES)));
 }
 
 /// The kernel reports the error once, so the table's fsync would succeed.

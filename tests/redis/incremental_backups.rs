@@ -81,7 +81,7 @@ fn interrupted_backup_has_released_and_later_reuses_what_it_has_stored() {
         // The first slot of the seventh of eight ranges.
         let (address, delayed) = delaying_proxy(&node, "\r\n12288\r\n");
         let mut command = Command::new(env!("CARGO_BIN_EXE_annulus"));
-        command.args(["backup", "--at", &address, "--to"]).arg(location.path()).stderr(Stdio::null());
+        command.args(["backup", "--jobs", "1", "--at", &address, "--to"]).arg(location.path()).stderr(Stdio::null());
         let mut tool = command.spawn().expect("the binary exists");
         let _request = delayed.recv_timeout(Duration::from_secs(60)).expect("the tool gets there");
 

@@ -107,11 +107,13 @@ impl Test {
 
 /// Slows down each node in turn, and lets it recover.
 fn assert_avoided(mut test: Test, kind: OperationKind, ms: u32) {
-    let quiet = test.run(3 * SECOND);
+    // Enough calls for a p99 that is not their maximum.
+    let window = 9 * SECOND;
+    let quiet = test.run(window);
     for slow in test.cluster.nodes() {
         test.set_latency(slow, kind, ms);
         test.run(5 * SECOND);
-        let percentiles = test.run(3 * SECOND);
+        let percentiles = test.run(window);
         for (client, before) in &quiet {
             let after = percentiles[client];
             assert!(after <= 2 * *before, "slow node {slow}, {client:?}: {after:?} after {before:?}");
