@@ -106,9 +106,11 @@ def soak(records: Records) -> str:
         ["Repair of a damaged block", f"{events['damage']['repaired_seconds']:.0f} s"],
         ["Replacement of a node", f"{events['replace']['mb_per_second']:.1f} MB/s"],
         ["Full backup", f"{events['backup']['mb_per_second']:.1f} MB/s"],
-        ["Restore into three nodes, without clients", f"{found['restore']['mb_per_second']:.1f} MB/s"],
     ]
-    checks = record["checks"]
+    # A run that is stopped during its restore has only the results before that.
+    wrong = found["wrong_under_traffic"]["wrong"] + found["verified"]["wrong"]
+    checks = record.get("checks") or {**found["traffic"], "wrong replies, counts or files": (wrong, 0)}
+    restored = found.get("restore", {}).get("verified")
     missed = [name for name, (value, most) in checks.items() if value > most]
     growth = [
         [label, f"{checks[name][0]:.2f}", f"{checks[name][1]:g}", "**missed**" if name in missed else "met"] for name, label in SOAK_GROWTH.items()
@@ -120,7 +122,9 @@ def soak(records: Records) -> str:
         markdown(["Operation", "Result"], recoveries),
         markdown(["Growth", "Factor", "Goal, at most", ""], growth),
         f"The run also **missed** these goals: {others}.\n" if others else "The run met the goals for data and calls.\n",
-        f"The {found['restore']['verified']['unknown']:,} keys that changed during the backup were restored, but their contents were not checked.\n",
+        f"The {restored['unknown']:,} keys that changed during the backup were restored, but their contents were not checked.\n"
+        if restored
+        else "It was stopped before the backup had been restored, so the backup's contents were not checked.\n",
     ])
 
 
