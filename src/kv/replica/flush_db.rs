@@ -56,6 +56,9 @@ impl Replica {
         if flushes().any(|(database, time)| time > self.flush_time(database)) {
             self.flush_epoch.fetch_max(topology.epoch().0, Ordering::AcqRel);
         }
+        for (database, time) in flushes() {
+            self.agreed_flush_times[usize::from(database.0)].fetch_max(time.0, Ordering::AcqRel);
+        }
         self.apply_flushes(flushes())
     }
 

@@ -306,8 +306,9 @@ impl Images<'_> {
         let is_replaceable = |partition| {
             replica.is_pending(partition) && !replica.has_lost(partition) && !self.have_syncs_begun(partition)
         };
-        // The source may have more: no topology has the flushes from its time as a standalone node.
-        let has_all_flushes = source.flush_times.iter().zip(self.flush_times()).all(|(applied, own)| *applied >= own);
+        // Either node may have more, from its time as a standalone node. No other node ever has those.
+        let required = replica.agreed_flush_times.iter().map(|time| time.load(Ordering::Acquire));
+        let has_all_flushes = source.flush_times.iter().zip(required).all(|(applied, required)| *applied >= required);
         self.is_current(range) && range.partitions().all(is_replaceable) && has_all_flushes && !self.is_in_use(range)
     }
 

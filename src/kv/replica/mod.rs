@@ -199,6 +199,8 @@ pub struct Replica {
     flush_times: [AtomicU64; DATABASES as usize],
     // The last epoch whose adoption has raised one of them in this process. Written before them.
     flush_epoch: AtomicU64,
+    // The times of the flushes that a topology has, unlike those of a standalone node. Written before `flush_times`.
+    agreed_flush_times: [AtomicU64; DATABASES as usize],
     // By partition.
     newest: Vec<newest::NewestDots>,
     // An upper bound, from the saved clock state, on the dots that earlier incarnations allocated or received.
@@ -254,6 +256,7 @@ impl Replica {
             quarantine: parking_lot::Mutex::new(quarantine::QuarantineState::new(&facts)),
             keeps_range_hashes: AtomicBool::new(false),
             flush_epoch: AtomicU64::new(0),
+            agreed_flush_times: std::array::from_fn(|_| AtomicU64::new(0)),
             flush_times: std::array::from_fn(|database| AtomicU64::new(facts.flush(Database(database as u8)).time.0)),
             newest: (0..partitions).map(|_| newest::NewestDots::new(now)).collect(),
             recovered_time_bound: noted,

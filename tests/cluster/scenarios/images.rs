@@ -269,6 +269,29 @@ fn node_that_was_flushed_while_standalone_is_a_source() {
 }
 
 #[test]
+fn node_that_was_flushed_while_standalone_installs_images() {
+    let _thresholds = SmallThresholds::of(&THRESHOLDS);
+    let mut cluster = Cluster::with_nodes(1, 6962, &[]);
+    for command in ["SET old 1", "FLUSHALL"] {
+        cluster.expect_ok(0, command);
+    }
+    cluster.join(0);
+    cluster.restart_as_member(0);
+    cluster.world.advance(60 * SECOND);
+    let last = [(); 2].map(|()| cluster.join(0))[1];
+    cluster.world.advance(120 * SECOND);
+    let keys = Vec::from_iter((0..KEYS_PER_TAG).map(|key| format!("new:{key}")));
+    keys.iter().for_each(|key| cluster.expect_ok(0, &format!("SET {key} 2")));
+    assert!(cluster.ask(0, "INFO").contains("move_ingested_bytes:0\r"));
+    cluster.leave(0, &[last]);
+    cluster.world.advance(60 * SECOND);
+    assert!(!cluster.ask(0, "INFO").contains("move_ingested_bytes:0\r"));
+    for key in keys {
+        assert_eq!(cluster.local_get(0, &key).as_deref(), Some("2"), "{key}");
+    }
+}
+
+#[test]
 fn pending_replica_keeps_its_writes_after_a_forced_recovery() {
     let Replacement { mut cluster, _thresholds, .. } = Replacement::prepare(6961, "");
     let new = cluster.join(0);
