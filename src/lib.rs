@@ -23,6 +23,7 @@
 //! | `model` | `causality`, `collection`, `ring`, `quorum`, `paxos`, `membership` | pure logic, without IO |
 //! | `storage` | `wal`, `memtable`, `table`, `manifest`, `compaction`, `engine` | the LSM engine; it does not use `model` |
 //! | `resp` | | request scanner and reply writer |
+//! | `json` | | JSON documents and their paths, without IO |
 //! | `script` | | the Lua sandbox |
 //! | `commit` | | a macro that finds the commit for `annulus --version` |
 //! | `kv` | `wire`, `ledger`, `clock`, `grace` | messages between nodes, node metadata, time, how long late writes are expected |

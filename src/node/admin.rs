@@ -28,6 +28,7 @@ use annulus_kv::repair::AntiEntropyStats;
 use annulus_kv::replica::Replica;
 use annulus_kv::services::ScrubStats;
 use annulus_kv::topology::{Agreement, MetadataListener, MetadataUpdate, MoveHistory};
+use annulus_model::membership::ProtocolLevel;
 use annulus_model::ring;
 use annulus_storage::Options;
 use futures_util::future::BoxFuture;
@@ -417,6 +418,10 @@ impl Admin for NodeAdmin {
 
     fn setting_drift(&self) -> Vec<(String, SettingDrift)> {
         self.cluster_settings.drift(self)
+    }
+
+    fn protocol_level(&self) -> ProtocolLevel {
+        self.upgrade.level()
     }
 
     fn finalize_upgrade(&self) -> ExternalFuture {

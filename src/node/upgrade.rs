@@ -62,6 +62,10 @@ impl Upgrade {
         })
     }
 
+    pub(super) fn level(&self) -> ProtocolLevel {
+        self.gossip.protocol_level()
+    }
+
     /// Returns the level, and the members that keep it from rising.
     pub(super) fn status(&self) -> UpgradeStatus {
         let level = self.gossip.protocol_level();

@@ -40,8 +40,8 @@ fn info_returns_the_requested_sections() {
         let titles = info.split("\r\n").filter(|line| line.contains("# ")).map(|line| line.rsplit("# ").next());
         titles.flatten().map(str::to_owned).collect::<Vec<_>>().join(" ")
     };
-    let default = "Server Clients Memory Persistence Stats Replication CPU Errorstats Cluster Keyspace";
-    let all = "Server Clients Memory Persistence Stats Replication CPU Commandstats Errorstats Latencystats Cluster TLS Keyspace";
+    let default = "Server Clients Memory Persistence Stats Replication CPU Modules Errorstats Cluster Keyspace";
+    let all = "Server Clients Memory Persistence Stats Replication CPU Modules Commandstats Errorstats Latencystats Cluster TLS Keyspace";
     for (line, expected) in [
         ("INFO", default),
         ("INFO DEFAULT", default),

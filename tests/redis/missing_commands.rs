@@ -46,12 +46,11 @@ fn the_manual_lists_every_missing_command_of_redis() {
 }
 
 #[test]
-fn tools_find_no_modules_and_no_replicas() {
+fn tools_find_no_replicas() {
     let server = Server::start();
     let mut client = server.connect();
     let id = client.line("CLUSTER MYID").lines().nth(1).expect("a bulk string").to_owned();
     client.check(&[
-        ("MODULE LIST", "*0\r\n"),
         (&format!("CLUSTER REPLICAS {id}"), "*0\r\n"),
         ("CLUSTER SLAVES other", "-ERR Unknown node other\r\n"),
         ("CLUSTER SAVECONFIG", "+OK\r\n"),

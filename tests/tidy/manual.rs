@@ -18,6 +18,7 @@ const MAX_WORDS: &[(&str, usize)] = &[
     ("docs/clients.md", 1200),
     ("docs/conflicts.md", 550),
     ("docs/consistency.md", 1500),
+    ("docs/json-and-bloom.md", 750),
     ("docs/limits.md", 450),
     ("docs/notifications.md", 400),
     ("docs/redis.md", 1600),

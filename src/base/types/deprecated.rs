@@ -2,7 +2,7 @@
 
 use crate::types::{PartitionId, PartitionLayout, Slot, ValueKind};
 
-/// The data type of a value. Programs may match it exhaustively, so it lacks the kinds that only records have.
+/// The data type of a value. Programs may match it exhaustively, so it lacks later kinds and those that only records have.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum PublicKind {

@@ -1,4 +1,4 @@
-//! The data type of a value: a string or one of the collections.
+//! The data type of a value: a string, a JSON document or one of the collections.
 
 /// The data type of a value. The discriminants are stored in records and must never change.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -19,24 +19,34 @@ pub enum ValueKind {
     Stream = 5,
     /// A string that is stored and replicated like a large collection. It occurs only in records.
     ChunkedString = 6,
+    /// A JSON document, as compact text. It is never stored in chunks.
+    Json = 7,
 }
 
 impl ValueKind {
     /// All kinds that commands see.
-    pub const ALL: [ValueKind; 6] =
-        [ValueKind::String, ValueKind::List, ValueKind::Set, ValueKind::Hash, ValueKind::SortedSet, ValueKind::Stream];
+    pub const ALL: [ValueKind; 7] = [
+        ValueKind::String,
+        ValueKind::List,
+        ValueKind::Set,
+        ValueKind::Hash,
+        ValueKind::SortedSet,
+        ValueKind::Stream,
+        ValueKind::Json,
+    ];
 
     /// Returns the kind with this discriminant.
     #[must_use]
     pub fn of(number: u8) -> Option<ValueKind> {
-        ValueKind::ALL.get(usize::from(number)).copied()
+        ValueKind::of_record(number).filter(|kind| *kind != ValueKind::ChunkedString)
     }
 
     /// Like [`ValueKind::of`], including the kind that occurs only in records.
     #[inline]
     #[must_use]
     pub fn of_record(number: u8) -> Option<ValueKind> {
-        if number == ValueKind::ChunkedString as u8 { Some(ValueKind::ChunkedString) } else { ValueKind::of(number) }
+        use ValueKind::{ChunkedString, Hash, Json, List, Set, SortedSet, Stream, String};
+        [String, List, Set, Hash, SortedSet, Stream, ChunkedString, Json].get(usize::from(number)).copied()
     }
 
     /// Returns the kind that commands see.
@@ -50,7 +60,7 @@ impl ValueKind {
     #[inline]
     #[must_use]
     pub fn is_collection(self) -> bool {
-        self != ValueKind::String
+        !matches!(self, ValueKind::String | ValueKind::Json)
     }
 
     /// Returns the name that TYPE reports.
@@ -63,6 +73,7 @@ impl ValueKind {
             ValueKind::Hash => "hash",
             ValueKind::SortedSet => "zset",
             ValueKind::Stream => "stream",
+            ValueKind::Json => "ReJSON-RL",
         }
     }
 }
@@ -74,6 +85,8 @@ mod tests {
     #[test]
     fn kinds_round_trip_through_numbers() {
         assert!(ValueKind::ALL.iter().all(|kind| ValueKind::of(*kind as u8) == Some(*kind)));
-        assert_eq!(ValueKind::of(ValueKind::ALL.len() as u8), None);
+        assert_eq!(ValueKind::of(6), None);
+        assert_eq!(ValueKind::of_record(6), Some(ValueKind::ChunkedString));
+        assert_eq!(ValueKind::of_record(8), None);
     }
 }

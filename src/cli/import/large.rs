@@ -10,7 +10,9 @@ use std::sync::Arc;
 
 use annulus_base::codec::varint_len;
 use annulus_base::types::ValueKind;
-use annulus_frontend::command::payload::{PayloadError, decode_part, kind_of, put_length, verify_footer, with_footer};
+use annulus_frontend::command::payload::{
+    PayloadError, TYPE_MODULE, decode_part, kind_of, put_length, verify_footer, with_footer,
+};
 use annulus_frontend::command::rdb::defer;
 use annulus_kv::replica::MAX_TXN_BYTES;
 use annulus_model::collection::list::List;
@@ -47,6 +49,14 @@ pub(super) struct LargeValue {
     defers_fields: bool,
     /// Whether it is known to have a field that is too long for RESTORE.
     has_long_field: bool,
+}
+
+/// A large value that one request carries.
+pub(super) enum WholeValue {
+    /// For SET, which takes more than RESTORE. A Bloom filter is sent as the string in which it is stored.
+    String(Vec<u8>),
+    /// For RESTORE.
+    Payload(Vec<u8>),
 }
 
 /// The target node's size limits.
@@ -157,19 +167,38 @@ impl LargeValue {
         self.defers_fields
     }
 
-    pub(super) fn is_string(&self) -> bool {
-        self.code == 0
+    /// Whether it is a string, a JSON document or a Bloom filter, which are never sent in parts.
+    pub(super) fn is_whole(&self) -> bool {
+        matches!(self.code, 0 | TYPE_MODULE)
     }
 
     pub(super) fn is_hash(&self) -> bool {
         kind_of(&[self.code]) == ValueKind::Hash
     }
 
-    /// Reads a string.
-    pub(super) fn string(&self, limits: NodeLimits) -> Result<Vec<u8>, SendError> {
+    /// Reads a value that [is whole](LargeValue::is_whole).
+    pub(super) fn whole(&self, limits: NodeLimits) -> Result<WholeValue, SendError> {
         let (limit, setting) = limits.of_strings();
-        let string = self.start.at(self.start.offset()).read_string(limit as u64)?;
-        string.ok_or_else(|| SendError::Refused(format!("the string exceeds {setting} ({limit})")))
+        let too_large = |what| SendError::Refused(format!("the {what} exceeds {setting} ({limit})"));
+        let mut bytes = self.start.at(self.start.offset());
+        if self.code != TYPE_MODULE {
+            return bytes.read_string(limit as u64)?.map(WholeValue::String).ok_or_else(|| too_large("string"));
+        }
+        bytes.start_capture(&[self.code], limit + HEADER_BYTES);
+        bytes.skip(self.file_bytes)?;
+        let body = bytes.captured().ok_or_else(|| too_large("value"))?;
+        if kind_of(&body) == ValueKind::Json {
+            let pair_bytes = limits.pair_bytes;
+            if body.len() > pair_bytes + HEADER_BYTES {
+                return Err(SendError::Refused(format!("the document exceeds max-pair-bytes ({pair_bytes})")));
+            }
+            return Ok(WholeValue::Payload(with_footer(body, self.version)));
+        }
+        match decode_part(&body, self.version, limit) {
+            Ok((_, string)) => Ok(WholeValue::String(string.into_owned())),
+            Err(PayloadError::TooLarge { .. }) => Err(too_large("filter")),
+            Err(_) => Err(Unreadable.into()),
+        }
     }
 
     /// Returns the payload of a collection, or `None` if it is too large for one RESTORE or has to be rewritten.
@@ -296,7 +325,7 @@ impl PartRequests {
         let mut commands = PartRequests { bytes: value.len(), ..PartRequests::default() };
         let (mut words, mut scores) = (Vec::new(), Vec::new());
         let (name, width, counter) = match kind {
-            ValueKind::String | ValueKind::ChunkedString => return Err(Unreadable),
+            ValueKind::String | ValueKind::ChunkedString | ValueKind::Json => return Err(Unreadable),
             ValueKind::Stream => return commands.with_entries(key, value),
             ValueKind::List => {
                 for element in List::read(value)?.elements() {

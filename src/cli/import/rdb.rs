@@ -20,7 +20,8 @@ use std::sync::Arc;
 use annulus_base::codec::crc64_redis;
 use annulus_base::types::{SLOTS, ValueKind, hash_slot};
 use annulus_frontend::command::payload::{
-    ARRAY, KEY_METADATA, VALKEY_HASH, VALKEY_PATH_HASH, VALKEY_VERSION, kind_of, with_footer,
+    ARRAY, KEY_METADATA, TYPE_MODULE, VALKEY_HASH, VALKEY_PATH_HASH, VALKEY_VERSION, kind_of, module_kind, module_name,
+    with_footer,
 };
 use annulus_resp::parse_i64;
 
@@ -174,7 +175,7 @@ impl RdbParser {
         // Unlike in a file, the end of the value is known without parsing it.
         let why = match parser.pair((key.len() as u64 <= MAX_KEY_BYTES).then(|| key.clone()), code, expiry) {
             Err(RdbError::UnknownType { code, .. }) => format!("values of the unknown type {code} are not supported"),
-            Err(RdbError::Module { module, .. }) => unsupported_module(&module),
+            Err(RdbError::Module { module, .. }) => format!("values of the module {module} are not supported"),
             parsed => return parsed,
         };
         Ok(RdbItem::Pair(RdbPair { key, expiry, size, value: RdbValue::Refused(why) }))
@@ -265,10 +266,18 @@ impl RdbParser {
         let start = bytes.uncompressed_offset();
         let why = match code {
             6 => return Err(RdbError::Module { module: module_name(bytes.read_length()?), key: display_key(key) }),
-            7 => {
-                let module = module_name(bytes.read_length()?);
+            TYPE_MODULE => {
+                let offset = bytes.offset();
+                bytes.start_capture(&[code], self.limit);
+                let kind = module_kind(bytes.read_length()?);
                 skip_module(bytes)?;
-                unsupported_module(&module)
+                match kind {
+                    Ok(_) => return Ok(scanned_value(bytes, offset, start, code, self.version, self.limit)),
+                    Err(why) => {
+                        bytes.captured();
+                        why
+                    }
+                }
             }
             VALKEY_PATH_HASH if is_valkey => {
                 skip_path_hash(bytes).map(|()| "path hashes are not supported".to_owned())?
@@ -304,10 +313,6 @@ impl RdbParser {
     }
 }
 
-fn unsupported_module(module: &str) -> String {
-    format!("values of the module {module} are not supported")
-}
-
 /// Returns whether the type code is that of a stream.
 pub(super) fn is_stream(code: u8) -> bool {
     matches!(code, 15 | 19 | 21 | 26 | 27)
@@ -334,12 +339,24 @@ fn scan_value(bytes: &mut RdbReader, code: u8, version: u16, limit: usize) -> Re
     let start = bytes.uncompressed_offset();
     bytes.start_capture(&[code], limit);
     skip_value(bytes, code, version)?;
+    Ok(scanned_value(bytes, offset, start, code, version, limit))
+}
+
+/// Ends the capture of a value that began at `offset`, and at the uncompressed offset `start`.
+fn scanned_value(
+    bytes: &mut RdbReader,
+    offset: u64,
+    start: u64,
+    code: u8,
+    version: u16,
+    limit: usize,
+) -> (u64, RdbValue) {
     let size = bytes.uncompressed_offset() - start;
     let value = match bytes.captured() {
         Some(body) if size < limit as u64 => RdbValue::Payload(with_footer(body, version)),
         _ => RdbValue::Large(Box::new(LargeValue::new(bytes.at(offset), bytes.offset() - offset, code, version))),
     };
-    Ok((size, value))
+    (size, value)
 }
 
 /// Skips a value of the type `code`.
@@ -475,13 +492,6 @@ fn skip_module(bytes: &mut RdbReader) -> Result<(), RdbError> {
             _ => return Err(bytes.corrupt("invalid module opcode")),
         }
     }
-}
-
-/// Decodes a module type's name: nine 6-bit characters that precede its version.
-fn module_name(id: u64) -> String {
-    const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
-    let letter = |place: u32| LETTERS.get((id >> (10 + 6 * place) & 0x3F) as usize).copied().unwrap_or(b'?');
-    (0..9).rev().map(|place| char::from(letter(place))).collect()
 }
 
 #[cfg(test)]

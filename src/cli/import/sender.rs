@@ -18,7 +18,9 @@ use crate::import::connections::{
     Connections, NO_REPLY, RETRY_DELAY, error, first_cursor, into_bytes, into_size, is_transient, reply_error,
 };
 use crate::import::fence::{Fence, PartsClaim};
-use crate::import::large::{FIELD_OVERHEAD_BYTES, LargeValue, NodeLimits, SendError, SendPlan, encode_request};
+use crate::import::large::{
+    FIELD_OVERHEAD_BYTES, LargeValue, NodeLimits, SendError, SendPlan, WholeValue, encode_request,
+};
 use crate::import::rdb::{RdbPair, RdbValue};
 use crate::import::source::info_field;
 use crate::import::{VALUE_BYTES, display_key};
@@ -196,7 +198,7 @@ impl KeySender {
                 return self.queue(QueuedKey { label, request, is_set }).await;
             }
             RdbValue::Refused(why) => Err(SendError::Refused(why)),
-            RdbValue::Large(large) if large.is_string() => self.send_string(&large, key, expiry).await,
+            RdbValue::Large(large) if large.is_whole() => self.send_whole(&large, key, expiry).await,
             RdbValue::Large(large) => self.send_large(&large, pair.size, key, expiry, reporter).await,
         };
         match sent {
@@ -229,12 +231,16 @@ impl KeySender {
         Ok(())
     }
 
-    /// Sends a large string by itself, because an MSET cannot carry it.
-    async fn send_string(&mut self, large: &LargeValue, key: &[u8], expiry: Option<&str>) -> Result<(), SendError> {
+    /// Sends a large string, document or filter by itself, because a batch cannot carry it.
+    async fn send_whole(&mut self, large: &LargeValue, key: &[u8], expiry: Option<&str>) -> Result<(), SendError> {
         self.flush().await.map_err(SendError::Failed)?;
         let limits = self.limits().await.map_err(SendError::Failed)?;
-        let request = set_request(key, expiry, &large.string(limits)?, self.mode);
+        let request = match large.whole(limits)? {
+            WholeValue::String(string) => set_request(key, expiry, &string, self.mode),
+            WholeValue::Payload(payload) => restore_request(key, expiry, &payload, self.mode),
+        };
         match self.send_with_retry(&request).await.map_err(SendError::Failed)? {
+            OwnedFrame::Error(why) if why.starts_with("BUSYKEY ") => self.record_kept(key),
             OwnedFrame::Error(why) => return Err(SendError::Refused(why)),
             OwnedFrame::Null => self.record_kept(key),
             _ => {}

@@ -14,6 +14,7 @@ use annulus_base::types::{NodeNumber, PartitionId};
 use annulus_kv::coordinator::ExternalFuture;
 use annulus_kv::gossip::GossipView;
 use annulus_kv::topology::{MetadataListener, MetadataUpdate, MoveHistory};
+use annulus_model::membership::ProtocolLevel;
 use annulus_model::ring::TopologyChange;
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
@@ -61,6 +62,8 @@ pub trait Admin: Send + Sync {
     fn change_cluster_settings(&self, changes: Vec<ClusterSettingChange>) -> ExternalFuture;
     /// Returns the cluster-wide settings that members do not follow, each with the member's name.
     fn setting_drift(&self) -> Vec<(String, SettingDrift)>;
+    /// Returns the protocol level in use, which a standalone node has too. Cheap enough for every command.
+    fn protocol_level(&self) -> ProtocolLevel;
     /// Raises the cluster to this release's protocol level, starting when the result is awaited. Fails unless all members
     /// are known to support it.
     fn finalize_upgrade(&self) -> ExternalFuture;

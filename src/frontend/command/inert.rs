@@ -1,9 +1,10 @@
 //! Commands about parts of Redis that Annulus does not have. Tools call them while they inspect a server, and get the
-//! answer of a Redis without modules or replicas.
+//! answer of a Redis without replicas.
 
 use crate::command::context::{FinishContext, FinishResult, finish_ok, plan_nothing};
 use crate::command::error::CommandError;
 use crate::command::help::reply_help;
+use crate::command::modules::reply_modules;
 use crate::command::table::{Command, CommandFlags, CommandGroup};
 use crate::status::REDIS_VERSION;
 
@@ -18,7 +19,7 @@ pub(super) static COMMANDS: &[Command] = &[
         "Returns the version of Redis that this server is compatible with.",
     ),
     Command::new("module", -2, CommandFlags::NONE, (plan_nothing, finish_ok))
-        .docs(CommandGroup::Server, "4.0.0", "Modules are not supported.")
+        .docs(CommandGroup::Server, "4.0.0", "Lists the built-in modules. No others can be loaded.")
         .subcommands(MODULE),
 ];
 
@@ -26,7 +27,7 @@ static MODULE: &[Command] = &[
     Command::new("list", 2, ADMIN, (plan_nothing, finish_modules)).docs(
         CommandGroup::Server,
         "4.0.0",
-        "Returns an empty list.",
+        "Returns the modules of Redis whose commands are built in.",
     ),
     Command::new("help", 2, CommandFlags::LOADING.with(CommandFlags::STALE), (plan_nothing, finish_help)).docs(
         CommandGroup::Server,
@@ -41,7 +42,7 @@ fn finish_lolwut(finishing: &mut FinishContext<'_>) -> FinishResult {
 }
 
 fn finish_modules(finishing: &mut FinishContext<'_>) -> FinishResult {
-    finishing.reply.array(0);
+    reply_modules(&mut finishing.reply);
     FinishResult::Done
 }
 

@@ -18,7 +18,9 @@ use crate::command::role::CommandRole;
 use crate::command::server::{self, config, info, introspection, latency, slowlog};
 use crate::command::sets::{self, combine, moves as set_moves};
 use crate::command::strings::{self, bitfield, bitmap, bitop, compare, increx, lcs, multi, numbers, ranges};
-use crate::command::{acl, backup, functions, hyperloglog, inert, pubsub, replication, sentinel, sorted, streams};
+use crate::command::{
+    acl, backup, bloom, functions, hyperloglog, inert, json, pubsub, replication, sentinel, sorted, streams,
+};
 
 /// Plans a command's operations; an error becomes its reply.
 pub(crate) type PlanFn = fn(&mut PlanContext<'_>, Args<'_>) -> Result<()>;
@@ -219,6 +221,10 @@ pub enum CommandGroup {
     HyperLogLog,
     /// Streams.
     Stream,
+    /// JSON documents.
+    Json,
+    /// Bloom filters.
+    Bloom,
     /// Keys of any type.
     Generic,
     /// The connection.
@@ -249,6 +255,8 @@ impl CommandGroup {
             CommandGroup::Geo => "geo",
             CommandGroup::Stream => "stream",
             CommandGroup::HyperLogLog => "hyperloglog",
+            CommandGroup::Json => "json",
+            CommandGroup::Bloom => "bloom",
             CommandGroup::Generic => "generic",
             CommandGroup::Connection => "connection",
             CommandGroup::Server => "server",
@@ -506,6 +514,8 @@ static FAMILIES: &[&[Command]] = &[
     geo::COMMANDS,
     search::COMMANDS,
     hyperloglog::COMMANDS,
+    json::COMMANDS,
+    bloom::COMMANDS,
 ];
 
 /// Returns every command, in the order of the families.

@@ -19,7 +19,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::command::{CommandFlags, Users, resolve};
+use crate::command::{CommandFlags, Users, reply_modules, resolve};
 use crate::server::accept_backoff::AcceptBackoff;
 use crate::server::evictable::{EvictableConnections, EvictableStream};
 use crate::server::lifecycle::{Lifecycle, LifecyclePhase};
@@ -291,7 +291,7 @@ impl LoadingConnection {
         reply.bulk(b"proto");
         reply.integer(if protocol == Protocol::Resp3 { 3 } else { 2 });
         reply.bulk(b"modules");
-        reply.array(0);
+        reply_modules(&mut reply);
     }
 
     fn info(&self) -> String {

@@ -7,6 +7,17 @@ use annulus_base::types::{NodeId, NodeNumber};
 /// The Redis version reported to clients, whose command set is implemented.
 pub(crate) const REDIS_VERSION: &str = "7.4.0";
 
+/// A module of Redis whose commands are built in.
+pub(crate) struct Module {
+    pub(crate) name: &'static str,
+    /// The version whose commands it has: 20800 is 2.8.0.
+    pub(crate) version: i64,
+}
+
+/// JSON and Bloom filters.
+pub(crate) const MODULES: &[Module] =
+    &[Module { name: "ReJSON", version: 20800 }, Module { name: "bf", version: 20800 }];
+
 /// Names and addresses of this node.
 #[derive(Clone, Debug)]
 pub struct NodeIdentity {

@@ -14,7 +14,7 @@ use annulus_model::membership::ProtocolLevel;
 use annulus_model::ring::Topology;
 
 use crate::session::{DenialReason, PauseMode, SubscriptionKind};
-use crate::status::{ClusterStatus, HintsStatus, REDIS_VERSION, StatsPeriod, StatusReport};
+use crate::status::{ClusterStatus, HintsStatus, MODULES, Module, REDIS_VERSION, StatsPeriod, StatusReport};
 
 /// One section of INFO.
 pub(crate) struct InfoSection {
@@ -35,6 +35,7 @@ pub(crate) static INFO_SECTIONS: &[InfoSection] = &[
     InfoSection { name: "stats", is_default: true, title: "Stats", write: stats },
     InfoSection { name: "replication", is_default: true, title: "Replication", write: replication },
     InfoSection { name: "cpu", is_default: true, title: "CPU", write: cpu },
+    InfoSection { name: "modules", is_default: true, title: "Modules", write: modules },
     InfoSection { name: "commandstats", is_default: false, title: "Commandstats", write: command_stats },
     InfoSection { name: "errorstats", is_default: true, title: "Errorstats", write: error_stats },
     InfoSection { name: "latencystats", is_default: false, title: "Latencystats", write: latency_stats },
@@ -70,6 +71,12 @@ impl Lines {
     fn bytes(&mut self, name: &str, bytes: u64) {
         self.line(name, bytes);
         self.line(&format!("{name}_human"), human_bytes(bytes));
+    }
+}
+
+fn modules(_: &StatusReport<'_>, lines: &mut Lines) {
+    for Module { name, version } in MODULES {
+        lines.line("module", format_args!("name={name},ver={version},api=1,filters=0,usedby=[],using=[],options=[]"));
     }
 }
 

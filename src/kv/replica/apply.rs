@@ -18,7 +18,7 @@ use crate::replica::cells::{Cells, SingleKeyCells};
 use crate::replica::changes::WriteTraces;
 use crate::replica::key::{encode_key, is_key_of};
 use crate::replica::large::delta::ElementChange;
-use crate::replica::large::long::WorkLimit;
+use crate::replica::large::long::{WorkLimit, WorkMeter};
 use crate::replica::large::{CellAccess, LargeError};
 use crate::replica::leader::{LeaderContext, Repropose};
 use crate::replica::operation::{Action, Change, Inputs, Operand, Operation, Outcome, Params, Reach};
@@ -156,6 +156,7 @@ pub(super) struct UpdateCall<'a> {
     pub(super) change: Change,
     pub(super) params: Params,
     pub(super) operand: &'a [u8],
+    pub(super) meter: &'a WorkMeter,
     /// Receives the new value.
     pub(super) value: &'a mut Vec<u8>,
     /// Receives reply data.
@@ -302,12 +303,15 @@ impl Replica {
             Action::Change(_, Params { has_uploads: true, .. }) => Err(Failure::Retry(Retry::Large)),
             Action::Change(change, params) => {
                 let operand = &*detached_operand(params.operand, input, arena);
-                op.run_update(UpdateCall { change, params, operand, value: scratch, arena }, key_bytes)
+                let call = |meter: &WorkMeter| {
+                    op.run_update(UpdateCall { change, params, operand, meter, value: scratch, arena }, key_bytes)
+                };
+                work_limit.metered(call)
             }
             Action::Examine(examine, params) => {
                 let operand = &*detached_operand(params.operand, input, arena);
                 let inputs = Inputs::at(now, params.numbers, operand);
-                op.examine(examine, params.kind, params.reach, &inputs, arena)
+                work_limit.metered(|meter| op.examine(examine, params.kind, params.reach, &inputs.with(meter), arena))
             }
         };
         if C::IS_STAGED {

@@ -280,8 +280,7 @@ impl<'a, C: Cells> CellOp<'a, C> {
     ) -> OpResult {
         let now = self.expiry_time();
         let at_ms = now.own_ms();
-        let slew = now.slew;
-        let UpdateCall { change, params, operand, .. } = *call;
+        let UpdateCall { change, params, operand, meter, .. } = *call;
         let value = &mut *call.value;
         let arena = &mut *call.arena;
         let mut copied_bytes = 0;
@@ -294,7 +293,7 @@ impl<'a, C: Cells> CellOp<'a, C> {
             let mut current = start.as_ref().map(BaseValue::current);
             value.clear();
             let arena_len = arena.len();
-            let inputs = Inputs::at(now, params.numbers, operand);
+            let inputs = Inputs::at(now, params.numbers, operand).with(meter);
             let expiry = current.and_then(|current| current.expiry);
             let mut next = Draft::new(params.kind.unwrap_or_default(), expiry, value, arena);
             if let (Some(current), Some(string)) = (&mut current, &mut detached) {
@@ -304,7 +303,8 @@ impl<'a, C: Cells> CellOp<'a, C> {
             let effect = change(current, &inputs, &mut next);
             (has_side_effect, wakes) = (next.has_side_effect, next.wakes);
             let Draft { kind, answer, has_gap, .. } = next;
-            let expiry = next.expiry.map(|expiry| slew.to_node_ms(expiry));
+            let expiry = next.expiry.map(|expiry| now.slew.to_node_ms(expiry));
+            inputs.check_steps().inspect_err(|_| arena.truncate(arena_len))?;
             let is_rebuilt = start.as_ref().is_some_and(BaseValue::is_rebuilt);
             let is_trimmed = is_rebuilt && params.reach == Reach::ExpiredFields;
             let effect = if is_trimmed && effect == Effect::Keep { Effect::Touch } else { effect };

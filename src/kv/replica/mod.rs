@@ -102,6 +102,7 @@ pub(crate) use large::delta::{
 };
 pub(crate) use large::edit_log::EditStep;
 pub use large::edit_log::MAX_EDIT_LOG_BYTES;
+pub use large::long::WorkMeter;
 pub(crate) use large::merge::missing_versions;
 pub use large::offline::{affected_collections, amend_collections, inconsistent_collections};
 pub(crate) use large::omitted::{OmittedString, put_omitting};

@@ -18,7 +18,8 @@ use annulus_model::collection::{Element, string};
 
 use crate::planted::Bug;
 use crate::replica::Recipe;
-use crate::replica::{Moment, SortedSetReader, StringReader, Wakes};
+use crate::replica::large::long::WorkMeter;
+use crate::replica::{Failure, Moment, Retry, SortedSetReader, StringReader, Wakes};
 use crate::wire::ErrorKind;
 
 /// The location of an operation's bytes.
@@ -317,6 +318,8 @@ pub struct Inputs<'a> {
     pub sorted_set: Option<&'a dyn SortedSetReader>,
     /// Access to the chunks of a string, or to the external values of a hash.
     pub string_chunks: Option<&'a dyn StringReader>,
+    /// Limits the work that the function reports with [`Inputs::spend_steps`].
+    pub meter: Option<&'a WorkMeter>,
 }
 
 /// A string, whether it is stored whole or in chunks. A missing key is an empty string.
@@ -366,7 +369,31 @@ impl<'a> Inputs<'a> {
             rows: None,
             sorted_set: None,
             string_chunks: None,
+            meter: None,
         }
+    }
+
+    #[inline]
+    pub(super) fn with(self, meter: &'a WorkMeter) -> Self {
+        Inputs { meter: Some(meter), ..self }
+    }
+
+    /// The steps that the function may take before its operation is long. A step takes about as long as scanning a byte.
+    #[must_use]
+    pub fn steps_left(&self) -> usize {
+        self.meter.map_or(usize::MAX, WorkMeter::left)
+    }
+
+    /// Counts work that the size of the chunks read does not bound. Returns `false` if the operation is now long. The function
+    /// should then stop, and its result is discarded.
+    pub fn spend_steps(&self, steps: usize) -> bool {
+        self.meter.is_none_or(|meter| meter.spend(steps))
+    }
+
+    /// Fails if the function has taken too many steps.
+    #[inline]
+    pub(super) fn check_steps(&self) -> Result<(), Failure> {
+        if self.steps_left() > 0 { Ok(()) } else { Err(Failure::Retry(Retry::Long)) }
     }
 
     /// Returns the string `current`, for [`Reach::Bytes`] and [`Reach::ByteScan`].

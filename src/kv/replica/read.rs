@@ -104,7 +104,9 @@ fn length_only(kind: ValueKind, len: usize, reach: Reach) -> Result<EdgeWindow<'
     match kind {
         ValueKind::String if reach == Reach::Bytes || reach.scans_string() => Err(Failure::Retry(Retry::Large)),
         ValueKind::String => Ok(EdgeWindow { value: &[], before: len, after: 0 }),
-        _ if matches!(reach, Reach::Nothing | Reach::ByteScan) => Ok(EdgeWindow { value: &[0], before: len, after: 0 }),
+        _ if matches!(reach, Reach::Nothing | Reach::Bytes | Reach::ByteScan) => {
+            Ok(EdgeWindow { value: &[0], before: len, after: 0 })
+        }
         _ => Err(Failure::Retry(Retry::Large)),
     }
 }
@@ -239,15 +241,18 @@ pub(super) fn run_examine(
     let start = base_value(record, now, kind, reach, inputs.numbers)?;
     let existed = if start.is_some() { Existed::Yes } else { Existed::No };
     let current = start.as_ref().map(BaseValue::current);
-    Ok(Outcome::Examined(examine(current, &Inputs { now_ms: now.wall_ms, slew: now.slew, ..*inputs }, arena), existed))
+    let arena_len = arena.len();
+    let answer = examine(current, &Inputs { now_ms: now.wall_ms, slew: now.slew, ..*inputs }, arena);
+    inputs.check_steps().inspect_err(|_| arena.truncate(arena_len))?;
+    Ok(Outcome::Examined(answer, existed))
 }
 
-/// Returns the record without expired or flushed values. Fails if all that remains is a visible collection, which has commands of
-/// its own.
+/// Returns the record without expired or flushed values. Fails if all that remains is a visible collection or document, which has
+/// commands of its own.
 pub(super) fn live_versions<'a>(record: &RecordView<'a>, at_ms: u64) -> Result<RecordDraft<'a>, Failure> {
     let plan = reap(record, at_ms).unwrap_or_else(|| RecordDraft::from_record(record));
-    let is_collection = record.winner(at_ms).is_some_and(|winner| winner.kind.visible() != ValueKind::String);
-    if is_collection && plan.value_count() == 1 { Err(Failure::WrongKind) } else { Ok(plan) }
+    let is_other_kind = record.winner(at_ms).is_some_and(|winner| winner.kind.visible() != ValueKind::String);
+    if is_other_kind && plan.value_count() == 1 { Err(Failure::WrongKind) } else { Ok(plan) }
 }
 
 /// Copies the [`live_versions`] to the arena.
@@ -279,7 +284,7 @@ pub(super) fn read_outcome(
     flushed: Time,
     work: Workspace<'_>,
 ) -> Option<Result<Outcome, Failure>> {
-    let Workspace { input, arena, now, .. } = work;
+    let Workspace { input, arena, scratch, now, .. } = work;
     Some(Ok(match operation.action {
         Action::Read => return Some(found_string(record, now, arena)),
         Action::ReadAny => return Some(found_value(record, now, arena)),
@@ -289,7 +294,9 @@ pub(super) fn read_outcome(
         Action::Examine(examine, params) => {
             let operand = &*detached_operand(params.operand, input, arena);
             let inputs = Inputs::at(now, params.numbers, operand);
-            return Some(run_examine(record, now, examine, params.kind, params.reach, &inputs, arena));
+            return Some(scratch.work_limit.metered(|meter| {
+                run_examine(record, now, examine, params.kind, params.reach, &inputs.with(meter), arena)
+            }));
         }
         Action::Write { .. } | Action::Store { .. } | Action::Delete | Action::Change(..) => return None,
         Action::ReplaceCovered { .. } | Action::RemoveCovered { .. } | Action::Build(..) => return None,

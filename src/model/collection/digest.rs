@@ -57,7 +57,7 @@ impl ElementDigest {
             ValueKind::List => Collection::List(LargeList::read(header, ANY_INLINE_LIMIT)?),
             ValueKind::Stream => Collection::Stream(LargeStream::read(header, ANY_INLINE_LIMIT)?),
             ValueKind::ChunkedString => Collection::String(ChunkedString::read(header)?),
-            ValueKind::String => return Err(Unreadable),
+            ValueKind::String | ValueKind::Json => return Err(Unreadable),
         };
         let (buckets, external) = Default::default();
         Ok(ElementDigest { collection, expired_until_ms, buckets, external, index: 0, chunk: 0, sum: 0, bucket_sum: 0 })

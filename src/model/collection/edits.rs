@@ -214,7 +214,11 @@ impl<'a> CollectionEdit<'a> {
                 ValueKind::Set => names.extend(elements::<SetCodec>(value)?.iter().map(|element| element.name)),
                 ValueKind::Hash => names.extend(elements::<HashCodec>(value)?.iter().map(|element| element.name)),
                 ValueKind::SortedSet => names.extend(scored(value)?.iter().map(|(_, name)| *name)),
-                ValueKind::String | ValueKind::ChunkedString | ValueKind::List | ValueKind::Stream => {
+                ValueKind::String
+                | ValueKind::ChunkedString
+                | ValueKind::Json
+                | ValueKind::List
+                | ValueKind::Stream => {
                     return Err(Unreadable);
                 }
             }
@@ -308,7 +312,9 @@ pub fn diff_named(kind: ValueKind, (before, after): (&[u8], &[u8]), out: &mut Ve
             sorted::encode(&removed_elements, &mut removed);
             sorted::encode(&added_elements, &mut added);
         }
-        ValueKind::String | ValueKind::ChunkedString | ValueKind::List | ValueKind::Stream => return Err(Unreadable),
+        ValueKind::String | ValueKind::ChunkedString | ValueKind::Json | ValueKind::List | ValueKind::Stream => {
+            return Err(Unreadable);
+        }
     }
     CollectionEdit::Named { removed: &removed, added: &added }.encode(out);
     Ok(())

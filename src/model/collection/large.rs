@@ -20,6 +20,7 @@ const LEAF_BYTES: usize = 700;
 #[must_use]
 pub fn large_count(kind: ValueKind, value: &[u8]) -> Option<usize> {
     match kind {
+        ValueKind::Json => None,
         ValueKind::List => large_list_len(value),
         ValueKind::ChunkedString => Some(ChunkedString::read(value).map_or(0, |string| string.bytes())),
         ValueKind::Stream => large_stream_size(value).ok().map(|(count, _)| count),
@@ -38,7 +39,7 @@ pub fn has_chunks(kind: ValueKind, value: &[u8]) -> bool {
         ValueKind::Set | ValueKind::Hash | ValueKind::SortedSet | ValueKind::Stream | ValueKind::ChunkedString => {
             value.first() == Some(&LARGE_TAG)
         }
-        ValueKind::String => false,
+        ValueKind::String | ValueKind::Json => false,
     }
 }
 
@@ -107,6 +108,7 @@ pub fn is_smaller(kind: ValueKind, new: &[u8], old: &[u8]) -> bool {
 /// Returns the approximate size of the elements in chunks, and the number of chunks.
 fn chunk_sizes(kind: ValueKind, value: &[u8]) -> (usize, u64) {
     let chunks = match kind {
+        ValueKind::Json => Ok((0, 0)),
         ValueKind::List => ListHead::read(value).map(|head| head.chunk_sizes()),
         ValueKind::ChunkedString => ChunkedString::read(value).map(|string| string.stored()),
         ValueKind::Hash => LargeMap::<HashCodec>::read(value, 0).map(|hash| hash.size()),
@@ -136,6 +138,7 @@ pub fn longest_element(kind: ValueKind, value: &[u8]) -> Result<usize, Unreadabl
         }
         ValueKind::Stream => stream::longest_row(value),
         ValueKind::String | ValueKind::ChunkedString | ValueKind::List => Ok(0),
+        ValueKind::Json => Ok(value.len()),
     }
 }
 

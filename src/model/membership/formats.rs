@@ -64,6 +64,9 @@ impl ProtocolLevel {
     /// A new replica copies the SSTables of its partitions, and its ledger says when it has finished that.
     pub const IMAGES: ProtocolLevel = ProtocolLevel(4);
 
+    /// Records may contain JSON documents, and every member runs the commands for those and for Bloom filters.
+    pub const JSON_AND_BLOOM: ProtocolLevel = ProtocolLevel(4);
+
     /// The level as gossip and the ledger store it.
     #[must_use]
     pub fn formats(self) -> u64 {

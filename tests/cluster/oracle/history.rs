@@ -14,7 +14,8 @@ const REFUSALS: [&str; 5] = ["UNAVAILABLE ", "LOADING ", "BUSY ", "EXECABORT ", 
 const LIMITS: [&str; 3] = ["max-pair-bytes", "max-string-bytes", "keys-reply-max"];
 const INTERRUPTIONS: [&str; 3] = ["TIMEOUT ", "MISCONF ", "ERR the server is shutting down"];
 const READS: &str = "GET MGET STRLEN EXISTS TYPE PTTL KEYS LRANGE LLEN LINDEX HGET HGETALL HLEN SMEMBERS SISMEMBER SCARD \
-                     SINTER ZRANGE ZSCORE ZCARD XRANGE XREAD XLEN XPENDING HPTTL TIME RANDOM SPIN";
+                     SINTER ZRANGE ZSCORE ZCARD XRANGE XREAD XLEN XPENDING HPTTL TIME RANDOM SPIN JSON.GET JSON.MGET \
+                     BF.EXISTS BF.CARD";
 
 /// A Redis command, or one of these:
 ///
@@ -48,6 +49,8 @@ impl Command {
             "XREAD" | "XREADGROUP" => arguments.rev().skip(1).take(1).collect(),
             "MGET" | "DEL" | "EXISTS" | "SINTER" | "SUNIONSTORE" => arguments.collect(),
             "MSET" | "MSETNX" => arguments.step_by(2).collect(),
+            "JSON.MSET" => arguments.step_by(3).collect(),
+            "JSON.MGET" => arguments.take(self.words.len() - 2).collect(),
             "RENAME" | "COPY" | "LMOVE" | "BLMOVE" | "SMOVE" => arguments.take(2).collect(),
             _ => arguments.take(1).collect(),
         }

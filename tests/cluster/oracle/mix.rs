@@ -186,6 +186,8 @@ pub(crate) enum Feature {
     Backups,
     /// The setting `redis-replies`.
     RedisReplies,
+    Json,
+    BloomFilters,
 }
 
 /// The features by the percentage of seeds that have them.
@@ -236,7 +238,8 @@ fn frequencies() -> [(u64, &'static [Feature]); 21] {
 }
 
 /// Like [`frequencies`]. These have a generator of their own, so that a further one changes no other draw of a seed.
-const LATER_FREQUENCIES: [(u64, Feature); 2] = [(20, Feature::RedisReplies), (50, Feature::EarlyCommits)];
+const LATER_FREQUENCIES: [(u64, Feature); 4] =
+    [(20, Feature::RedisReplies), (50, Feature::EarlyCommits), (30, Feature::Json), (50, Feature::BloomFilters)];
 
 /// The features that an environment variable names.
 fn named_in(variable: &str) -> Vec<Feature> {
@@ -315,6 +318,13 @@ impl Mix {
         }
         if !features.contains(&Feature::SizeLimits) {
             features.remove(&Feature::Uploads);
+        }
+        if features.contains(&Feature::HeldLevel) {
+            features.retain(|feature| !matches!(feature, Feature::Json | Feature::BloomFilters));
+        }
+        // The model does not know the bytes of a filter, which string commands would see, nor its size.
+        if features.contains(&Feature::MixedTypes) || features.contains(&Feature::SizeLimits) {
+            features.remove(&Feature::BloomFilters);
         }
         // A pair may have events that the mix lacks, or rare ones would hardly ever meet.
         let is_allowed = |kind: &Feature| match kind {

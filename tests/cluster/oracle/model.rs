@@ -418,6 +418,14 @@ impl Execution<'_> {
                 self.remove(to);
                 self.update(to, &Vec::from_iter(["SADD"].into_iter().chain(union.iter().map(String::as_str))))?
             }
+            ["JSON.MGET", ref keys @ .., "."] => {
+                Expected::Array(keys.iter().map(|key| self.update(key, &["JSON.GET"]).unwrap_or(NIL)).collect())
+            }
+            ["JSON.MSET", one, ".", first, other, ".", second] => {
+                self.update(other, &["JSON.GET"])?;
+                self.update(one, &["JSON.SET", ".", first])?;
+                self.update(other, &["JSON.SET", ".", second])?
+            }
             ["XGROUP", "CREATE", key, ref rest @ ..] => self.update(key, &[&words[..1], rest].concat())?,
             ["XREAD", "STREAMS", key, "0"] => stream_reply(key, self.update(key, &["XREAD"])?),
             ["XREADGROUP", "GROUP", "g", consumer, "COUNT", count, "STREAMS", key, id] => {

@@ -83,6 +83,9 @@ pub(crate) enum Value {
     Set(BTreeSet<String>),
     SortedSet(BTreeMap<String, i64>),
     Stream(Stream),
+    /// A document that is one number, or an absent one.
+    Json(Option<i64>),
+    BloomFilter(BTreeSet<String>),
 }
 
 impl Value {
@@ -90,6 +93,8 @@ impl Value {
     pub(crate) fn empty_for(command: &str) -> Value {
         match command.as_bytes() {
             b"INCR" | b"APPEND" | b"STRLEN" | b"SETRANGE" => Value::String(String::new()),
+            [b'J', ..] => Value::Json(None),
+            [b'B', b'F', ..] => Value::BloomFilter(BTreeSet::new()),
             [b'L' | b'R', ..] => Value::List(VecDeque::new()),
             [b'H', ..] => Value::Hash(BTreeMap::new()),
             [b'S', ..] => Value::Set(BTreeSet::new()),
@@ -101,7 +106,8 @@ impl Value {
 
     pub(crate) fn type_name(&self) -> &'static str {
         match self {
-            Value::String(_) => "string",
+            Value::String(_) | Value::BloomFilter(_) => "string",
+            Value::Json(_) => "ReJSON-RL",
             Value::List(_) => "list",
             Value::Hash(_) => "hash",
             Value::Set(_) => "set",
@@ -119,6 +125,8 @@ impl Value {
             Value::Set(set) => on_set(set, words),
             Value::SortedSet(scores) => on_sorted_set(scores, words),
             Value::Stream(stream) => stream.apply(words)?,
+            Value::Json(number) => on_json(number, words)?,
+            Value::BloomFilter(items) => on_filter(items, words),
         })
     }
 }
@@ -142,6 +150,35 @@ fn on_string(text: &mut String, words: &[&str]) -> CommandResult {
         _ => panic!("the model has no {words:?}"),
     }
     Ok(integer(text.len()))
+}
+
+fn on_json(number: &mut Option<i64>, words: &[&str]) -> CommandResult {
+    Ok(match *words {
+        ["JSON.GET"] => number.map_or(NIL, bulk),
+        ["JSON.DEL"] => integer(number.take().is_some()),
+        ["JSON.SET", ".", _, condition] if number.is_some() == (condition == "NX") => NIL,
+        ["JSON.SET", ".", new, ..] => {
+            *number = Some(new.parse().unwrap());
+            status("OK")
+        }
+        ["JSON.NUMINCRBY", ".", "1"] => {
+            let number = number.as_mut().ok_or("ERR could not perform this operation")?;
+            *number += 1;
+            bulk(number)
+        }
+        _ => panic!("the model has no {words:?}"),
+    })
+}
+
+fn on_filter(items: &mut BTreeSet<String>, words: &[&str]) -> Expected {
+    match *words {
+        ["BF.CARD"] => integer(items.len()),
+        ["BF.EXISTS", item] => integer(items.contains(item)),
+        ["BF.INSERT", _, _, _, _, "ITEMS", ref new @ ..] => {
+            Expected::Array(new.iter().map(|item| integer(items.insert((*item).to_owned()))).collect())
+        }
+        _ => panic!("the model has no {words:?}"),
+    }
 }
 
 fn on_list(list: &mut VecDeque<String>, words: &[&str]) -> Expected {

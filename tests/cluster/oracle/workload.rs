@@ -20,7 +20,7 @@ struct Family {
     optional: &'static [(Feature, &'static str)],
 }
 
-static FAMILIES: [Family; 7] = [
+static FAMILIES: [Family; 9] = [
     Family {
         feature: None,
         letter: 's',
@@ -87,6 +87,23 @@ static FAMILIES: [Family; 7] = [
                     XREADGROUP GROUP g C COUNT 1 STREAMS K >,XREADGROUP GROUP g C COUNT 1 STREAMS K >,\
                     XREADGROUP GROUP g C COUNT 2 STREAMS K >,XREADGROUP GROUP g C COUNT 3 STREAMS K 0,\
                     XACK K g A,XACK K g A,XCLAIM K g C 0 A JUSTID",
+        optional: &[],
+    },
+    Family {
+        feature: Some(Feature::Json),
+        letter: 'j',
+        read: "JSON.GET K",
+        templates: "JSON.SET K . V,JSON.SET K . V NX,JSON.NUMINCRBY K . 1,JSON.NUMINCRBY K . 1,JSON.SET K . V XX,JSON.DEL K,\
+                    JSON.MSET K . V J . V,JSON.MGET K J .",
+        optional: &[],
+    },
+    // The filter has several chunks, and so low an error rate that the model can be a set.
+    Family {
+        feature: Some(Feature::BloomFilters),
+        letter: 'b',
+        read: "BF.CARD K",
+        templates: "BF.INSERT K CAPACITY 2000 ERROR 1e-9 ITEMS M,BF.INSERT K CAPACITY 2000 ERROR 1e-9 ITEMS M E,\
+                    BF.EXISTS K M,BF.EXISTS K M",
         optional: &[],
     },
 ];
@@ -231,7 +248,8 @@ impl Workload {
         };
         let template = self.rng.pick(&Vec::from_iter(lists.iter().flat_map(|list| list.split(','))));
         let mut command = self.fill(template, &keys);
-        let is_multi_key = ["MSET", "MGET", "DEL", "EXISTS"].contains(&command.name()) && command.keys().len() > 1;
+        let is_multi_key =
+            ["MSET", "MGET", "JSON.MGET", "DEL", "EXISTS"].contains(&command.name()) && command.keys().len() > 1;
         let is_blocking = template.ends_with(" W");
         let is_atomic = self.has_one_slot || !self.mix.has(Feature::SlotOrdering);
         let is_allowed = match form {

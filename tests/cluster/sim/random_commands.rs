@@ -27,7 +27,9 @@ const READ_ONLY: &str = "LRANGE LINDEX LLEN ZRANGE ZRANK ZCARD GET STRLEN EXISTS
                          ZSCORE ZMSCORE ZCOUNT ZLEXCOUNT ZREVRANK ZREVRANGE ZRANGEBYSCORE ZREVRANGEBYSCORE ZRANGEBYLEX \
                          ZREVRANGEBYLEX ZRANDMEMBER ZSCAN ZUNION ZINTER ZDIFF ZINTERCARD HVALS HRANDFIELD HSCAN HTTL HPTTL \
                          HEXPIRETIME HPEXPIRETIME SISMEMBER SRANDMEMBER SSCAN SUNION XREAD XINFO GEODIST GEOHASH GEOPOS \
-                         GEORADIUS_RO GEORADIUSBYMEMBER_RO GEOSEARCH";
+                         GEORADIUS_RO GEORADIUSBYMEMBER_RO GEOSEARCH JSON.GET JSON.MGET JSON.RESP JSON.TYPE JSON.OBJKEYS \
+                         JSON.OBJLEN JSON.STRLEN JSON.ARRLEN JSON.ARRINDEX JSON.DEBUG BF.EXISTS BF.MEXISTS BF.CARD BF.INFO \
+                         BF.DEBUG BF.SCANDUMP";
 
 /// Weighted templates of commands. `k` is a key, `v` a value, `l` a long one, `n` a number, `s` seconds and `m` milliseconds
 /// that outlast the run, `b` milliseconds that expire during it, `f` a time far in the future, `o` an offset in a
@@ -47,8 +49,10 @@ const FAMILIES: [Templates; FAMILY_COUNT] = [
     STREAM_COMMANDS,
     GEO_COMMANDS,
     HYPERLOGLOG_COMMANDS,
+    JSON_COMMANDS,
+    BLOOM_COMMANDS,
 ];
-pub(crate) const FAMILY_COUNT: usize = 9;
+pub(crate) const FAMILY_COUNT: usize = 11;
 
 /// Commands on keys of any type.
 const ANY_COMMANDS: Templates = &[
@@ -348,6 +352,59 @@ const GEO_COMMANDS: Templates = &[
 
 const HYPERLOGLOG_COMMANDS: Templates =
     &[(12, "PFADD k v n o s"), (4, "PFCOUNT k"), (4, "PFCOUNT k k"), (4, "PFMERGE k k k")];
+
+const JSON_COMMANDS: Templates = &[
+    (12, r#"JSON.SET k $ {"a":[1,2.5,"x"],"b":{"a":[],"c":true},"d":"text","e":3}"#),
+    (2, "JSON.SET k $ [] NX"),
+    (3, "JSON.SET k $.b.new n"),
+    (1, "JSON.SET k .e n XX"),
+    (2, r#"JSON.MERGE k $ {"b":{"c":null,"f":1},"g":[]}"#),
+    (2, "JSON.MSET k $.e n k $ {} k $.d n"),
+    (2, "JSON.DEL k $..a"),
+    (1, "JSON.FORGET k"),
+    (1, "JSON.CLEAR k $.*"),
+    (6, "JSON.GET k"),
+    (2, "JSON.GET k INDENT _ $..a .d"),
+    (3, "JSON.MGET k k k $.e"),
+    (1, "JSON.RESP k"),
+    (1, "JSON.TYPE k $..*"),
+    (1, "JSON.OBJKEYS k"),
+    (1, "JSON.OBJLEN k $.b"),
+    (1, "JSON.STRLEN k .d"),
+    (1, r#"JSON.STRAPPEND k $.d "more""#),
+    (1, "JSON.TOGGLE k $..c"),
+    (3, "JSON.NUMINCRBY k $..e n"),
+    (1, "JSON.NUMMULTBY k .e 0.5"),
+    (1, "JSON.NUMPOWBY k $.a[0] 2"),
+    (1, "JSON.ARRLEN k $..a"),
+    (1, "JSON.ARRINDEX k $.a n"),
+    (3, "JSON.ARRAPPEND k $..a n n"),
+    (1, "JSON.ARRINSERT k $.a o n"),
+    (1, "JSON.ARRPOP k .a n"),
+    (1, "JSON.ARRTRIM k $..a 1 o"),
+    (1, "JSON.DEBUG MEMORY k"),
+    (2, "EVAL return(redis.call('json.numincrby',KEYS[1],'$.e',1)) 1 k"),
+];
+
+/// A filter for 1,000 items is in chunks, and one for 2 soon has several layers.
+const BLOOM_COMMANDS: Templates = &[
+    (3, "BF.RESERVE k 0.001 1000"),
+    (2, "BF.RESERVE k 0.01 2 EXPANSION 3"),
+    (1, "BF.RESERVE k 0.01 3 NONSCALING"),
+    (6, "BF.ADD k n"),
+    (4, "BF.MADD k v n s"),
+    (3, "BF.INSERT k CAPACITY 5000 ITEMS n s"),
+    (1, "BF.INSERT k NOCREATE ITEMS v"),
+    (3, "BF.EXISTS k v"),
+    (3, "BF.MEXISTS k v n n"),
+    (2, "BF.CARD k"),
+    (2, "BF.INFO k"),
+    (1, "BF.DEBUG k"),
+    (2, "BF.SCANDUMP k o"),
+    (1, "BF.LOADCHUNK k 30 v"),
+    (1, "GET k"),
+    (2, "EVAL return(redis.call('bf.add',KEYS[1],ARGV[1])) 1 k n"),
+];
 
 /// Commands about the connection or about all keys, which are never put in a transaction.
 const NON_TXN_COMMANDS: Templates = &[

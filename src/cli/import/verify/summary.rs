@@ -8,8 +8,10 @@
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash};
 use std::io;
 
+use annulus_base::codec::continue_crc64_redis;
 use annulus_env::Clock as _;
 use annulus_env::os::OsClock;
+use annulus_frontend::command::FILTER_MARKER;
 use annulus_frontend::command::rdb::real;
 use annulus_resp::parse_double;
 use redis_protocol::resp2::types::OwnedFrame;
@@ -31,6 +33,10 @@ const FIRST_STRING_BYTES: usize = 64 << 10;
 const LATER_STRING_BYTES: usize = 1 << 20;
 /// The allowed difference between expiries, if one was worked out from a remaining time.
 const RELATIVE_TOLERANCE_MS: i64 = 2000;
+/// What TYPE says of a Bloom filter in Redis. In Annulus it is a string.
+const FILTER_TYPE: &[u8] = b"MBbloom--";
+/// How the errors begin that show that a key has been replaced or deleted.
+const REPLACED: [&str; 5] = ["WRONGTYPE ", "NOGROUP ", "ERR no such key", "ERR not found", "Existing key has wrong"];
 const HYPERLOGLOG_HEADER_BYTES: usize = 16;
 const HYPERLOGLOG_REGISTERS: usize = 16_384;
 
@@ -141,6 +147,8 @@ impl Side {
                 b"set" => Step::Set(b"0".to_vec()),
                 b"hash" => Step::Hash(b"0".to_vec()),
                 b"stream" => Step::StreamInfo,
+                b"ReJSON-RL" => Step::Json,
+                FILTER_TYPE => Step::Filter(0),
                 _ => Step::Done,
             };
             let expiry =
@@ -169,6 +177,9 @@ enum Step {
     Hash(Vec<u8>),
     /// The fields of the last page, and the cursor after it.
     FieldTtls(Vec<Vec<u8>>, Cursor),
+    Json,
+    /// The iterator of BF.SCANDUMP.
+    Filter(i64),
     StreamInfo,
     /// The start of the range.
     Entries(Vec<u8>),
@@ -207,6 +218,8 @@ impl Reading<'_> {
             Step::Set(cursor) => encode_request(&[b"SSCAN", key, cursor, b"COUNT", count]),
             Step::Hash(cursor) => encode_request(&[b"HSCAN", key, cursor, b"COUNT", count]),
             Step::FieldTtls(fields, _) => field_expiries_request(key, fields),
+            Step::Json => encode_request(&[b"JSON.GET", key]),
+            Step::Filter(iterator) => encode_request(&[b"BF.SCANDUMP", key, iterator.to_string().as_bytes()]),
             Step::StreamInfo => encode_request(&[b"XINFO", b"STREAM", key]),
             Step::Entries(start) => encode_request(&[b"XRANGE", key, start, b"+", b"COUNT", count]),
             Step::Groups => encode_request(&[b"XINFO", b"GROUPS", key]),
@@ -217,14 +230,22 @@ impl Reading<'_> {
 
     fn absorb(&mut self, reply: OwnedFrame, side: &Side) -> io::Result<()> {
         let (size, step) = (self.page_size(), std::mem::replace(&mut self.step, Step::Done));
-        if error(&reply)
-            .is_some_and(|why| ["WRONGTYPE ", "NOGROUP ", "ERR no such key"].iter().any(|start| why.starts_with(start)))
+        if reply == OwnedFrame::Null
+            || error(&reply).is_some_and(|why| REPLACED.iter().any(|start| why.starts_with(start)))
         {
             self.summary.is_torn = true;
             return Ok(());
         }
         let (start, value) = (self.position, &mut self.summary.value);
         self.step = match step {
+            Step::String
+                if start == 0 && matches!(&reply, OwnedFrame::BulkString(it) if it.starts_with(FILTER_MARKER)) =>
+            {
+                self.summary.kind = Some(FILTER_TYPE.to_vec());
+                Step::Filter(0)
+            }
+            Step::Json => add_document(value, &into_bytes(reply)?),
+            Step::Filter(_) => add_filter_part(value, reply)?,
             Step::String => {
                 let bytes = into_bytes(reply)?;
                 let registers = hyperloglog_registers(&bytes).filter(|_| start == 0 && bytes.len() < size);
@@ -322,6 +343,24 @@ impl Reading<'_> {
 
 fn add(sum: &mut u64, item: impl Hash) {
     *sum = sum.wrapping_add(BuildHasherDefault::<DefaultHasher>::default().hash_one(item));
+}
+
+/// The order of members does not count, because it may depend on the version of a server.
+fn add_document(sum: &mut u64, text: &[u8]) -> Step {
+    let sorted = serde_json::from_slice::<serde_json::Value>(text).map(|document| document.to_string());
+    add(sum, sorted.as_ref().map_or(text, String::as_bytes));
+    Step::Done
+}
+
+/// Servers cut a filter into parts of different sizes, which a running checksum does not show.
+fn add_filter_part(checksum: &mut u64, reply: OwnedFrame) -> io::Result<Step> {
+    let [iterator, part] = <[OwnedFrame; 2]>::try_from(into_items(reply)?).map_err(|_| unexpected_reply())?;
+    let iterator = into_integer(iterator)?;
+    if iterator == 0 {
+        return Ok(Step::Done);
+    }
+    *checksum = continue_crc64_redis(*checksum, &into_bytes(part)?);
+    Ok(Step::Filter(iterator))
 }
 
 /// Returns a string from a flat list of names and values.

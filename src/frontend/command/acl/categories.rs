@@ -11,7 +11,7 @@ use crate::command::lookup::all_commands;
 use crate::command::table::{Command, CommandFlags, CommandGroup};
 
 /// The categories, in Redis's order.
-pub(super) const CATEGORIES: [&str; 21] = [
+pub(super) const CATEGORIES: [&str; 23] = [
     "keyspace",
     "read",
     "write",
@@ -33,6 +33,8 @@ pub(super) const CATEGORIES: [&str; 21] = [
     "connection",
     "transaction",
     "scripting",
+    "json",
+    "bloom",
 ];
 
 const ADMIN: &str = "admin dangerous";

@@ -15,7 +15,7 @@ const COMMANDS: &str = "\
     pfdebug pfselftest post replicaof restore-asking script|show slaveof stralgo trimslots \
     vadd vcard vdim vemb vgetattr vinfo vismember vlinks vrandmember vrange vrem vsetattr vsim xcfgset \
     xidmprecord xnack";
-const CATEGORIES: &str = "@array @bloom @cms @cuckoo @json @search @tdigest @timeseries @topk @vectorset";
+const CATEGORIES: &str = "@array @cms @cuckoo @search @tdigest @timeseries @topk @vectorset";
 
 /// Whether the lower-case target of a rule, which is not in the command table, is a command of another server.
 pub(super) fn is_foreign_command(target: &[u8]) -> bool {

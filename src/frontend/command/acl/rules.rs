@@ -457,9 +457,9 @@ mod tests {
 
     #[test]
     fn rules_of_other_servers_are_accepted_unless_they_cannot_be_enforced() {
-        let rules = ["alldbs", "+@all", "-DEBUG", "+debug|sleep", "-cluster|setslot", "-json.set", "-@array"];
-        assert_eq!(description(&rules), "off resetchannels +@all -debug +debug|sleep -cluster|setslot -json.set");
-        let replica = user(&["+replicaof", "+failover", "+@json"]).expect("valid rules");
+        let rules = ["alldbs", "+@all", "-DEBUG", "+debug|sleep", "-cluster|setslot", "-ft.search", "-@array"];
+        assert_eq!(description(&rules), "off resetchannels +@all -debug +debug|sleep -cluster|setslot -ft.search");
+        let replica = user(&["+replicaof", "+failover", "+@search"]).expect("valid rules");
         assert!(!(0..ENTRIES.len()).any(|index| replica.root.allows_command(index, None)));
         for typo in ["-flushal", "-flushall.", "-config|sett", "-@dangerus", "-get|a.b"] {
             assert_eq!(user(&[typo]).err(), Some(RulesError::Rule(typo.into(), RuleError::Unknown)));

@@ -20,6 +20,7 @@ use crate::command::acl::{DenialContext, DenialSource};
 use crate::command::arguments::{integer, is_word};
 use crate::command::context::{FinishContext, FinishResult, PlanContext, Services, finish_ok, plan_nothing};
 use crate::command::error::{CommandError, Result};
+use crate::command::modules::reply_modules;
 use crate::command::role::CommandRole;
 use crate::command::table::{Command, CommandFlags, CommandGroup};
 use crate::session::{DEFAULT_USER, Denial, DenialReason, FenceCondition};
@@ -269,7 +270,7 @@ fn reply_hello(finishing: &mut FinishContext<'_>, protocol: Option<u8>, detail: 
         reply.bulk(value.as_bytes());
     }
     reply.bulk(b"modules");
-    reply.array(0);
+    reply_modules(reply);
     if detail == HelloDetail::WithIds {
         reply.bulk(b"cluster-id");
         reply.bulk(finishing.services.topology.topology().cluster().to_string().as_bytes());

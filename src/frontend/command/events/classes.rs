@@ -19,6 +19,7 @@ impl EventClasses {
     pub(super) const EXPIRED: EventClasses = EventClasses::of(b"x");
     pub(super) const EVICTED: EventClasses = EventClasses::of(b"e");
     pub(super) const STREAM: EventClasses = EventClasses::of(b"t");
+    pub(super) const MODULE: EventClasses = EventClasses::of(b"d");
     pub(super) const NEW_KEY: EventClasses = EventClasses::of(b"n");
     pub(super) const KEY_MISS: EventClasses = EventClasses::of(b"m");
     pub(super) const KEYSPACE: EventClasses = EventClasses::of(b"K");

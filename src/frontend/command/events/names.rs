@@ -62,6 +62,7 @@ impl TracedWrite<'_> {
                 [Some(own(self.name())), has_side_effect.then_some(ttl)]
             }
             "xack" | "pfcount" => [None, None],
+            "json.del" | "json.forget" => [Some(own("json.del")), None],
             "vdel" => [existed.then_some(DEL), None],
             _ if !exists && !self.removes_elements() => [deleted, None],
             "getex" if !self.trace.has_expiry => [Some(generic("persist")), None],
@@ -89,6 +90,7 @@ impl TracedWrite<'_> {
             CommandGroup::Hash => EventClasses::HASH,
             CommandGroup::SortedSet | CommandGroup::Geo => EventClasses::SORTED_SET,
             CommandGroup::Stream => EventClasses::STREAM,
+            CommandGroup::Json | CommandGroup::Bloom => EventClasses::MODULE,
             CommandGroup::Generic if self.command.name == "sort" => EventClasses::LIST,
             CommandGroup::Generic => EventClasses::GENERIC,
             _ => EventClasses::STRING,

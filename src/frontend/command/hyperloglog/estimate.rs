@@ -11,19 +11,21 @@ pub(super) const REGISTERS: usize = 1 << REGISTER_BITS;
 /// The remaining bits of a hash, which determine the rank.
 const RANK_BITS: usize = 64 - REGISTER_BITS as usize;
 
+/// Redis's seed for the hash of an element.
+const SEED: u64 = 0xadc8_3b19;
+
 /// Returns an element's register and its rank, counted from 1.
 pub(super) fn register_and_rank(element: &[u8]) -> (usize, u8) {
-    let hash = murmur(element);
+    let hash = murmur(element, SEED);
     let rank = (hash >> REGISTER_BITS | 1 << RANK_BITS).trailing_zeros() + 1;
     (hash as usize % REGISTERS, rank as u8)
 }
 
-/// MurmurHash2 for 64 bits by Austin Appleby, with Redis's seed.
-fn murmur(bytes: &[u8]) -> u64 {
+/// MurmurHash2 for 64 bits by Austin Appleby.
+pub(in crate::command) fn murmur(bytes: &[u8], seed: u64) -> u64 {
     const FACTOR: u64 = 0xc6a4_a793_5bd1_e995;
-    const SEED: u64 = 0xadc8_3b19;
     let mix = |hash: u64| hash ^ hash >> 47;
-    let mut hash = SEED ^ (bytes.len() as u64).wrapping_mul(FACTOR);
+    let mut hash = seed ^ (bytes.len() as u64).wrapping_mul(FACTOR);
     let (words, rest) = bytes.as_chunks();
     for word in words {
         let word = u64::from_le_bytes(*word).wrapping_mul(FACTOR);

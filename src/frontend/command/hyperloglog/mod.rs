@@ -19,6 +19,8 @@ use crate::command::hyperloglog::registers::{HllRegisters, InvalidHll};
 use crate::command::sources::SourceKeys;
 use crate::command::table::{Command, CommandFlags, CommandGroup, KeyRange};
 
+pub(super) use estimate::murmur;
+
 const WRITE: CommandFlags = CommandFlags::WRITE.with(CommandFlags::DENYOOM);
 
 const COUNTS: CommandFlags = CommandFlags::READONLY.with(CommandFlags::UNBATCHED).with(CommandFlags::REPLICATES);

@@ -109,7 +109,7 @@ impl ValueStats {
         let mut stats = ValueStats { all_integers: true, ..ValueStats::default() };
         match kind {
             // The encoding does not depend on the contents.
-            ValueKind::List | ValueKind::Stream => {}
+            ValueKind::List | ValueKind::Stream | ValueKind::Json => {}
             ValueKind::String | ValueKind::ChunkedString => {
                 stats.observe(value);
             }
@@ -158,7 +158,7 @@ pub(super) fn encoding_name(answer: &[u8], limits: &EncodingLimits) -> &'static 
     match ValueKind::of(next() as u8).unwrap_or_default() {
         ValueKind::String if stats.all_integers => "int",
         ValueKind::String if stats.longest <= EMBEDDED_BYTES => "embstr",
-        ValueKind::String | ValueKind::ChunkedString => "raw",
+        ValueKind::String | ValueKind::ChunkedString | ValueKind::Json => "raw",
         ValueKind::List => "quicklist",
         ValueKind::Stream => "stream",
         // An intset is limited only by its number of entries.

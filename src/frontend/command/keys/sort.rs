@@ -239,7 +239,7 @@ fn elements<'a>(finishing: &'a FinishContext<'_>) -> Result<(ValueKind, Vec<&'a 
         ValueKind::List => List::read(value)?.elements().collect(),
         ValueKind::Set => Set::decode_or_empty(Some(value))?.elements().map(|it| it.map(|it| it.name)).collect(),
         ValueKind::SortedSet => SortedSet::read(value)?.elements().map(|it| it.map(|it| it.member)).collect(),
-        ValueKind::String | ValueKind::ChunkedString | ValueKind::Hash | ValueKind::Stream => {
+        ValueKind::String | ValueKind::ChunkedString | ValueKind::Json | ValueKind::Hash | ValueKind::Stream => {
             return Err(CommandError::WRONG_TYPE);
         }
     };

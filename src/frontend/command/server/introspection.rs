@@ -9,6 +9,7 @@ use crate::command::error::{CommandError, Result};
 use crate::command::help::reply_help;
 use crate::command::limits::{MAX_REPLY_BYTES, REPLY_TOO_LARGE};
 use crate::command::lookup::{find, resolve};
+use crate::command::modules::group_of;
 use crate::command::syntax::{self, parse};
 use crate::command::table::{Command, CommandFlags, CommandGroup, KeyRange, commands};
 
@@ -227,7 +228,10 @@ fn list_names(args: Args<'_>) -> Result<Vec<String>> {
         return Ok(entries.map(|entry| entry.name.clone()).collect());
     }
     if filter.eq_ignore_ascii_case(b"MODULE") {
-        return Ok(Vec::new());
+        return Ok(all()
+            .filter(|(_, command)| Some(command.group) == group_of(wanted))
+            .map(|(name, _)| name)
+            .collect());
     }
     Err(CommandError::SYNTAX)
 }

@@ -200,6 +200,7 @@ impl Batch {
     pub fn limit_work(&mut self, is_enabled: bool) -> bool {
         let limit = &mut self.scratch.work_limit;
         (limit.is_exceeded, limit.snapshot, limit.total_bytes) = (false, None, None);
+        limit.steps = 0;
         std::mem::replace(&mut limit.is_enabled, is_enabled)
     }
 
@@ -245,8 +246,10 @@ impl Batch {
         self.scratch.work_limit.is_exceeded
     }
 
-    /// Takes the collection that the last long operation has found, if that only reads.
+    /// Takes the collection that the last long operation has found, if that only reads. The later operations count their
+    /// steps from zero, because its command leaves the reactor.
     pub fn take_snapshot(&mut self) -> Option<Box<CollectionSnapshot>> {
+        self.scratch.work_limit.steps = 0;
         self.scratch.work_limit.snapshot.take()
     }
 

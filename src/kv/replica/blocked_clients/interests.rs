@@ -37,7 +37,12 @@ impl Awaited {
             (ValueKind::Stream, None) => Awaited::Entries,
             (ValueKind::SortedSet, None) => Awaited::SortedSet,
             (
-                ValueKind::String | ValueKind::ChunkedString | ValueKind::List | ValueKind::Set | ValueKind::Hash,
+                ValueKind::String
+                | ValueKind::ChunkedString
+                | ValueKind::Json
+                | ValueKind::List
+                | ValueKind::Set
+                | ValueKind::Hash,
                 None,
             ) => Awaited::List,
         }

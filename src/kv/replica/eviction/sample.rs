@@ -136,6 +136,7 @@ fn key_expiry(version: &Version<'_>) -> Option<u64> {
         ValueKind::Hash => collection::key_expiry(version.payload, version.expiry),
         ValueKind::String
         | ValueKind::ChunkedString
+        | ValueKind::Json
         | ValueKind::List
         | ValueKind::Set
         | ValueKind::SortedSet

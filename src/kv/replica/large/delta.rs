@@ -47,7 +47,8 @@ impl<'a> Delta<'a> {
     /// Parses a payload as a delta, or returns `None` if it is an ordinary value.
     #[inline]
     pub(in crate::replica) fn parse(kind: ValueKind, payload: &'a [u8]) -> Option<Result<Delta<'a>, Unreadable>> {
-        if kind.is_collection() { payload.strip_prefix(&DELTA_PREFIX).map(Delta::read) } else { None }
+        // An outline has one in place of a JSON document too.
+        if kind != ValueKind::String { payload.strip_prefix(&DELTA_PREFIX).map(Delta::read) } else { None }
     }
 
     fn read(bytes: &'a [u8]) -> Result<Delta<'a>, Unreadable> {
@@ -216,7 +217,7 @@ impl DeltaChain {
 /// Whether a version's payload is a delta.
 #[inline]
 pub(in crate::replica) fn is_delta(version: &Version<'_>) -> bool {
-    version.kind.is_collection() && version.payload.starts_with(&DELTA_PREFIX)
+    version.kind != ValueKind::String && version.payload.starts_with(&DELTA_PREFIX)
 }
 
 /// Whether `version` is stored in chunks.

@@ -52,7 +52,9 @@ fn is_complete(version: &Version<'_>, value: &[u8]) -> bool {
         ValueKind::Set => MapView::<SetCodec>::decode_or_empty(Some(value)).map(|set| set.len()),
         ValueKind::Hash => MapView::<HashCodec>::decode_or_empty(Some(value)).map(|hash| hash.len()),
         ValueKind::SortedSet => SortedSet::read(value).map(|set| set.len()),
-        ValueKind::List | ValueKind::Stream | ValueKind::String | ValueKind::ChunkedString => return true,
+        ValueKind::List | ValueKind::Stream | ValueKind::String | ValueKind::ChunkedString | ValueKind::Json => {
+            return true;
+        }
     };
     count.ok() == large_count(version.kind, version.payload)
 }

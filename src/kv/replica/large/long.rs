@@ -4,6 +4,10 @@
 //! on another thread. A long read leaves a snapshot of the collection, from which its reply can be streamed.
 //!
 //! A transaction is also long if its operations together copy or scan too many bytes of large values.
+//!
+//! A function whose work the chunks do not bound, such as the search of a JSON document, counts its steps with a [`WorkMeter`].
+
+use std::cell::Cell;
 
 use annulus_base::types::{Lsn, ValueKind};
 use annulus_model::causality::Version;
@@ -34,6 +38,24 @@ const MAX_SHORT_PROBE_BYTES: usize = 16 << 10;
 const MAX_TOTAL_BYTES: usize = 128 << 20;
 /// An operation on fewer bytes does not count towards that: the size of a transaction bounds their number.
 const MIN_COUNTED_BYTES: usize = 4 << 10;
+/// The functions of a batch may take this many steps together for each of [`Threshold::ShortReadBytes`].
+const STEPS_PER_BYTE: usize = 4;
+
+/// The steps that an operation's function may still take. With none left, the operation is long.
+#[derive(Debug)]
+pub struct WorkMeter(Cell<usize>);
+
+impl WorkMeter {
+    #[inline]
+    pub(in crate::replica) fn left(&self) -> usize {
+        self.0.get()
+    }
+
+    pub(in crate::replica) fn spend(&self, steps: usize) -> bool {
+        self.0.update(|left| left.saturating_sub(steps));
+        self.left() > 0
+    }
+}
 
 /// Whether the operations of a batch are limited, and what the last long one has left.
 #[derive(Default)]
@@ -47,9 +69,32 @@ pub(crate) struct WorkLimit {
     pub(crate) total_bytes: Option<usize>,
     /// A lower limit for the next read, which follows from its reservation. It is cleared if the read's own limit is no higher.
     pub(crate) reserved_limit: Option<usize>,
+    /// The steps that functions have counted since the last long command.
+    pub(crate) steps: usize,
 }
 
 impl WorkLimit {
+    /// Returns the meter for the next operation.
+    #[inline]
+    pub(super) fn meter(&self) -> WorkMeter {
+        let limit = if self.is_enabled { STEPS_PER_BYTE * Threshold::ShortReadBytes.get() } else { usize::MAX };
+        // An operation that counts no steps is never long because of those of others.
+        WorkMeter(Cell::new(limit.saturating_sub(self.steps).max(1)))
+    }
+
+    /// Runs an operation with its meter, and adds its steps to those of the batch.
+    #[inline]
+    pub(in crate::replica) fn metered<T>(&mut self, run: impl FnOnce(&WorkMeter) -> T) -> T {
+        let meter = self.meter();
+        let before = meter.left();
+        let result = run(&meter);
+        if self.is_enabled {
+            self.steps += before - meter.left();
+            self.is_exceeded |= meter.left() == 0;
+        }
+        result
+    }
+
     /// Fails if the earlier operations of the transaction have used up its limit.
     #[inline]
     pub(in crate::replica) fn check_total(&mut self) -> Result<(), Failure> {

@@ -251,7 +251,7 @@ impl LargeStore {
         match kind {
             ValueKind::List | ValueKind::Stream => self.chunk_limits.list,
             ValueKind::Set | ValueKind::Hash | ValueKind::SortedSet => self.chunk_limits.other,
-            ValueKind::String => usize::MAX,
+            ValueKind::String | ValueKind::Json => usize::MAX,
             ValueKind::ChunkedString => 0,
         }
     }
@@ -291,7 +291,9 @@ impl LargeStore {
         }
         let window = open_window(current.as_ref(), large.as_mut(), query, store)?;
         let run = |inputs: &Inputs<'_>| examine(current_value(current.as_ref(), &window), inputs, arena);
-        with_inputs(large.as_ref(), query, store, run).map_err(|miss| store.error_for(miss))
+        let answer = with_inputs(large.as_ref(), query, store, run).map_err(|miss| store.error_for(miss))?;
+        query.inputs.check_steps()?;
+        Ok(answer)
     }
 
     /// Runs an update on the part that it needs, and replaces that part with the result.
@@ -322,6 +324,7 @@ impl LargeStore {
         let mut draft = Draft::new(kind, expiry, &mut value, arena);
         let run = |inputs: &Inputs<'_>| change(current_value(current, &window), inputs, &mut draft);
         let effect = with_inputs(large.as_ref(), request, store, run).map_err(|miss| store.error_for(miss))?;
+        request.inputs.check_steps()?;
         let Draft { kind, expiry, answer, has_side_effect, wakes, .. } = draft;
         let mut result =
             UpdateResult { value, has_side_effect, wakes, ..UpdateResult::new(effect, kind, expiry, answer) };
@@ -515,11 +518,12 @@ impl LargeOps<'_> {
         scratch.base_dot = greatest;
         scratch.set_large_key(if state.large.is_some() { key } else { &[] });
         let params = operation.action.params();
-        let own_ms = expiry_time.own_ms();
         let room = MAX_TXN_BYTES + self.replica.max_pair_bytes();
         let room = scratch.work_limit.read_budget(&operation.action, state.current.as_ref(), room)?;
         let operand = &*detached_operand(params.operand, input, arena);
-        let request = ElementQuery { reach: params.reach, inputs: Inputs::at(now, params.numbers, operand), own_ms };
+        let meter = scratch.work_limit.meter();
+        let inputs = Inputs::at(now, params.numbers, operand).with(&meter);
+        let request = ElementQuery { reach: params.reach, inputs, own_ms: expiry_time.own_ms() };
         let built = match (operation.action, scratch.work_limit.may_build) {
             (Action::Change(change, _), true) => {
                 let update = LargeUpdate { key, state: &state, change, params, query: &request, now };
@@ -561,14 +565,17 @@ impl LargeOps<'_> {
                 };
                 let mut new = scratch.work_limit.check_changes(&operation.action, result?)?;
                 access.write_ahead(key, &mut new.value, &mut new.chunks);
-                scratch.delta =
-                    if self.replica.is_clustered() { std::mem::take(&mut new.delta) } else { ElementChange::Nothing };
+                scratch.delta = self.take_delta(&mut new);
                 let op = CellOp::new(self.replica, access, key, now).with_replication(replication).with_leader(leader);
                 return self.store_update(op.with_traces(&mut scratch.traces), params.reach, new);
             }
             _ => return Err(Failure::Retry(Retry::Large).into()),
         };
         Ok(Applied::Done { outcome, position })
+    }
+
+    fn take_delta(&self, result: &mut UpdateResult) -> ElementChange {
+        if self.replica.is_clustered() { std::mem::take(&mut result.delta) } else { ElementChange::Nothing }
     }
 
     fn store_update<S: CellAccess>(

@@ -75,7 +75,12 @@ impl LargeStore {
             (ValueKind::List, Some(end)) => edits::diff_end(end, values, &mut out)?,
             (ValueKind::Stream, _) => CollectionEdit::Stream(part).encode(&mut out),
             (
-                ValueKind::String | ValueKind::ChunkedString | ValueKind::Set | ValueKind::Hash | ValueKind::SortedSet,
+                ValueKind::String
+                | ValueKind::ChunkedString
+                | ValueKind::Json
+                | ValueKind::Set
+                | ValueKind::Hash
+                | ValueKind::SortedSet,
                 _,
             ) => edits::diff_named(kind, values, &mut out)?,
         }

@@ -194,6 +194,7 @@ impl LargeStore {
         draft.patches = Some(&mut patches);
         let run = |inputs: &Inputs<'_>| change(current, inputs, &mut draft);
         let effect = with_inputs(large.as_ref(), query, store, run).map_err(|miss| store.error_for(miss))?;
+        query.inputs.check_steps()?;
         let mut result = UpdateResult {
             effect,
             kind: ValueKind::ChunkedString,

@@ -46,7 +46,7 @@ impl LargeValue {
             ValueKind::Stream => LargeValue::Stream(LargeStream::read(value, inline_limit)?),
             ValueKind::Hash => LargeValue::Hash(LargeMap::read(value, inline_limit)?),
             ValueKind::ChunkedString => LargeValue::String(ChunkedString::read(value)?),
-            ValueKind::String => return Err(Unreadable),
+            ValueKind::String | ValueKind::Json => return Err(Unreadable),
         })
     }
 
@@ -66,7 +66,7 @@ impl LargeValue {
             ValueKind::Stream => LargeValue::Stream(LargeStream::from_inline(layout, value, chunks)?),
             ValueKind::Hash => LargeValue::Hash(LargeMap::from_inline(layout, value, chunks)?),
             ValueKind::ChunkedString => LargeValue::String(ChunkedString::split(chunk_set, value, chunks)?),
-            ValueKind::String => return Err(Unreadable.into()),
+            ValueKind::String | ValueKind::Json => return Err(Unreadable.into()),
         })
     }
 
@@ -105,7 +105,7 @@ impl LargeValue {
     ) -> Result<ListWindow, MissingChunk> {
         match self {
             LargeValue::String(string) => strings::open(string, query.reach, chunks),
-            _ if query.reach == Reach::ByteScan => {
+            _ if matches!(query.reach, Reach::Bytes | Reach::ByteScan) => {
                 Ok(ListWindow { value: EMPTY_VALUE.to_vec(), before: self.len(), after: 0 })
             }
             LargeValue::List(list) => lists::open(list, query, chunks),

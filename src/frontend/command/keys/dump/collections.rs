@@ -45,7 +45,7 @@ const PLAIN: u64 = 1;
 /// Appends the RDB type and the encoded value of a collection.
 pub(super) fn put(kind: ValueKind, value: &[u8], slew: ClockSlew, out: &mut Vec<u8>) -> Result<(), Unreadable> {
     match kind {
-        ValueKind::String | ValueKind::ChunkedString => return Err(Unreadable),
+        ValueKind::String | ValueKind::ChunkedString | ValueKind::Json => return Err(Unreadable),
         ValueKind::Stream => streams::put(value, out)?,
         ValueKind::List => {
             let list = List::read(value)?;
@@ -114,7 +114,9 @@ pub(super) fn put_header(kind: ValueKind, count: usize, first_expiry: Option<u64
         ValueKind::SortedSet => SORTED_SET,
         ValueKind::Hash if first_expiry.is_some() => HASH_WITH_TTLS,
         ValueKind::Hash => HASH,
-        ValueKind::String | ValueKind::ChunkedString | ValueKind::Stream => unreachable!("these have no such header"),
+        ValueKind::String | ValueKind::ChunkedString | ValueKind::Json | ValueKind::Stream => {
+            unreachable!("these have no such header")
+        }
     });
     out.extend(first_expiry.into_iter().flat_map(u64::to_le_bytes));
     put_length(count as u64, out);
@@ -380,7 +382,7 @@ fn build_value(
             sorted::encode(&elements, &mut out);
             return Ok(out);
         }
-        ValueKind::List | ValueKind::String | ValueKind::ChunkedString | ValueKind::Stream => {
+        ValueKind::List | ValueKind::String | ValueKind::ChunkedString | ValueKind::Json | ValueKind::Stream => {
             put_varint(&mut out, 2 * count as u64);
             out.extend_from_slice(&decoded.bytes);
             return Ok(out);

@@ -1,6 +1,7 @@
 //! DUMP and RESTORE: serialises values in a format that Redis reads and writes too.
 
 mod collections;
+mod modules;
 mod packed;
 mod pages;
 pub mod payload;
@@ -16,6 +17,7 @@ use crate::command::arguments::{integer, is_word};
 use crate::command::context::{FinishContext, FinishResult, PlanContext};
 use crate::command::error::{CommandError, Result};
 use crate::command::keys::dump::payload::PayloadError;
+use crate::command::modules::check_protocol_level;
 use crate::command::role::CommandRole;
 use crate::command::table::{Command, CommandFlags, CommandGroup, KeyRange};
 
@@ -160,6 +162,9 @@ fn restore_action(finishing: &mut FinishContext<'_>) -> Result<Option<Action>> {
     let ttl = integer(args.get(2))?;
     if ttl < 0 {
         return Err(CommandError::text("ERR Invalid TTL value, must be >= 0"));
+    }
+    if payload::is_module_value(args.get(3)) {
+        check_protocol_level(finishing.services)?;
     }
     let limit = finishing.services.coordinator.replica().max_value_bytes(payload::kind_of(args.get(3)));
     let slew = finishing.batch.now().slew;

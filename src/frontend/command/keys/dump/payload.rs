@@ -7,8 +7,8 @@
 //!         0xC3 packed length, length, packed bytes                         LZF
 //! ```
 //!
-//! Integers and plain strings are written. LZF is read as well. The other types are in `collections.rs`. As in Redis,
-//! bytes between the value and the footer are ignored.
+//! Integers and plain strings are written. LZF is read as well. The other types are in `collections.rs` and `modules.rs`.
+//! As in Redis, bytes between the value and the footer are ignored.
 //!
 //! A new encoding always gets a new type code, so any version is read. The version only tells whether the codes are
 //! those of Redis or of Valkey.
@@ -23,7 +23,10 @@ use annulus_model::causality::ClockSlew;
 use annulus_model::collection::Unreadable;
 use annulus_resp::{format_i64, parse_i64};
 
-use crate::command::keys::dump::{collections, packed, streams};
+use crate::command::bloom::layout::Filter;
+use crate::command::keys::dump::{collections, modules, packed, streams};
+
+pub use crate::command::keys::dump::modules::{module_kind, module_name};
 
 /// The RDB version that Redis 7.0 writes, and the newest that it reads.
 const VERSION: u16 = 10;
@@ -33,6 +36,8 @@ const FIELD_TTL_VERSION: u16 = 12;
 const OPTIONAL_CHECKSUM_VERSION: u16 = 14;
 /// The RDB version of Valkey 9.0. In it and in later ones, the type codes from 22 on differ from those of Redis.
 pub const VALKEY_VERSION: u16 = 80;
+/// A value of a module, such as a JSON document or a Bloom filter.
+pub const TYPE_MODULE: u8 = 7;
 /// Valkey's hash with field TTLs.
 pub const VALKEY_HASH: u8 = 22;
 /// The path hash of Valkey 9.2, which has no counterpart here.
@@ -97,11 +102,17 @@ pub(super) fn version_of(start: &[u8]) -> u16 {
 
 /// Appends the type and the value of a payload.
 pub(crate) fn put_value(kind: ValueKind, value: &[u8], slew: ClockSlew, out: &mut Vec<u8>) -> Result<(), Unreadable> {
-    if kind != ValueKind::String {
-        return collections::put(kind, value, slew, out);
+    match kind {
+        ValueKind::String if let Some(filter) = Filter::of_string(value) => {
+            modules::put_filter_part(&filter, 0..value.len(), value, out);
+        }
+        ValueKind::String => {
+            out.push(TYPE_STRING);
+            put_string(value, out);
+        }
+        ValueKind::Json => modules::put_json(value, out),
+        _ => collections::put(kind, value, slew, out)?,
     }
-    out.push(TYPE_STRING);
-    put_string(value, out);
     Ok(())
 }
 
@@ -154,9 +165,20 @@ pub fn put_length(length: u64, out: &mut Vec<u8>) {
     }
 }
 
-/// Returns the data type that a payload declares, or string if it declares no collection.
+/// Returns the data type that a payload declares, or string if it declares no collection or document.
 pub fn kind_of(payload: &[u8]) -> ValueKind {
-    read_type(&mut Reader::new(payload)).ok().and_then(collections::kind_of).unwrap_or_default()
+    let reader = &mut Reader::new(payload);
+    let kind = match read_type(reader) {
+        Ok(TYPE_MODULE) => read_len(reader).ok().and_then(|id| module_kind(id).ok()),
+        code => code.ok().and_then(collections::kind_of),
+    };
+    kind.unwrap_or_default()
+}
+
+/// Whether a payload declares a JSON document or a Bloom filter.
+pub(super) fn is_module_value(payload: &[u8]) -> bool {
+    let reader = &mut Reader::new(payload);
+    read_type(reader) == Ok(TYPE_MODULE) && read_len(reader).is_ok_and(|id| module_kind(id).is_ok())
 }
 
 /// Reads the type of a value, skipping any module metadata before it.
@@ -217,10 +239,11 @@ fn read_value(
     let (mut reader, is_valkey) = (Reader::new(body), version >= VALKEY_VERSION);
     let (kind, value) = match read_type(&mut reader)? {
         TYPE_STRING => return Ok((ValueKind::String, read_string(&mut reader, bounds.0)?)),
+        TYPE_MODULE => modules::read(&mut reader, bounds.0)?,
         VALKEY_HASH if is_valkey => (ValueKind::Hash, collections::read_valkey_hash(&mut reader, bounds)?),
         VALKEY_PATH_HASH if is_valkey => return Err(PayloadError::Type(VALKEY_PATH_HASH)),
         code if is_valkey && code > VALKEY_PATH_HASH => return Err(unknown_type(code, version)),
-        code @ (1..=7 | 9..=TEMPLATE_LISTPACK | TEMPLATE_ARRAY) => collections::read(code, &mut reader, bounds)?,
+        code @ (1..=6 | 9..=TEMPLATE_LISTPACK | TEMPLATE_ARRAY) => collections::read(code, &mut reader, bounds)?,
         code => return Err(unknown_type(code, version)),
     };
     Ok((kind, Cow::Owned(value)))

@@ -17,7 +17,9 @@ use annulus_model::collection::{
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::command::bloom::layout::Filter;
 use crate::command::keys::dump::collections::{put_field, put_header, put_members};
+use crate::command::keys::dump::modules::put_filter_part;
 use crate::command::keys::dump::payload::{TYPE_STRING, put_length, put_string};
 use crate::command::keys::dump::stream_pieces;
 
@@ -37,19 +39,8 @@ pub fn encode_piece(
 ) -> Result<Piece, MissingChunk> {
     let LargeSource { kind, header, slew } = source;
     match kind {
-        ValueKind::String => Err(Unreadable.into()),
-        ValueKind::ChunkedString => {
-            let string = ChunkedString::read(header)?;
-            let start = |out: &mut Vec<u8>| {
-                out.push(TYPE_STRING);
-                put_length(string.bytes() as u64, out);
-            };
-            fill(position, start, |offset: usize, out| {
-                let end = offset.saturating_add(PIECE_BYTES);
-                out.extend(string.slice(offset..end, chunks)?);
-                Ok((end < string.bytes()).then_some(end))
-            })
-        }
+        ValueKind::String | ValueKind::Json => Err(Unreadable.into()),
+        ValueKind::ChunkedString => encode_string(&ChunkedString::read(header)?, position, chunks),
         ValueKind::Stream => stream_pieces::encode(header, position, chunks),
         ValueKind::List => {
             let list = LargeList::read(header, NO_INLINE_LIMIT)?;
@@ -84,6 +75,31 @@ pub fn encode_piece(
             })
         }
     }
+}
+
+/// Encodes a piece of a string, or of the Bloom filter that it is.
+fn encode_string(string: &ChunkedString, position: &[u8], chunks: &mut ViewChunks<'_>) -> Result<Piece, MissingChunk> {
+    let len = string.bytes();
+    let mut result = Ok(());
+    let filter = Filter::read(len, |range| {
+        string.slice(range, chunks).inspect_err(|miss| result = Err(*miss)).unwrap_or_default()
+    });
+    result?;
+    let start = |out: &mut Vec<u8>| {
+        if filter.is_none() {
+            out.push(TYPE_STRING);
+            put_length(len as u64, out);
+        }
+    };
+    fill(position, start, |offset: usize, out| {
+        let range = offset.min(len)..offset.saturating_add(PIECE_BYTES).min(len);
+        let bytes = string.slice(range.clone(), chunks)?;
+        match &filter {
+            Some(filter) => put_filter_part(filter, range.clone(), &bytes, out),
+            None => out.extend(bytes),
+        }
+        Ok((range.end < len).then_some(range.end))
+    })
 }
 
 /// A position in a hash or a set.

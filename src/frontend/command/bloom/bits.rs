@@ -1,0 +1,166 @@
+//! Tests and sets the bits of items. These are the bits that Redis uses, so filters can move between both.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use annulus_kv::replica::{Draft, Inputs, StringView};
+use annulus_model::collection::string::CHUNK_BYTES;
+
+use crate::command::bloom::layout::{Filter, Layer, MARKER};
+use crate::command::hyperloglog::murmur;
+
+const SEED: u64 = 0xc6a4_a793_5bd1_e995;
+/// What it costs to look at a bit, and to change one.
+const PROBE_STEPS: usize = 16;
+const CHANGE_STEPS: usize = 128;
+/// A chunk with more changed bytes is written, and replicated, as one range.
+const MAX_SINGLE_BYTES: usize = 16;
+
+/// What became of an item that was to be added.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Insertion {
+    Added,
+    /// All its bits were set in some layer.
+    Present,
+    /// The filter is full and does not scale.
+    Full,
+    /// Another layer would not fit.
+    TooLarge,
+}
+
+/// The two hashes from which all bits of an item follow.
+#[derive(Clone, Copy)]
+struct ItemHash(u64, u64);
+
+impl ItemHash {
+    fn of(item: &[u8]) -> ItemHash {
+        let first = murmur(item, SEED);
+        ItemHash(first, murmur(item, first))
+    }
+
+    /// The offset and the mask of each of its bits in a layer that starts at `start`.
+    fn bits(self, layer: &Layer, start: usize) -> impl Iterator<Item = (usize, u8)> + use<> {
+        let used_bits = layer.used_bits();
+        let bits =
+            (0..u64::from(layer.hashes)).map(move |index| self.0.wrapping_add(index.wrapping_mul(self.1)) % used_bits);
+        bits.map(move |bit| (start + (bit / 8) as usize, 1 << (bit % 8)))
+    }
+}
+
+/// A filter during one command. Each chunk is read once.
+pub(super) struct OpenFilter<'a> {
+    pub(super) filter: Filter,
+    string: StringView<'a>,
+    inputs: &'a Inputs<'a>,
+    /// Where the stored bits end. Those of new layers are zero.
+    stored_end: usize,
+    chunks: BTreeMap<usize, Chunk<'a>>,
+    /// Whether a chunk could not be read. The command then runs again, so it goes on only to ask for all that it needs.
+    is_incomplete: bool,
+}
+
+struct Chunk<'a> {
+    bytes: Cow<'a, [u8]>,
+    changed: Vec<usize>,
+}
+
+impl<'a> OpenFilter<'a> {
+    /// Opens `filter`, which is stored in `string` unless that is empty.
+    pub(super) fn new(filter: Filter, string: StringView<'a>, inputs: &'a Inputs<'a>) -> OpenFilter<'a> {
+        let stored_end = filter.end_of_bits().min(string.len);
+        OpenFilter { filter, string, inputs, stored_end, chunks: BTreeMap::new(), is_incomplete: false }
+    }
+
+    fn chunk(&mut self, offset: usize) -> &mut Chunk<'a> {
+        let start = offset - offset % CHUNK_BYTES;
+        self.chunks.entry(start).or_insert_with(|| {
+            let stored = start..self.stored_end.min(start + CHUNK_BYTES);
+            let bytes = if stored.is_empty() { Cow::default() } else { self.string.slice(stored.clone()) };
+            self.is_incomplete |= bytes.len() < stored.len();
+            Chunk { bytes, changed: Vec::new() }
+        })
+    }
+
+    fn is_set(&mut self, offset: usize, mask: u8) -> bool {
+        self.chunk(offset).bytes.get(offset % CHUNK_BYTES).is_some_and(|byte| byte & mask != 0)
+    }
+
+    fn set(&mut self, offset: usize, mask: u8) {
+        let chunk = self.chunk(offset);
+        let bytes = chunk.bytes.to_mut();
+        let at = offset % CHUNK_BYTES;
+        bytes.resize(bytes.len().max(at + 1), 0);
+        if bytes[at] & mask == 0 {
+            bytes[at] |= mask;
+            chunk.changed.push(at);
+        }
+    }
+
+    /// Whether `item` may have been added.
+    pub(super) fn contains(&mut self, item: &[u8]) -> bool {
+        self.inputs.spend_steps(item.len()) && self.contains_hash(ItemHash::of(item))
+    }
+
+    fn contains_hash(&mut self, hash: ItemHash) -> bool {
+        let mut end = self.filter.end_of_bits();
+        // The newest layer has the most items.
+        for index in (0..self.filter.layers.len()).rev() {
+            let layer = self.filter.layers[index];
+            end -= layer.bytes as usize;
+            if !self.inputs.spend_steps(layer.hashes as usize * PROBE_STEPS) {
+                return false;
+            }
+            let has_all = hash.bits(&layer, end).all(|(offset, mask)| self.is_set(offset, mask) || self.is_incomplete);
+            if has_all && !self.is_incomplete {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Adds `item`, and a layer if the last one is full. The string may grow to `max_bytes`.
+    pub(super) fn insert(&mut self, item: &[u8], max_bytes: usize) -> Insertion {
+        let hash = ItemHash::of(item);
+        if !self.inputs.spend_steps(item.len()) || self.contains_hash(hash) {
+            return Insertion::Present;
+        }
+        if self.filter.layers.last().is_some_and(|last| last.items >= last.capacity) {
+            if !self.filter.is_scaling() {
+                return Insertion::Full;
+            }
+            match self.filter.expanded().filter(|filter| filter.stored_bytes() <= max_bytes) {
+                Some(filter) => self.filter = filter,
+                None => return Insertion::TooLarge,
+            }
+        }
+        let end = self.filter.end_of_bits();
+        let layer = self.filter.layers.last_mut().expect("a filter has a layer");
+        layer.items += 1;
+        self.filter.items = self.filter.items.saturating_add(1);
+        self.inputs.spend_steps(layer.hashes as usize * CHANGE_STEPS);
+        hash.bits(layer, end - layer.bytes as usize).for_each(|(offset, mask)| self.set(offset, mask));
+        Insertion::Added
+    }
+
+    /// Writes what has changed. Bits that are still zero are left out, so a new filter takes no space for them.
+    pub(super) fn write(self, draft: &mut Draft<'_>) {
+        let OpenFilter { filter, string, stored_end, .. } = self;
+        let end = filter.end_of_bits();
+        if string.len == 0 {
+            draft.overwrite(string, 0, MARKER);
+        } else if end > stored_end {
+            draft.overwrite(string, stored_end, &vec![0; string.len - stored_end]);
+        }
+        // Before the bits, so that the string grows only once.
+        draft.overwrite(string, end, &filter.trailer());
+        for (start, Chunk { bytes, mut changed }) in self.chunks {
+            changed.sort_unstable();
+            match changed[..] {
+                [first, .., last] if changed.len() > MAX_SINGLE_BYTES => {
+                    draft.overwrite(string, start + first, &bytes[first..=last]);
+                }
+                _ => changed.into_iter().for_each(|at| draft.overwrite(string, start + at, &bytes[at..=at])),
+            }
+        }
+    }
+}

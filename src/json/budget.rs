@@ -1,0 +1,58 @@
+//! The limit on the work of one command.
+
+use std::cell::Cell;
+
+use crate::error::Error;
+
+/// What it costs to visit a value, besides scanning it.
+pub(crate) const VISIT_STEPS: usize = 16;
+
+/// Counts steps, each of which takes about as long as scanning one byte.
+#[derive(Debug)]
+pub struct Budget {
+    limit: usize,
+    spent: Cell<usize>,
+}
+
+impl Budget {
+    /// Allows `limit` steps.
+    #[must_use]
+    pub fn new(limit: usize) -> Budget {
+        Budget { limit, spent: Cell::new(0) }
+    }
+
+    /// The limit for a command whose document and arguments have `bytes` together. It allows a few searches of all values.
+    #[must_use]
+    pub fn limit_for(bytes: usize) -> usize {
+        bytes.saturating_mul(128).saturating_add(32 << 20)
+    }
+
+    /// Counts `steps`, and returns whether they were within the limit.
+    #[inline]
+    pub fn spend(&self, steps: usize) -> bool {
+        self.spent.update(|spent| spent.saturating_add(steps));
+        self.spent.get() <= self.limit
+    }
+
+    /// Like [`Budget::spend`], as a result.
+    ///
+    /// # Errors
+    /// [`Error::TooManySteps`].
+    pub fn charge(&self, steps: usize) -> Result<(), Error> {
+        if self.spend(steps) { Ok(()) } else { Err(Error::TooManySteps) }
+    }
+
+    /// Fails if the limit has been exceeded. Iterators end early then, so whatever was computed must be discarded.
+    ///
+    /// # Errors
+    /// [`Error::TooManySteps`].
+    pub fn check(&self) -> Result<(), Error> {
+        self.charge(0)
+    }
+
+    /// The steps so far, at most one more than the limit.
+    #[must_use]
+    pub fn spent(&self) -> usize {
+        self.spent.get().min(self.limit.saturating_add(1))
+    }
+}
