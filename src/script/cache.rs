@@ -62,6 +62,8 @@ pub struct RunningScript {
     pub function: Option<CalledFunction>,
     is_killed: AtomicBool,
     deadline: Mutex<Option<Duration>>,
+    /// When the deadline was last set.
+    deadline_set_at: Mutex<Option<Duration>>,
 }
 
 /// A call of a function.
@@ -133,8 +135,13 @@ impl ScriptCache {
 
     /// Records that a script blocks writers, until [`ScriptCache::end_exclusive`].
     pub fn begin_exclusive(&self, since: Duration, function: Option<CalledFunction>) -> Arc<RunningScript> {
-        let running =
-            Arc::new(RunningScript { since, function, is_killed: AtomicBool::new(false), deadline: Mutex::default() });
+        let running = Arc::new(RunningScript {
+            since,
+            function,
+            is_killed: AtomicBool::new(false),
+            deadline: Mutex::default(),
+            deadline_set_at: Mutex::default(),
+        });
         self.running.lock().push(Arc::clone(&running));
         running
     }
@@ -196,8 +203,16 @@ impl RunningScript {
     }
 
     /// Has the script time out at `deadline`, on the monotonic clock.
-    pub fn set_deadline(&self, deadline: Duration) {
+    pub fn set_deadline(&self, now: Duration, deadline: Duration) {
+        *self.deadline_set_at.lock() = Some(now);
         *self.deadline.lock() = Some(deadline);
+    }
+
+    /// The time that counts towards `BUSY`. That leaves out the wait for a deadline, after which the script is stopped and rerun:
+    /// a client that is told to kill it then would find no script.
+    #[must_use]
+    pub fn busy_time(&self, now: Duration) -> Duration {
+        self.deadline_set_at.lock().unwrap_or(now).saturating_sub(self.since)
     }
 
     pub(crate) fn deadline(&self) -> Option<Duration> {

@@ -177,9 +177,10 @@ impl SharedScripts {
 
     /// For how many milliseconds the oldest script has run, and its kind.
     fn longest_run(&self) -> Option<(u64, ScriptKind)> {
+        let now = self.clock.monotonic();
         let running = self.cache.running();
-        let oldest = running.iter().min_by_key(|script| script.since)?;
-        Some((self.clock.monotonic().saturating_sub(oldest.since).as_millis() as u64, oldest.kind()))
+        let oldest = running.iter().max_by_key(|script| script.busy_time(now))?;
+        Some((oldest.busy_time(now).as_millis() as u64, oldest.kind()))
     }
 
     /// Returns the future that fetches the scripts which `commands` name by SHA-1, or `None` if all are cached. A script

@@ -212,7 +212,7 @@ impl CommandHost for ScriptHost<'_, '_> {
         {
             // A wrong guess may also keep it in a loop that calls no command.
             let now = clock.monotonic();
-            script.set_deadline(now + now.saturating_sub(script.since).max(MIN_GUESS_TIME));
+            script.set_deadline(now, now + now.saturating_sub(script.since).max(MIN_GUESS_TIME));
         }
         // The script must not catch the error. An attempt that lacks data goes on, to find out what else it needs.
         if self.session.txn_error.is_some() && self.missing.is_empty() && !self.locks.is_speculative() {

@@ -113,7 +113,7 @@ impl ScriptThread {
         let mut overdue = None;
         loop {
             let running = self.state.lock().running.clone();
-            let elapsed = running.as_ref().map(|script| self.clock.monotonic().saturating_sub(script.since));
+            let elapsed = running.as_ref().map(|script| script.busy_time(self.clock.monotonic()));
             let left = threshold.saturating_sub(elapsed.unwrap_or_default());
             if let Some(script) = running
                 && left.is_zero()
