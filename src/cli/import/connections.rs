@@ -186,7 +186,9 @@ impl Connections {
 
     /// Like [`Connections::write`], for requests that may run in any order. Returns their replies in the order given.
     pub(super) async fn spread(&mut self, database: u64, requests: &[&[u8]]) -> io::Result<Vec<OwnedFrame>> {
-        let wanted = requests.len().div_ceil(REQUESTS_PER_CONNECTION).clamp(1, MAX_CONNECTIONS);
+        // A restore has a sender for each range, so more connections would only make its transactions smaller.
+        let most = if self.orders_by_key { 1 } else { MAX_CONNECTIONS };
+        let wanted = requests.len().div_ceil(REQUESTS_PER_CONNECTION).clamp(1, most);
         if let Err(error) = self.grow(wanted).await {
             return self.fail_over(Err(error), requests.len());
         }

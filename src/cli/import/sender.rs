@@ -27,8 +27,8 @@ use crate::import::{VALUE_BYTES, display_key};
 
 /// The maximum size of a collection in a cluster whose `INFO` does not state one.
 const UNSTATED_COLLECTION_LIMIT: usize = 32 << 20;
-/// A batch is sent when it reaches this many bytes or requests.
-const BATCH_BYTES: usize = 256 << 10;
+/// A batch is sent when it reaches this many bytes or requests. It takes a round trip for each database and kind of request.
+const BATCH_BYTES: usize = 1 << 20;
 const BATCH_KEYS: usize = 1000;
 /// How long transient errors are retried after the first, which takes as long to appear if a node hangs.
 const TIMEOUT: Duration = Duration::from_secs(60);
