@@ -277,7 +277,8 @@ impl Images<'_> {
         let sources = BTreeMap::from_iter(sources);
         let partitions = Vec::from_iter(sources.keys().copied());
         let mut is_wanted = || {
-            if !origins.iter().all(|(range, source)| self.may_install(range, source)) {
+            if let Some(reason) = origins.iter().find_map(|(range, source)| self.install_obstacle(range, source)) {
+                tracing::info!(reason, "discarded the copies of moving partitions");
                 return false;
             }
             outcome.discarded.extend(partitions.iter().filter(|it| replica.has_data(**it).unwrap_or(true)));
@@ -301,7 +302,7 @@ impl Images<'_> {
         partitions.iter().for_each(|partition| replica.txn_log.mark_txn_log_nonempty(*partition));
     }
 
-    fn may_install(self, range: &MovingRange, source: &ImageSource) -> bool {
+    fn install_obstacle(self, range: &MovingRange, source: &ImageSource) -> Option<&'static str> {
         let replica = self.0;
         let is_replaceable = |partition| {
             replica.is_pending(partition) && !replica.has_lost(partition) && !self.have_syncs_begun(partition)
@@ -309,7 +310,17 @@ impl Images<'_> {
         // Either node may have more, from its time as a standalone node. No other node ever has those.
         let required = replica.agreed_flush_times.iter().map(|time| time.load(Ordering::Acquire));
         let has_all_flushes = source.flush_times.iter().zip(required).all(|(applied, required)| *applied >= required);
-        self.is_current(range) && range.partitions().all(is_replaceable) && has_all_flushes && !self.is_in_use(range)
+        if !self.is_current(range) {
+            Some("the replica lists have changed")
+        } else if !range.partitions().all(is_replaceable) {
+            Some("a partition is quarantined, or its sync has begun")
+        } else if !has_all_flushes {
+            Some("a database was flushed")
+        } else if self.is_in_use(range) {
+            Some("a large write is in progress")
+        } else {
+            None
+        }
     }
 
     /// Call it while the partition's writes stall.
