@@ -31,8 +31,9 @@ fn is_rate(number: &f64) -> bool {
 impl Creation {
     /// Parses the arguments after the key of BF.RESERVE.
     pub(super) fn of_reserve(words: &[&[u8]]) -> Result<Creation> {
-        let ([error_rate, capacity, options @ ..], ..=5) = (words, words.len()) else {
-            return Err(CommandError::wrong_arity(None, "bf.reserve"));
+        let (error_rate, capacity, options) = match words {
+            [error_rate, capacity, options @ ..] if options.len() <= 3 => (error_rate, capacity, options),
+            _ => return Err(CommandError::wrong_arity(None, "bf.reserve")),
         };
         let error_rate = parse_double(error_rate).ok_or(CommandError::text("ERR bad error rate"))?;
         if !is_rate(&error_rate) {

@@ -28,13 +28,15 @@ const JSON: u64 = module_id(b"ReJSON-RL", 3);
 const BLOOM: u64 = module_id(b"MBbloom--", 4);
 
 const fn module_id(name: &[u8; 9], version: u64) -> u64 {
-    let (mut id, mut place, mut letter) = (0, 0, 0);
+    let mut id = 0;
+    let mut place = 0;
     while place < name.len() {
-        if LETTERS[letter] == name[place] {
-            (id, place, letter) = (id << 6 | letter as u64, place + 1, 0);
-        } else {
+        let mut letter = 0;
+        while LETTERS[letter] != name[place] {
             letter += 1;
         }
+        id = id << 6 | letter as u64;
+        place += 1;
     }
     id << VERSION_BITS | version
 }
