@@ -601,6 +601,28 @@ tests:
               description: The last complete backup of a is 1d 12h 20m 0s old.
               manual: docs/monitoring.md#annulusbackupold
 
+  # The follower of a stops for ten minutes, and its node 2 knows of no step. Cluster b never had one, and c has given it up.
+  - name: the continuous backup stops
+    interval: 1m
+    input_series:
+      - {series: 'annulus_last_step_timestamp_seconds{job="a", instance="1"}', values: '0+60x5 300x9 960+60x5'}
+      - {series: 'annulus_last_step_timestamp_seconds{job="a", instance="2"}', values: '0x21'}
+      - {series: 'annulus_last_step_timestamp_seconds{job="b", instance="1"}', values: '0x21'}
+      - {series: 'annulus_last_step_timestamp_seconds{job="c", instance="1", steps="none"}', values: '1x21'}
+    promql_expr_test:
+      - {expr: *now, eval_time: 10m}
+      - {expr: *now, eval_time: 12m, exp_samples: [{labels: '{alertname="AnnulusStepOld"}', value: 1}]}
+      - {expr: *now, eval_time: 17m}
+    alert_rule_test:
+      - eval_time: 12m
+        alertname: AnnulusStepOld
+        exp_alerts:
+          - exp_labels: {job: a, severity: warning}
+            exp_annotations:
+              summary: The continuous backup has stopped
+              description: The last step of a is 7m 0s old.
+              manual: docs/monitoring.md#annulusstepold
+
   # The first backup of a takes 37 hours, and its node 2 misses that. Cluster b takes none, and c is a cache.
   - name: no backup has ever finished
     interval: 5m

@@ -321,6 +321,20 @@ groups:
             The last complete backup of {{ $labels.job }} is {{ $value | humanizeDuration }} old.
           manual: docs/monitoring.md#annulusbackupold
 
+      # From the first step on, unless the cluster's targets have the label `steps: none`.
+      - alert: AnnulusStepOld
+        expr: |
+          time() - max by (job) (annulus_last_step_timestamp_seconds{steps!="none"}) > 180
+          unless max by (job) (annulus_last_step_timestamp_seconds) == 0
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: The continuous backup has stopped
+          description: >-
+            The last step of {{ $labels.job }} is {{ $value | humanizeDuration }} old.
+          manual: docs/monitoring.md#annulusstepold
+
       # Not for a cache, nor for a cluster whose targets have the label `backups: none`.
       - alert: AnnulusNoBackup
         expr: |

@@ -128,6 +128,7 @@ fn command() -> Command {
         ])
         .subcommands(annulus::cli::reference_commands())
         .subcommands(annulus::cli::backup_commands())
+        .subcommands(annulus::cli::step_commands())
 }
 
 fn local_command() -> Command {

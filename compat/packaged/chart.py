@@ -136,6 +136,19 @@ def backup_deadline_fits_the_volumes() -> None:
         expect(job["activeDeadlineSeconds"], seconds, f"the deadline with {values}")
 
 
+def continuous_backup_replaces_the_job() -> None:
+    """One pod at a time runs it, with the job's Secrets and volumes."""
+    job = only(render(EVERYTHING), "CronJob")["spec"]["jobTemplate"]["spec"]["template"]
+    objects = render({**EVERYTHING, "scaler": {}, "backup": {**EVERYTHING["backup"], "follow": True, "interval": "10s"}})
+    expect([one for one in objects if one["kind"] == "CronJob"], [], "the jobs")
+    deployment = only(objects, "Deployment")
+    kubernetes_validate.validate(deployment, OLDEST_KUBERNETES, strict=True)
+    expect((deployment["spec"]["replicas"], deployment["spec"]["strategy"]), (1, {"type": "Recreate"}), "the pods")
+    job["spec"]["restartPolicy"] = "Always"
+    job["spec"]["containers"][0]["command"][-1:] = ["--follow", "--keep-for=7d", "--interval=10s"]
+    expect(deployment["spec"]["template"], job, "the pod")
+
+
 def stop_hook_checks_without_a_reservation_only_if_it_cannot_reserve() -> None:
     """The shell functions stand in for the programs. Exit code 2 is that of an old image, or of a user without the permission."""
     hook = (CHART / "files/pre-stop.sh").read_text()
@@ -311,7 +324,7 @@ def check(directory: pathlib.Path, report: Report) -> None:
     for step in (
         lints_and_fits_the_schemas, examples_of_the_manual_render, wrong_values_are_refused_by_name, settings_arrive_and_only_they_restart_pods,
         reused_values_of_the_first_chart_keep_the_defaults, budget_and_affinity_select_only_nodes, tools_log_in_as_their_own_users,
-        stop_hook_checks_without_a_reservation_only_if_it_cannot_reserve, backup_deadline_fits_the_volumes,
+        stop_hook_checks_without_a_reservation_only_if_it_cannot_reserve, backup_deadline_fits_the_volumes, continuous_backup_replaces_the_job,
     ):
         run_steps(report, "chart", step)
     with running_engine(directory) as engine:

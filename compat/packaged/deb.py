@@ -5,6 +5,7 @@ import pathlib
 import re
 import shlex
 import shutil
+import string
 import subprocess
 
 from harness.report import Report, expect
@@ -13,6 +14,7 @@ from packaged.tools import DEPLOY, PATH, VERSION, WAIT_SECONDS, contains, eventu
 
 CONFIG = "etc/annulus/annulus.toml"
 UNIT = "lib/systemd/system/annulus.service"
+BACKUP_UNIT = "lib/systemd/system/annulus-backup.service"
 MANUAL = "usr/share/doc/annulus"
 # The path of a relative Markdown link. tests/tidy checks the anchors.
 LINK = re.compile(r"\]\((?![a-z]+:)([^)#\s]+)")
@@ -44,9 +46,9 @@ class Installation:
         """Runs a command there as root."""
         return run("chroot", self.root, *command, code=code, env={"PATH": PATH, "HOME": "/tmp", "LANG": "C.UTF-8"})
 
-    def unit(self, key: str) -> str:
-        """A value of the installed unit."""
-        return re.search(rf"(?m)^{key}=(.*)", (self.root / UNIT).read_text())[1]
+    def unit(self, key: str, unit: str = UNIT) -> str:
+        """A value of an installed unit."""
+        return re.search(rf"(?m)^{key}=(.*)", (self.root / unit).read_text())[1]
 
     def service(self) -> list[str]:
         """The unit's command, as its user and in its directory."""
@@ -77,8 +79,9 @@ class Installation:
 
     def unit_is_valid_and_hardened(self) -> None:
         """According to systemd."""
-        expect(self.run("sh", "-c", f"systemd-analyze verify /{UNIT} 2>&1 | grep annulus || true"), "", "complaints")
-        self.run("systemd-analyze", "security", "--offline=true", f"--threshold={MAX_EXPOSURE}", f"/{UNIT}")
+        for unit in (UNIT, BACKUP_UNIT):
+            expect(self.run("sh", "-c", f"systemd-analyze verify /{unit} 2>&1 | grep annulus || true"), "", "complaints")
+            self.run("systemd-analyze", "security", "--offline=true", f"--threshold={MAX_EXPOSURE}", f"/{unit}")
 
     def completions_and_man_pages_work(self) -> None:
         """Each shell completes a setting, and each command has a page."""
@@ -114,6 +117,18 @@ class Installation:
         self.start()
         expect(self.run("redis-cli", "GET", "greeting"), "hello")
 
+    def backup_unit_stores_steps(self) -> None:
+        """Its command needs only BACKUP_TO, and ends well on SIGTERM."""
+        variables = dict(word.split("=") for word in self.unit("Environment", BACKUP_UNIT).split())
+        command = string.Template(self.unit("ExecStart", BACKUP_UNIT)).substitute(variables, BACKUP_TO="/var/lib/annulus/steps")
+        user = f"--userspec={self.unit('User', BACKUP_UNIT)}:{self.unit('Group', BACKUP_UNIT)}"
+        with subprocess.Popen(["chroot", user, self.root, *shlex.split(command)], env={"PATH": PATH}, stdout=subprocess.DEVNULL) as follower:
+            try:
+                eventually(lambda: contains(self.run("annulus", "backups", "--from", "/var/lib/annulus/steps"), "can be restored"))
+            finally:
+                follower.terminate()
+            expect(follower.wait(WAIT_SECONDS), 0, "exit code")
+
     def upgrade_keeps_the_settings_and_the_process(self) -> None:
         """Installing the same version again runs the scripts of an upgrade."""
         with (self.root / CONFIG).open("a") as config:
@@ -144,8 +159,8 @@ def check(directory: pathlib.Path, report: Report) -> None:
         try:
             run_steps(
                 report, "deb", it.builds_and_installs, it.unit_is_valid_and_hardened, it.completions_and_man_pages_work,
-                it.service_never_creates_a_cluster_by_itself, it.quick_start_works, it.upgrade_keeps_the_settings_and_the_process,
-                it.remove_and_purge_keep_the_data, it.manual_has_no_broken_links,
+                it.service_never_creates_a_cluster_by_itself, it.quick_start_works, it.backup_unit_stores_steps,
+                it.upgrade_keeps_the_settings_and_the_process, it.remove_and_purge_keep_the_data, it.manual_has_no_broken_links,
             )
         finally:
             if it.node:

@@ -20,7 +20,7 @@ mod status;
 mod target;
 
 pub use access::access_flags;
-pub use backup::{backup_commands, run_backup_command};
+pub use backup::{backup_commands, run_backup_command, step_commands};
 pub use client::Access;
 pub use cluster_check::{run_cluster_check, with_cluster_check_flags};
 pub use import::{Import, Imported, LiveImport, live_import_flags};

@@ -81,6 +81,11 @@ impl Target {
         self.cluster.as_ref().is_some_and(|cluster| !cluster.lock().is_empty())
     }
 
+    /// Returns the id of the cluster, once a node has stated it.
+    pub(crate) fn cluster_id(&self) -> Option<String> {
+        self.cluster.as_ref()?.lock().id.clone()
+    }
+
     /// Connects to `HOST:PORT`, logs in, and checks the product, the cluster and the node.
     ///
     /// A node that is starting does not know its identity yet. Unless any node will do, the error is then its `LOADING`.

@@ -615,6 +615,13 @@ pub static SPECS: &[Spec] = &[
          time. The default is 64MB, and shrinks on a machine with too little memory.",
     ),
     Spec::new(
+        "wal-retention-max",
+        Kind::Bytes(0, 16 * GB),
+        "4GB",
+        "Disk space for the flushed WAL that a continuous backup has not read yet. It takes at most a twentieth of the \
+         disk, and is freed first when the disk fills up. A backup that falls further behind reads all keys again.",
+    ),
+    Spec::new(
         "cache-bytes",
         Kind::Bytes(MB, 1024 * GB),
         "128MB",

@@ -204,6 +204,12 @@ thresholds! {
     // Uploads.
     /// On a standalone node, a longer string is an upload even if it fits the limit for pairs: copying it would delay other clients.
     UploadedStringBytes: 1 << 20, 4 << 20;
+
+    // Steps.
+    /// The bytes of its WAL whose keys a node sorts at a time.
+    StepWalBytes: 256, 16 << 20;
+    /// The keys that it lists in one response.
+    StepKeys: 1, 1024;
 }
 
 impl Threshold {

@@ -312,7 +312,7 @@ fn services(
         admin.runner.start(Priority::Low, worker);
     }
     let levels = SessionLevels::new(settings.level("read-consistency"), settings.level("write-consistency"));
-    let snapshots = Arc::<Snapshots>::default();
+    let snapshots = Arc::new(Snapshots::new(max_retained_wal_bytes(admin, settings)));
     let coordinator = Arc::new(coordinator(admin, cluster.clone(), Arc::clone(&snapshots))?);
     let scripts = Arc::<ScriptCache>::default();
     let services = Arc::new(Services {
@@ -346,6 +346,15 @@ fn services(
     });
     users::follow_cluster(&services);
     Ok(services)
+}
+
+fn max_retained_wal_bytes(admin: &NodeAdmin, settings: &Settings) -> u64 {
+    let limit = settings.bytes("wal-retention-max");
+    match admin.env.disk.size_bytes(Path::new(settings.text("data"))) {
+        Ok(size @ 1..) => limit.min(size / 20),
+        // The disk does not report its size.
+        _ => limit,
+    }
 }
 
 fn coordinator(

@@ -56,7 +56,7 @@ pub use disk_queue::BackgroundIo;
 pub use engine::{
     Change, ChangedRanges, DiskProbe, DueChanges, DueEntry, DuePage, DueTime, DurableHook, Engine, ExclusiveLock,
     PrefetchHandle, RangeView, ReadView, ReadablePage, SelectRanges, Stats, TableRepair, TableScrub, Visit, VisitEntry,
-    release_reserve,
+    WalMark, release_reserve,
 };
 pub use error::Error;
 pub use filter::{Depth, Filter, FilterDecision};
@@ -80,7 +80,7 @@ pub use table_set::ViewLoss;
 pub use transaction::{Access, Begin, Transaction};
 pub use types::{Draft, Fetched, Read, ScanLimit, ScanRange, TableDamage, Update, Verdict};
 pub use view::LevelStats;
-pub use wal::Stalled;
+pub use wal::{Stalled, WalPosition, WalRetention};
 
 #[doc(hidden)]
 #[expect(deprecated, reason = "released names")]

@@ -299,6 +299,11 @@
 //! | a flush counts as a change of its database | `backup_omits_keys_that_were_purged_reaped_or_flushed` |
 //! | a move or a step of the clocks counts as a change of everything | `backup_reads_everything_after_partitions_have_moved`, `backup_reads_everything_after_the_clocks_were_stepped` |
 //! | a snapshot that nobody reads is closed | `abandoned_snapshots_expire` |
+//! | a step has the acknowledged writes, and each transaction whole | `steps_show_one_moment_under_faults`, `steps_show_one_moment_under_churn` |
+//! | a step lists keys only from a majority of trusted replicas | `step_has_a_write_that_only_the_restarted_replicas_have_logged`, `follower_reads_everything_once_the_wal_is_gone` |
+//! | a key is listed again until a majority has its write | `step_drops_a_write_that_was_lost_with_its_only_replica`, `replica_that_has_missed_a_step_lists_its_earlier_write_again` |
+//! | a replica is trusted only after a sync | `step_has_a_write_that_a_replica_had_before_its_first_mark` |
+//! | flushes come first in a step | `step_names_flushed_databases_and_lists_only_later_writes` |
 //! | **14 Keyspace events and invalidations** | |
 //! | events are published in the order of their writes, up to the members' watermarks | `events_of_a_key_keep_their_order_over_slow_links` |
 //! | plain writes go to the leader while events are wanted | `events_of_racing_writes_end_with_the_winner` |

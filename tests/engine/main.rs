@@ -25,3 +25,4 @@ mod snapshot;
 mod store;
 mod test_node;
 mod threads;
+mod wal_keys;

@@ -10,5 +10,6 @@ mod replacing_writes;
 mod salvage;
 mod search;
 mod staged_versions;
+mod steps;
 mod unmerged_records;
 mod uploads;

@@ -25,17 +25,17 @@ const KEYS: [(&str, &[&str]); 9] = [
     ("drained", &["XLEN drained", "XINFO GROUPS drained"]),
 ];
 
-fn connect(node: &Server) -> Connection {
+pub(crate) fn connect(node: &Server) -> Connection {
     let client = redis::Client::open(("127.0.0.1", node.port())).expect("an address");
     client.get_connection().expect("the node listens")
 }
 
-fn try_call<T: FromRedisValue>(client: &mut Connection, line: &str) -> redis::RedisResult<T> {
+pub(crate) fn try_call<T: FromRedisValue>(client: &mut Connection, line: &str) -> redis::RedisResult<T> {
     let mut command = redis::Cmd::new();
     command.arg(line.split(' ').collect::<Vec<_>>()).query(client)
 }
 
-fn call<T: FromRedisValue>(client: &mut Connection, line: &str) -> T {
+pub(crate) fn call<T: FromRedisValue>(client: &mut Connection, line: &str) -> T {
     try_call(client, line).unwrap_or_else(|error| panic!("{line:.60}: {error}"))
 }
 

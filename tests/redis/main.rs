@@ -80,6 +80,7 @@ mod sets;
 mod settings_page;
 mod shared_writes;
 mod sorted_sets;
+mod step_command;
 mod stream_wakeups;
 mod streams;
 mod strings;

@@ -168,6 +168,21 @@ fn version_3_is_restored() {
     run(&node, "AUTH app secret; GET cart");
 }
 
+/// A backup with the list `queue` and the string `old`, and steps that edit the list, delete `old` and set `new`.
+const VERSION_4: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/backup-4");
+
+#[test]
+fn version_4_is_restored_with_its_steps() {
+    let node = Server::start();
+    restore(&node, VERSION_4, "--time latest", 0, "is restored: 2 keys written");
+    node.connect().check(&[
+        ("LLEN queue", ":101\r\n"),
+        ("LINDEX queue -1", "$4\r\nlast\r\n"),
+        ("EXISTS old", ":0\r\n"),
+        ("PEXPIRETIME new", ":4102444800000\r\n"),
+    ]);
+}
+
 #[test]
 fn ambiguous_requests_change_nothing() {
     let node = Server::start();

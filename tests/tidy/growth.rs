@@ -10,11 +10,11 @@ use crate::source::{Source, Token, item_end};
 /// The methods of the three largest types. No other type may have more than the last of them.
 const METHODS: [(&str, usize); 3] = [("Replica", 270), ("Coordinator", 136), ("Transactions", 98)];
 const LOCKING_TXN_FIELDS: usize = 34;
-const THRESHOLDS: usize = 69;
+const THRESHOLDS: usize = 71;
 /// Constants that are a `Duration`, or whose name ends in `_MS`.
-const DURATIONS: usize = 227;
+const DURATIONS: usize = 230;
 /// The rows of the tables of rules in `docs/architecture`. This limit has some slack, because editing can split a rule.
-const PROTOCOL_RULES: usize = 375;
+const PROTOCOL_RULES: usize = 382;
 
 fn starts_with(tokens: &[Token], texts: &[&str]) -> bool {
     tokens.len() >= texts.len() && tokens.iter().zip(texts).all(|(token, text)| token.text == *text)

@@ -10,7 +10,7 @@ const NOT_IN_MANUAL: &str = "docs/contributing.md";
 
 const MAX_WORDS: &[(&str, usize)] = &[
     // For newcomers.
-    ("README.md", 950),
+    ("README.md", 1000),
     ("docs/comparison.md", 250),
     ("docs/tutorial.md", 550),
     // For application developers.
@@ -27,13 +27,14 @@ const MAX_WORDS: &[(&str, usize)] = &[
     // For operators.
     ("docs/autoscaling.md", 500),
     ("docs/backup.md", 1800),
+    ("docs/continuous-backup.md", 1200),
     ("docs/data-centres.md", 800),
     ("docs/durability.md", 550),
     ("docs/install.md", 900),
     ("docs/kubernetes.md", 1200),
     ("docs/large-clusters.md", 450),
     ("docs/migrate.md", 1550),
-    ("docs/monitoring.md", 1300),
+    ("docs/monitoring.md", 1350),
     ("docs/operations.md", 2400),
     ("docs/performance.md", 1200),
     ("docs/repair.md", 1850),

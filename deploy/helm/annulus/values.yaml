@@ -97,6 +97,12 @@ backup:
   enabled: false
   # Empty: auth.loginSecret.
   loginSecret: ""
+  # Back up continuously, in a Deployment. schedule, keep and activeDeadlineSeconds then have no effect.
+  follow: false
+  # With follow: how far back a restore can reach.
+  keepFor: 7d
+  # With follow: the time between steps, such as 1s. Empty: the default of `annulus backup`.
+  interval: ""
   schedule: "0 3 * * *"
   # The number of backups to keep. 0: all.
   keep: 7

@@ -475,16 +475,15 @@ topics! {
             &[],
             "Unix time of the snapshot in the cluster's last complete backup, or 0 if there has been none."
         );
+        LAST_STEP = gauge("annulus_last_step_timestamp_seconds", &[], "Unix time of a continuous backup's last step, or 0.");
+        WAL_RETAINED = gauge("annulus_wal_retained_bytes", &[], "Flushed WAL that is kept for a continuous backup (wal-retention-max).");
         BACKUPS_OPEN = gauge(
             "annulus_backups_open",
             &[],
             "Snapshots that this node keeps for running backups and exports. Each one holds on to memtables and SSTables."
         );
-        BACKUP_READ_BYTES = counter(
-            "annulus_backup_read_bytes_total",
-            &[],
-            "Bytes that backups and exports have read from this node's snapshots."
-        );
+        BACKUP_READ_BYTES =
+            counter("annulus_backup_read_bytes_total", &[], "Bytes that backups and exports have read from this node's snapshots.");
         BACKUPS_DROPPED = counter("annulus_backups_dropped_total", &[], "Snapshots dropped for lack of disk space.");
         COLLECTIONS_BEHIND = gauge(
             "annulus_collections_behind",

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use annulus_base::types::{SHARDED_DATABASES, plain};
 use annulus_frontend::command::BUILT_IN_DEFAULT;
@@ -17,6 +18,7 @@ use tokio::runtime::Builder;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::backup::chain::Chain;
 use crate::backup::create::{BackupOptions, RANGES, create};
 use crate::backup::error::{BackupError, Result};
 use crate::backup::export::{create_dump, export, field_ttls_parser};
@@ -25,23 +27,33 @@ use crate::backup::manifest::{Manifest, StoredUser};
 use crate::backup::progress::{contents, counted, print, print_error, warn};
 use crate::backup::restore::restore;
 use crate::backup::restore_options::{Part, RestoreOptions};
-use crate::backup::retention::{Collected, collect_garbage, expire};
+use crate::backup::restore_point::RestorePoint;
+use crate::backup::retention::{free_space, prune};
 use crate::backup::snapshot::Snapshot;
-use crate::backup::verify::verify;
+use crate::backup::step_commands::{cluster_flag, follow_flags, run_changes, run_follow, run_mirror};
+use crate::backup::step_listing::StepListing;
+use crate::backup::verify::{verify, verify_steps};
 use crate::{Access, access_flags};
 
-const S3_HELP: &str = "For S3, set AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION. For a service other than \
-                       Amazon's, also set AWS_ENDPOINT_URL.";
+const KEEP_INTERVAL: Duration = Duration::from_secs(60);
+pub(super) const S3_HELP: &str = "For S3, set AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION. For a service other than \
+                                  Amazon's, also set AWS_ENDPOINT_URL.";
+
+pub(super) fn option(name: &'static str, value: &'static str, help: &'static str) -> Arg {
+    Arg::new(name).long(name).value_name(value).value_parser(NonEmptyStringValueParser::new()).help(help)
+}
+
+pub(super) fn switch(name: &'static str, help: &'static str) -> Arg {
+    Arg::new(name).long(name).action(ArgAction::SetTrue).help(help)
+}
+
+pub(super) fn location(name: &'static str) -> Arg {
+    option(name, "LOCATION", "A directory, or s3://BUCKET/PATH").required(true)
+}
 
 /// Returns the subcommands that [`run_backup_command`] runs.
 #[must_use]
 pub fn backup_commands() -> [Command; 5] {
-    let option = |name: &'static str, value: &'static str, help: &'static str| {
-        Arg::new(name).long(name).value_name(value).value_parser(NonEmptyStringValueParser::new()).help(help)
-    };
-    let switch =
-        |name: &'static str, help: &'static str| Arg::new(name).long(name).action(ArgAction::SetTrue).help(help);
-    let location = |name| option(name, "LOCATION", "A directory, or s3://BUCKET/PATH").required(true);
     let at = option("at", "ADDR", "Client address of any node: HOST:PORT").default_value("127.0.0.1:6379");
     let chosen = option("backup", "ID", "The backup, as `annulus backups` lists it [default: the latest]");
     let backup = Command::new("backup").about("Back up a running cluster, storing only what changed").args([
@@ -56,15 +68,21 @@ pub fn backup_commands() -> [Command; 5] {
     ]);
     let backups = Command::new("backups").about("List the backups in a location, or delete one").args([
         location("from"),
-        option("delete", "ID", "Delete this backup; the others are not affected"),
+        option(
+            "delete",
+            "ID",
+            "Delete this backup, and the steps that no other precedes; other backups are not affected",
+        ),
         switch("json", "Print JSON").conflicts_with("delete"),
+        switch("steps", "List only the times that steps can restore, and their flushes and mass deletes")
+            .conflicts_with("delete"),
     ]);
     let verify = Command::new("verify")
-        .about("Read a whole backup and verify its checksums")
+        .about("Read a whole backup, and without --backup all steps too, and verify their checksums")
         .args([location("from"), chosen.clone()]);
     let restore = Command::new("restore")
-        .about("Restore a backup into a new or a running cluster; run it again to resume")
-        .args([location("from"), at.clone(), chosen])
+        .about("Restore a backup or a time into a new or a running cluster; run it again to resume")
+        .args([location("from"), at.clone(), chosen, cluster_flag().requires("time")])
         .args(RestoreOptions::flags());
     let export =
         Command::new("export").about("Write a running cluster's data as an RDB file for Redis or Valkey").args([
@@ -78,7 +96,7 @@ pub fn backup_commands() -> [Command; 5] {
                 .value_parser(field_ttls_parser()),
         ]);
     [
-        backup.args(access_flags()).after_help(S3_HELP),
+        backup.args(follow_flags()).args(access_flags()).after_help(S3_HELP),
         backups.after_help(S3_HELP),
         verify.after_help(S3_HELP),
         restore.args(access_flags()).after_help(S3_HELP),
@@ -86,7 +104,7 @@ pub fn backup_commands() -> [Command; 5] {
     ]
 }
 
-/// Runs one of [`backup_commands`] as the main job of this process, and returns the exit code.
+/// Runs one of [`backup_commands`] or [`step_commands`](crate::step_commands) as the main job of this process, and returns the exit code.
 pub fn run_backup_command(name: &str, flags: &ArgMatches) -> ExitCode {
     annulus_env::os::keep_new_files_private();
     let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build();
@@ -107,25 +125,28 @@ pub fn run_backup_command(name: &str, flags: &ArgMatches) -> ExitCode {
 
 async fn run(name: &str, flags: &ArgMatches) -> Result<()> {
     match name {
+        "backup" if flags.get_flag("follow") => run_follow(flags).await,
         "backup" => run_backup(flags).await,
         "backups" => run_backups(flags).await,
         "verify" => run_verify(flags).await,
         "restore" => run_restore(flags).await,
         "export" => run_export(flags).await,
+        "changes" => run_changes(flags).await,
+        "mirror" => run_mirror(flags).await,
         _ => Err(BackupError::Refused(format!("unknown subcommand {name}"))),
     }
 }
 
 /// Returns a flag that is required or has a default.
-fn text<'a>(flags: &'a ArgMatches, name: &str) -> &'a str {
+pub(super) fn text<'a>(flags: &'a ArgMatches, name: &str) -> &'a str {
     optional(flags, name).expect("the flag always has a value")
 }
 
-fn optional<'a>(flags: &'a ArgMatches, name: &str) -> Option<&'a str> {
+pub(super) fn optional<'a>(flags: &'a ArgMatches, name: &str) -> Option<&'a str> {
     flags.get_one::<String>(name).map(String::as_str)
 }
 
-fn access(flags: &ArgMatches) -> Result<Access> {
+pub(super) fn access(flags: &ArgMatches) -> Result<Access> {
     Access::from_flags(flags).map_err(|error| BackupError::Refused(error.to_string()))
 }
 
@@ -140,17 +161,15 @@ async fn with_snapshot<T>(
     let work = async {
         let snapshot = Snapshot::start(text(flags, "at"), &access, &interrupt).await?;
         let read = async {
-            if interrupt.run_until_cancelled(snapshot.detect_import()).await.ok_or(BackupError::Interrupted)?? {
-                warn("a live import is unfinished, so this copy may lack data of its source");
-            }
-            if interrupt.run_until_cancelled(snapshot.detect_restore()).await.ok_or(BackupError::Interrupted)?? {
-                warn("a restore is running or was interrupted, so this copy may lack keys of that backup");
-            }
+            interrupt
+                .run_until_cancelled(snapshot.detect_unfinished_work())
+                .await
+                .ok_or(BackupError::Interrupted)??;
             job(&snapshot, &interrupt).await
         };
         let result = tokio::select! {
             result = read => result,
-            never = snapshot.keep_open() => match never {},
+            never = snapshot.keep_open(KEEP_INTERVAL) => match never {},
         };
         snapshot.end().await;
         if let (Ok(_), keys @ 1..) = (&result, snapshot.keys_with_siblings.load(Ordering::Relaxed)) {
@@ -173,16 +192,19 @@ async fn with_snapshot<T>(
     }
 }
 
+pub(super) fn backup_options(flags: &ArgMatches) -> BackupOptions {
+    let is_throttled = !flags.get_flag("no-throttle");
+    // One job leaves the nodes idle half of the time, and four can saturate their cores.
+    let jobs = flags.get_one::<u16>("jobs").copied().unwrap_or(if is_throttled { 2 } else { 4 }).into();
+    BackupOptions { is_full: flags.get_flag("full"), jobs, is_throttled, versions: None }
+}
+
 async fn run_backup(flags: &ArgMatches) -> Result<()> {
     let (begun, location) = (Instant::now(), Location::create(text(flags, "to"))?);
     // An unusable location should not cost the cluster a snapshot.
     Manifest::list(&location).await?;
-    let is_throttled = !flags.get_flag("no-throttle");
-    // One job leaves the nodes idle half of the time, and four can saturate their cores.
-    let jobs = flags.get_one::<u16>("jobs").copied().unwrap_or(if is_throttled { 2 } else { 4 }).into();
-    let options = BackupOptions { is_full: flags.get_flag("full"), jobs, is_throttled };
     let job = async |snapshot: &Arc<Snapshot>, interrupt: &CancellationToken| {
-        let created = create(snapshot, &location, options, interrupt).await;
+        let created = create(snapshot, &location, backup_options(flags), interrupt).await;
         if created.is_ok()
             && let Err(why) = snapshot.record_completion().await
         {
@@ -192,56 +214,23 @@ async fn run_backup(flags: &ArgMatches) -> Result<()> {
     };
     let manifest = with_snapshot(flags, job).await?;
     let (written, seconds) = (HumanBytes(manifest.new_bytes()), begun.elapsed().as_secs_f64());
-    print(&format!("{}; wrote {written} in {seconds:.1} s", summary(&manifest, "complete")));
+    print(&format!("{}; wrote {written} in {seconds:.1} s", manifest.summary("complete")));
     let Some(keep) = flags.get_one::<u32>("keep") else { return Ok(()) };
-    let prune = async {
-        let expired = expire(&location, &manifest, *keep as usize).await?;
-        for id in expired.deleted {
-            print(&format!("deleted backup {id}"));
-        }
-        if manifest.is_partial {
-            warn("--keep deletes no backup while a restore is unfinished");
-        }
-        for id in expired.spared {
-            warn(&format!(
-                "backup {id} is kept in spite of --keep, because later ones are empty or were taken during a restore. If \
-                 the cluster is meant to be empty, delete it with `annulus backups --delete`"
-            ));
-        }
-        free_space(&location).await
-    };
     // The signal handlers outlive the snapshot.
     let mut signals = StopSignals::new(HangupAction::Ignore)?;
     tokio::select! {
-        pruned = prune => pruned,
+        pruned = prune(&location, &manifest, *keep as usize) => pruned,
         _ = signals.next() => Err(BackupError::Interrupted),
     }
-}
-
-fn summary(manifest: &Manifest, state: &str) -> String {
-    format!(
-        "backup {} is {state}: {}, {}",
-        manifest.id,
-        contents(manifest.keys(), manifest.libraries.len()),
-        HumanBytes(manifest.bytes())
-    )
-}
-
-async fn free_space(location: &Location) -> Result<()> {
-    match collect_garbage(location).await? {
-        Collected::Freed(0) => {}
-        Collected::Freed(bytes) => print(&format!("freed {}", HumanBytes(bytes))),
-        Collected::Postponed(why) => warn(&format!("no space was freed this time, because {why}")),
-    }
-    Ok(())
 }
 
 async fn run_backups(flags: &ArgMatches) -> Result<()> {
     let location = Location::open(text(flags, "from"))?;
     if let Some(id) = optional(flags, "delete") {
-        location.delete(MANIFESTS, &Manifest::choose(&location, Some(id)).await?).await?;
-        print(&format!("deleted backup {id}"));
-        return free_space(&location).await;
+        return delete_backup(&location, &Manifest::choose(&location, Some(id)).await?).await;
+    }
+    if flags.get_flag("steps") {
+        return list_steps(&location, flags.get_flag("json")).await;
     }
     let row = |[id, keys, size, written, cluster]: [&str; 5]| {
         format!("{id:29} {keys:>12} {size:>11} {written:>11}  {cluster}")
@@ -265,15 +254,54 @@ async fn run_backups(flags: &ArgMatches) -> Result<()> {
             Err(error) => return Err(error),
         }
     }
-    print(&if flags.get_flag("json") { json!(objects).to_string() } else { rows.join("\n") });
+    if flags.get_flag("json") {
+        print(&json!(objects).to_string());
+        return Ok(());
+    }
+    print(&rows.join("\n"));
+    list_steps(&location, false).await
+}
+
+async fn list_steps(location: &Location, is_json: bool) -> Result<()> {
+    let mut listings = Vec::new();
+    for chain in Chain::list(location).await? {
+        listings.push(StepListing::read(&chain).await?);
+    }
+    if is_json {
+        print(&json!(Vec::from_iter(listings.iter().map(StepListing::json))).to_string());
+    } else {
+        listings.iter().for_each(|listing| print(&listing.text()));
+    }
     Ok(())
+}
+
+async fn delete_backup(location: &Location, id: &str) -> Result<()> {
+    let chain = match Manifest::load(location, id).await {
+        Ok(Manifest { cluster, step: Some(_), .. }) => Some(Chain { location: location.clone(), cluster }),
+        Ok(_) | Err(BackupError::Damaged { .. }) => None,
+        Err(error) => return Err(error),
+    };
+    location.delete(MANIFESTS, id).await?;
+    print(&format!("deleted backup {id}"));
+    free_space(location, chain.as_ref()).await
 }
 
 async fn run_verify(flags: &ArgMatches) -> Result<()> {
     let location = Location::open(text(flags, "from"))?;
     let manifest = Manifest::load(&location, &Manifest::choose(&location, optional(flags, "backup")).await?).await?;
     verify(&location, &manifest).await?;
-    print(&summary(&manifest, "intact"));
+    print(&manifest.summary("intact"));
+    if !flags.contains_id("backup") {
+        for chain in Chain::list(&location).await? {
+            let steps = verify_steps(&chain).await?;
+            print(&format!(
+                "steps {} to {} of the cluster {} are intact",
+                steps.start(),
+                steps.end(),
+                plain(&chain.cluster)
+            ));
+        }
+    }
     Ok(())
 }
 
@@ -281,48 +309,49 @@ async fn run_restore(flags: &ArgMatches) -> Result<()> {
     let (begun, location) = (Instant::now(), Location::open(text(flags, "from"))?);
     let options = RestoreOptions::from_flags(flags)?;
     let restored = restore(&location, optional(flags, "backup"), text(flags, "at"), &access(flags)?, &options).await?;
-    let manifest = &restored.manifest;
-    let id = &manifest.id;
+    let point = &restored.point;
+    let name = point.name();
     let seconds = begun.elapsed().as_secs_f64();
-    report_unrestored_parts(manifest, &options);
+    report_unrestored_parts(point, &options);
     if restored.kept > 0 {
         print_error(&format!(
-            "note: a kept key gets nothing from the backup; to overwrite it, use --backup {id} --existing replace --db N \
-             --name KEY"
+            "note: a kept key gets nothing from the backup; to overwrite it, use {} --existing replace --db N --name KEY",
+            point.flag()
         ));
     }
     if restored.expired > 0 {
         print_error("note: an expired key is not restored, and the cluster's key of that name is left as it is");
     }
     print(&if options.is_dry_run {
-        format!("dry run of backup {id}; nothing was changed")
-    } else if options.fills_new_cluster() && options.has(Part::Functions) {
-        format!("{}; took {seconds:.1} s", summary(manifest, "restored"))
+        format!("dry run of {name}; nothing was changed")
+    } else if options.fills_new_cluster() && options.has(Part::Functions) && point.step.is_none() {
+        format!("{}; took {seconds:.1} s", point.manifest.summary("restored"))
     } else if !options.has(Part::Keys) {
-        format!("backup {id} is restored, without keys; took {seconds:.1} s")
+        format!("{name} is restored, without keys; took {seconds:.1} s")
     } else {
         if restored.written + restored.kept + restored.expired == 0 {
             warn("this run found no key to restore; check --backup, --db, --match and --name");
         }
         let written = counted(restored.written, "key");
         let expired = if restored.expired > 0 { format!(", {} expired", restored.expired) } else { String::new() };
-        format!("backup {id} is restored: {written} written, {} kept{expired}; took {seconds:.1} s", restored.kept)
+        format!("{name} is restored: {written} written, {} kept{expired}; took {seconds:.1} s", restored.kept)
     });
     Ok(())
 }
 
 /// Names the users and settings that were asked for but are not in the backup, or the reverse.
-fn report_unrestored_parts(manifest: &Manifest, options: &RestoreOptions) {
-    let id = &manifest.id;
+fn report_unrestored_parts(point: &RestorePoint, options: &RestoreOptions) {
+    let manifest = &point.manifest;
+    let name = point.name();
     if options.has(Part::Users) && manifest.users.is_empty() {
         warn(&format!(
-            "backup {id} has no users, so `default` is unchanged too. To make it that of a new cluster, run: ACL SETUSER \
+            "{name} has no users, so `default` is unchanged too. To make it that of a new cluster, run: ACL SETUSER \
              default reset {}",
             BUILT_IN_DEFAULT.escape_ascii()
         ));
     }
     if options.has(Part::Settings) && !manifest.has_settings() {
-        warn(&format!("backup {id} has no settings"));
+        warn(&format!("{name} has no settings"));
     }
     let mut omitted = Vec::new();
     if !options.has(Part::Users) && manifest.users.iter().any(|user| *user != StoredUser::built_in_default()) {
@@ -333,9 +362,9 @@ fn report_unrestored_parts(manifest: &Manifest, options: &RestoreOptions) {
     }
     if options.fills_new_cluster() && !omitted.is_empty() {
         print_error(&format!(
-            "note: the backup also has {}. To restore them, run the command again with: --backup {id} --parts {} \
-             --existing replace",
+            "note: the backup also has {}. To restore them, run the command again with: {} --parts {} --existing replace",
             omitted.join(" and "),
+            point.flag(),
             omitted.join(",")
         ));
     }

@@ -6,21 +6,23 @@ use std::time::Duration;
 use annulus_base::types::SLOTS;
 use annulus_env::Random as _;
 use annulus_env::os::OsRandom;
-use annulus_frontend::command::rdb::PagePart;
+use annulus_frontend::command::rdb::{PagePart, Piece};
 use futures_util::future::try_join;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::backup::blocks::Destination;
+use crate::backup::chain::Chain;
 use crate::backup::checkpoint::{Base, Checkpoint, CheckpointWriter};
 use crate::backup::error::{BackupError, Result};
 use crate::backup::location::{CHECKPOINTS, DATA, LEASES, Location};
-use crate::backup::manifest::{Base64, Inventory, Manifest, SlotRange, StoredUser, new_id, writer_of};
+use crate::backup::manifest::{Inventory, Manifest, Metadata, SlotRange, new_id, writer_of};
 use crate::backup::parallel::run_jobs;
 use crate::backup::progress::{Progress, warn};
 use crate::backup::range_writer::RangeWriter;
 use crate::backup::retention::{renew_lease, write_lease};
-use crate::backup::snapshot::Snapshot;
+use crate::backup::snapshot::{Snapshot, SnapshotReader};
+use crate::backup::value_versions::BackupVersions;
 
 /// The number of ranges of slots, and so the most jobs that can run at once.
 pub(super) const RANGES: u16 = 8;
@@ -28,7 +30,7 @@ pub(super) const RANGES: u16 = 8;
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How a backup is made.
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 pub(super) struct BackupOptions {
     /// Whether it shares nothing with earlier backups.
     pub(super) is_full: bool,
@@ -36,6 +38,8 @@ pub(super) struct BackupOptions {
     pub(super) jobs: usize,
     /// Whether nodes of 0.4.0 and earlier slow it down while it delays clients.
     pub(super) is_throttled: bool,
+    /// Set if a step shares its snapshot.
+    pub(super) versions: Option<Arc<BackupVersions>>,
 }
 
 /// Stores the snapshot as a new backup.
@@ -96,15 +100,8 @@ pub(super) async fn create(
 async fn write_objects(backup: &Backup) -> Result<Manifest> {
     let Backup { snapshot, destination, options, .. } = backup;
     let Destination { location, id, .. } = &**destination;
-    let user = |[name, rules]: [Vec<u8>; 2]| StoredUser { name: Base64(name), rules: Base64(rules) };
-    let users = match snapshot.metadata("users").await? {
-        Some(listed) => StoredUser::with_default(listed.into_iter().map(user).collect()),
-        None => Vec::new(),
-    };
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let settings = snapshot.metadata("settings").await?;
-    let has_default_settings = settings.as_ref().is_some_and(Vec::is_empty);
-    let settings = settings.iter().flatten().map(|[name, value]| (text(name), text(value))).collect();
+    let users = snapshot.metadata("users").await?;
+    let metadata = Metadata::new(&snapshot.libraries, users, snapshot.metadata("settings").await?);
     let jobs = choose_bases(backup).await?.into_iter().map(|base| {
         let backup = backup.clone();
         async move || {
@@ -120,18 +117,21 @@ async fn write_objects(backup: &Backup) -> Result<Manifest> {
     let ranges = run_jobs(jobs, options.jobs).await?;
     let inventory = Inventory::take(location).await?;
     ranges.iter().try_for_each(|range| inventory.check(location, range))?;
-    let libraries = snapshot.libraries.iter().cloned().map(Base64).collect();
-    Ok(Manifest {
+    let mut manifest = Manifest {
         id: id.clone(),
         cluster: snapshot.cluster.clone(),
         time_ms: snapshot.time_ms,
         ranges,
-        libraries,
-        users,
-        settings,
-        has_default_settings,
         is_partial: snapshot.has_unfinished_restore(),
-    })
+        ..Manifest::default()
+    };
+    manifest.set_metadata(metadata);
+    if let Some(versions) = &options.versions {
+        manifest.step = Some(versions.step.clone());
+        manifest.versions =
+            versions.store(&Chain { location: location.clone(), cluster: snapshot.cluster.clone() }).await?;
+    }
+    Ok(manifest)
 }
 
 /// Returns what the ranges build on, which is also the first state of the backup's checkpoint.
@@ -240,9 +240,16 @@ impl Backup {
         let mut saved_at = Instant::now();
         let mut is_complete = true;
         for part in parts {
-            let mut reader = snapshot.read(part.slots).for_backup(options.is_throttled, part.snapshot);
+            let since = part.snapshot.filter(|_| options.versions.as_ref().is_none_or(|versions| !versions.is_first));
+            let mut reader = snapshot.read(part.slots).for_backup(options.is_throttled, since);
+            if options.versions.is_some() {
+                reader = reader.with_versions();
+            }
             let mut next = reader.next_parts().await?;
             while let Some(page) = next {
+                if let Some(versions) = &options.versions {
+                    add_versions(versions, &page, &reader);
+                }
                 let write = write_page(&mut writer, &page, snapshot.time_ms, progress);
                 // The request goes first, so that the nodes read the next page while this one is compressed.
                 (next, ()) = try_join(reader.next_parts(), write).await?;
@@ -266,6 +273,14 @@ impl Backup {
         checkpoint.update(&destination.location, range.clone().into(), has_new_objects).await?;
         snapshot.read(slots).release(slots).await?;
         Ok(range)
+    }
+}
+
+fn add_versions(versions: &BackupVersions, page: &[PagePart], reader: &SnapshotReader<'_>) {
+    for part in page {
+        if let PagePart::Piece(piece @ Piece { offset: 0, .. }) = part {
+            versions.add(piece, reader.version(piece));
+        }
     }
 }
 

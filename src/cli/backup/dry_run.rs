@@ -1,19 +1,16 @@
 //! `annulus restore --dry-run`: counts the selected keys of a backup, and those of them that the cluster has.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
-use parking_lot::Mutex;
 use redis_protocol::resp2::types::OwnedFrame;
 
-use crate::backup::chunks::ChunkReader;
 use crate::backup::error::Result;
 use crate::backup::expiry::has_expired;
-use crate::backup::layers::LayerMerge;
+use crate::backup::key_reader::KeyReader;
 use crate::backup::location::Location;
-use crate::backup::manifest::Manifest;
 use crate::backup::progress::{Progress, counted, print};
 use crate::backup::restore_options::RestoreOptions;
+use crate::backup::restore_point::RestorePoint;
 use crate::client::unexpected_reply;
 use crate::import::{KeySender, WriteMode, display_key};
 
@@ -62,30 +59,28 @@ impl Selected {
 /// Prints one line for each database that has selected keys.
 pub(super) async fn preview_keys(
     location: &Location,
-    manifest: &Manifest,
+    point: &RestorePoint,
     options: &RestoreOptions,
     target: &mut KeySender,
 ) -> Result<()> {
-    let progress = Progress::new("comparing", manifest.keys());
+    let progress = Progress::new("comparing", point.manifest.keys());
     let mut databases = BTreeMap::<u64, Selected>::new();
     let mut expired = 0;
-    for range in &manifest.ranges {
-        let reader = Arc::new(Mutex::new(ChunkReader::new(location, range.packs.clone())?));
-        let mut merge = LayerMerge::open(location, &range.layers, 0).await?;
-        while let Some(versions) = merge.next().await? {
-            let Some(entry) = versions.latest_entry() else { continue };
-            progress.advance(1, versions.latest.len() as u64);
-            if !options.selects(&entry) {
+    for range in &point.manifest.ranges {
+        let mut reader = KeyReader::open(location, range, &point.overlay).await?;
+        while let Some(stored) = reader.next().await? {
+            progress.advance(1, stored.value.size());
+            if !options.filter.selects(stored.database, &stored.key) {
                 continue;
             }
-            if has_expired(&entry, &reader, options.now_ms())? {
+            if has_expired(&stored, options.now_ms())? {
                 expired += 1;
                 continue;
             }
-            let selected = databases.entry(entry.database).or_default();
-            selected.add(entry.key);
+            let selected = databases.entry(stored.database).or_default();
+            selected.add(&stored.key);
             if selected.batch.len() >= BATCH_KEYS || selected.batch_bytes >= BATCH_BYTES {
-                selected.look_up(target, entry.database).await?;
+                selected.look_up(target, stored.database).await?;
             }
         }
     }

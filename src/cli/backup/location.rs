@@ -12,9 +12,10 @@ use annulus_base::types::plain;
 use annulus_env::Disk as _;
 use annulus_env::os::OsDisk;
 use bytes::Bytes;
+use futures_util::TryStreamExt as _;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
-use object_store::{GetOptions, GetResultPayload, ObjectStore, ObjectStoreExt as _, PutPayload};
+use object_store::{GetOptions, GetResultPayload, ObjectStore, ObjectStoreExt as _, PutMode, PutPayload};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
@@ -27,6 +28,9 @@ pub(super) const MANIFESTS: &str = "backups";
 pub(super) const DATA: &str = "data";
 pub(super) const LEASES: &str = "running";
 pub(super) const CHECKPOINTS: &str = "unfinished";
+/// These two have a folder for each cluster.
+pub(super) const STEPS: &str = "steps";
+pub(super) const STEP_PARTS: &str = "step-parts";
 
 /// How long a request is repeated after its first failure. The lease of a backup outlasts that.
 const RETRY_TIME: Duration = Duration::from_secs(600);
@@ -159,25 +163,49 @@ impl Location {
     pub(super) async fn put(&self, folder: &str, name: &str, bytes: Vec<u8>) -> Result<()> {
         let path = path(folder, name);
         let payload = PutPayload::from(bytes);
-        let put = self.with_retry(|| self.upload(&path, payload.clone())).await;
+        let put = self.with_retry(|| self.upload(&path, payload.clone(), PutMode::Overwrite)).await;
         put.map_err(|error| self.failed("write", folder, name, &error))
     }
 
-    async fn upload(&self, path: &Path, payload: PutPayload) -> object_store::Result<()> {
-        let Some(bucket) = &self.bucket else { return self.store.put(path, payload).await.map(drop) };
+    /// Like [`Location::put`], unless the object exists. Returns whether it now has these bytes.
+    pub(super) async fn put_new(&self, folder: &str, name: &str, bytes: Bytes) -> Result<bool> {
+        // The object may be that of an attempt whose reply was lost.
+        Ok(self.try_create(folder, name, bytes.clone()).await? || self.find(folder, name).await? == Some(bytes))
+    }
+
+    /// Returns `false` if the location refuses the object because it exists.
+    pub(super) async fn try_create(&self, folder: &str, name: &str, bytes: Bytes) -> Result<bool> {
+        let path = path(folder, name);
+        match self.with_retry(|| self.upload(&path, bytes.clone().into(), PutMode::Create)).await {
+            Ok(()) => Ok(true),
+            Err(object_store::Error::AlreadyExists { .. }) => Ok(false),
+            Err(error) => Err(self.failed("write", folder, name, &error)),
+        }
+    }
+
+    async fn upload(&self, path: &Path, payload: PutPayload, mode: PutMode) -> object_store::Result<()> {
+        let Some(bucket) = &self.bucket else { return self.store.put_opts(path, payload, mode.into()).await.map(drop) };
         if !bucket.needs_checksums.load(Ordering::Relaxed) {
-            match self.store.put(path, payload.clone()).await {
+            match self.store.put_opts(path, payload.clone(), mode.clone().into()).await {
                 Err(error) if s3::needs_checksum(&error) => bucket.needs_checksums.store(true, Ordering::Relaxed),
                 put => return put.map(drop),
             }
         }
-        bucket.with_checksums.put(path, payload).await.map(drop)
+        bucket.with_checksums.put_opts(path, payload, mode.into()).await.map(drop)
     }
 
     pub(super) async fn get(&self, folder: &str, name: &str) -> Result<Bytes> {
+        self.find(folder, name).await?.ok_or_else(|| self.damaged(folder, name, "is missing"))
+    }
+
+    /// Returns an object, if it exists.
+    pub(super) async fn find(&self, folder: &str, name: &str) -> Result<Option<Bytes>> {
         let path = &path(folder, name);
-        let read = self.with_retry(move || async move { self.store.get(path).await?.bytes().await });
-        read.await.map_err(|error| self.read_failed(folder, name, &error))
+        match self.with_retry(move || async move { self.store.get(path).await?.bytes().await }).await {
+            Ok(bytes) => Ok(Some(bytes)),
+            Err(object_store::Error::NotFound { .. }) => Ok(None),
+            Err(error) => Err(self.failed("read", folder, name, &error)),
+        }
     }
 
     /// Reads exactly these bytes of a data object.
@@ -226,14 +254,51 @@ impl Location {
         Ok(listed)
     }
 
-    /// Returns the files of a directory in which data objects are being written, each with its object's name. A killed
-    /// process leaves them behind, and the store neither lists nor deletes them.
-    pub(super) fn staging_files(&self) -> io::Result<Vec<(String, PathBuf)>> {
-        let Some(folder) = self.directory.as_ref().map(|directory| directory.join(DATA)) else { return Ok(Vec::new()) };
-        let files = match OsDisk.list(&folder) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-            listed => listed?,
+    /// Returns the sorted names in a folder that come after `name`. S3 lists only those.
+    pub(super) async fn names_after(&self, folder: &str, name: &str) -> Result<Vec<String>> {
+        let mut names = match self.files(folder)? {
+            Some(files) => files,
+            None => {
+                let (prefix, offset) = (Path::from(folder), path(folder, name));
+                let list = || self.store.list_with_offset(Some(&prefix), &offset).try_collect::<Vec<_>>();
+                let objects = self.with_retry(list).await.map_err(|error| self.failed("list", folder, "", &error))?;
+                objects.iter().filter_map(|object| object.location.filename()).map(str::to_owned).collect()
+            }
         };
+        names.retain(|found| found.as_str() > name && !found.contains('#'));
+        names.sort_unstable();
+        Ok(names)
+    }
+
+    /// Returns the sorted names of the folders in a folder that have any objects.
+    pub(super) async fn folders(&self, folder: &str) -> Result<Vec<String>> {
+        let prefix = Path::from(folder);
+        let listing = self.with_retry(|| self.store.list_with_delimiter(Some(&prefix))).await;
+        let mut names = Vec::new();
+        for found in listing.map_err(|error| self.failed("list", folder, "", &error))?.common_prefixes {
+            // A directory stays after its files are deleted.
+            if self.files(found.as_ref())?.is_none_or(|files| !files.is_empty()) {
+                names.extend(found.filename().map(str::to_owned));
+            }
+        }
+        names.sort_unstable();
+        Ok(names)
+    }
+
+    /// Returns the names of a folder's files if the location is a directory. The store would also read their metadata.
+    fn files(&self, folder: &str) -> io::Result<Option<Vec<String>>> {
+        let Some(directory) = &self.directory else { return Ok(None) };
+        match OsDisk.list(&directory.join(folder)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Some(Vec::new())),
+            listed => listed.map(Some),
+        }
+    }
+
+    /// Returns the files of a directory in which objects are being written, each with its object's name. A killed
+    /// process leaves them behind, and the store neither lists nor deletes them.
+    pub(super) fn staging_files(&self, folder: &str) -> io::Result<Vec<(String, PathBuf)>> {
+        let (Some(directory), Some(files)) = (&self.directory, self.files(folder)?) else { return Ok(Vec::new()) };
+        let folder = directory.join(folder);
         Ok(files.iter().filter_map(|file| Some((file.split_once('#')?.0.to_owned(), folder.join(file)))).collect())
     }
 
@@ -275,7 +340,7 @@ fn describe(error: &object_store::Error) -> String {
 }
 
 fn path(folder: &str, name: &str) -> Path {
-    Path::from_iter([folder, name])
+    folder.split('/').chain([name]).collect()
 }
 
 #[cfg(not(feature = "s3"))]

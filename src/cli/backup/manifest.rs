@@ -7,6 +7,9 @@
 //! The version covers all objects that the manifest names. Version 2 adds function libraries, and version 3 siblings.
 //! The lowest possible one is written, so that an earlier release reads other backups, and never restores a part of one.
 //! Users and settings need no version, because they are restored only on request. Nor do the tokens of snapshots.
+//!
+//! Version 4 marks a backup that steps start from. Releases up to 0.4.0 do not know steps, and their `--keep` leaves alone
+//! only what they cannot read.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -14,14 +17,18 @@ use annulus_frontend::command::BUILT_IN_DEFAULT;
 use annulus_frontend::session::DEFAULT_USER;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use indicatif::HumanBytes;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 use crate::backup::error::{BackupError, Result};
 use crate::backup::location::{DATA, Location, MANIFESTS};
+use crate::backup::progress::contents;
+use crate::backup::step::{StepId, StepPart};
 
 const MAGIC: &str = "annulus-backup";
-const VERSION: u32 = 3;
+const VERSION: u32 = 4;
+const VERSION_WITHOUT_STEP: u32 = 3;
 const VERSION_WITHOUT_SIBLINGS: u32 = 2;
 const VERSION_WITHOUT_LIBRARIES: u32 = 1;
 const UNREADABLE: &str = "is damaged: it is not a manifest";
@@ -49,6 +56,44 @@ pub(super) struct Manifest {
     /// Whether it was taken during a restore, and so may lack keys. Releases up to 0.4.0 do not record that.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_partial: bool,
+    /// The step that shares its snapshot, if `annulus backup --follow` has taken it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) step: Option<StepId>,
+    /// Describes the [versions](crate::backup::value_versions) of its large values, if it has a step and any such values.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) versions: Option<StepPart>,
+}
+
+/// What a cluster has beside keys, as in a [`Manifest`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Metadata {
+    pub(super) libraries: Vec<Base64>,
+    users: Vec<StoredUser>,
+    settings: BTreeMap<String, String>,
+    has_default_settings: bool,
+}
+
+/// Names with their values.
+pub(super) type Pairs = Vec<[Vec<u8>; 2]>;
+
+impl Metadata {
+    /// `None` stands for what the node has not revealed.
+    pub(super) fn new(libraries: &[Vec<u8>], users: Option<Pairs>, settings: Option<Pairs>) -> Metadata {
+        let user = |[name, rules]: [Vec<u8>; 2]| StoredUser { name: Base64(name), rules: Base64(rules) };
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        Metadata {
+            libraries: libraries.iter().cloned().map(Base64).collect(),
+            users: users
+                .map(|listed| StoredUser::with_default(listed.into_iter().map(user).collect()))
+                .unwrap_or_default(),
+            has_default_settings: settings.as_ref().is_some_and(Vec::is_empty),
+            settings: settings.iter().flatten().map(|[name, value]| (text(name), text(value))).collect(),
+        }
+    }
+
+    pub(super) fn checksum(&self) -> String {
+        checksum(&serde_json::to_vec(self).expect("it has only strings as map keys"))
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -74,7 +119,7 @@ impl StoredUser {
 }
 
 /// Text that is stored in base64, because it need not be UTF-8.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub(super) struct Base64(pub(super) Vec<u8>);
 
@@ -159,6 +204,19 @@ impl SlotRange {
 }
 
 impl Manifest {
+    pub(super) fn set_metadata(&mut self, metadata: Metadata) {
+        self.libraries = metadata.libraries;
+        self.users = metadata.users;
+        self.settings = metadata.settings;
+        self.has_default_settings = metadata.has_default_settings;
+    }
+
+    /// Returns a line that says that the backup is in this `state`.
+    pub(super) fn summary(&self, state: &str) -> String {
+        let contents = contents(self.keys(), self.libraries.len());
+        format!("backup {} is {state}: {contents}, {}", self.id, HumanBytes(self.bytes()))
+    }
+
     pub(super) fn keys(&self) -> u64 {
         self.ranges.iter().map(|range| range.keys).sum()
     }
@@ -218,8 +276,10 @@ impl Manifest {
     }
 
     pub(super) async fn store(&self, location: &Location) -> Result<()> {
-        let version = if self.ranges.iter().any(|range| range.has_siblings) {
+        let version = if self.step.is_some() {
             VERSION
+        } else if self.ranges.iter().any(|range| range.has_siblings) {
+            VERSION_WITHOUT_STEP
         } else if self.libraries.is_empty() {
             VERSION_WITHOUT_LIBRARIES
         } else {
@@ -236,11 +296,12 @@ impl Manifest {
 /// Encodes `value` as JSON, after a line with its checksum.
 pub(super) fn add_checksum(value: &impl Serialize, magic: &str, version: u32) -> Vec<u8> {
     let json = serde_json::to_string(value).expect("it has only strings as map keys") + "\n";
-    format!("{magic} {version} {}\n{json}", checksum(&json)).into_bytes()
+    format!("{magic} {version} {}\n{json}", checksum(json.as_bytes())).into_bytes()
 }
 
-fn checksum(json: &str) -> String {
-    Sha256::digest(json).iter().map(|byte| format!("{byte:02x}")).collect()
+/// Returns the SHA-256 in hex.
+pub(super) fn checksum(bytes: &[u8]) -> String {
+    Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Returns the JSON in the result of [`add_checksum`], or what is wrong with it.
@@ -253,7 +314,7 @@ pub(super) fn verify_checksum<'a>(bytes: &'a [u8], magic: &str, max_version: u32
     if !(1..=max_version).contains(&version) {
         return Err(format!("has format version {version}, but this release reads only versions up to {max_version}"));
     }
-    if words.next() != Some(&checksum(json)) {
+    if words.next() != Some(&checksum(json.as_bytes())) {
         return Err("is damaged: checksum mismatch".to_owned());
     }
     Ok(json)

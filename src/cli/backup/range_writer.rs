@@ -13,7 +13,7 @@ use crate::backup::error::Result;
 use crate::backup::expiry::has_ttl_passed;
 use crate::backup::layers::{LayerMerge, Versions, layers_to_keep};
 use crate::backup::manifest::{Layer, SlotRange};
-use crate::backup::record::{Entry, Record, Value};
+use crate::backup::record::{Entry, Record, Value, slot_of};
 
 /// Longer values are stored as chunks.
 const MAX_INLINE_BYTES: usize = 32 << 10;
@@ -100,8 +100,9 @@ impl RangeWriter {
         let before = self.range.keys;
         while self.previous.peek().is_some_and(|next| next[..] < unchanged.to[..]) {
             let Some(versions) = self.previous.next().await? else { break };
-            let exists =
-                |entry: &Entry<'_>| versions.position[..] >= unchanged.from[..] && !has_ttl_passed(entry, time_ms);
+            let exists = |entry: &Entry<'_>| {
+                versions.position[..] >= unchanged.from[..] && !has_ttl_passed(entry.expiry, time_ms)
+            };
             let mut rewritten = Vec::new();
             let entry = match versions.latest_entry().filter(exists) {
                 Some(Entry { value: Value::Inline(value), .. }) => {
@@ -161,10 +162,6 @@ impl RangeWriter {
         range.packs = self.chunks.flush().await?;
         Ok(range)
     }
-}
-
-fn slot_of(position: &[u8]) -> u16 {
-    position.first_chunk().map_or(0, |bytes| u16::from_be_bytes(*bytes))
 }
 
 /// Writes a layer.

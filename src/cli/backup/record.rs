@@ -27,6 +27,11 @@ pub(super) struct Record {
     pub(super) entry: Bytes,
 }
 
+/// Returns the slot with which a position starts.
+pub(super) fn slot_of(position: &[u8]) -> u16 {
+    position.first_chunk().map_or(0, |bytes| u16::from_be_bytes(*bytes))
+}
+
 /// A key and its value.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Entry<'a> {

@@ -17,22 +17,27 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, timeout};
 
 use crate::Access;
-use crate::backup::chunks::{ChunkReader, ChunkedValue};
+use crate::backup::chain::Chain;
 use crate::backup::dry_run::preview_keys;
 use crate::backup::error::{BackupError, Result};
 use crate::backup::expiry::{has_expired, has_ttl_passed};
-use crate::backup::layers::LayerMerge;
+use crate::backup::key_reader::{KeyReader, StoredKey};
 use crate::backup::location::Location;
 use crate::backup::manifest::{Manifest, SlotRange};
+use crate::backup::overlay::Overlay;
 use crate::backup::parallel::run_jobs;
-use crate::backup::progress::{Progress, contents, counted, print};
-use crate::backup::record::{Entry, RDB_VERSION, Value};
+use crate::backup::progress::{Progress, contents, counted, print, warn};
+use crate::backup::record::RDB_VERSION;
 use crate::backup::restore_marker::{MARKER_KEY, RangeOutcome, RestoreMarker, is_marker};
 use crate::backup::restore_metadata::MetadataRestore;
 use crate::backup::restore_options::{Part, RestoreOptions};
+use crate::backup::restore_point::{RestorePoint, TimeSearch};
+use crate::backup::spool::Blob;
+use crate::backup::step::StepRecord;
+use crate::backup::time::WantedTime;
 use crate::backup::verify::verify;
 use crate::client::unexpected_reply;
-use crate::import::{KeySender, RdbPair, ReadAt as _, display_key, key_id};
+use crate::import::{KeySender, LargeValue, RdbPair, display_key, key_id};
 use crate::target::failure_at;
 
 /// How often progress is recorded in the cluster.
@@ -48,7 +53,7 @@ const LIVE_ADVICE: &str = "or pass --existing keep or --existing replace";
 /// The result of a restore, including the runs that it has resumed.
 #[derive(Default)]
 pub(super) struct Restored {
-    pub(super) manifest: Manifest,
+    pub(super) point: RestorePoint,
     pub(super) written: u64,
     pub(super) kept: u64,
     pub(super) expired: u64,
@@ -58,7 +63,8 @@ pub(super) struct Restored {
     skipped_changes: usize,
 }
 
-/// Restores the backup `wanted`. Without one, continues an unfinished restore, or else takes the latest backup.
+/// Restores the backup `wanted`, or the time of `options`. Without either, continues an unfinished restore, or else takes
+/// the latest backup.
 pub(super) async fn restore(
     location: &Location,
     wanted: Option<&str>,
@@ -69,32 +75,31 @@ pub(super) async fn restore(
     let mut target = KeySender::connect(place, access).await.map_err(|error| unusable(place, &error))?;
     target.set_mode(options.mode);
     let unfinished = RestoreMarker::read(&mut target).await.map_err(|error| unusable(place, &error))?;
-    let wanted = wanted.or(unfinished.as_ref().and_then(|marker| marker.backup.split(' ').next()));
-    let id = Manifest::choose(location, wanted).await?;
-    let manifest = Manifest::load(location, &id).await?;
-    if wanted.is_none() {
-        check_one_cluster(location, &manifest).await?;
-        if options.is_live() && cluster_id(&mut target).await? != manifest.cluster {
-            let why = format!("the latest backup was taken from another cluster; to use it, pass --backup {id}");
-            return Err(BackupError::Refused(why));
+    let resumed = unfinished.as_ref().and_then(|marker| marker.backup.split(' ').next());
+    let resumed_time = resumed.and_then(|id| WantedTime::parse(id).ok());
+    let point = match options.time.or(resumed_time.filter(|_| wanted.is_none())) {
+        Some(time) => {
+            let search = TimeSearch::new(choose_chain(location, &mut target, options).await?, time, wanted).await?;
+            Box::pin(read_steps(location, search, &mut target, options)).await?
         }
-    }
-    if check_target(&mut target, &manifest, options).await?.is_none() && !options.is_live() {
+        None => choose_backup(location, wanted.or(resumed), &mut target, options).await?,
+    };
+    if check_target(&mut target, &point, options).await?.is_none() && !options.is_live() {
         check_empty(&mut target, None).await?;
     }
-    let metadata = MetadataRestore { manifest: &manifest, options };
+    let metadata = MetadataRestore { manifest: &point.manifest, options };
     let mut restored = Restored::default();
     if options.has(Part::Keys) && !options.is_dry_run {
-        verify(location, &manifest).await?;
+        verify(location, &point.manifest).await?;
         // Each step can take hours, so the connections are renewed after it.
         target.set_fence(None);
-        restored = Box::pin(restore_under_claim(location, &mut target, metadata)).await?;
+        restored = Box::pin(restore_under_claim(location, &point, &mut target, metadata)).await?;
         target.set_fence(None);
     } else {
         restored.skipped_changes = metadata.settings(&mut target).await?;
         restored.skipped_libraries = metadata.libraries(&mut target).await?;
         if options.has(Part::Keys) {
-            Box::pin(preview_keys(location, &manifest, options, &mut target)).await?;
+            Box::pin(preview_keys(location, &point, options, &mut target)).await?;
         }
     }
     restored.skipped_changes += metadata.users(&mut target, access).await.map_err(|error| {
@@ -104,26 +109,91 @@ pub(super) async fn restore(
     if restored.skipped_changes > 0 {
         skipped = format!("{skipped} and {} of users or settings", counted(restored.skipped_changes as u64, "change"));
     } else if restored.skipped_keys == 0 && restored.skipped_libraries == 0 {
-        return Ok(Restored { manifest, ..restored });
+        return Ok(Restored { point, ..restored });
     }
-    Err(BackupError::Failed(format!("backup {id} is restored except for {skipped}")))
+    Err(BackupError::Failed(format!("{} is restored except for {skipped}", point.name())))
+}
+
+/// Returns the backup `wanted`, or else the latest one.
+async fn choose_backup(
+    location: &Location,
+    wanted: Option<&str>,
+    target: &mut KeySender,
+    options: &RestoreOptions,
+) -> Result<RestorePoint> {
+    let id = Manifest::choose(location, wanted).await?;
+    let manifest = Manifest::load(location, &id).await?;
+    if wanted.is_none() {
+        check_one_cluster(location, &manifest).await?;
+        if options.is_live() && cluster_id(target).await? != manifest.cluster {
+            let why = format!("the latest backup was taken from another cluster; to use it, pass --backup {id}");
+            return Err(BackupError::Refused(why));
+        }
+        if manifest.step.is_some() {
+            warn("this restores the latest backup without the steps after it; to get those too, pass --time latest");
+        }
+    }
+    Ok(RestorePoint { manifest, ..RestorePoint::default() })
+}
+
+/// A cluster that is in use gets the steps of another only if they are named.
+async fn choose_chain(location: &Location, target: &mut KeySender, options: &RestoreOptions) -> Result<Chain> {
+    if options.cluster.is_some() || !options.is_live() {
+        return Chain::choose(location, options.cluster.as_deref()).await;
+    }
+    let own = cluster_id(target).await?;
+    if let Some(chain) = Chain::list(location).await?.into_iter().find(|chain| chain.cluster == own) {
+        return Ok(chain);
+    }
+    let other = Chain::choose(location, None).await?.cluster;
+    Err(BackupError::Refused(format!(
+        "the steps are of another cluster; to use them, pass --cluster {}",
+        plain(&other)
+    )))
+}
+
+async fn read_steps(
+    location: &Location,
+    search: TimeSearch,
+    target: &mut KeySender,
+    options: &RestoreOptions,
+) -> Result<RestorePoint> {
+    // The steps can take minutes.
+    if !options.is_live() && RestoreMarker::read(target).await?.is_none() {
+        check_empty(target, None).await?;
+    }
+    let manifest = Manifest::load(location, search.backup()).await?;
+    let is_selected = |record: &StepRecord<'_>| {
+        is_marker(record.database, record.key)
+            || (options.has(Part::Keys) && options.filter.selects(record.database, record.key))
+    };
+    let point = search.finish(manifest, is_selected).await?;
+    print(&format!(
+        "using {}: backup {} and the steps up to {}",
+        point.name(),
+        point.manifest.id,
+        point.step.unwrap_or(0)
+    ));
+    Ok(point)
 }
 
 /// Claims the cluster, and writes everything but the users.
 async fn restore_under_claim(
     location: &Location,
+    point: &RestorePoint,
     target: &mut KeySender,
     metadata: MetadataRestore<'_>,
 ) -> Result<Restored> {
     let MetadataRestore { manifest, options } = metadata;
     // The first check may be hours old.
-    let earlier = check_target(target, manifest, options).await?;
+    let earlier = check_target(target, point, options).await?;
     if earlier.is_some() {
-        print(&format!("resuming the restore of backup {}", manifest.id));
+        print(&format!("resuming the restore of {}", point.name()));
     }
-    let marker = RestoreMarker::claim(target, &options.describe(&manifest.id), earlier).await?;
+    let marker = RestoreMarker::claim(target, &options.describe(&point.id()), earlier).await?;
     let shared = Arc::new(Restore {
         location: location.clone(),
+        overlay: Arc::clone(&point.overlay),
         target: Mutex::new(target.duplicate()),
         options: options.clone(),
         marker: Mutex::new(marker.clone()),
@@ -136,7 +206,10 @@ async fn restore_under_claim(
         Ok(restored) => return Ok(restored),
         Err(error @ BackupError::Refused(_)) => error,
         Err(error) => {
-            BackupError::Failed(format!("{error}\nThe restore is incomplete. Run the command again to resume it."))
+            let flag = if point.step.is_some() { format!(", with {},", point.flag()) } else { String::new() };
+            BackupError::Failed(format!(
+                "{error}\nThe restore is incomplete. Run the command again{flag} to resume it."
+            ))
         }
     };
     Err(marker.explain(target, error).await)
@@ -174,18 +247,22 @@ async fn cluster_id(target: &mut KeySender) -> Result<String> {
 /// Checks that the cluster, if it is empty, may receive the backup. Returns the marker if it has received a part of it.
 async fn check_target(
     target: &mut KeySender,
-    manifest: &Manifest,
+    point: &RestorePoint,
     options: &RestoreOptions,
 ) -> Result<Option<RestoreMarker>> {
     let refused = |why: String| Err(BackupError::Refused(why));
-    let id = &manifest.id;
-    if cluster_id(target).await? == manifest.cluster && !options.is_live() {
-        return refused(format!("backup {id} was taken from this cluster; restore it into a new one, {LIVE_ADVICE}"));
+    let id = &point.id();
+    if cluster_id(target).await? == point.manifest.cluster && !options.is_live() {
+        return refused(format!(
+            "{} was taken from this cluster; restore it into a new one, {LIVE_ADVICE}",
+            point.name()
+        ));
     }
     match RestoreMarker::read(target).await? {
         Some(RestoreMarker { backup, .. }) if backup != options.describe(id) => refused(format!(
-            "the cluster holds an unfinished restore of backup {}; resume that, or restore {id} into a new cluster. To \
+            "the cluster holds an unfinished restore of {} {}; resume that, or restore {id} into a new cluster. To \
              abandon it, delete the key `{}`",
+            if backup.split(' ').next().is_some_and(|id| WantedTime::parse(id).is_ok()) { "--time" } else { "backup" },
             plain(&backup),
             display_key(MARKER_KEY)
         )),
@@ -210,6 +287,7 @@ async fn check_empty(target: &mut KeySender, own_key: Option<&[u8]>) -> Result<(
 /// What the jobs of a restore share.
 struct Restore {
     location: Location,
+    overlay: Arc<Overlay>,
     /// The fenced sender of which each job takes a duplicate.
     target: Mutex<KeySender>,
     options: RestoreOptions,
@@ -295,37 +373,37 @@ impl Restore {
     }
 
     async fn send_range(&self, index: usize, range: SlotRange) -> Result<RangeState> {
-        let mut merge = LayerMerge::open(&self.location, &range.layers, 0).await?;
-        let chunks = Arc::new(Mutex::new(ChunkReader::new(&self.location, range.packs)?));
+        let mut reader = KeyReader::open(&self.location, &range, &self.overlay).await?;
         let mut sender = self.target.lock().duplicate();
         let resumed_at = self.marker.lock().positions[index].clone();
         let mut state = RangeState { outcome: self.marker.lock().outcomes[index].clone(), ..RangeState::default() };
         let (mut keys, mut bytes, mut last_checkpoint) = (0, 0, Instant::now());
-        while let Some(versions) = merge.next().await? {
-            let is_new = versions.position[..] > resumed_at[..];
-            if let Some(entry) = versions.latest_entry() {
-                keys += 1;
-                if is_marker(&entry) {
-                    self.progress.warn("this backup was taken during a restore, so it may lack keys of that one");
-                }
-                let is_due = is_new || state.outcome.refused.remove(&key_id(entry.database, entry.key));
-                if is_due && self.options.selects(&entry) {
-                    if self.options.is_live() && has_expired(&entry, &chunks, self.options.now_ms())? {
-                        state.outcome.expired += 1;
-                        state.lines.push(format!("expired: {} [database {}]", display_key(entry.key), entry.database));
-                    } else {
-                        state.sent += 1;
-                        bytes += self.send(&mut sender, entry, &chunks).await?;
-                    }
+        let mut next = reader.next().await?;
+        while let Some(stored) = next {
+            let position = stored.position.clone();
+            let is_new = position[..] > resumed_at[..];
+            keys += 1;
+            if is_marker(stored.database, &stored.key) {
+                self.progress.warn("this backup was taken during a restore, so it may lack keys of that one");
+            }
+            let is_due = is_new || state.outcome.refused.remove(&key_id(stored.database, &stored.key));
+            if is_due && self.options.filter.selects(stored.database, &stored.key) {
+                if self.options.is_live() && has_expired(&stored, self.options.now_ms())? {
+                    state.outcome.expired += 1;
+                    state.lines.push(format!("expired: {} [database {}]", display_key(&stored.key), stored.database));
+                } else {
+                    state.sent += 1;
+                    bytes += self.send(&mut sender, stored).await?;
                 }
             }
-            if merge.peek().is_none() || last_checkpoint.elapsed() >= CHECKPOINT_INTERVAL {
+            next = reader.next().await?;
+            if next.is_none() || last_checkpoint.elapsed() >= CHECKPOINT_INTERVAL {
                 self.settle(&mut sender, &mut state).await?;
                 if state.unrecorded == 0 {
                     let mut marker = self.marker.lock();
                     marker.outcomes[index].clone_from(&state.outcome);
                     if is_new {
-                        marker.positions[index] = versions.position.to_vec();
+                        marker.positions[index] = position.to_vec();
                     }
                 }
                 self.progress.advance(std::mem::take(&mut keys), std::mem::take(&mut bytes));
@@ -357,37 +435,38 @@ impl Restore {
     }
 
     /// Sends or queues a key, and returns the size of its value.
-    async fn send(&self, sender: &mut KeySender, entry: Entry<'_>, chunks: &Arc<Mutex<ChunkReader>>) -> Result<u64> {
-        let expiry = i64::try_from(entry.expiry).ok().filter(|expiry| *expiry > 0);
-        sender.select(entry.database);
-        let value = match &entry.value {
-            Value::Inline(value @ [BackupSibling::TYPE, ..]) => return self.send_siblings(sender, &entry, value).await,
-            Value::Inline(value) => {
-                sender.restore_encoded(entry.key, expiry, value, RDB_VERSION).await?;
-                return Ok(value.len() as u64);
-            }
-            Value::Chunks(list) => ChunkedValue::new(chunks, list.clone()),
-        };
-        let size = value.size();
+    async fn send(&self, sender: &mut KeySender, stored: StoredKey) -> Result<u64> {
+        let expiry = i64::try_from(stored.expiry).ok().filter(|expiry| *expiry > 0);
+        let size = stored.value.size();
+        sender.select(stored.database);
         let _permit = self.large_values.acquire_many((size >> 20).min(MAX_VALUE_MEGABYTES) as u32).await.ok();
-        let mut bytes = vec![0];
-        value.read_at(&mut bytes, 0)?;
-        if bytes == [BackupSibling::TYPE] {
-            bytes.resize(size as usize, 0);
-            value.read_at(&mut bytes, 0)?;
-            return self.send_siblings(sender, &entry, &bytes).await;
+        let code = stored.value.type_code()?;
+        if code == BackupSibling::TYPE {
+            return self.send_siblings(sender, &stored).await;
         }
-        let pair = RdbPair::from_source(entry.key.to_vec(), expiry, (Arc::new(value), size), RDB_VERSION)?;
+        let StoredKey { key, value, edits, .. } = stored;
+        let pair = match value {
+            value if !edits.0.is_empty() => {
+                let value = LargeValue::of_source(value.into_source(), size, code, RDB_VERSION);
+                RdbPair::from_large(key.to_vec(), expiry, value.with_edits(Box::new(edits)), size)
+            }
+            Blob::Memory(value) => {
+                sender.restore_encoded(&key, expiry, &value, RDB_VERSION).await?;
+                return Ok(size);
+            }
+            Blob::Stored { source, .. } => RdbPair::from_source(key.to_vec(), expiry, (source, size), RDB_VERSION)?,
+        };
         sender.restore(pair, &mut |_| self.progress.advance(0, 0)).await?;
         Ok(size)
     }
 
-    async fn send_siblings(&self, sender: &mut KeySender, entry: &Entry<'_>, encoded: &[u8]) -> Result<u64> {
+    async fn send_siblings(&self, sender: &mut KeySender, stored: &StoredKey) -> Result<u64> {
         // An expired value hides the older ones.
-        if has_ttl_passed(entry, self.options.now_ms()) {
+        if has_ttl_passed(stored.expiry, self.options.now_ms()) {
             return Ok(0);
         }
-        let key = display_key(entry.key);
+        let key = display_key(&stored.key);
+        let encoded = &*stored.value.read_all()?;
         let damaged = || BackupError::Failed(format!("the siblings of `{key}` are damaged"));
         let siblings = BackupSibling::decode_all(encoded).ok_or_else(damaged)?;
         let mut latest = &siblings[siblings.len().saturating_sub(MAX_SIBLINGS)..];
@@ -398,7 +477,7 @@ impl Restore {
             let count = latest.len();
             self.progress.warn(&format!("`{key}` has {} siblings; only the latest {count} fit", siblings.len()));
         }
-        sender.restore_siblings(entry.key, latest).await?;
+        sender.restore_siblings(&stored.key, latest).await?;
         Ok(encoded.len() as u64)
     }
 }

@@ -14,7 +14,6 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
 use crate::backup::error::{BackupError, Result};
-use crate::backup::record::Entry;
 use crate::client::ErrorReply;
 use crate::import::{Fence, KeySender, TAKEOVER_DELAY};
 
@@ -23,15 +22,14 @@ pub(super) const MARKER_KEY: &[u8] = annulus_kv::replica::RESTORE_MARKER_KEY;
 /// How long a restore that has failed tries to find out whether another has taken over.
 const EXPLAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Whether `entry` shows that its backup was taken during a restore.
-pub(super) fn is_marker(entry: &Entry<'_>) -> bool {
-    (entry.database, entry.key) == (0, MARKER_KEY)
+pub(super) fn is_marker(database: u64, key: &[u8]) -> bool {
+    database == 0 && key == MARKER_KEY
 }
 
 /// The value of the key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct RestoreMarker {
-    /// The backup's id, followed by the flags that choose keys, if any.
+    /// The backup's id or the time, followed by the flags that choose keys, if any.
     pub(super) backup: String,
     /// Identifies the process that is restoring. One that resumes takes over, and the other stops.
     run: u64,

@@ -3,6 +3,8 @@
 //! A running backup needs objects that no manifest names: its own, and those of a base that may be deleted meanwhile.
 //! So it writes a lease before it chooses its base, and removes the lease after it has written its manifest. No data
 //! object is deleted while a lease is live. The objects of an unfinished backup stay as long as its checkpoint.
+//!
+//! Steps are deleted after the backup before them, so an interruption leaves no backup without its steps.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -11,12 +13,16 @@ use std::time::Duration;
 use annulus_env::os::{OsClock, OsDisk};
 use annulus_env::{Clock as _, Disk as _};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use indicatif::HumanBytes;
 use tokio::time::sleep;
 
+use crate::backup::chain::{Chain, ChainBackup};
 use crate::backup::checkpoint::Checkpoint;
 use crate::backup::error::{BackupError, Result};
 use crate::backup::location::{CHECKPOINTS, DATA, LEASES, Location, MANIFESTS};
 use crate::backup::manifest::{Manifest, is_id, writer_of};
+use crate::backup::progress::{counted, print, warn};
+use crate::backup::step::{step_name, step_number};
 
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
 /// A lease that was not renewed for this long is that of a killed process. S3 allows clocks to differ by half of it.
@@ -38,6 +44,68 @@ pub(super) async fn renew_lease(location: &Location, id: &str) -> Infallible {
     }
 }
 
+/// Deletes what the `keep` latest backups of the cluster of `own` do not need, and reports it.
+pub(super) async fn prune(location: &Location, own: &Manifest, keep: usize) -> Result<()> {
+    let flag = if own.step.is_some() { "--keep-for" } else { "--keep" };
+    let expired = expire(location, own, keep).await?;
+    for id in expired.deleted {
+        print(&format!("deleted backup {id}"));
+    }
+    if own.is_partial {
+        warn(&format!("{flag} deletes no backup while a restore is unfinished"));
+    }
+    for id in expired.spared {
+        warn(&format!(
+            "backup {id} is kept in spite of {flag}, because later ones are empty or were taken during a restore. If \
+             the cluster is meant to be empty, delete it with `annulus backups --delete`"
+        ));
+    }
+    let chain = Chain { location: location.clone(), cluster: own.cluster.clone() };
+    free_space(location, own.step.is_some().then_some(&chain)).await
+}
+
+/// Returns how many of the latest `backups` it takes to restore any time that is at most `age` before `now_ms`.
+pub(super) fn count_needed(backups: &[ChainBackup], now_ms: u64, age: Duration) -> usize {
+    1 + backups.iter().filter(|backup| Duration::from_millis(now_ms.saturating_sub(backup.time_ms)) < age).count()
+}
+
+/// Deletes the data objects and the steps of `chain` that no backup needs, and reports it.
+pub(super) async fn free_space(location: &Location, chain: Option<&Chain>) -> Result<()> {
+    match collect_garbage(location).await? {
+        Collected::Freed(0) => {}
+        Collected::Freed(bytes) => print(&format!("freed {}", HumanBytes(bytes))),
+        Collected::Postponed(why) => {
+            warn(&format!("no space was freed this time, because {why}"));
+            return Ok(());
+        }
+    }
+    if let Some(chain) = chain
+        && let count @ 1.. = delete_steps(chain).await?
+    {
+        print(&format!("deleted {}", counted(count as u64, "step")));
+    }
+    Ok(())
+}
+
+/// Deletes the steps before the chain's oldest backup, or all if it has none. Returns their number.
+async fn delete_steps(chain: &Chain) -> Result<usize> {
+    let location = &chain.location;
+    let oldest = chain.backups().await?.first().map_or(u64::MAX, |backup| backup.step.number);
+    let is_old = |name: &str| name.split('-').next().and_then(step_number).is_some_and(|number| number < oldest);
+    let mut count = 0;
+    for folder in [chain.parts_folder(), chain.steps_folder()] {
+        let mut names = location.names_after(&folder, &step_name(0)).await?;
+        names.retain(|name| is_old(name));
+        let deletes = stream::iter(&names).map(|name| location.delete(&folder, name));
+        deletes.buffered(PARALLEL_DELETES).try_collect::<()>().await?;
+        for (_, file) in location.staging_files(&folder)?.iter().filter(|(name, _)| is_old(name)) {
+            drop(OsDisk.remove(file));
+        }
+        count = names.len();
+    }
+    Ok(count)
+}
+
 /// The outcome of [`expire`], as ids of backups.
 #[derive(Default)]
 pub(super) struct Expired {
@@ -50,14 +118,17 @@ pub(super) struct Expired {
 /// with keys stays too: scheduled backups go on after a FLUSHALL.
 ///
 /// They also go on during the restore that follows. So a partial backup deletes nothing, and takes the place of no other.
+///
+/// Backups with steps and those without are counted apart, so that a scheduled backup never shortens what steps can restore.
 pub(super) async fn expire(location: &Location, own: &Manifest, keep: usize) -> Result<Expired> {
     if own.is_partial {
         return Ok(Expired::default());
     }
     let mut backups = vec![Summary::of(own)];
+    let is_of_series = |other: &Manifest| other.cluster == own.cluster && other.step.is_some() == own.step.is_some();
     for id in Manifest::list(location).await? {
         match Manifest::load(location, &id).await {
-            Ok(manifest) if manifest.cluster == own.cluster && id != own.id => backups.push(Summary::of(&manifest)),
+            Ok(manifest) if is_of_series(&manifest) && id != own.id => backups.push(Summary::of(&manifest)),
             Ok(_) | Err(BackupError::Damaged { .. }) => {}
             Err(error) => return Err(error),
         }
@@ -107,7 +178,7 @@ pub(super) async fn collect_garbage(location: &Location) -> Result<Collected> {
 
 pub(super) async fn collect_garbage_at(location: &Location, now_ms: u64) -> Result<Collected> {
     // Objects are listed first, so the backup that wrote one either still has its lease or has its manifest.
-    let (mut unused, staging) = (location.list(DATA).await?, location.staging_files()?);
+    let (mut unused, staging) = (location.list(DATA).await?, location.staging_files(DATA)?);
     // A backup that starts after the leases are checked may build on one of these, even if that is deleted next.
     let mut needed = BTreeSet::new();
     if let Some(postponed) = add_needed(location, &mut needed).await? {

@@ -1,5 +1,6 @@
 //! The client side of the BACKUP command: opens a snapshot of a cluster, and reads it through any live node.
 
+use std::collections::HashMap;
 use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
@@ -15,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::Access;
 use crate::backup::error::{BackupError, Result};
+use crate::backup::manifest::Pairs;
 use crate::backup::progress::warn;
 use crate::backup::restore_marker::MARKER_KEY;
 use crate::client::{ErrorReply, NodeClient, pairs, unexpected_reply};
@@ -28,7 +30,6 @@ const START_RETRY_TIME: Duration = Duration::from_secs(20);
 const READ_RETRY_TIME: Duration = Duration::from_secs(120);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 const RECORD_ATTEMPTS: usize = 3;
-const KEEP_INTERVAL: Duration = Duration::from_secs(60);
 const TRANSIENT_ERRORS: [&str; 5] = ["BUSY ", "LOADING ", "TIMEOUT ", "TRYAGAIN ", "UNAVAILABLE "];
 /// The errors for a request that the node does not know, or that the user may not send.
 const UNSUPPORTED_ERRORS: [&str; 4] =
@@ -44,7 +45,7 @@ pub(super) struct Snapshot {
     /// The texts of the function libraries.
     pub(super) libraries: Vec<Vec<u8>>,
     /// The nodes that serve it. The one that the user named is first.
-    nodes: Vec<String>,
+    pub(super) nodes: Vec<String>,
     /// The index of the node that answered last.
     live_node: AtomicUsize,
     target: Target,
@@ -63,7 +64,7 @@ impl Snapshot {
         let failed = |why: &str| BackupError::Failed(failure_at("start a snapshot", place, &plain(why)));
         let target = Target::first_cluster(access);
         let begun = Instant::now();
-        let (libraries, reply) = loop {
+        let reply = loop {
             let reply = match connect(place, &target).await {
                 Ok(mut client) => call(&mut client, &[b"BACKUP", b"START"]).await,
                 Err(error) if ErrorReply::is_loading(&error) => Ok(OwnedFrame::Error(error.to_string())),
@@ -77,38 +78,61 @@ impl Snapshot {
                     return Err(failed("the server has no BACKUP command; it needs Annulus 0.2.0 or later"));
                 }
                 OwnedFrame::Error(why) => return Err(failed(&ErrorReply::parse(&why).to_string())),
-                reply => break (libraries_in(&reply), pairs(reply)),
+                reply => break reply,
             }
         };
-        let parse = || {
-            let others = reply["nodes"].as_array()?.iter().filter_map(|node| node.as_str());
-            Some(Snapshot {
-                token: reply["token"].as_str()?.to_owned(),
-                time_ms: reply["time"].as_u64()?,
-                keys: reply["keys"].as_u64()?,
-                cluster: reply["cluster"].as_str()?.to_owned(),
-                libraries: libraries?,
-                nodes: std::iter::once(place).chain(others.filter(|node| *node != place)).map(str::to_owned).collect(),
-                live_node: AtomicUsize::new(0),
-                target: target.clone(),
-                keys_with_siblings: AtomicU64::new(0),
-                has_unfinished_import: AtomicBool::new(false),
-                has_unfinished_restore: AtomicBool::new(false),
-                cannot_release: AtomicBool::new(false),
-            })
-        };
-        parse().map(Arc::new).ok_or_else(|| failed(&unexpected_reply().to_string()))
+        Snapshot::parse(reply, place, &target).map(Arc::new).ok_or_else(|| failed(&unexpected_reply().to_string()))
+    }
+
+    /// Reads the reply of the node at `place` to BACKUP START or BACKUP STEP.
+    pub(super) fn parse(reply: OwnedFrame, place: &str, target: &Target) -> Option<Snapshot> {
+        let libraries = libraries_in(&reply)?;
+        let reply = pairs(reply);
+        let others = reply["nodes"].as_array()?.iter().filter_map(|node| node.as_str());
+        Some(Snapshot {
+            token: reply["token"].as_str()?.to_owned(),
+            time_ms: reply["time"].as_u64()?,
+            keys: reply["keys"].as_u64()?,
+            cluster: reply["cluster"].as_str()?.to_owned(),
+            libraries,
+            nodes: std::iter::once(place).chain(others.filter(|node| *node != place)).map(str::to_owned).collect(),
+            live_node: AtomicUsize::new(0),
+            target: target.clone(),
+            keys_with_siblings: AtomicU64::new(0),
+            has_unfinished_import: AtomicBool::new(false),
+            has_unfinished_restore: AtomicBool::new(false),
+            cannot_release: AtomicBool::new(false),
+        })
+    }
+
+    /// Warns if the snapshot was taken during a live import or a restore.
+    pub(super) async fn detect_unfinished_work(&self) -> Result<()> {
+        if self.detect_import().await? {
+            warn("a live import is unfinished, so this copy may lack data of its source");
+        }
+        if self.detect_restore().await? {
+            warn("a restore is running or was interrupted, so this copy may lack keys of that backup");
+        }
+        Ok(())
+    }
+
+    pub(super) fn has_unfinished_import(&self) -> bool {
+        self.has_unfinished_import.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_unfinished_import(&self, is_found: bool) {
+        self.has_unfinished_import.store(is_found, Ordering::Relaxed);
     }
 
     /// Returns whether the snapshot was taken during a live import. If so, later readers correct its expiries.
-    pub(super) async fn detect_import(&self) -> Result<bool> {
+    async fn detect_import(&self) -> Result<bool> {
         let is_found = self.search_slot(checkpoint_slot().0, shows_import).await?;
-        self.has_unfinished_import.store(is_found, Ordering::Relaxed);
+        self.set_unfinished_import(is_found);
         Ok(is_found)
     }
 
     /// Returns whether the snapshot was taken during a restore.
-    pub(super) async fn detect_restore(&self) -> Result<bool> {
+    async fn detect_restore(&self) -> Result<bool> {
         let is_marker = |piece: &Piece| piece.database == 0 && piece.key == MARKER_KEY;
         let decide = |pieces: &[Piece]| pieces.iter().find(|it| is_marker(it) || it.database > 0).map(is_marker);
         let is_found = self.search_slot(hash_slot(MARKER_KEY).0, decide).await?;
@@ -157,7 +181,7 @@ impl Snapshot {
 
     /// Returns the names and values of the cluster's `users` or `settings`. Warns and returns `None` if the node does
     /// not reveal them.
-    pub(super) async fn metadata(&self, what: &str) -> Result<Option<Vec<[Vec<u8>; 2]>>> {
+    pub(super) async fn metadata(&self, what: &str) -> Result<Option<Pairs>> {
         match self.read((0, 0)).call_with_retry(&[b"BACKUP", what.as_bytes()]).await? {
             OwnedFrame::Error(why) => {
                 let why = match why.starts_with("NOPERM ") {
@@ -168,11 +192,7 @@ impl Snapshot {
                 warn(&format!("the backup has no {what}: {}", plain(why)));
                 Ok(None)
             }
-            OwnedFrame::Array(items) => {
-                let parse = |pair: &[OwnedFrame]| Some([bytes(pair[0].clone())?, bytes(pair.get(1)?.clone())?]);
-                Ok(Some(items.chunks(2).map(parse).collect::<Option<Vec<_>>>().ok_or_else(unexpected_reply)?))
-            }
-            _ => Err(unexpected_reply().into()),
+            reply => Ok(Some(parse_pairs(reply).ok_or_else(unexpected_reply)?)),
         }
     }
 
@@ -189,9 +209,9 @@ impl Snapshot {
     }
 
     /// Keeps the snapshot from expiring until the future is dropped, even while the jobs are busy with the location.
-    pub(super) async fn keep_open(&self) -> Infallible {
+    pub(super) async fn keep_open(&self, interval: Duration) -> Infallible {
         loop {
-            sleep(KEEP_INTERVAL).await;
+            sleep(interval).await;
             // A read of a released slot keeps it too. Other errors are reported by the jobs' own reads.
             drop(self.read((0, 0)).read_with_retry(&[]).await);
         }
@@ -204,10 +224,11 @@ impl Snapshot {
             slots,
             node: self.live_node.load(Ordering::Relaxed),
             client: None,
-            pages: PageSequence::new(self.has_unfinished_import.load(Ordering::Relaxed)),
+            pages: PageSequence::new(self.has_unfinished_import()),
             options: Vec::new(),
             since: None,
             has_lost_siblings: false,
+            versions: HashMap::new(),
         }
     }
 }
@@ -225,6 +246,8 @@ pub(super) struct SnapshotReader<'a> {
     /// The token of an earlier snapshot, whose unchanged keys are left out.
     since: Option<String>,
     has_lost_siblings: bool,
+    /// Those in the last page, by position.
+    versions: HashMap<Vec<u8>, Vec<u8>>,
 }
 
 impl SnapshotReader<'_> {
@@ -239,6 +262,17 @@ impl SnapshotReader<'_> {
             self.options.push(b"THROTTLE");
         }
         self
+    }
+
+    /// Also asks for the versions of large values, from which steps can go on with edits.
+    pub(super) fn with_versions(mut self) -> Self {
+        self.options.push(b"VERSIONS");
+        self
+    }
+
+    /// Returns the version of a value that starts in the last page. It is empty unless the value is large.
+    pub(super) fn version(&self, piece: &Piece) -> &[u8] {
+        self.versions.get(&piece.position).map_or(&[], Vec::as_slice)
     }
 
     /// Returns the snapshot's token, unless expiries were corrected or siblings left out. A later backup must then read
@@ -256,7 +290,9 @@ impl SnapshotReader<'_> {
     pub(super) async fn next_parts(&mut self) -> Result<Option<Vec<PagePart>>> {
         let Some(cursor) = self.pages.cursor().map(<[u8]>::to_vec) else { return Ok(None) };
         let reply = self.read_with_retry(&cursor).await?;
-        let (cursor, parts, siblings) = parse_page(reply, self.since.is_some()).ok_or_else(unexpected_reply)?;
+        self.versions.clear();
+        let page = parse_page(reply, self.since.is_some(), &mut self.versions);
+        let (cursor, parts, siblings) = page.ok_or_else(unexpected_reply)?;
         self.snapshot.keys_with_siblings.fetch_add(siblings, Ordering::Relaxed);
         self.has_lost_siblings |= siblings > 0;
         Ok(Some(self.pages.accept(cursor, parts)?))
@@ -346,22 +382,37 @@ impl SnapshotReader<'_> {
 
 /// Returns the libraries in the reply to BACKUP START, byte for byte. A release without functions names none.
 fn libraries_in(reply: &OwnedFrame) -> Option<Vec<Vec<u8>>> {
-    let OwnedFrame::Array(items) = reply else { return None };
-    match items.chunks(2).find(|pair| matches!(&pair[0], OwnedFrame::BulkString(name) if name == b"libraries")) {
-        Some([_, OwnedFrame::Array(texts)]) => texts.iter().cloned().map(bytes).collect(),
+    match field(reply, "libraries") {
+        Some(OwnedFrame::Array(texts)) => texts.iter().cloned().map(bytes).collect(),
         Some(_) => None,
         None => Some(Vec::new()),
     }
 }
 
-fn parse_page(reply: OwnedFrame, has_since: bool) -> Option<(Vec<u8>, Vec<PagePart>, u64)> {
-    let OwnedFrame::Array(mut fields) = reply else { return None };
-    let unchanged = if has_since { parse_ranges(fields.pop()?)? } else { Vec::new() };
-    let mut unchanged = unchanged.into_iter().peekable();
-    let [cursor, OwnedFrame::Array(items), siblings] = array(OwnedFrame::Array(fields))? else { return None };
-    let parse_piece = |item| {
-        let [position, database, key, expiry, offset, is_last, value] = array(item)?;
-        Some(Piece {
+/// Returns an entry of a map, byte for byte.
+pub(super) fn field<'a>(map: &'a OwnedFrame, name: &str) -> Option<&'a OwnedFrame> {
+    let OwnedFrame::Array(items) = map else { return None };
+    items.chunks(2).find(|pair| matches!(&pair[0], OwnedFrame::BulkString(found) if found == name.as_bytes()))?.get(1)
+}
+
+pub(super) fn parse_pairs(map: OwnedFrame) -> Option<Pairs> {
+    let OwnedFrame::Array(items) = map else { return None };
+    items.chunks(2).map(|pair| Some([bytes(pair[0].clone())?, bytes(pair.get(1)?.clone())?])).collect()
+}
+
+/// An item of a page.
+pub(super) struct Item {
+    pub(super) piece: Piece,
+    /// Empty unless the value is large, and versions were asked for.
+    pub(super) version: Vec<u8>,
+}
+
+impl Item {
+    pub(super) fn parse(item: OwnedFrame) -> Option<Item> {
+        let OwnedFrame::Array(mut fields) = item else { return None };
+        let version = if fields.len() == 8 { bytes(fields.pop()?)? } else { Vec::new() };
+        let [position, database, key, expiry, offset, is_last, value] = fields.try_into().ok()?;
+        let piece = Piece {
             position: bytes(position)?,
             database: number(&database)?,
             key: bytes(key)?,
@@ -369,11 +420,26 @@ fn parse_page(reply: OwnedFrame, has_since: bool) -> Option<(Vec<u8>, Vec<PagePa
             offset: number(&offset)?,
             is_last: number(&is_last)? != 0,
             bytes: bytes(value)?,
-        })
-    };
+        };
+        Some(Item { piece, version })
+    }
+}
+
+fn parse_page(
+    reply: OwnedFrame,
+    has_since: bool,
+    versions: &mut HashMap<Vec<u8>, Vec<u8>>,
+) -> Option<(Vec<u8>, Vec<PagePart>, u64)> {
+    let OwnedFrame::Array(mut fields) = reply else { return None };
+    let unchanged = if has_since { parse_ranges(fields.pop()?)? } else { Vec::new() };
+    let mut unchanged = unchanged.into_iter().peekable();
+    let [cursor, OwnedFrame::Array(items), siblings] = array(OwnedFrame::Array(fields))? else { return None };
     let mut parts = Vec::with_capacity(items.len());
     for item in items {
-        let piece = parse_piece(item)?;
+        let Item { piece, version } = Item::parse(item)?;
+        if !version.is_empty() {
+            versions.insert(piece.position.clone(), version);
+        }
         parts.extend(
             std::iter::from_fn(|| unchanged.next_if(|range| range.from <= piece.position)).map(PagePart::Unchanged),
         );
@@ -390,15 +456,15 @@ fn parse_ranges(frame: OwnedFrame) -> Option<Vec<ScanRange>> {
     bounds.chunks(2).map(parse).collect()
 }
 
-fn array<const N: usize>(frame: OwnedFrame) -> Option<[OwnedFrame; N]> {
+pub(super) fn array<const N: usize>(frame: OwnedFrame) -> Option<[OwnedFrame; N]> {
     if let OwnedFrame::Array(items) = frame { items.try_into().ok() } else { None }
 }
 
-fn bytes(frame: OwnedFrame) -> Option<Vec<u8>> {
+pub(super) fn bytes(frame: OwnedFrame) -> Option<Vec<u8>> {
     if let OwnedFrame::BulkString(bytes) = frame { Some(bytes) } else { None }
 }
 
-fn number(frame: &OwnedFrame) -> Option<u64> {
+pub(super) fn number(frame: &OwnedFrame) -> Option<u64> {
     if let OwnedFrame::Integer(number) = frame { u64::try_from(*number).ok() } else { None }
 }
 
@@ -406,15 +472,15 @@ fn unreadable(node: &str, why: &str) -> BackupError {
     BackupError::Failed(format!("cannot read the snapshot at {node}: {why}"))
 }
 
-fn is_transient(error: &str) -> bool {
+pub(super) fn is_transient(error: &str) -> bool {
     TRANSIENT_ERRORS.iter().any(|code| error.starts_with(code))
 }
 
-async fn connect(place: &str, target: &Target) -> io::Result<NodeClient> {
+pub(super) async fn connect(place: &str, target: &Target) -> io::Result<NodeClient> {
     timeout(CONNECT_TIMEOUT, target.connect(place)).await.map_err(|_| timed_out())?
 }
 
-async fn call(client: &mut NodeClient, words: &[&[u8]]) -> io::Result<OwnedFrame> {
+pub(super) async fn call(client: &mut NodeClient, words: &[&[u8]]) -> io::Result<OwnedFrame> {
     let replies = timeout(REPLY_TIMEOUT, client.pipeline(&encode_request(words), 1)).await.map_err(|_| timed_out())?;
     replies?.pop().ok_or_else(unexpected_reply)
 }

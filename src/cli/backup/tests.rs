@@ -1,6 +1,7 @@
 //! Tests of the backup format, on a store in memory, and of the RDB writer.
 
 mod checkpoints;
+mod steps;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -384,9 +385,9 @@ async fn pruning_spares_other_clusters_foreign_files_and_newer_formats() {
     assert_eq!(fixture.prune(1).await, Collected::Freed(0));
     assert_eq!(contents(&fixture.location, Some(&old.id)).await.unwrap(), data);
 
-    fixture.location.put(MANIFESTS, &old.id, b"annulus-backup 4 x\n".to_vec()).await.unwrap();
+    fixture.location.put(MANIFESTS, &old.id, b"annulus-backup 5 x\n".to_vec()).await.unwrap();
     let Collected::Postponed(why) = fixture.prune(1).await else { panic!("objects were deleted") };
-    assert!(why.contains("has format version 4"), "{why}");
+    assert!(why.contains("has format version 5"), "{why}");
 }
 
 /// The directory holds a full and an incremental backup, made by `annulus backup` of release 0.2.0.

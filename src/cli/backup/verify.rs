@@ -1,13 +1,20 @@
 //! `annulus verify`: reads everything that a restore would read, and checks it.
 
+use std::ops::RangeInclusive;
+
+use futures_util::TryStreamExt as _;
+
+use crate::backup::chain::Chain;
 use crate::backup::chunks::ChunkReader;
-use crate::backup::error::Result;
+use crate::backup::error::{BackupError, Result};
 use crate::backup::layers::LayerMerge;
 use crate::backup::location::{Location, MANIFESTS};
 use crate::backup::manifest::{Inventory, Manifest, SlotRange};
 use crate::backup::parallel::run_jobs;
 use crate::backup::progress::Progress;
 use crate::backup::record::Value;
+use crate::backup::step_reader::StepReader;
+use crate::backup::value_versions::VersionMap;
 
 /// Progress is reported after this many keys.
 const KEYS_PER_STEP: u64 = 1000;
@@ -29,6 +36,55 @@ pub(super) async fn verify(location: &Location, manifest: &Manifest) -> Result<(
         return Err(location.damaged(MANIFESTS, &manifest.id, what));
     }
     Ok(())
+}
+
+/// Verifies the steps from the chain's oldest backup on, and that its backups belong to them and have all their objects.
+/// Returns the numbers of those steps.
+pub(super) async fn verify_steps(chain: &Chain) -> Result<RangeInclusive<u64>> {
+    let location = &chain.location;
+    let backups = chain.backups().await?;
+    let inventory = Inventory::take(location).await?;
+    for backup in &backups {
+        Manifest::load(location, &backup.id)
+            .await?
+            .ranges
+            .iter()
+            .try_for_each(|range| inventory.check(location, range))?;
+    }
+    let no_backup =
+        || BackupError::Failed(format!("{location} has steps, but no complete backup that they start from"));
+    let first = backups.first().ok_or_else(no_backup)?.step.number;
+    let numbers = first..=chain.last_number(&backups).await?.unwrap_or(first);
+    let progress = Progress::new("verifying steps", 0);
+    let mut steps = chain.load_all(numbers.clone());
+    let mut previous = None;
+    // Unknown until the first backup of a chain.
+    let mut versions = None;
+    while let Some(step) = steps.try_next().await? {
+        let id = step.id();
+        if let Some(previous) = previous.replace(id.clone())
+            && !step.header.starts_chain()
+        {
+            chain.check_link(&previous, &step)?;
+        }
+        match versions.as_mut().filter(|_| !step.header.starts_chain()) {
+            Some(versions) => StepReader::verify_edits(chain, &step, versions).await?,
+            None => {
+                versions = None;
+                StepReader::verify(chain, &step).await?;
+            }
+        }
+        if let Some(backup) = backups.iter().find(|backup| backup.step.number == id.number) {
+            if backup.step != id {
+                let what = format!("is not the step that backup {} was taken with", backup.id);
+                return Err(chain.damaged(id.number, what));
+            }
+            versions = Some(VersionMap::load(chain, &backup.step, backup.versions.as_ref()).await?);
+        }
+        progress.advance(step.header.keys(), step.header.bytes());
+    }
+    progress.clear();
+    Ok(numbers)
 }
 
 /// Returns the number of keys.

@@ -35,7 +35,7 @@ const TRANSIENT_ERRORS: [&str; 6] =
     ["BUSY ", "LOADING ", "TIMEOUT ", "TRYAGAIN ", "UNAVAILABLE ", "ERR the server is shutting down"];
 
 /// One or more connections to a node.
-pub(super) struct Connections {
+pub(crate) struct Connections {
     /// The node in use, then those that may replace it.
     addresses: Vec<String>,
     has_listed_members: bool,
@@ -99,7 +99,7 @@ impl Connections {
         }
     }
 
-    pub(super) async fn open(address: &str, access: &Access) -> io::Result<Connections> {
+    pub(crate) async fn open(address: &str, access: &Access) -> io::Result<Connections> {
         Connections::new(address, Server::Source(access.clone())).connected().await
     }
 
@@ -110,7 +110,7 @@ impl Connections {
     }
 
     /// Like [`Connections::open_target`], but they read and write at `QUORUM`, whatever the cluster's defaults are.
-    pub(super) async fn open_target_at_quorum(address: &str, access: &Access) -> io::Result<Connections> {
+    pub(crate) async fn open_target_at_quorum(address: &str, access: &Access) -> io::Result<Connections> {
         Connections { uses_quorums: true, ..Connections::to_target(address, access) }.connected().await
     }
 
@@ -127,8 +127,13 @@ impl Connections {
     }
 
     /// Like [`Connections::duplicate`]. Unless a call fails, the next one uses the same connection.
-    pub(super) fn duplicate_for_transactions(&self) -> Connections {
+    pub(crate) fn duplicate_for_transactions(&self) -> Connections {
         Connections { holds_transactions: true, ..self.duplicate() }
+    }
+
+    /// Closes the connections. The next request opens another.
+    pub(crate) fn close(&mut self) {
+        self.open.clear();
     }
 
     /// Closes the connections. Those that replace them read and write at `QUORUM`.
@@ -156,7 +161,7 @@ impl Connections {
     }
 
     /// Sends `count` requests in order, and returns their replies. They must do no harm if they run late.
-    pub(super) async fn pipeline(
+    pub(crate) async fn pipeline(
         &mut self,
         database: u64,
         requests: &[u8],
@@ -201,7 +206,7 @@ impl Connections {
 
     /// Sends independent, idempotent requests, and repeats those that fail with a transient error. Other error
     /// replies are returned.
-    pub(super) async fn query(&mut self, database: u64, requests: &[Vec<u8>]) -> io::Result<Vec<OwnedFrame>> {
+    pub(crate) async fn query(&mut self, database: u64, requests: &[Vec<u8>]) -> io::Result<Vec<OwnedFrame>> {
         let (mut first_failure, mut replies) = (None, vec![OwnedFrame::Null; requests.len()]);
         let mut waiting: Vec<usize> = (0..requests.len()).collect();
         while !waiting.is_empty() {
@@ -224,12 +229,12 @@ impl Connections {
     }
 
     /// Like [`Connections::query`] for one command. An error reply becomes an `Err`.
-    pub(super) async fn call(&mut self, database: u64, words: &[&[u8]]) -> io::Result<OwnedFrame> {
+    pub(crate) async fn call(&mut self, database: u64, words: &[&[u8]]) -> io::Result<OwnedFrame> {
         checked(self.query(database, &[encode_request(words)]).await?.pop().ok_or_else(unexpected_reply)?)
     }
 
     /// Returns the next keys of a SCAN and advances `cursor`, which starts as [`first_cursor`]. `None` means the end.
-    pub(super) async fn scan(&mut self, database: u64, cursor: &mut Cursor) -> io::Result<Option<Vec<Vec<u8>>>> {
+    pub(crate) async fn scan(&mut self, database: u64, cursor: &mut Cursor) -> io::Result<Option<Vec<Vec<u8>>>> {
         let Some(at) = cursor.take() else { return Ok(None) };
         let words: [&[u8]; 6] = [b"SCAN", &at, b"COUNT", b"1000", b"SCOPE", b"CLUSTER"];
         let mut reply = None;
@@ -436,7 +441,7 @@ fn timed_out() -> io::Error {
     io::Error::new(io::ErrorKind::TimedOut, "the node is not responding; run the command again when it is back")
 }
 
-pub(super) fn is_transient(error: &str) -> bool {
+pub(crate) fn is_transient(error: &str) -> bool {
     TRANSIENT_ERRORS.iter().any(|start| error.starts_with(start))
 }
 
@@ -446,7 +451,7 @@ pub(super) fn is_unknown_command(error: &io::Error) -> bool {
 }
 
 /// Returns the text of an error reply.
-pub(super) fn error(reply: &OwnedFrame) -> Option<&str> {
+pub(crate) fn error(reply: &OwnedFrame) -> Option<&str> {
     if let OwnedFrame::Error(why) = reply { Some(why) } else { None }
 }
 
@@ -459,7 +464,7 @@ pub(super) fn checked(reply: OwnedFrame) -> io::Result<OwnedFrame> {
     error(&reply).map(reply_error).map_or(Ok(reply), Err)
 }
 
-pub(super) fn into_bytes(reply: OwnedFrame) -> io::Result<Vec<u8>> {
+pub(crate) fn into_bytes(reply: OwnedFrame) -> io::Result<Vec<u8>> {
     match checked(reply)? {
         OwnedFrame::BulkString(bytes) | OwnedFrame::SimpleString(bytes) => Ok(bytes),
         _ => Err(unexpected_reply()),
@@ -486,14 +491,14 @@ pub(super) fn into_size(reply: OwnedFrame) -> io::Result<usize> {
 }
 
 /// The cursor of a scan, or `None` once it has ended.
-pub(super) type Cursor = Option<Vec<u8>>;
+pub(crate) type Cursor = Option<Vec<u8>>;
 
-pub(super) fn first_cursor() -> Cursor {
+pub(crate) fn first_cursor() -> Cursor {
     Some(b"0".to_vec())
 }
 
 /// Splits the reply of a scan into its next cursor and its items.
-pub(super) fn scan_page(reply: OwnedFrame) -> io::Result<(Cursor, Vec<Vec<u8>>)> {
+pub(crate) fn scan_page(reply: OwnedFrame) -> io::Result<(Cursor, Vec<Vec<u8>>)> {
     let [cursor, items] = into_items(reply)?.try_into().map_err(|_| unexpected_reply())?;
     Ok((Some(into_bytes(cursor)?).filter(|cursor| cursor != b"0"), into_strings(items)?))
 }

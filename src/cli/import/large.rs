@@ -23,7 +23,7 @@ use annulus_resp::{Protocol, Reply};
 
 use crate::import::error::RdbError;
 use crate::import::rdb::{RdbValue, has_field_ttls, has_items, is_stream, prefix_bytes, skip_element};
-use crate::import::reader::RdbReader;
+use crate::import::reader::{RdbReader, ReadAt};
 use crate::import::stream_groups::{StreamGroups, id_text};
 
 /// The maximum size in the file, including the type, of a collection that is sent in one RESTORE.
@@ -39,8 +39,14 @@ const COMMAND_ELEMENTS: usize = 1000;
 /// The maximum size of one element or listpack, unless the limits of the node allow more.
 pub(super) const PIECE_BYTES: usize = 32 << 20;
 
+/// Commands that change a value after it is built.
+pub(crate) trait LaterEdits: Send + Sync {
+    /// Returns the requests of a batch as they apply to `key`, or `None` after the last batch.
+    fn requests(&self, batch: usize, key: &[u8]) -> io::Result<Option<Vec<Vec<u8>>>>;
+}
+
 /// The location of a large value in the file.
-pub(super) struct LargeValue {
+pub(crate) struct LargeValue {
     start: RdbReader,
     file_bytes: u64,
     code: u8,
@@ -49,6 +55,7 @@ pub(super) struct LargeValue {
     defers_fields: bool,
     /// Whether it is known to have a field that is too long for RESTORE.
     has_long_field: bool,
+    pub(super) edits: Option<Box<dyn LaterEdits>>,
 }
 
 /// A large value that one request carries.
@@ -128,13 +135,25 @@ pub(super) struct SendPlan {
     pub(super) first: Vec<u8>,
     /// Requests after the last part.
     pub(super) after: Vec<Vec<u8>>,
+    /// The request that sets the TTL, which comes last.
+    pub(super) expire: Option<Vec<u8>>,
     /// The command that counts the elements, and the range of acceptable results, since fields can expire meanwhile.
     pub(super) count: (&'static str, RangeInclusive<i64>),
 }
 
 impl LargeValue {
     pub(super) fn new(start: RdbReader, file_bytes: u64, code: u8, version: u16) -> LargeValue {
-        LargeValue { start, file_bytes, code, version, defers_fields: false, has_long_field: false }
+        LargeValue { start, file_bytes, code, version, defers_fields: false, has_long_field: false, edits: None }
+    }
+
+    /// `source` has `size` bytes, of which the first is the type `code`.
+    pub(crate) fn of_source(source: Arc<dyn ReadAt>, size: u64, code: u8, version: u16) -> LargeValue {
+        LargeValue::new(RdbReader::new(source, size, 1), size - 1, code, version)
+    }
+
+    /// With edits, even a string or a small collection is built in parts.
+    pub(crate) fn with_edits(self, edits: Box<dyn LaterEdits>) -> LargeValue {
+        LargeValue { edits: Some(edits), ..self }
     }
 
     /// Returns `hash` for sending in parts, if it would go in one RESTORE but has a field that is too long for that.
@@ -158,7 +177,7 @@ impl LargeValue {
     }
 
     fn needs_parts(&self) -> bool {
-        self.file_bytes >= RESTORE_BYTES as u64 || self.defers_fields || self.has_long_field
+        self.file_bytes >= RESTORE_BYTES as u64 || self.defers_fields || self.has_long_field || self.edits.is_some()
     }
 
     /// Defers the expiries of a hash's fields, and returns whether it has any.
@@ -218,13 +237,20 @@ impl LargeValue {
         bytes.start_capture(&[self.code], usize::MAX);
         bytes.skip(prefix_bytes(self.code))?;
         let head = bytes.captured().unwrap_or_default();
-        let left = if has_items(self.code) { bytes.read_length()? } else { 1 };
+        let left = if has_items(self.code) { bytes.read_length()? } else { u64::from(!self.is_whole()) };
         let limit = PIECE_BYTES.max(limits.pair_bytes + limits.of_strings().0);
         Ok(PartReader { value: self, key, bytes, head, left, limit })
     }
 
     /// Reads the whole collection once, so that a corrupt or oversized one is refused before the old value is deleted.
     pub(super) fn check(&self, key: &[u8], limits: NodeLimits) -> Result<SendPlan, SendError> {
+        if self.is_whole() {
+            let first = match self.whole(limits)? {
+                WholeValue::String(string) => encode_request(&[b"SET", key, &string]),
+                WholeValue::Payload(payload) => encode_request(&[b"RESTORE", key, b"0", &payload, b"REPLACE"]),
+            };
+            return Ok(SendPlan { first, after: Vec::new(), expire: None, count: ("EXISTS", 1..=1) });
+        }
         let mut parts = self.parts(key, limits)?;
         let mut groups = if is_stream(self.code) { Some(self.parts(key, limits)?.groups()?) } else { None };
         let (mut counter, mut elements, mut expiring, mut total) = ("XLEN", 0, 0, HEADER_BYTES);
@@ -238,7 +264,7 @@ impl LargeValue {
             }
         }
         let count = (counter, elements - expiring..=elements);
-        let mut plan = SendPlan { first: encode_request(&[b"DEL", key]), after: Vec::new(), count };
+        let mut plan = SendPlan { first: encode_request(&[b"DEL", key]), after: Vec::new(), expire: None, count };
         if let Some(groups) = groups {
             let restored = groups.add_to(key, &mut plan)?;
             // XADD has the lower limit, and precedes the pending entries that are claimed.

@@ -8,6 +8,7 @@
 //! Invariant: memory use is bounded by one RESTORE or one part, plus one batch of requests, however large the file and
 //! its collections are. Only the pending entries of a stream are loaded all at once.
 
+mod collection_requests;
 mod connections;
 mod deferred_expiry;
 mod error;
@@ -50,11 +51,16 @@ use crate::import::sender::RefusedKeys;
 pub use flags::live_import_flags;
 pub use live::LiveImport;
 
+pub(super) use collection_requests::CollectionRequests;
+pub(super) use connections::{Connections, error, first_cursor, into_bytes, is_transient, scan_page};
 pub(super) use fence::{Fence, TAKEOVER_DELAY};
-pub(super) use large::encode_request;
+pub(super) use large::{LargeValue, LaterEdits, encode_request};
 pub(super) use rdb::RdbPair;
-pub(super) use reader::ReadAt;
+pub(super) use reader::{ReadAt, temporary_file};
 pub(super) use sender::{KeySender, STAGING_PREFIX, WriteMode, key_id};
+pub(super) use source::{SourceUrl, info_field};
+pub(super) use verify::libraries;
+pub(super) use verify::summary::FILTER_TYPE;
 
 /// Larger values are not buffered while the file is scanned, but read again later.
 const VALUE_BYTES: usize = 1 << 20;

@@ -123,8 +123,11 @@ impl RdbPair {
         if is_small {
             return Ok(RdbPair::from_bytes(key, expiry, start, version));
         }
-        let large = LargeValue::new(RdbReader::new(source, size, 1), size - 1, start[0], version);
-        Ok(RdbPair { key, expiry, size, value: RdbValue::Large(Box::new(large)) })
+        Ok(RdbPair::from_large(key, expiry, LargeValue::of_source(source, size, start[0], version), size))
+    }
+
+    pub(crate) fn from_large(key: Vec<u8>, expiry: Option<i64>, value: LargeValue, size: u64) -> RdbPair {
+        RdbPair { key, expiry, size, value: RdbValue::Large(Box::new(value)) }
     }
 }
 

@@ -44,7 +44,7 @@ impl ReadAt for Vec<u8> {
 }
 
 /// Creates a file that is deleted when it is closed.
-pub(super) fn temporary_file(dir: &Path) -> io::Result<Box<dyn File>> {
+pub(crate) fn temporary_file(dir: &Path) -> io::Result<Box<dyn File>> {
     let path = dir.join(format!("annulus-import-{:016x}", OsRandom.next_u64()));
     let file = OsDisk.open(&path, OpenMode::CreateNew)?;
     OsDisk.remove(&path)?;

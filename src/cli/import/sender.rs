@@ -198,7 +198,9 @@ impl KeySender {
                 return self.queue(QueuedKey { label, request, is_set }).await;
             }
             RdbValue::Refused(why) => Err(SendError::Refused(why)),
-            RdbValue::Large(large) if large.is_whole() => self.send_whole(&large, key, expiry).await,
+            RdbValue::Large(large) if large.is_whole() && large.edits.is_none() => {
+                self.send_whole(&large, key, expiry).await
+            }
             RdbValue::Large(large) => self.send_large(&large, pair.size, key, expiry, reporter).await,
         };
         match sent {
@@ -425,7 +427,7 @@ impl KeySender {
     async fn plan(&mut self, large: &LargeValue, key: &[u8], expiry: Option<&str>) -> Result<SendPlan, SendError> {
         let limits = self.limits().await.map_err(SendError::Failed)?;
         let mut plan = large.check(key, limits)?;
-        plan.after.extend(expiry.map(|expiry| encode_request(&[b"PEXPIREAT", key, expiry.as_bytes()])));
+        plan.expire = expiry.map(|expiry| encode_request(&[b"PEXPIREAT", key, expiry.as_bytes()]));
         Ok(plan)
     }
 
@@ -519,7 +521,15 @@ impl KeySender {
             return Err(SendError::Refused("TIMEOUT a part that had timed out was applied later".to_owned()));
         }
         // An XCLAIM costs far more than an XADD, so the window is reset.
-        self.send_in_order(&plan.after, &mut 1).await
+        window = 1;
+        self.send_in_order(&plan.after, &mut window).await?;
+        if let Some(edits) = &large.edits {
+            for batch in 0.. {
+                let Some(requests) = edits.requests(batch, key).map_err(SendError::Failed)? else { break };
+                self.send_in_order(&requests, &mut window).await?;
+            }
+        }
+        self.send_in_order(plan.expire.as_slice(), &mut window).await
     }
 
     /// Sends requests that must be applied once and in order. A request is retried only if no later one has had an

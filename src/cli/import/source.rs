@@ -20,18 +20,18 @@ const DEFAULT_PORT: u16 = 6379;
 
 /// The parts of `redis://USER:PASSWORD@HOST:PORT`.
 #[derive(Default)]
-pub(super) struct SourceUrl {
-    pub(super) address: String,
-    pub(super) user: Option<String>,
-    pub(super) password: Option<String>,
+pub(crate) struct SourceUrl {
+    pub(crate) address: String,
+    pub(crate) user: Option<String>,
+    pub(crate) password: Option<String>,
     /// Whether only one word precedes the `@`. It is returned as the password, as redis-cli reads it.
-    pub(super) is_login_one_word: bool,
-    pub(super) uses_tls: bool,
+    pub(crate) is_login_one_word: bool,
+    pub(crate) uses_tls: bool,
 }
 
 impl SourceUrl {
     /// Parses a URL. The error does not quote it, because it may contain a password.
-    pub(super) fn parse(url: &str) -> Result<SourceUrl, &'static str> {
+    pub(crate) fn parse(url: &str) -> Result<SourceUrl, &'static str> {
         let (uses_tls, rest) = match url.trim().split_once("://") {
             Some(("redis" | "valkey", rest)) => (false, rest),
             Some(("rediss" | "valkeys", rest)) => (true, rest),
@@ -197,7 +197,7 @@ impl SourceClient {
 }
 
 /// Returns a field of a reply to INFO.
-pub(super) fn info_field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
+pub(crate) fn info_field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
     info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
 }
 

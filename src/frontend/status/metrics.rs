@@ -14,7 +14,7 @@ use annulus_model::quorum::QuorumOp;
 use annulus_model::ring::Topology;
 
 use crate::session::DenialReason;
-use crate::status::last_backup::last_backup_ms;
+use crate::status::last_backup::{last_backup_ms, last_step_ms};
 use crate::status::{
     AntiEntropyStatus, ClusterStatus, HintsStatus, MemberHealth, NodeStatus, Stats, StatsPeriod, StatusReport,
     StoreStatus,
@@ -342,6 +342,8 @@ fn consistency(board: &mut MetricsSnapshot, report: &StatusReport<'_>) {
     board.gauge(&metrics::LEADER_UNFIT, &["link"], f64::from(health.cut_links > 0));
     board.gauge(&metrics::LOCK_HOLDERS, &[], report.lock_holders as f64);
     board.gauge(&metrics::LAST_BACKUP, &[], last_backup_ms(report.topology.metadata()) as f64 / 1000.0);
+    board.gauge(&metrics::LAST_STEP, &[], last_step_ms(report.topology.metadata()) as f64 / 1000.0);
+    board.gauge(&metrics::WAL_RETAINED, &[], report.backups.retained_wal_bytes as f64);
     board.gauge(&metrics::BACKUPS_OPEN, &[], report.backups.open as f64);
     board.count(&metrics::BACKUP_READ_BYTES, &[], report.backups.read_bytes);
     board.count(&metrics::BACKUPS_DROPPED, &[], report.backups.dropped);

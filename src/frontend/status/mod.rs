@@ -33,7 +33,7 @@ pub(crate) use hot_keys::{KeyRates, SampledKey};
 pub use identity::NodeIdentity;
 pub(crate) use identity::{MODULES, Module, REDIS_VERSION};
 pub(crate) use info::{INFO_SECTIONS, InfoSection};
-pub(crate) use last_backup::record_backup;
+pub(crate) use last_backup::{last_step_ms, record_backup, record_step};
 pub use node::{
     AntiEntropyStatus, ClusterStatus, ConnectionStatus, HintsStatus, KeyspaceStatus, MemoryBudget, NodeStatus,
     PartitionStatus, ProcessStatus, ScrubStatus, StoreStatus,

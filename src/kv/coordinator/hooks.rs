@@ -5,6 +5,7 @@ use std::sync::Arc;
 use annulus_model::ring::Topology;
 use futures_util::future::BoxFuture;
 
+use crate::coordinator::backup_token::SnapshotKind;
 use crate::coordinator::request::BroadcastKind;
 use crate::coordinator::{Cluster, ReplicaIo};
 use crate::replica::{Failure, WriteTraces};
@@ -51,6 +52,7 @@ pub trait SnapshotViews: Send + Sync {
         &'a self,
         io: &'a ReplicaIo,
         id: u64,
+        kind: SnapshotKind,
         own_ms: u64,
         topology: Option<Arc<Topology>>,
     ) -> BoxFuture<'a, Result<u64, Failure>>;

@@ -45,7 +45,7 @@ mod stats;
 mod txn_view;
 mod uploads;
 
-pub use backup_token::{BackupStart, BackupToken};
+pub use backup_token::{BackupStart, BackupToken, SnapshotKind};
 pub use batch::{
     Batch, BatchMark, BatchMemory, BatchPlan, BatchResults, ConsistencyLevels, ExternalFuture, LookupCounts, PhaseState,
 };

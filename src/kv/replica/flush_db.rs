@@ -118,7 +118,7 @@ impl Replica {
         let superseded = self.superseded_ranges(flushes);
         let mut published = Ok(());
         let mut needs_scan = BTreeSet::new();
-        self.engine.drop_ranges(&mut || {
+        self.engine.drop_hidden_ranges(&mut || {
             published = publish();
             if published.is_ok() { self.droppable_ranges(flushes, &superseded, &mut needs_scan) } else { Vec::new() }
         })?;

@@ -112,7 +112,7 @@ pub(super) const HEAD_BYTES: usize = 7;
 
 /// Writes the engine key of `key`'s string cell into `out`, which is cleared first.
 #[inline]
-pub(super) fn encode_key(database: Database, key: &[u8], out: &mut Vec<u8>) {
+pub(crate) fn encode_key(database: Database, key: &[u8], out: &mut Vec<u8>) {
     out.clear();
     append_key(database, key, out);
 }

@@ -53,6 +53,7 @@ mod salvage;
 mod scan;
 mod siblings;
 mod snapshot;
+mod sync_requests;
 mod txn_log;
 mod view;
 mod write;
@@ -87,7 +88,7 @@ pub(crate) use images::{
     ImageSource, Installation, InstalledImage, MAX_PIECES_IN_FLIGHT, MovingRange, ReceivedImage, to_failure,
 };
 pub use key::{CellKey, decode_key};
-pub(crate) use key::{cursor_for_key, is_valid_key};
+pub(crate) use key::{cursor_for_key, encode_key, is_valid_key};
 pub use large::MAX_FULL_SCAN;
 pub(crate) use large::audit::{AUDIT_STEP_BYTES, AuditGoal, AuditResult, AuditedDot, AuditedVersion, CollectionAudit};
 pub use large::build::Recipe;
@@ -102,6 +103,7 @@ pub(crate) use large::delta::{
 };
 pub(crate) use large::edit_log::EditStep;
 pub use large::edit_log::MAX_EDIT_LOG_BYTES;
+pub(crate) use large::local_edits::is_followed_by_edits;
 pub use large::long::WorkMeter;
 pub(crate) use large::merge::missing_versions;
 pub use large::offline::{affected_collections, amend_collections, inconsistent_collections};
@@ -216,6 +218,7 @@ pub struct Replica {
     changes: Arc<ChangeFeed>,
     absent_watches: absent_watches::AbsentWatches,
     image_exports: images::ImageExports,
+    pub(crate) sync_requests: sync_requests::SyncRequests,
 }
 
 /// The components that a replica depends on.
@@ -275,6 +278,7 @@ impl Replica {
             waiting: BlockedClients::default(),
             absent_watches: absent_watches::AbsentWatches::default(),
             image_exports: images::ImageExports::default(),
+            sync_requests: sync_requests::SyncRequests::default(),
         };
         // Compaction keeps all chunks until it is attached. `load_locks` reports an error.
         drop(replica.restore_staged_versions());

@@ -30,12 +30,12 @@ pub(crate) struct ReplicaView {
 }
 
 impl Replica {
-    /// Opens a view. Blocks, so call it only on the pool.
-    pub(crate) fn open_view(&self) -> Result<ReplicaView, Failure> {
+    /// Opens a view. One that has no [pages](ReplicaView::page) causes no flush. Blocks, so call it only on the pool.
+    pub(crate) fn open_view(&self, has_pages: bool) -> Result<ReplicaView, Failure> {
         let flush_times = || Vec::from_iter((0..DATABASES).map(|database| self.flush_time(Database(database))));
         loop {
             let before = flush_times();
-            let store = self.engine.read_view()?;
+            let store = if has_pages { self.engine.read_view()? } else { self.engine.lookup_view() };
             // A flush in between might be in only one of the two.
             if flush_times() == before {
                 // The global transaction log and the expiry index are not read.
@@ -63,6 +63,11 @@ impl ReplicaView {
         self.store.number()
     }
 
+    /// See [`ReadView::is_scannable`].
+    pub(crate) fn is_scannable(&self) -> bool {
+        self.store.is_scannable()
+    }
+
     /// See [`ReadView::release`].
     pub(crate) fn release(&self, range: &ScanRange) {
         self.store.release(range);
@@ -85,10 +90,10 @@ impl ReplicaView {
         Ok((bytes, large.map(|version| element_bytes(version.kind, version.payload)).max().unwrap_or(0)))
     }
 
-    /// Returns the record at the engine key `cell`; empty if there is none.
-    pub(crate) fn record(&self, cell: &[u8]) -> Result<Vec<u8>, Failure> {
+    /// Returns the record at the engine key `cell`, which is empty if there is none, and the approximate size of its chunks.
+    pub(crate) fn record(&self, cell: &[u8]) -> Result<(Vec<u8>, usize), Failure> {
         let (_, database) = key_head(cell).unwrap_or_default();
-        self.store.get(cell)?.map_or(Ok(Vec::new()), |stored| Ok(self.visible(database, &stored)?.0))
+        self.store.get(cell)?.map_or(Ok((Vec::new(), 0)), |stored| self.visible(database, &stored))
     }
 
     /// Passes a page of clients' engine keys and their records in the sorted `ranges` to `visit`, including tombstones.
@@ -144,7 +149,7 @@ impl ReplicaView {
     /// Returns a reader for the chunks of the collection at the engine key `cell`. It expects mostly ascending numbers.
     pub(crate) fn chunks(&self, cell: &[u8], chunk_set: u64) -> ViewChunks<'_> {
         let chunks = ViewChunks::new(chunk_key(cell, chunk_set, 0), |cell| Ok(self.store.get(cell)?));
-        ViewChunks { scanned: Some(ScannedChunks::new(&self.store)), ..chunks }
+        ViewChunks { scanned: self.is_scannable().then(|| ScannedChunks::new(&self.store)), ..chunks }
     }
 }
 

@@ -309,9 +309,9 @@ impl WriteContext<'_> {
         value: &mut Vec<u8>,
         key_bytes: usize,
     ) -> Result<Effect, Failure> {
-        // The other replicas need a delta of the added and removed elements.
-        let is_replicated = self.replica.is_clustered() && matches!(effect, Effect::Write | Effect::Remove);
-        if is_replicated && start.is_some_and(BaseValue::is_edge) {
+        // The other replicas need a delta of the added and removed elements, and so does a follower.
+        let needs_delta = || self.replica.is_clustered() || self.replica.large_store.logs_local_edits_of(self.raw);
+        if matches!(effect, Effect::Write | Effect::Remove) && start.is_some_and(BaseValue::is_edge) && needs_delta() {
             return Err(Failure::Retry(Retry::Large));
         }
         if let Some(spliced) = start
@@ -372,6 +372,10 @@ impl WriteContext<'_> {
         }
         let plan = set_expiry(old, at_ms, self.purge_floor(), expiry, |covered| self.next_dot_after(covered))?;
         self.store_written(plan, draft);
+        if self.replica.large_store.logs_local_edits_of(old) {
+            let base = old.greatest().map(|version| version.dot);
+            self.replica.large_store.log_local_version(draft.key(), draft.record(), base, &[]);
+        }
         Ok(Verdict::Put)
     }
 

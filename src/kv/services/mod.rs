@@ -17,7 +17,7 @@ mod watches;
 pub use acks::{AckCounter, Acks, ClientWrites};
 pub use backup::{
     BackupItem, BackupPage, BackupReadOptions, BackupSibling, BackupStats, BackupValue, Backups, EncodePiece,
-    LargeSource, Piece, Snapshots,
+    LargeSource, Piece, Snapshots, StepStart, ValueEdits, ValueVersion,
 };
 pub use broadcast::Broadcasts;
 pub use eviction::{EVICTED_EVENT, Evictor};

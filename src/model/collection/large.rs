@@ -12,6 +12,7 @@ use crate::collection::{ElementCodec, HashCodec, LargeMap, MapView, SetCodec, Un
 
 /// The reported memory overhead of one chunk.
 const CHUNK_OVERHEAD_BYTES: usize = 100;
+const TYPICAL_CHUNK_BYTES: usize = 1024;
 /// The approximate size of one chunk of a stream.
 const LEAF_BYTES: usize = 700;
 
@@ -92,6 +93,19 @@ pub fn large_bytes(kind: ValueKind, value: &[u8]) -> usize {
 #[must_use]
 pub fn element_bytes(kind: ValueKind, value: &[u8]) -> usize {
     chunk_sizes(kind, value).0.saturating_add(value.len())
+}
+
+/// Like [`element_bytes`], but neither the gaps in a string nor small elements at the edges of a list make it seem small.
+#[must_use]
+pub fn generous_element_bytes(kind: ValueKind, value: &[u8]) -> usize {
+    let bytes = if kind == ValueKind::List {
+        usize::try_from(chunk_sizes(kind, value).1).unwrap_or(usize::MAX).saturating_mul(TYPICAL_CHUNK_BYTES)
+    } else if kind == ValueKind::ChunkedString {
+        ChunkedString::read(value).map_or(0, |string| string.bytes())
+    } else {
+        0
+    };
+    bytes.max(element_bytes(kind, value))
 }
 
 /// Returns whether `new` is smaller than `old`, which has the same type. The size of a large list is estimated from its

@@ -40,8 +40,8 @@ pub use external::{EXTERNAL_CHUNK_BYTES, ExternalValue};
 pub use field_ttl::{first_expiry, has_field_expired, has_field_ttls, key_expiry, update_ttl_header, without_expired};
 pub use hash::{Hash, HashCodec};
 pub use large::{
-    chunk_set_id, element_bytes, has_chunks, has_external_values, is_smaller, large_bytes, large_count,
-    longest_element, set_chunk_set_id,
+    chunk_set_id, element_bytes, generous_element_bytes, has_chunks, has_external_values, is_smaller, large_bytes,
+    large_count, longest_element, set_chunk_set_id,
 };
 pub use map::large::LargeMap;
 pub use map::large::bucket_bytes;

@@ -43,6 +43,8 @@ impl ProtocolLevel {
     pub const BACKUP_RELEASES: ProtocolLevel = ProtocolLevel(4);
     /// Replicas encode several collections for a backup in one request.
     pub const BACKUP_COLLECTIONS: ProtocolLevel = ProtocolLevel(4);
+    /// Replicas list the keys in their WALs for a step.
+    pub const BACKUP_STEPS: ProtocolLevel = ProtocolLevel(4);
     /// Replicas tell the scrub when they began to store a large collection.
     pub const AUDITED_CHUNK_SETS: ProtocolLevel = ProtocolLevel(4);
 

@@ -36,6 +36,14 @@ impl Engine {
     /// # Errors
     /// The disk is full or failed; nothing was dropped, unless writes have stopped permanently.
     pub fn drop_ranges(&self, select_ranges: SelectRanges<'_>) -> Result<(), Error> {
+        self.drop_hidden_ranges(&mut || self.shared.recorded_as_unlogged(select_ranges()))
+    }
+
+    /// Like [`Engine::drop_ranges`], for entries that readers ignore anyway. [`Engine::unlogged_since`] does not report it.
+    ///
+    /// # Errors
+    /// As [`Engine::drop_ranges`].
+    pub fn drop_hidden_ranges(&self, select_ranges: SelectRanges<'_>) -> Result<(), Error> {
         let _one = self.shared.drop_lock.lock();
         self.drop_in_shards(&Vec::from_iter(0..self.shared.shards.len()), select_ranges).map(drop)
     }
@@ -48,7 +56,7 @@ impl Engine {
     pub fn drop_in_partitions(&self, partitions: &[PartitionId], select_ranges: SelectRanges<'_>) -> Result<(), Error> {
         let _one = self.shared.drop_lock.lock();
         let shards = Vec::from_iter(partitions.iter().map(|partition| usize::from(partition.0)));
-        self.drop_in_shards(&shards, select_ranges).map(drop)
+        self.drop_in_shards(&shards, &mut || self.shared.recorded_as_unlogged(select_ranges())).map(drop)
     }
 
     /// Like [`Engine::drop_in_partitions`]. Returns the LSN of the drop, if there was a range. The caller holds the drop lock.
@@ -122,6 +130,15 @@ impl EngineShared {
 
     pub(super) fn shards_of(&self, drop: &RangeDrop) -> std::ops::RangeInclusive<usize> {
         self.shard_index(&drop.from)..=self.shard_index(&drop.to)
+    }
+
+    fn recorded_as_unlogged(&self, ranges: Vec<ScanRange>) -> Vec<ScanRange> {
+        for range in &ranges {
+            let end = self.shard_index(&range.to);
+            let ends_before_shard = range.to[..] == ((end << self.slot_shift) as u16).to_be_bytes();
+            self.record_unlogged(self.shard_index(&range.from)..end + usize::from(!ends_before_shard));
+        }
+        ranges
     }
 
     fn drop_durably(&self, ranges: &[ScanRange]) -> Result<(Vec<ShardedDrop>, u64), Error> {

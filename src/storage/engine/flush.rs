@@ -117,7 +117,7 @@ impl EngineShared {
 
     /// Admits or rejects new values according to the free disk space.
     pub(crate) fn update_space_state(&self, flusher: &mut FairMutexGuard<'_, Flusher>) {
-        let room = flusher.reserve.refresh(&self.tables);
+        let room = flusher.reserve.refresh(&self.tables, &self.wal);
         let before = self.wal.with_buffer(|buffer| std::mem::replace(&mut buffer.stall_causes().space, room));
         if before == DiskSpace::Ample && room != DiskSpace::Ample {
             self.record_error(&self.wal.full_error());
@@ -335,6 +335,7 @@ impl EngineShared {
             Ok(JobProgress::Done) => compactor.idle_step(),
             Err(error @ Error::Full { .. }) => {
                 self.record_error(&error);
+                while self.wal.release_oldest_retained() {}
                 self.flusher.lock().reserve.release();
                 Step::After(DISK_FULL_RETRY)
             }

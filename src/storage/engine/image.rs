@@ -130,6 +130,7 @@ impl Engine {
 
     fn replace_shards(&self, shards: &[usize], images: &mut [Image]) -> Result<Lsn, Error> {
         let shared = &*self.shared;
+        shared.record_unlogged(shards.iter().copied());
         let dropped = self.drop_in_shards(shards, &mut || images.iter().map(|image| image.scope.keys()).collect())?;
         let dropped = dropped.expect("there is an image");
         shared.save_key_counts()?;

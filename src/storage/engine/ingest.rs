@@ -198,6 +198,7 @@ impl EngineShared {
         let Some(tables) = committed else { return Ok(None) };
         for (part, (_, counts)) in parts.iter().zip(&added) {
             self.shard(part.shard).lock().count_ingested(part, counts);
+            self.record_unlogged([part.shard]);
             counts.databases().into_iter().for_each(|(database, keys)| self.count_keys(database, keys));
         }
         self.renew_flush_counts(&mut flusher);

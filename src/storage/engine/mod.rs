@@ -44,6 +44,7 @@ mod snapshot;
 mod stats;
 #[cfg(test)]
 mod tests;
+mod wal_keys;
 mod write;
 
 use std::collections::BTreeSet;
@@ -62,6 +63,7 @@ use crate::engine::corruption::CorruptTables;
 use crate::engine::due_index::DueIndex;
 use crate::engine::flush::Flusher;
 use crate::engine::hash_recovery::HashRecovery;
+use crate::engine::wal_keys::UnloggedChanges;
 use crate::error::Error;
 use crate::filter::Filter;
 use crate::key_counts::SlotDb;
@@ -91,6 +93,7 @@ pub use crate::engine::reserve::release_reserve;
 pub use crate::engine::scan::VisitEntry;
 pub use crate::engine::scrub::TableScrub;
 pub use crate::engine::stats::Stats;
+pub use crate::engine::wal_keys::WalMark;
 pub use crate::engine::write::Change;
 pub(crate) use crate::engine::write::{DatabaseDeltas, PendingInsert, growth};
 
@@ -158,6 +161,8 @@ pub(crate) struct EngineShared {
     drop_lock: FairMutex<()>,
     /// Held across lookups in the tables, and taken before the drop lock. No write needs it.
     hash_recovery: FairMutex<Option<HashRecovery>>,
+    /// A leaf lock.
+    unlogged: Mutex<UnloggedChanges>,
     last_error: Mutex<Option<String>>,
     corrupt_tables: CorruptTables,
 }

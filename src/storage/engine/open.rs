@@ -23,6 +23,7 @@ use crate::engine::reserve::{DiskReserve, room};
 use crate::engine::{Engine, EngineShared, PaddedShard, Wakers};
 use crate::error::Error;
 use crate::filter::Filter;
+use crate::finding::Finding;
 use crate::key_counts::{SavedCounts, SlotDb};
 use crate::memtable::{HashedKey, MemtableEntry, Shard};
 use crate::options::Options;
@@ -44,9 +45,7 @@ impl Engine {
         let room = room(&**disk, &options);
         let options = options.shrink_to_fit(room);
         let mut found = LoadedTables::read(env, &options)?;
-        for finding in &found.findings {
-            tracing::warn!(file = %finding.path.display(), offset = finding.offset, "{}", finding.what);
-        }
+        found.findings.iter().for_each(warn_of_finding);
         let (memory, mut log) = RecoveredMemtable::recover(&**disk, &options, (&mut found, &*filter))?;
         // Nothing was modified before this point.
         let spare = DiskReserve::new(Arc::clone(disk), options.dir.clone(), options.unit_bytes());
@@ -101,6 +100,7 @@ impl Engine {
             flusher: FairMutex::new(Flusher::new(spare)),
             drop_lock: FairMutex::new(()),
             hash_recovery: FairMutex::new(None),
+            unlogged: Mutex::default(),
             last_error: Mutex::new(None),
             corrupt_tables: CorruptTables::default(),
         });
@@ -154,6 +154,10 @@ impl Engine {
         }
         synced
     }
+}
+
+fn warn_of_finding(finding: &Finding) {
+    tracing::warn!(file = %finding.path.display(), offset = finding.offset, "{}", finding.what);
 }
 
 /// Logs a warning about a truncated WAL.

@@ -3,26 +3,31 @@
 //! The active memtable is frozen, and the view keeps the frozen memtables and the SSTables alive. Nothing is copied,
 //! unless disk space is short (see `table_set/shrink.rs`).
 //!
+//! `Engine::lookup_view` freezes nothing, and so causes no flush. Writers save the active entries that they replace, as for
+//! a [`crate::RangeView`]. That ends when the memtable is frozen, which bounds its memory.
+//!
 //! Invariant: the tables are captured before the memtable is frozen. *Breaks otherwise:* a later write deletes a
 //! collection, and a compaction drops its chunks before the tables are captured.
 
 use std::io;
 use std::ops::{ControlFlow, RangeInclusive};
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use annulus_env::Wake;
 use parking_lot::Mutex;
 
 use crate::cursor::Cursor;
+use crate::engine::range_view::ShardView;
 use crate::engine::{Engine, EngineShared};
 use crate::error::Error;
 use crate::key_counts::SlotDb;
 use crate::memtable::{HashedKey, MemtableEntry, MemtableTree, TreePosition, covers};
 use crate::merge::MergeCursor;
 use crate::table::{KeyBounds, ReadPattern};
-use crate::table_set::{HeldRange, HeldTables, RangeDrop};
+use crate::table_set::{HeldRange, HeldTables, RangeDrop, ViewLoss};
 use crate::types::ScanRange;
+use crate::view::TableView;
 
 /// The store as it was at one moment. Until it is dropped, its memtables stay in memory and its entries on disk.
 ///
@@ -31,6 +36,8 @@ pub struct ReadView {
     number: u64,
     /// Newest first.
     memtables: Vec<Arc<FrozenMemtable>>,
+    /// In place of those, in a view for lookups.
+    unfrozen: Option<(Weak<EngineShared>, Vec<ShardView>)>,
     tables: Arc<Mutex<HeldTables>>,
     dir: PathBuf,
     /// Removes the files that the view gives up.
@@ -73,15 +80,10 @@ impl Engine {
             });
             if let Some(generations) = frozen {
                 let memtables = generations.into_iter().rev().map(|generation| shared.frozen(generation)).collect();
-                break ReadView {
-                    number,
-                    memtables,
-                    tables: shared.tables.read_views().open(&tables),
-                    dir: shared.options.dir.clone(),
-                    compaction: shared.wakers.get().map(|wakers| Arc::clone(&wakers.compaction)),
-                    slot_shift: shared.slot_shift,
-                    shards: shared.shards.len(),
-                };
+                let mut view = ReadView::of_tables(shared, &tables);
+                view.number = number;
+                view.memtables = memtables;
+                break view;
             }
             // Too many memtables are frozen already.
             shared.flush_step(&mut flusher)?;
@@ -89,6 +91,21 @@ impl Engine {
         drop(flusher);
         shared.wake_flush();
         Ok(view)
+    }
+
+    /// Like [`Engine::read_view`], but causes no flush. The view cannot be scanned and has no number. Its lookups take the
+    /// locks that writers need, so they must not run at low priority.
+    #[must_use]
+    pub fn lookup_view(&self) -> ReadView {
+        let shared = &*self.shared;
+        let _no_drop = shared.drop_lock.lock();
+        let _no_flush = shared.flusher.lock();
+        let mut view = ReadView::of_tables(shared, &shared.view());
+        // All at once, because a transaction may span shards.
+        let mut locked = Vec::from_iter(shared.shards.iter().map(|shard| shard.0.lock()));
+        let shards = locked.iter_mut().enumerate().map(|(index, shard)| ShardView::open(index, shard, Vec::new()));
+        view.unfrozen = Some((Arc::downgrade(&self.shared), shards.collect()));
+        view
     }
 
     /// The number of views whose disk space the engine has taken back since it was opened.
@@ -114,6 +131,29 @@ impl EngineShared {
 }
 
 impl ReadView {
+    fn of_tables(shared: &EngineShared, tables: &TableView) -> ReadView {
+        ReadView {
+            number: 0,
+            memtables: Vec::new(),
+            unfrozen: None,
+            tables: shared.tables.read_views().open(tables),
+            dir: shared.options.dir.clone(),
+            compaction: shared.wakers.get().map(|wakers| Arc::clone(&wakers.compaction)),
+            slot_shift: shared.slot_shift,
+            shards: shared.shards.len(),
+        }
+    }
+
+    /// Whether it is from [`Engine::read_view`].
+    #[must_use]
+    pub fn is_scannable(&self) -> bool {
+        self.unfrozen.is_none()
+    }
+
+    fn lost(&self, loss: ViewLoss) -> Error {
+        Error::io(&self.dir, io::Error::other(loss))
+    }
+
     /// Identifies the view for [`Engine::changed_ranges`], until the store is closed. Later views have greater numbers.
     #[must_use]
     pub fn number(&self) -> u64 {
@@ -127,7 +167,7 @@ impl ReadView {
     }
 
     fn range_of(&self, key: &[u8]) -> Result<Arc<HeldRange>, Error> {
-        self.tables.lock().range_of(key).map_err(|loss| Error::io(&self.dir, io::Error::other(loss)))
+        self.tables.lock().range_of(key).map_err(|loss| self.lost(loss))
     }
 
     fn shard_of(&self, key: &[u8]) -> usize {
@@ -141,6 +181,12 @@ impl ReadView {
     pub fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
         let tables = self.range_of(key)?;
         let (shard, probe) = (self.shard_of(key), HashedKey::new(key));
+        if let Some((engine, shards)) = &self.unfrozen {
+            let engine = engine.upgrade().ok_or_else(|| self.lost(ViewLoss::Released))?;
+            if let Some(record) = shards[shard].get(&engine, key) {
+                return Ok(record);
+            }
+        }
         for memtable in &self.memtables {
             if let Some(entry) = memtable.trees[shard].get(&probe) {
                 return Ok((!memtable.is_dropped(shard, entry)).then(|| entry.value().to_vec()));
@@ -159,6 +205,9 @@ impl ReadView {
         range: &ScanRange,
         mut visit: impl FnMut(&[u8], &[u8]) -> ControlFlow<B>,
     ) -> Result<ControlFlow<B>, Error> {
+        if !self.is_scannable() {
+            return Err(self.lost(ViewLoss::NotScannable));
+        }
         let mut from = range.from.clone();
         while from < range.to {
             let tables = self.range_of(&from)?;

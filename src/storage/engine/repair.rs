@@ -169,6 +169,7 @@ impl TableRepair<'_> {
 
 impl Drop for TableRepair<'_> {
     fn drop(&mut self) {
+        self.engine.shared.record_unlogged(self.blocked.iter().copied());
         for index in &self.blocked {
             let mut shard = self.engine.shared.shard(*index).lock();
             if let Some(hashes) = shard.range_hashes() {

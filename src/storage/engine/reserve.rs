@@ -20,7 +20,7 @@ use annulus_env::{Disk, File, OpenMode};
 
 use crate::options::Options;
 use crate::table_set::TableSet;
-use crate::wal::DiskSpace;
+use crate::wal::{DiskSpace, Wal};
 
 /// Name of the placeholder file.
 pub(crate) const NAME: &str = "spare";
@@ -137,8 +137,8 @@ impl DiskReserve {
     }
 
     /// Checks the free space, and recreates the placeholder file if there is enough. While there is too little, it removes
-    /// obsolete tables, and then drops read views.
-    pub(crate) fn refresh(&mut self, tables: &TableSet) -> DiskSpace {
+    /// obsolete tables and retained WAL segments, and then drops read views.
+    pub(crate) fn refresh(&mut self, tables: &TableSet, wal: &Wal) -> DiskSpace {
         let was_ample = self.space == DiskSpace::Ample;
         self.space = loop {
             // Before the measurement, so that a file is either gone by then or noticed here.
@@ -147,7 +147,7 @@ impl DiskReserve {
             if space == DiskSpace::Ample && self.checks_since_misreport.is_none() {
                 break space;
             }
-            if tables.context().remove_obsolete_table() {
+            if tables.context().remove_obsolete_table() || wal.release_oldest_retained() {
                 continue;
             }
             // The space that is on its way may suffice. Until the next check, writes use the upper half of the reserve.

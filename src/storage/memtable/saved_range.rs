@@ -3,9 +3,9 @@
 //! Nothing is copied at first. An entry is saved when it is about to change, and once the active tree is frozen, that
 //! tree is kept instead.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
+use foldhash::HashMap;
 use parking_lot::Mutex;
 
 use crate::memtable::tree::{ENTRY_OVERHEAD, MemtableEntry, MemtableTree};
@@ -21,7 +21,7 @@ pub(crate) struct SavedRange {
 #[derive(Debug, Default)]
 pub(crate) struct SavedState {
     /// The records of the keys that have changed since. `None` if the active tree had no entry. Ranges share records.
-    pub(crate) records: BTreeMap<Vec<u8>, Option<Arc<[u8]>>>,
+    pub(crate) records: HashMap<Vec<u8>, Option<Arc<[u8]>>>,
     /// The memory that `records` uses, apart from the shared records.
     pub(crate) own_bytes: u64,
     /// The tree that was active, once it is frozen.

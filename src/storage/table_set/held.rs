@@ -27,6 +27,15 @@ pub enum ViewLoss {
     /// The engine needed the disk space for writes.
     #[error("the snapshot was dropped, because the disk was nearly full and writes would have been refused")]
     Dropped,
+    /// The view was opened for lookups only.
+    #[error("this snapshot cannot be scanned; a step needs READABLE for that")]
+    NotScannable,
+    /// The WAL no longer has the records before the view.
+    #[error("the WAL since the previous step was removed, because it was too large or the disk was nearly full")]
+    WalRemoved,
+    /// Those records are damaged.
+    #[error("the WAL since the previous step is unreadable")]
+    WalUnreadable,
 }
 
 impl ViewLoss {

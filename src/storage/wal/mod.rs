@@ -21,6 +21,7 @@
 mod buffer;
 pub(crate) mod format;
 mod frame_reader;
+mod history;
 mod recovery;
 mod segment;
 mod segment_reader;
@@ -44,11 +45,13 @@ use crate::options::{Durability, Options};
 use crate::types::ScanRange;
 use crate::wal::buffer::{PendingFrame, WalBuffer};
 use crate::wal::format::Salt;
+use crate::wal::history::RetainedSegments;
 use crate::wal::segment::{Preallocation, Reserved, WalSegment};
 use crate::wal::stalls::StallTracker;
 
 pub(crate) use crate::wal::buffer::{Admission, Appended, DiskSpace, FrozenGeneration, MemtableGrowth};
 pub(crate) use crate::wal::format::segment_generation;
+pub use crate::wal::history::{WalPosition, WalRetention};
 pub(crate) use crate::wal::recovery::{Replayed, ReplayedOp, Truncation, WalRecovery, Write, replay};
 pub use crate::wal::stalls::Stalled;
 pub(crate) use crate::wal::throttle::WriteDebt;
@@ -130,6 +133,7 @@ struct Files {
     newest: u64,
     prepared: VecDeque<Arc<WalSegment>>,
     existing: BTreeMap<u64, PathBuf>,
+    retained: RetainedSegments,
 }
 
 impl Wal {
@@ -175,7 +179,12 @@ impl Wal {
                 unsynced: Vec::new(),
                 unwritten: None,
             }),
-            files: Mutex::new(Files { newest: generation, prepared: VecDeque::new(), existing }),
+            files: Mutex::new(Files {
+                newest: generation,
+                prepared: VecDeque::new(),
+                existing,
+                retained: RetainedSegments::default(),
+            }),
             syncing: Mutex::new(()),
         })
     }
@@ -589,11 +598,13 @@ impl Wal {
     /// # Errors
     /// If a file could not be removed; the next open removes it.
     pub(crate) fn remove_up_to(&self, generation: u64) -> Result<(), Error> {
-        let flushed = {
-            let mut files = self.files.lock();
-            let kept = files.existing.split_off(&(generation + 1));
-            std::mem::replace(&mut files.existing, kept)
-        };
+        let mut files = self.files.lock();
+        let kept = files.existing.split_off(&(generation + 1));
+        let flushed = std::mem::replace(&mut files.existing, kept);
+        self.retain(&mut files.retained, &flushed);
+        let excess = files.retained.take_excess();
+        drop(files);
+        drop(excess);
         for path in flushed.values() {
             self.disk.remove(path).map_err(|source| Error::io(path, source))?;
         }

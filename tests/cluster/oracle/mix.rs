@@ -188,6 +188,8 @@ pub(crate) enum Feature {
     RedisReplies,
     Json,
     BloomFilters,
+    /// A follower takes steps during a pair.
+    Steps,
 }
 
 /// The features by the percentage of seeds that have them.
@@ -238,8 +240,13 @@ fn frequencies() -> [(u64, &'static [Feature]); 21] {
 }
 
 /// Like [`frequencies`]. These have a generator of their own, so that a further one changes no other draw of a seed.
-const LATER_FREQUENCIES: [(u64, Feature); 4] =
-    [(20, Feature::RedisReplies), (50, Feature::EarlyCommits), (30, Feature::Json), (50, Feature::BloomFilters)];
+const LATER_FREQUENCIES: [(u64, Feature); 5] = [
+    (20, Feature::RedisReplies),
+    (50, Feature::EarlyCommits),
+    (30, Feature::Json),
+    (50, Feature::BloomFilters),
+    (0, Feature::Steps),
+];
 
 /// The features that an environment variable names.
 fn named_in(variable: &str) -> Vec<Feature> {
@@ -320,7 +327,7 @@ impl Mix {
             features.remove(&Feature::Uploads);
         }
         if features.contains(&Feature::HeldLevel) {
-            features.retain(|feature| !matches!(feature, Feature::Json | Feature::BloomFilters));
+            features.retain(|feature| !matches!(feature, Feature::Json | Feature::BloomFilters | Feature::Steps));
         }
         // The model does not know the bytes of a filter, which string commands would see, nor its size.
         if features.contains(&Feature::MixedTypes) || features.contains(&Feature::SizeLimits) {

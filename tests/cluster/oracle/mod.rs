@@ -78,3 +78,11 @@ fn pairs_of_events_lose_nothing() {
         Run::start(Mix::focus_on_pair(seed, 3, pair, &[Availability, Multi, Scripts])).complete();
     }
 }
+
+#[test]
+fn steps_agree_with_the_history_during_pairs_of_events() {
+    use Feature::*;
+    for (seed, pair) in [(1, [Joins, Kills]), (1, [Restores, Flushes]), (2, [Replacements, Damage])] {
+        Run::start(Mix::focus_on_pair(seed, 3, pair, &[Steps, Multi, Scripts])).complete();
+    }
+}

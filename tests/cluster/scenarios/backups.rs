@@ -1,5 +1,5 @@
 //! Cluster backups under faults: each one shows the data at one moment, whichever majorities it is read from.
-//! Most of them read only what has changed since an earlier one.
+//! Most of them read only what has changed since an earlier one. The same holds for the result of each step.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -13,6 +13,7 @@ use crate::scenarios::random_registers::env_number;
 use crate::sim::churn::{DiskLoss, churn_script};
 use crate::sim::cluster_shape::{CHURN_RUN_TIME, ClusterShape};
 use crate::sim::faults::{FaultKind, FaultScript, Rng, random_script_of, shrink_and_fail};
+use crate::sim::follower::Follower;
 use crate::sim::net::ip;
 use crate::sim::resp_value::{RespValue, ask, encode_command};
 use crate::sim::trio::{PORT, Trio};
@@ -38,7 +39,7 @@ struct Observations {
     violation: RefCell<Option<String>>,
 }
 
-async fn call(host: &Host, node: &str, words: &[&[u8]]) -> Option<RespValue> {
+pub(super) async fn call(host: &Host, node: &str, words: &[&[u8]]) -> Option<RespValue> {
     let connecting = host.boot.env.net.connect(SocketAddr::new(ip(node), PORT));
     let mut stream = timeout(SECOND, connecting).await.ok()?.ok()?;
     ask(&mut *stream, &encode_command(&Vec::from_iter(words.iter().map(|word| word.to_vec()))), 1).await?.pop()
@@ -179,25 +180,65 @@ async fn back_up(host: Host, observed: Rc<Observations>, shape: ClusterShape, mu
         let backup = read(&host, token, earlier, shape, &mut rng).await;
         call(&host, node, &[b"BACKUP", b"END", token]).await;
         let Some(backup) = backup else { continue };
-        let mut values: BTreeMap<String, i64> = backup.by_position.values().cloned().collect();
-        if let Some((key, exists)) = settled.iter().find(|(key, exists)| values.contains_key(*key) != **exists) {
-            let wrong = if *exists { "lacks" } else { "has the deleted key" };
-            observed.violation.borrow_mut().get_or_insert(format!("backup {start:?} {wrong} {key}"));
-        }
-        values.retain(|key, _| !key.starts_with("once:"));
-        host.log(&format!("backup {start:?}: {values:?}, {} unchanged", backup.unchanged));
+        host.log(&format!("backup {start:?}: {} unchanged", backup.unchanged));
+        observed.check(&host, backup.by_position.values().cloned().collect(), &settled, acknowledged);
         observed.unchanged.set(observed.unchanged.get() + backup.unchanged);
         latest = Some(backup);
-        let value = |key: &str| values.get(key).copied().unwrap_or_default();
-        let is_one_moment = (0..=1).contains(&(value("first") - value("second")));
-        if ACCOUNTS.map(value).iter().sum::<i64>() != 0 || value("second") < acknowledged || !is_one_moment {
-            observed.violation.borrow_mut().get_or_insert(format!("{values:?} after {acknowledged} was acknowledged"));
-        }
-        observed.backups.set(observed.backups.get() + 1);
     }
 }
 
-fn run(seed: u64, script: &FaultScript, shape: ClusterShape) -> (Rc<Observations>, String) {
+async fn follow(host: Host, observed: Rc<Observations>, shape: ClusterShape, mut rng: Rng) {
+    let mut follower = Follower::default();
+    while !observed.is_over.get() {
+        sleep(Duration::from_millis(rng.below(200))).await;
+        let (acknowledged, node) = (observed.acknowledged.get(), shape.random_node(&mut rng));
+        let mut settled = observed.settled.borrow().clone();
+        let mut ask =
+            async |words: Vec<Vec<u8>>| call(&host, node, &Vec::from_iter(words.iter().map(Vec::as_slice))).await;
+        let step = follower.step(&mut ask, false).await;
+        host.log(&format!("step through {node}: {step:?}"));
+        let Ok(step) = step else { continue };
+        settled.retain(|key, exists| observed.settled.borrow().get(key) == Some(&*exists));
+        let entries = follower.entries.values();
+        let values = entries.map(|entry| (String::from_utf8_lossy(&entry.key).into_owned(), number(&entry.value)));
+        observed.check(&host, values.collect(), &settled, acknowledged);
+        if step.whole_slots == 0 {
+            observed.unchanged.set(observed.unchanged.get() + follower.entries.len().saturating_sub(step.listed));
+        }
+    }
+}
+
+impl Observations {
+    /// Checks the keys of a snapshot, before which `settled` and `acknowledged` were known.
+    fn check(
+        &self,
+        host: &Host,
+        mut values: BTreeMap<String, i64>,
+        settled: &BTreeMap<String, bool>,
+        acknowledged: i64,
+    ) {
+        if let Some((key, exists)) = settled.iter().find(|(key, exists)| values.contains_key(*key) != **exists) {
+            let wrong = if *exists { "lacks" } else { "has the deleted key" };
+            self.violation.borrow_mut().get_or_insert(format!("snapshot {} {wrong} {key}", self.backups.get()));
+        }
+        values.retain(|key, _| !key.starts_with("once:"));
+        host.log(&format!("snapshot {}: {values:?}", self.backups.get()));
+        let value = |key: &str| values.get(key).copied().unwrap_or_default();
+        let is_one_moment = (0..=1).contains(&(value("first") - value("second")));
+        if ACCOUNTS.map(value).iter().sum::<i64>() != 0 || value("second") < acknowledged || !is_one_moment {
+            self.violation.borrow_mut().get_or_insert(format!("{values:?} after {acknowledged} was acknowledged"));
+        }
+        self.backups.set(self.backups.get() + 1);
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reader {
+    Backups,
+    Steps,
+}
+
+fn run(seed: u64, script: &FaultScript, shape: ClusterShape, reader: Reader) -> (Rc<Observations>, String) {
     let (mut cluster, observed) = (shape.found(seed, &[]), Rc::<Observations>::default());
     cluster.world.advance(2 * SECOND);
     for client in 0..7 {
@@ -206,6 +247,7 @@ fn run(seed: u64, script: &FaultScript, shape: ClusterShape) -> (Rc<Observations
             let (observed, rng) = (Rc::clone(&observed), Rng(seed));
             async move {
                 match client {
+                    0 if reader == Reader::Steps => follow(host, observed, shape, rng).await,
                     0 => back_up(host, observed, shape, rng).await,
                     1 => count(host, observed, shape, rng).await,
                     6 => create_and_delete(host, observed, shape, rng).await,
@@ -222,7 +264,7 @@ fn run(seed: u64, script: &FaultScript, shape: ClusterShape) -> (Rc<Observations
     (observed, cluster.world.events.text())
 }
 
-fn check_backups(shape: ClusterShape) {
+fn check_backups(shape: ClusterShape, reader: Reader) {
     let (first, count) = (env_number("ANNULUS_CLUSTER_SEED", 1), env_number("ANNULUS_CLUSTER_SEEDS", 1));
     let mut backups = 0;
     let mut unchanged = 0;
@@ -231,10 +273,10 @@ fn check_backups(shape: ClusterShape) {
             ClusterShape::Churn => churn_script(seed, CHURN_RUN_TIME, DiskLoss::Once),
             _ => random_script_of(seed, FAULT_TIME, &[FaultKind::Deaths, FaultKind::Links, FaultKind::Stops]),
         };
-        let (observed, text) = run(seed, &script, shape);
+        let (observed, text) = run(seed, &script, shape, reader);
         if let Some(violation) = observed.violation.take() {
             shrink_and_fail((seed, script), (violation, text), |script| {
-                let (observed, text) = run(seed, script, shape);
+                let (observed, text) = run(seed, script, shape, reader);
                 (observed.violation.take(), text)
             });
         }
@@ -247,12 +289,22 @@ fn check_backups(shape: ClusterShape) {
 
 #[test]
 fn backups_show_one_moment_under_faults() {
-    check_backups(ClusterShape::ThreeNodes);
+    check_backups(ClusterShape::ThreeNodes, Reader::Backups);
 }
 
 #[test]
 fn backups_show_one_moment_under_churn() {
-    check_backups(ClusterShape::Churn);
+    check_backups(ClusterShape::Churn, Reader::Backups);
+}
+
+#[test]
+fn steps_show_one_moment_under_faults() {
+    check_backups(ClusterShape::ThreeNodes, Reader::Steps);
+}
+
+#[test]
+fn steps_show_one_moment_under_churn() {
+    check_backups(ClusterShape::Churn, Reader::Steps);
 }
 
 #[test]

@@ -114,6 +114,7 @@ mod slow_disks;
 mod slow_links;
 mod slow_uploads;
 mod staged_versions;
+mod steps;
 mod stop_check_links;
 pub(crate) mod sync_status;
 pub(crate) mod tombstone_gc;

@@ -48,13 +48,13 @@ fn wait(cluster: &mut Cluster, (node, command): (usize, &str), is_done: impl Fn(
 }
 
 /// Returns a disk like the one that `SNAPSHOT` makes of a running node.
-fn snapshot(cluster: &mut Cluster, node: usize) -> SimDisk {
+pub(super) fn snapshot(cluster: &mut Cluster, node: usize) -> SimDisk {
     let copy = cluster.world.machine(node_name(node)).copy_disk();
     Ledger::open(Arc::new(copy.clone()), Path::new("/data")).unwrap().mark_restored(1).unwrap();
     copy
 }
 
-fn restart_on(cluster: &mut Cluster, node: usize, disk: SimDisk) {
+pub(super) fn restart_on(cluster: &mut Cluster, node: usize, disk: SimDisk) {
     cluster.inject(Fault::Die(node, CrashKind::Kill));
     cluster.world.machine(node_name(node)).set_disk(disk);
     cluster.inject(Fault::Start(node));

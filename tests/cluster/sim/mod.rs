@@ -7,6 +7,7 @@ pub(crate) mod cluster;
 pub(crate) mod cluster_shape;
 pub(crate) mod cpu;
 pub(crate) mod faults;
+pub(crate) mod follower;
 pub(crate) mod gossip_model;
 pub(crate) mod links;
 pub(crate) mod machine;

@@ -4,7 +4,7 @@
 //! so a mismatch is only a suspicion. It counts as a difference once both sides have stayed as they are while a running
 //! import has applied everything that the source had written before.
 
-mod summary;
+pub(super) mod summary;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -78,7 +78,7 @@ pub(super) async fn verify(source: &Source, node: Connections, console: &Console
 }
 
 /// Returns the code of each function library by name.
-pub(super) async fn libraries(server: &mut Connections) -> io::Result<BTreeMap<Vec<u8>, Vec<u8>>> {
+pub(crate) async fn libraries(server: &mut Connections) -> io::Result<BTreeMap<Vec<u8>, Vec<u8>>> {
     let listed = match server.call(0, &[b"FUNCTION", b"LIST", b"WITHCODE"]).await {
         Err(error) if is_unknown_command(&error) => return Ok(BTreeMap::new()),
         reply => into_items(reply?)?,

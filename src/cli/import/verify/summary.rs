@@ -34,7 +34,7 @@ const LATER_STRING_BYTES: usize = 1 << 20;
 /// The allowed difference between expiries, if one was worked out from a remaining time.
 const RELATIVE_TOLERANCE_MS: i64 = 2000;
 /// What TYPE says of a Bloom filter in Redis. In Annulus it is a string.
-const FILTER_TYPE: &[u8] = b"MBbloom--";
+pub(crate) const FILTER_TYPE: &[u8] = b"MBbloom--";
 /// How the errors begin that show that a key has been replaced or deleted.
 const REPLACED: [&str; 5] = ["WRONGTYPE ", "NOGROUP ", "ERR no such key", "ERR not found", "Existing key has wrong"];
 const HYPERLOGLOG_HEADER_BYTES: usize = 16;

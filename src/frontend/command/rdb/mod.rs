@@ -18,5 +18,5 @@ pub use field_ttls::{FieldTtls, HashConverter, REDIS_HASH};
 pub use key_file::new_key_file;
 pub use pieces::{PagePart, PageSequence, Piece};
 pub(crate) use stream::RdbStream;
-pub use unfinished_import::{checkpoint_slot, defer, is_deferred, real, shows_import};
+pub use unfinished_import::{ExpiryRewriter, checkpoint_slot, defer, is_checkpoint, is_deferred, real, shows_import};
 pub use writer::{Exported, RdbOutput, RdbWriter, Savepoint, WriteError};

@@ -131,7 +131,7 @@ fn failure(error: WriteError) -> Failure {
 
 fn into_parts(items: Vec<BackupItem>, slew: ClockSlew) -> Result<Vec<PagePart>, Failure> {
     let (mut parts, mut buffer) = (Vec::with_capacity(items.len()), Vec::new());
-    for BackupItem { position, database, key, expiry, value } in items {
+    for BackupItem { position, database, key, expiry, value, .. } in items {
         let (offset, is_last, bytes) = encode_value(&value, slew, &mut buffer)?;
         parts.push(PagePart::Piece(Piece {
             position: position.to_vec(),

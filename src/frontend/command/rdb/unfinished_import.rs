@@ -38,7 +38,8 @@ pub fn is_deferred(stored_ms: i64) -> bool {
     (OFFSET_MS..OFFSET_MS + HORIZON_MS).contains(&stored_ms)
 }
 
-pub(super) fn is_checkpoint(piece: &Piece) -> bool {
+/// Whether the key is the checkpoint of a live import.
+pub fn is_checkpoint(piece: &Piece) -> bool {
     piece.database == 0 && piece.key == IMPORT_CHECKPOINT_KEY
 }
 
@@ -54,7 +55,7 @@ pub fn shows_import(pieces: &[Piece]) -> Option<bool> {
 
 /// Gives consecutive pieces their real expiries.
 #[derive(Clone, Default)]
-pub(super) struct ExpiryRewriter {
+pub struct ExpiryRewriter {
     /// Set while the current value is a hash with field TTLs.
     converter: Option<HashConverter>,
     /// The length of that hash so far, as rewritten.
@@ -62,7 +63,7 @@ pub(super) struct ExpiryRewriter {
 }
 
 impl ExpiryRewriter {
-    pub(super) fn rewrite(&mut self, piece: &mut Piece) -> io::Result<()> {
+    pub fn rewrite(&mut self, piece: &mut Piece) -> io::Result<()> {
         piece.expiry = real(piece.expiry as i64) as u64;
         if piece.offset == 0 {
             self.converter = piece.bytes.starts_with(&[REDIS_HASH]).then(HashConverter::with_real_expiries);

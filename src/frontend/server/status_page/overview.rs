@@ -8,6 +8,7 @@ use bytes::Bytes;
 use serde_json::{Value, json};
 
 use crate::command::{Services, rebalance_lines};
+use crate::status::last_step_ms;
 
 /// Asks all members for their summaries, and combines them with this node's view of the ring.
 pub(super) async fn render(services: Arc<Services>) -> Bytes {
@@ -33,6 +34,9 @@ pub(super) async fn render(services: Arc<Services>) -> Bytes {
     let progress = if is_rebalancing { rebalance_lines(&topology, &status) } else { Vec::new() };
     let mut concerns = status.cluster.concerns(&topology);
     concerns.extend(restore);
+    let step_ms = last_step_ms(topology.metadata());
+    let now_ms = services.coordinator.replica().clock().now().wall_ms;
+    let step_age_ms = (step_ms > 0).then(|| now_ms.saturating_sub(step_ms));
     let overview = json!({
         "name": identity.name,
         "version": identity.version,
@@ -46,6 +50,7 @@ pub(super) async fn render(services: Arc<Services>) -> Bytes {
         "upgrade": status.upgrade.lines(),
         "concerns": concerns,
         "bounds_ns": BOUNDS_NS,
+        "step_age_ms": step_age_ms,
     });
     Bytes::from(overview.to_string())
 }

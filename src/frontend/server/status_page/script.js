@@ -4,6 +4,7 @@ const POLL_MS = 2000;
 const TIMEOUT_MS = 8000;
 const HISTORY_POINTS = 90;
 const MAX_LISTED = 6;
+const OLD_STEP_MS = 180000;
 const NONE = "–";
 const STATE_CLASSES = { up: "good", suspected: "warn", unreachable: "warn", down: "bad" };
 const LATENCIES = { "Read p99": ["read"], "Write p99": ["write", "update"], "Script and EXEC p99": ["transaction"] };
@@ -57,6 +58,11 @@ function formatLatency(ns) {
   if (ns === undefined) return NONE;
   if (ns < 1e6) return `${formatNumber(ns / 1e3)} µs`;
   return ns < 1e9 ? `${formatNumber(ns / 1e6)} ms` : `${formatNumber(ns / 1e9)} s`;
+}
+
+function formatAge(ms) {
+  const [length, unit] = [[864e5, "days"], [36e5, "h"], [6e4, "min"]].find(([limit]) => ms >= 2 * limit) ?? [1e3, "s"];
+  return `${Math.floor(ms / length)} ${unit} ago`;
 }
 
 function shorten(texts) {
@@ -140,7 +146,7 @@ function figure(label, value, format, kind = "") {
   return html("section", {}, html("h2", {}, label), html("strong", { class: kind }, format(value)), chart);
 }
 
-function showFigures({ nodes, bounds_ns: bounds }) {
+function showFigures({ nodes, bounds_ns: bounds, step_age_ms: stepAge }) {
   const measured = nodes.filter((node) => node.rates);
   const total = (name) => (measured.length ? sum(measured, (node) => node.rates[name]) : undefined);
   show(
@@ -148,6 +154,7 @@ function showFigures({ nodes, bounds_ns: bounds }) {
     figure("Commands/s", total("commands"), formatNumber),
     figure("Errors/s", total("errors"), formatNumber, total("errors") ? "bad" : ""),
     ...Object.entries(LATENCIES).map(([label, families]) => figure(label, p99(nodes, families, bounds), formatLatency)),
+    typeof stepAge !== "number" ? "" : figure("Last backup step", stepAge, formatAge, stepAge > OLD_STEP_MS ? "bad" : ""),
   );
 }
 

@@ -10,6 +10,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
 use tokio::time::Instant;
 
+use crate::coordinator::SnapshotKind;
 use crate::coordinator::Transactions;
 use crate::coordinator::forward::probe_liveness;
 use crate::coordinator::large_copy::yield_after_copy;
@@ -63,6 +64,10 @@ pub(super) enum TxnRequest<'a> {
     SourcePage(SourceRequest),
     /// To a replica that has locked the key.
     Stage(StageRequest),
+    /// Like `Snapshot`, for a step.
+    StepSnapshot(SnapshotKind),
+    /// Like `OpenView`, for a step.
+    OpenStepView(OpenRequest, SnapshotKind),
 }
 
 /// The variants of [`TxnRequest`] in the same order, to decode only the start of a request.
@@ -85,6 +90,8 @@ enum TxnRequestKind {
     Pause,
     SourcePage,
     Stage,
+    StepSnapshot,
+    OpenStepView,
 }
 
 impl TxnRequest<'_> {
@@ -104,10 +111,14 @@ impl TxnRequest<'_> {
             | TxnRequest::History(log, _)
             | TxnRequest::LookUp(log, _)
             | TxnRequest::Acknowledge(log, _) => Some(*log),
-            TxnRequest::NumberedFlush { .. } | TxnRequest::Flush(..) | TxnRequest::Snapshot => Some(GLOBAL_LOG),
+            TxnRequest::NumberedFlush { .. }
+            | TxnRequest::Flush(..)
+            | TxnRequest::Snapshot
+            | TxnRequest::StepSnapshot(_) => Some(GLOBAL_LOG),
             TxnRequest::Lock(_)
             | TxnRequest::Chunks(_)
             | TxnRequest::OpenView(_)
+            | TxnRequest::OpenStepView(..)
             | TxnRequest::Store(..)
             | TxnRequest::Holder(_)
             | TxnRequest::Values(_)
@@ -127,9 +138,9 @@ pub(in crate::coordinator) fn is_partition_lock_request(body: &[u8]) -> bool {
 
 /// The class of an encoded request, by what it may wait for.
 pub(in crate::coordinator) fn txn_request_class(request: &[u8]) -> RequestClass {
-    use TxnRequestKind::{Flush, History, LookUp, NumberedFlush, Prefetch, Snapshot};
+    use TxnRequestKind::{Flush, History, LookUp, NumberedFlush, Prefetch, Snapshot, StepSnapshot};
     match postcard::from_bytes(request) {
-        Ok(History | Flush | Snapshot | LookUp | NumberedFlush) => RequestClass::Leader,
+        Ok(History | Flush | Snapshot | StepSnapshot | LookUp | NumberedFlush) => RequestClass::Leader,
         // There is one for each cold transaction, and no batch waits for it.
         Ok(Prefetch) => RequestClass::Replica,
         _ => RequestClass::Urgent,

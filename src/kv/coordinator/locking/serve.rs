@@ -20,7 +20,7 @@ use crate::coordinator::cell_loader::CellLoader;
 use crate::coordinator::large_copy::{CopyPacer, pause_after_keys, yield_after_copy};
 use crate::coordinator::locking::message::{Exceptions, KeyRecord, KeyRequest, LockRequest, TxnRequest};
 use crate::coordinator::refusals::{refusal_for, refusal_message};
-use crate::coordinator::{CommitQueue, FETCH_KEYS, StallTimer, Transactions, encode};
+use crate::coordinator::{CommitQueue, FETCH_KEYS, SnapshotKind, StallTimer, Transactions, encode};
 use crate::replica::{
     Acquired, Committed, Failure, LOOK_AHEAD, Mark, MergeResult, OmittedString, RecordOrigin, Sequence, Unmerged,
     is_global_log, is_valid_key,
@@ -148,8 +148,14 @@ impl Transactions {
                 }
                 None => return refusal_message(RefusalReason::Malformed, "invalid attempt header"),
             },
-            Ok(TxnRequest::Snapshot) => Ok(encode(&Box::pin(self.take_snapshot()).await)),
-            Ok(TxnRequest::OpenView(request)) => Ok(encode(&self.open_locked_view(request, deadline).await)),
+            Ok(TxnRequest::Snapshot) => Ok(encode(&Box::pin(self.take_snapshot(SnapshotKind::Backup)).await)),
+            Ok(TxnRequest::StepSnapshot(kind)) => Ok(encode(&Box::pin(self.take_snapshot(kind)).await)),
+            Ok(TxnRequest::OpenView(request)) => {
+                Ok(encode(&self.open_locked_view(request, SnapshotKind::Backup, deadline).await))
+            }
+            Ok(TxnRequest::OpenStepView(request, kind)) => {
+                Ok(encode(&self.open_locked_view(request, kind, deadline).await))
+            }
             Ok(TxnRequest::Store(log, request)) => self.log_access(log, Some(queue)).serve(&request).await,
             Ok(TxnRequest::LookUp(log, id)) => {
                 self.serve_lookup(log, id, Some(queue)).await.map(|lookup| encode(&lookup))

@@ -16,7 +16,7 @@ use crate::coordinator::locking::flush::flushed_databases;
 use crate::coordinator::locking::message::{NoAnswer, TxnRequest};
 use crate::coordinator::locking::{LockError, LockingTxn, TurnEnd, TurnResult};
 use crate::coordinator::peer_calls::ping_all;
-use crate::coordinator::{BackupStart, BackupToken, Batch, Cluster, Coordinator, Transactions};
+use crate::coordinator::{BackupStart, BackupToken, Batch, Cluster, Coordinator, SnapshotKind, Transactions};
 use crate::replica::{DatabaseSet, Failure, GLOBAL_LOG, Sequence};
 
 /// Clients wait while the nodes open their views, for this fraction of the request timeout at most.
@@ -91,13 +91,14 @@ impl Drop for ViewsGuard<'_> {
 
 impl Transactions {
     /// Has the leader of the global log take a snapshot.
-    pub(crate) async fn snapshot_under_locks(&self) -> Result<BackupStart, Failure> {
+    pub(crate) async fn snapshot_under_locks(&self, kind: SnapshotKind) -> Result<BackupStart, Failure> {
+        let request = if kind == SnapshotKind::Backup { TxnRequest::Snapshot } else { TxnRequest::StepSnapshot(kind) };
         let mut attempts = 0;
         loop {
             // The leader needs up to one timeout each to lock, to commit and to unlock.
             let limit = 4 * self.cluster.options().timeout;
-            let taken = match self.ask_leader(GLOBAL_LOG, limit, &TxnRequest::Snapshot).await {
-                None => self.take_snapshot().await,
+            let taken = match self.ask_leader(GLOBAL_LOG, limit, &request).await {
+                None => self.take_snapshot(kind).await,
                 Some(Ok(taken)) => taken,
                 Some(Err(NoAnswer::CannotLead)) => Err(self.cluster.no_coordinator_error().into()),
                 Some(Err(_)) => Err(later("the leader of the transaction log did not answer")),
@@ -115,7 +116,7 @@ impl Transactions {
     }
 
     /// Takes a snapshot on the leader of the global log.
-    pub(super) async fn take_snapshot(&self) -> Result<BackupStart, SnapshotError> {
+    pub(super) async fn take_snapshot(&self, kind: SnapshotKind) -> Result<BackupStart, SnapshotError> {
         let cluster = &self.cluster;
         let coordinator = self.coordinator()?;
         coordinator.roles().hooks.views.check_room()?;
@@ -129,7 +130,7 @@ impl Transactions {
         let mut attempt = async || {
             let turn = self.await_turn(&mut txn, &batch).await?;
             let sequence = txn.batch().ok_or_else(|| later("the leader has changed"))?;
-            let start = self.open_views(id, sequence).await?;
+            let start = self.open_views(id, kind, sequence).await?;
             // The commit proves that no successor has released the lock on one node before another had opened its view.
             match self.end_turn(&mut txn, turn, TurnEnd::Commit, &batch).await? {
                 TurnResult::Committed => Ok(start),
@@ -143,7 +144,7 @@ impl Transactions {
     }
 
     /// Has all members open their views. It waits for more than a majority, so that the backup survives a node.
-    async fn open_views(&self, id: u64, batch: Sequence) -> Result<BackupStart, SnapshotError> {
+    async fn open_views(&self, id: u64, kind: SnapshotKind, batch: Sequence) -> Result<BackupStart, SnapshotError> {
         let cluster = &self.cluster;
         let view = cluster.view();
         let now = self.replica.clock().now();
@@ -153,9 +154,13 @@ impl Transactions {
         let open = |node: NodeNumber| -> BoxFuture<'_, (NodeNumber, Opened)> {
             Box::pin(async move {
                 if node == cluster.me() {
-                    return (node, self.open_locked_view(request, deadline).await);
+                    return (node, self.open_locked_view(request, kind, deadline).await);
                 }
-                let answer = self.ask_txn(node, limit, &TxnRequest::OpenView(request)).await;
+                let request = match kind {
+                    SnapshotKind::Backup => TxnRequest::OpenView(request),
+                    SnapshotKind::Step | SnapshotKind::ReadableStep => TxnRequest::OpenStepView(request, kind),
+                };
+                let answer = self.ask_txn(node, limit, &request).await;
                 (node, answer.unwrap_or_else(|_| Err(later("no answer"))))
             })
         };
@@ -187,11 +192,11 @@ impl Transactions {
             |partition| view.placement(PartitionId(partition)).nodes().filter(|it| nodes.contains(it)).count();
         let keys =
             keys.saturating_mul(u64::from(partitions)) / (0..partitions).map(copies_of).sum::<usize>().max(1) as u64;
-        Ok(BackupStart { token: BackupToken { id, nodes }, wall_ms: now.wall_ms, keys })
+        Ok(BackupStart { token: BackupToken::new(id, nodes), wall_ms: now.wall_ms, keys })
     }
 
     /// Opens this node's view, once the batch's lock is the only one here.
-    pub(super) async fn open_locked_view(&self, request: OpenRequest, deadline: Instant) -> Opened {
+    pub(super) async fn open_locked_view(&self, request: OpenRequest, kind: SnapshotKind, deadline: Instant) -> Opened {
         let is_locked = || self.replica.locks().is_sole_holder(request.batch, all_databases());
         let check = || match self.cluster.view() {
             _ if !self.cluster.counts_in_quorum() => Err(later("quarantined")),
@@ -207,7 +212,7 @@ impl Transactions {
         }
         let coordinator = self.coordinator()?;
         let views = &coordinator.roles().hooks.views;
-        let keys = views.open(&self.io, request.id, request.own_ms, Some(topology)).await?;
+        let keys = views.open(&self.io, request.id, kind, request.own_ms, Some(topology)).await?;
         let still_valid = check().and_then(|_| if is_locked() { Ok(keys) } else { Err(later("the lock has ended")) });
         still_valid.inspect_err(|_| views.close(&self.io, request.id))
     }

@@ -3,8 +3,9 @@
 //! Each member has a queue that syncs one partition at a time, with one request in flight; a member in another data
 //! centre has several. The priority order is: partitions being rebalanced ([`Rebalancer`]); partitions for which hints
 //! to that member were dropped; ranges whose hashes differ ([`SuspectRanges`]); partitions in which this node may
-//! have lost data ([`LossRepair`]); and a *round* over all shared partitions. A round starts immediately after a crash,
-//! which may have lost hints. Otherwise the member with the lower number starts one daily, and after a cluster recovery.
+//! have lost data ([`LossRepair`]); those that a step waits for; and a *round* over all shared partitions. A round starts
+//! immediately after a crash, which may have lost hints. Otherwise the member with the lower number starts one daily, and
+//! after a cluster recovery.
 //!
 //! A move has three or more syncs for each partition, and each ends with an fsync on both sides. So its queue sets a job
 //! aside for that, and starts the next. A new replica first gets most of a partition from the [`ImageCopier`].
@@ -341,6 +342,10 @@ impl AntiEntropy {
         {
             return Some((partition, SyncReason::DataLoss));
         }
+        let mut requested = self.parts.replica.sync_requests.due_with(node).into_iter();
+        if let Some((partition, number)) = requested.find(|(partition, _)| is_own(partition) && is_due(partition)) {
+            return Some((partition, SyncReason::Requested(number)));
+        }
         let position = self.next_in_round(node, queue, topology, now)?;
         Some((queue.partition_at(position, topology.layout().partitions()), SyncReason::Round(position)))
     }
@@ -560,6 +565,7 @@ impl AntiEntropy {
                 self.parts.hints.clear_mark(DirtyMark { node, partition: job.partition }, number)
             }
             SyncReason::DataLoss => {}
+            SyncReason::Requested(number) => self.parts.replica.sync_requests.complete(node, job.partition, number),
             SyncReason::Round(position) => queue.advance_round(position),
             // The replicas still differ, so the range is found again until their fences are equal.
             SyncReason::HashMismatch if job.was_fenced() => queue.range = None,
@@ -592,7 +598,7 @@ impl AntiEntropy {
                 }
                 (SyncReason::DataLoss, _) => job.accepting_partial(),
                 (SyncReason::HashMismatch, Some(part)) => job.within(part.range.clone()),
-                (SyncReason::DroppedHints(_), _) => job.incremental(&self.parts.replica),
+                (SyncReason::DroppedHints(_) | SyncReason::Requested(_), _) => job.incremental(&self.parts.replica),
                 (SyncReason::Round(_), _) if !queue.is_full_round() => job.incremental(&self.parts.replica),
                 _ => job,
             };

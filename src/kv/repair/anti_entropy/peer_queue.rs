@@ -75,6 +75,8 @@ pub(crate) enum SyncReason {
     HashMismatch,
     /// This node may have lost some of its writes.
     DataLoss,
+    /// A step waits for it. Contains the number of the request.
+    Requested(u64),
     /// It is at this position in a round.
     Round(u16),
 }
@@ -153,7 +155,7 @@ impl PeerQueue {
     pub(crate) fn fail(&mut self, partition: PartitionId, reason: SyncReason, now: Duration) {
         let pause = match reason {
             SyncReason::Move => MOVE_BACKOFF,
-            SyncReason::DroppedHints(_) | SyncReason::HashMismatch => MAX_BACKOFF,
+            SyncReason::DroppedHints(_) | SyncReason::HashMismatch | SyncReason::Requested(_) => MAX_BACKOFF,
             SyncReason::DataLoss | SyncReason::Round(_) => Duration::ZERO,
         };
         self.backed_off.insert(partition, now + pause);

@@ -45,6 +45,8 @@ struct CoalescedOps<'a> {
     effect: Effect,
     /// The blocked clients that any of the operations concerns.
     wakes: Wakes,
+    /// The edits of a large collection, while all of them are to be logged.
+    edits: Option<Vec<u8>>,
 }
 
 impl Action {
@@ -113,24 +115,30 @@ impl LargeOps<'_> {
         else {
             return None;
         };
-        let InitialState { current, large, chunk_set, position, .. } =
+        let InitialState { current, large, chunk_set, greatest, position, .. } =
             self.load_initial_state(&mut transaction, &key, first, expiry_time).ok()?;
         let before = large.as_ref().map_or(0, LargeValue::len);
         let own_ms = expiry_time.own_ms();
         let store = ChunkStore::new(&mut transaction, work.fetched, &mut missing, &key, chunk_set, READ_BYTES);
         let effect = Effect::Keep;
         let wakes = Wakes::Nobody;
-        let mut coalesced = CoalescedOps { replica: self.replica, current, large, store, now, own_ms, effect, wakes };
+        let edits = (large.is_some() && self.large_store.logs_local_edits()).then(Vec::new);
+        let replica = self.replica;
+        let mut coalesced = CoalescedOps { replica, current, large, store, now, own_ms, effect, wakes, edits };
         coalesced.run(operations, work, outcomes)?;
         if coalesced.effect == Effect::Keep {
             return Some(position);
         }
+        let edits = coalesced.edits.take();
         let UpdateResult { effect, kind, value, expiry, answer, has_shrunk, wakes, chunks, .. } =
             coalesced.finish(before)?;
         let op = CellOp::new(self.replica, &mut transaction, &key, now).with_traces(&mut work.scratch.traces);
         let stored = NewValue { kind, payload: &value, expiry };
         let conclude = |op: &mut CellOp<'_, _>| op.write_large(effect, has_shrunk, stored, answer, false, wakes);
         let Ok(Applied::Done { .. }) = self.large_store.write_large(op, chunks, conclude) else { return None };
+        if let Some(edits) = edits {
+            self.large_store.log_local_edits(&mut transaction, &key, greatest, &edits);
+        }
         transaction.commit().ok()
     }
 }
@@ -246,6 +254,12 @@ impl CoalescedOps<'_> {
         part: &[u8],
     ) -> Option<Effect> {
         self.replica.large_store.check_element_sizes(self.store.key, kind, part).ok()?;
+        if let Some(edits) = &mut self.edits {
+            match self.replica.large_store.edit_change(kind, query, window, part) {
+                Ok(ElementChange::Edits(more)) => edits.extend(more),
+                _ => self.edits = None,
+            }
+        }
         let large = self.large.as_mut()?;
         match large {
             LargeValue::Stream(stream) => {

@@ -68,8 +68,17 @@ impl EditLog {
 
     /// Logs a step of the engine key `cell`, and evicts the oldest steps if the log is full.
     pub(super) fn record(&self, cell: &[u8], step: EditStep) {
+        self.record_within(self.limit, cell, step);
+    }
+
+    /// Like [`EditLog::record`] on a standalone node, whose memory budget has no edit log. So it uses only a part.
+    pub(super) fn record_local(&self, cell: &[u8], step: EditStep) {
+        self.record_within(self.limit / 4, cell, step);
+    }
+
+    fn record_within(&self, limit: usize, cell: &[u8], step: EditStep) {
         // Also rules out cycles, and headers, which name their own version as the base.
-        if step.base.time >= step.dot.time || step.bytes() > self.catch_up_limit() {
+        if step.base.time >= step.dot.time || step.bytes() > limit / 2 {
             return;
         }
         let key = (step.dot.recency(), xxh3_64(cell));
@@ -77,7 +86,7 @@ impl EditLog {
         steps.bytes += step.bytes();
         let replaced = steps.all.insert(key, step);
         steps.bytes -= replaced.map_or(0, |step| step.bytes());
-        while steps.bytes > self.limit
+        while steps.bytes > limit
             && let Some((_, oldest)) = steps.all.pop_first()
         {
             steps.bytes -= oldest.bytes();
@@ -104,7 +113,7 @@ impl EditLog {
 
     /// Returns the steps that lead from one of the `known` versions to the version `dot`, oldest first. Returns `None`
     /// if one is missing, or if they are too large for one catch-up.
-    pub(super) fn path(&self, cell: &[u8], mut dot: Dot, known: &[Dot]) -> Option<Vec<EditStep>> {
+    pub(crate) fn path(&self, cell: &[u8], mut dot: Dot, known: &[Dot]) -> Option<Vec<EditStep>> {
         let hash = xxh3_64(cell);
         let mut path = Vec::new();
         let mut room = self.catch_up_limit();

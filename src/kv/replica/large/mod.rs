@@ -28,6 +28,7 @@ mod export;
 mod list_scans;
 mod list_search;
 mod lists;
+pub(super) mod local_edits;
 pub(super) mod long;
 pub(super) mod long_cells;
 mod long_merge;
@@ -178,6 +179,8 @@ pub struct LargeStore {
     // Size limits above which collections are split into chunks.
     pub(super) chunk_limits: ChunkLimits,
     is_replicated: AtomicBool,
+    // Whether a follower takes steps, for which a standalone node logs edits too.
+    is_followed: AtomicBool,
     pub(crate) uploads: Uploads,
     built_bytes: AtomicU64,
     // Chunks that waiting operations need from disk.
@@ -217,6 +220,7 @@ impl LargeStore {
             max_pair_bytes,
             chunk_limits: ChunkLimits::new(INLINE_BYTES, max_pair_bytes),
             is_replicated: AtomicBool::new(false),
+            is_followed: AtomicBool::new(false),
             max_string_bytes: 0,
             built_bytes: AtomicU64::new(0),
             uploads: Uploads::new(secret),
@@ -567,7 +571,7 @@ impl LargeOps<'_> {
                 access.write_ahead(key, &mut new.value, &mut new.chunks);
                 scratch.delta = self.take_delta(&mut new);
                 let op = CellOp::new(self.replica, access, key, now).with_replication(replication).with_leader(leader);
-                return self.store_update(op.with_traces(&mut scratch.traces), params.reach, new);
+                return self.store_update(op.with_traces(&mut scratch.traces), params.reach, greatest, new);
             }
             _ => return Err(Failure::Retry(Retry::Large).into()),
         };
@@ -578,17 +582,27 @@ impl LargeOps<'_> {
         if self.replica.is_clustered() { std::mem::take(&mut result.delta) } else { ElementChange::Nothing }
     }
 
+    /// Stores the result of an update of the version `base`.
     fn store_update<S: CellAccess>(
         &self,
         op: CellOp<'_, S>,
         reach: Reach,
+        base: Option<Dot>,
         new: UpdateResult,
     ) -> Result<Applied, LargeError> {
-        let UpdateResult { effect, kind, value, expiry, answer, has_shrunk, has_side_effect, wakes, chunks, .. } = new;
+        let UpdateResult { effect, kind, value, expiry, answer, has_shrunk, has_side_effect, wakes, chunks, delta } =
+            new;
         let stored = NewValue { kind, payload: &value, expiry };
-        let step = |op: &mut CellOp<'_, S>| match reach == Reach::SweepExpired && self.replica.is_clustered() {
-            true => op.sweep(effect, &value, answer),
-            false => op.write_large(effect, has_shrunk, stored, answer, has_side_effect, wakes),
+        let step = |op: &mut CellOp<'_, S>| {
+            let applied = match reach == Reach::SweepExpired && self.replica.is_clustered() {
+                true => op.sweep(effect, &value, answer),
+                false => op.write_large(effect, has_shrunk, stored, answer, has_side_effect, wakes),
+            };
+            if let (Ok(Applied::Done { .. }), ElementChange::Edits(edits)) = (&applied, &delta) {
+                let (access, cell) = op.cells_and_key();
+                self.large_store.log_local_edits(access, cell, base, edits);
+            }
+            applied
         };
         self.large_store.write_large(op, chunks, step)
     }

@@ -57,7 +57,7 @@ impl LargeStore {
         if self.is_replicated() { ElementChange::Replaced(value.to_vec()) } else { ElementChange::Nothing }
     }
 
-    /// Returns the change to replicate for an update that replaced `window` with `part`.
+    /// Returns the change to replicate or log for an update that replaced `window` with `part`.
     pub(super) fn edit_change(
         &self,
         kind: ValueKind,
@@ -65,7 +65,7 @@ impl LargeStore {
         window: &ListWindow,
         part: &[u8],
     ) -> Result<ElementChange, Failure> {
-        if !self.is_replicated() {
+        if !self.is_replicated() && !self.logs_local_edits() {
             return Ok(ElementChange::Nothing);
         }
         let values = (&window.value[..], part);

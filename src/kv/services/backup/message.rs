@@ -4,9 +4,14 @@ use annulus_storage::ScanRange;
 use serde::{Deserialize, Serialize};
 
 use crate::coordinator::Rpc;
+use crate::services::backup::ValueVersion;
+use crate::services::backup::positions::{BatchStart, NodePosition, NodeReport, PartitionSet};
 use crate::wire::{Blob, topic};
 
 pub(super) const BACKUP: Rpc<BackupRequest, BackupResponse> = Rpc::new(topic::BACKUP);
+
+/// Sorts after the engine keys of all clients.
+pub(super) const AFTER_ALL_KEYS: &[u8] = &[u8::MAX];
 
 /// Each request starts with the snapshot's id.
 #[derive(Clone, Serialize, Deserialize)]
@@ -37,6 +42,52 @@ pub(super) enum BackupRequest {
     Release(u64, KeyRange),
     /// The encodings of large collections that each fit into one piece: their engine keys, and the indexes of their versions.
     Collections(u64, Vec<(Blob, usize)>),
+    /// How the node can take part in a step, given its position in the previous one.
+    Report(u64, Option<NodePosition>),
+    /// A page of the keys of `partitions` in the batch of the WAL that begins at `from`, from the key `first` on.
+    Keys {
+        id: u64,
+        from: BatchStart,
+        first: Blob,
+        partitions: PartitionSet,
+    },
+    /// A page of the records of these ascending engine keys.
+    Records {
+        id: u64,
+        cells: Vec<Blob>,
+        omits_large_values: bool,
+    },
+    /// The edits that lead from the version `base` of a large value to `version`.
+    Edits {
+        id: u64,
+        cell: Blob,
+        base: ValueVersion,
+        version: ValueVersion,
+    },
+    /// The next step must list these engine keys too.
+    Relist(u64, Vec<Blob>),
+}
+
+impl BackupRequest {
+    pub(super) fn snapshot_id(&self) -> u64 {
+        use BackupRequest::*;
+        let (Keep(id)
+        | Close(id)
+        | Describe(id)
+        | Page(id, ..)
+        | PageOfRanges(id, _)
+        | Floors(id, _)
+        | Release(id, _)
+        | Collections(id, _)
+        | Report(id, _)
+        | Relist(id, _)
+        | Keys { id, .. }
+        | Records { id, .. }
+        | Edits { id, .. }
+        | Piece { id, .. }
+        | Changes { id, .. }) = self;
+        *id
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -60,6 +111,29 @@ pub(super) enum BackupResponse {
     Lost(String),
     /// The whole encodings of the first collections. The reader asks for the others piece by piece.
     Collections(Vec<Blob>),
+    Report(NodeReport),
+    Keys(ListedKeys),
+    /// `None` if the node does not have them all.
+    Edits(Option<LoggedEdits>),
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct LoggedEdits {
+    /// Oldest first.
+    pub(super) edits: Blob,
+    /// The names of a stream's groups and consumers.
+    pub(super) names: Vec<Blob>,
+}
+
+/// A page of the keys in a batch of a node's WAL.
+#[derive(Serialize, Deserialize)]
+pub(super) struct ListedKeys {
+    /// In ascending order.
+    pub(super) keys: Vec<Blob>,
+    /// The key after them, unless the batch ends here.
+    pub(super) next_key: Option<Blob>,
+    /// The start of the next batch, unless this one reaches the view.
+    pub(super) next_batch: Option<BatchStart>,
 }
 
 /// The engine keys from the first up to the second.

@@ -3,23 +3,33 @@
 //!
 //! ```text
 //! start   under a lock on all databases, each node opens a view of its store      coordinator/locking/snapshot.rs
-//! read    any node merges pages from a majority of each partition's views         read.rs, serve.rs
+//! read    any node merges pages from a majority of each partition's views         read/mod.rs, serve.rs
 //!         it skips what has not changed since an earlier snapshot                 changes.rs
+//! step    a start that also plans how to read the difference from the last step   step.rs, positions.rs
+//! changes any node merges the keys in the nodes' WALs from all views              read/step.rs, wal_keys.rs
+//!         a key whose write is on too few replicas is listed again                 relisted.rs
+//!         a large value comes as the edits since the follower's version           edits.rs
 //! release the views give up the slots that have been read                         mod.rs
 //! end     the views are closed, or expire when nobody reads them                  snapshots.rs
 //! ```
 
 mod changes;
+mod edits;
 mod message;
+mod positions;
 mod read;
+mod relisted;
 mod serve;
 mod siblings;
 mod snapshots;
+mod step;
+mod wal_keys;
 
-pub use read::{BackupItem, BackupPage, BackupReadOptions, BackupValue};
+pub use read::{BackupItem, BackupPage, BackupReadOptions, BackupValue, ValueEdits, ValueVersion};
 pub use serve::{EncodePiece, LargeSource, Piece};
 pub use siblings::BackupSibling;
 pub use snapshots::Snapshots;
+pub use step::StepStart;
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -28,7 +38,7 @@ use annulus_base::types::{NodeNumber, Slot};
 use annulus_model::membership::ProtocolLevel;
 use annulus_storage::ScanRange;
 
-use crate::coordinator::{BackupStart, BackupToken, Cluster, Coordinator, SnapshotViews as _};
+use crate::coordinator::{BackupStart, BackupToken, Cluster, Coordinator, SnapshotKind, SnapshotViews as _};
 use crate::replica::{Failure, Replica};
 use crate::services::backup::message::{BACKUP, BackupRequest};
 use crate::services::backup::read::slot_key;
@@ -42,6 +52,8 @@ pub struct BackupStats {
     pub read_bytes: u64,
     /// The snapshots that were dropped for lack of disk space.
     pub dropped: u64,
+    /// The disk space of the flushed WAL segments that are kept for steps.
+    pub retained_wal_bytes: u64,
 }
 
 /// Takes, reads and serves the snapshots of backups.
@@ -64,18 +76,23 @@ impl Backups {
     /// # Errors
     /// Too few nodes are available, or too many snapshots are open.
     pub async fn start(&self) -> Result<BackupStart, Failure> {
-        let start = match self.coordinator.transactions() {
-            Some(txns) => Box::pin(txns.snapshot_under_locks()).await?,
-            None => {
-                let id = self.replica.next_random();
-                let now = self.replica.clock().now();
-                let keys = self.snapshots.open(self.coordinator.io(), id, now.own_ms(), None).await?;
-                BackupStart { token: BackupToken { id, nodes: vec![self.own_number()] }, wall_ms: now.wall_ms, keys }
-            }
-        };
+        let start = self.take_snapshot(SnapshotKind::Backup).await?;
         self.keep_snapshot(&start.token);
         tracing::info!(token = %start.token, keys = start.keys, "backup started");
         Ok(start)
+    }
+
+    async fn take_snapshot(&self, kind: SnapshotKind) -> Result<BackupStart, Failure> {
+        Ok(match self.coordinator.transactions() {
+            Some(txns) => Box::pin(txns.snapshot_under_locks(kind)).await?,
+            None => {
+                let id = self.replica.next_random();
+                let now = self.replica.clock().now();
+                let keys = self.snapshots.open(self.coordinator.io(), id, kind, now.own_ms(), None).await?;
+                let token = BackupToken::new(id, vec![self.own_number()]);
+                BackupStart { token, wall_ms: now.wall_ms, keys }
+            }
+        })
     }
 
     /// Lets the nodes free the disk space that a snapshot takes for `slots`, which can then no longer be read. It does not

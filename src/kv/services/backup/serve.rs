@@ -11,11 +11,15 @@ use annulus_model::collection::chunks::MissingChunk;
 use annulus_model::collection::{Unreadable, chunk_set_id};
 use annulus_storage::{ScanLimit, ScanRange};
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 use crate::replica::{Failure, ReplicaView, ViewChunks};
 use crate::services::backup::Backups;
-use crate::services::backup::message::{BACKUP, BackupRequest, BackupResponse, KeyRange};
+use crate::services::backup::edits::logged_edits;
+use crate::services::backup::message::{AFTER_ALL_KEYS, BACKUP, BackupRequest, BackupResponse, KeyRange};
+use crate::services::backup::positions::{NodePosition, NodeReport};
 use crate::services::backup::snapshots::Snapshot;
+use crate::services::backup::wal_keys::StepPart;
 use crate::thresholds::Threshold;
 use crate::wire::{Blob, PeerMessage};
 
@@ -66,27 +70,30 @@ impl Backups {
         &self,
         job: impl FnOnce() -> Result<T, Failure> + Send + 'static,
     ) -> Result<T, Failure> {
+        self.run_apart(Priority::Low, job).await
+    }
+
+    /// Runs `job` on a thread with this priority. Its reads of the disk have a low one in any case.
+    async fn run_apart<T: Send + 'static>(
+        &self,
+        priority: Priority,
+        job: impl FnOnce() -> Result<T, Failure> + Send + 'static,
+    ) -> Result<T, Failure> {
         let (sender, receiver) = oneshot::channel();
-        let job = move || drop(sender.send(job()));
-        let started = self.coordinator.io().pool.run_apart("backup", Priority::Low, Box::new(job));
+        let job = move || drop(sender.send(Priority::Low.for_io(job)));
+        let started = self.coordinator.io().pool.run_apart("backup", priority, Box::new(job));
         started.map_err(|_| Failure::Unavailable("cannot start a thread".into()))?;
         receiver.await.map_err(|_| Failure::Stopping)?
     }
 
     pub(super) async fn answer(&self, request: BackupRequest, encode_piece: EncodePiece) -> BackupResponse {
         use BackupRequest::*;
-        let (Keep(id)
-        | Close(id)
-        | Describe(id)
-        | Page(id, ..)
-        | PageOfRanges(id, _)
-        | Floors(id, _)
-        | Release(id, _)
-        | Collections(id, _)
-        | Piece { id, .. }
-        | Changes { id, .. }) = request;
+        let id = request.snapshot_id();
         let Some(snapshot) = self.snapshots.get(id) else { return BackupResponse::Unknown };
         let encoder = Encoder { encode_piece, slew: self.replica.clock().now().slew };
+        let replica = Arc::clone(&self.replica);
+        // Clients must not wait for a lock whose holder has a low priority. The WAL and the edit log have such locks too.
+        let priority = if snapshot.view.is_scannable() { Priority::Low } else { Priority::Normal };
         let read = match request {
             Keep(_) => return BackupResponse::Done,
             Close(_) => {
@@ -114,9 +121,27 @@ impl Backups {
                 self.changes(snapshot, since, ScanRange::from(&range)).await.map(|it| (it, 0))
             }
             Piece { cell, version, position, .. } => {
-                self.in_background(move || snapshot.piece(&cell.0, version, &position.0, encoder)).await
+                self.run_apart(priority, move || snapshot.piece(&cell.0, version, &position.0, encoder)).await
             }
-            Collections(_, wanted) => self.in_background(move || Ok(snapshot.collections(&wanted, encoder))).await,
+            Collections(_, wanted) => {
+                self.run_apart(priority, move || Ok(snapshot.collections(&wanted, encoder))).await
+            }
+            Records { cells, omits_large_values, .. } => {
+                self.run_apart(priority, move || snapshot.records(&cells, omits_large_values)).await
+            }
+            Report(_, old) => self.report(snapshot, old).await.map(|report| (BackupResponse::Report(report), 0)),
+            Relist(_, cells) => self.relist(cells).await.map(|()| (BackupResponse::Done, 0)),
+            Keys { from, first, partitions, .. } => {
+                let list = move || snapshot.step()?.keys(&replica, from, &first.0, &partitions);
+                self.run_apart(Priority::Normal, list).await.map(|page| (BackupResponse::Keys(page), 0))
+            }
+            Edits { cell, base, version, .. } => {
+                let find = move || logged_edits(&replica, &snapshot.view, &cell.0, base, version);
+                self.run_apart(Priority::Normal, find).await.map(|found| {
+                    let bytes = found.as_ref().map_or(0, |found| found.edits.0.len());
+                    (BackupResponse::Edits(found), bytes)
+                })
+            }
         };
         match read {
             Ok((response, bytes)) => {
@@ -126,6 +151,22 @@ impl Backups {
             Err(Failure::BackupLost(reason)) => BackupResponse::Lost(reason.to_string()),
             Err(failure) => BackupResponse::Failed(failure.to_string()),
         }
+    }
+
+    async fn report(&self, snapshot: Arc<Snapshot>, old: Option<NodePosition>) -> Result<NodeReport, Failure> {
+        let replica = Arc::clone(&self.replica);
+        let me = self.own_number();
+        let now = Instant::now();
+        self.coordinator.io().on_pool(move || snapshot.report(old, me, &replica, now)).await
+    }
+
+    async fn relist(&self, cells: Vec<Blob>) -> Result<(), Failure> {
+        let marks = Arc::clone(&self.snapshots.marks);
+        let relist = move || {
+            marks.relist(cells);
+            Ok(())
+        };
+        self.coordinator.io().on_pool(relist).await
     }
 
     async fn changes(&self, snapshot: Arc<Snapshot>, since: u64, range: ScanRange) -> Result<BackupResponse, Failure> {
@@ -142,8 +183,33 @@ impl Backups {
     }
 }
 
-/// These methods return the response and the number of bytes read.
+/// The methods that read return the response and the number of bytes read.
 impl Snapshot {
+    pub(super) fn step(&self) -> Result<&StepPart, Failure> {
+        self.step.as_ref().ok_or_else(|| Failure::BackupLost("the snapshot is not that of a step".into()))
+    }
+
+    /// As in a page of ranges, chunks count towards the limit if they will be read.
+    fn records(&self, cells: &[Blob], omits_large_values: bool) -> Result<(BackupResponse, usize), Failure> {
+        let mut records = Vec::new();
+        let mut bytes = 0;
+        let mut all_chunk_bytes = 0;
+        for cell in cells {
+            if bytes + all_chunk_bytes >= PAGE_LIMIT.bytes {
+                return Ok((BackupResponse::Page(records, cell.clone()), bytes));
+            }
+            let (record, chunk_bytes) = self.view.record(&cell.0)?;
+            bytes += cell.0.len() + record.len();
+            if !omits_large_values || chunk_bytes <= Threshold::WholeCollectionBytes.get() {
+                all_chunk_bytes += chunk_bytes.min(PAGE_LIMIT.bytes);
+            }
+            if !record.is_empty() {
+                records.push((cell.clone(), record[..].into()));
+            }
+        }
+        Ok((BackupResponse::Page(records, AFTER_ALL_KEYS.into()), bytes))
+    }
+
     fn page(&self, ranges: VecDeque<ScanRange>) -> Result<(BackupResponse, usize), Failure> {
         let mut records = Vec::new();
         let mut bytes = 0;
@@ -190,7 +256,7 @@ struct Encoder {
 impl Encoder {
     /// Encodes the piece at `position` of a collection, which is the version with this index in the record at `cell`.
     fn encode(self, view: &ReplicaView, cell: &[u8], version: usize, position: &[u8]) -> Result<Piece, Failure> {
-        let record = view.record(cell)?;
+        let (record, _) = view.record(cell)?;
         let record = RecordView::decode(&record).map_err(|_| Unreadable)?;
         let version = record.versions().nth(version).ok_or(Unreadable)?;
         let mut chunks = view.chunks(cell, chunk_set_id(version.kind, version.payload)?);

@@ -12,16 +12,18 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::coordinator::{Cluster, ReplicaIo, SnapshotViews};
+use crate::coordinator::{Cluster, ReplicaIo, SnapshotKind, SnapshotViews};
 use crate::replica::{Failure, ReplicaView};
 use crate::services::backup::changes::{Baseline, Baselines};
 use crate::services::backup::message::{BACKUP, BackupRequest};
+use crate::services::backup::wal_keys::{StepPart, WalMarks};
 use crate::services::backup::{BackupStats, Backups};
 
 const MAX_OPEN: usize = 4;
 /// How long a snapshot stays open after the last request for it.
 const IDLE_LIMIT: Duration = Duration::from_secs(300);
-/// The same before the first request, because the node that asked for the snapshot may have failed.
+/// The same before the first request, because the node that asked for the snapshot may have failed. It is also the limit
+/// for a step that no backup shares, so that a follower can restart often.
 const UNUSED_LIMIT: Duration = Duration::from_secs(30);
 
 /// This node's part of a snapshot.
@@ -34,6 +36,7 @@ pub(super) struct Snapshot {
     pub(super) baseline: Baseline,
     /// For each partition, the time up to which the view has every version that is not stale.
     pub(super) complete_until: Vec<Time>,
+    pub(super) step: Option<StepPart>,
 }
 
 /// The snapshots that are open on this node.
@@ -42,15 +45,22 @@ pub struct Snapshots {
     /// By id, each with its expiry.
     open: Mutex<BTreeMap<u64, (Arc<Snapshot>, Instant)>>,
     pub(super) baselines: Baselines,
+    pub(super) marks: Arc<WalMarks>,
     pub(super) read_bytes: AtomicU64,
 }
 
 impl Snapshots {
+    /// Steps may keep up to `max_wal_bytes` of flushed WAL segments on the disk.
+    #[must_use]
+    pub fn new(max_wal_bytes: u64) -> Snapshots {
+        Snapshots { marks: Arc::new(WalMarks::new(max_wal_bytes)), ..Snapshots::default() }
+    }
+
     /// Returns a snapshot, and postpones its expiry.
     pub(super) fn get(&self, id: u64) -> Option<Arc<Snapshot>> {
         let mut open = self.open.lock();
         let (snapshot, expiry) = open.get_mut(&id)?;
-        *expiry = Instant::now() + IDLE_LIMIT;
+        *expiry = Instant::now() + if snapshot.view.is_scannable() { IDLE_LIMIT } else { UNUSED_LIMIT };
         Some(Arc::clone(snapshot))
     }
 
@@ -80,6 +90,7 @@ impl SnapshotViews for Snapshots {
         &'a self,
         io: &'a ReplicaIo,
         id: u64,
+        kind: SnapshotKind,
         own_ms: u64,
         topology: Option<Arc<Topology>>,
     ) -> BoxFuture<'a, Result<u64, Failure>> {
@@ -88,10 +99,19 @@ impl SnapshotViews for Snapshots {
             let replica = Arc::clone(&io.replica);
             let partitions = (0..replica.layout().partitions()).map(PartitionId);
             let complete_until = partitions.map(|partition| replica.complete_until(partition)).collect();
-            let view = io.on_pool(move || replica.open_view()).await?;
+            let marks = Arc::clone(&self.marks);
+            let now = Instant::now();
+            let open = move || {
+                let mark = (kind != SnapshotKind::Backup).then(|| marks.mark(&replica, id, now));
+                let view = replica.open_view(kind != SnapshotKind::Step)?;
+                Ok((view, mark.map(|mark| StepPart::new(marks, mark, replica.engine().appended()))))
+            };
+            let (view, step) = io.on_pool(open).await?;
             let baseline = Baseline::new(id, &view, topology.as_deref(), io.replica.clock().now().slew);
-            self.baselines.add(baseline.clone());
-            self.insert(id, Arc::new(Snapshot { view, own_ms, topology, baseline, complete_until }))?;
+            if view.is_scannable() {
+                self.baselines.add(baseline.clone());
+            }
+            self.insert(id, Arc::new(Snapshot { view, own_ms, topology, baseline, complete_until, step }))?;
             Ok((0..DATABASES).map(|database| io.replica.count(Database(database))).sum())
         })
     }
@@ -115,12 +135,19 @@ impl Backups {
         self.snapshots.close(self.coordinator.io(), id);
     }
 
-    /// Closes the snapshots that nobody reads. Call it every few seconds.
+    /// Closes the snapshots that nobody reads, and frees the WAL that no follower needs. Call it every few seconds.
     pub fn expire_snapshots(&self) {
         let now = Instant::now();
         let open = self.snapshots.open.lock();
         let expired: Vec<u64> = open.iter().filter(|(_, (_, expiry))| *expiry <= now).map(|(id, _)| *id).collect();
+        let steps = open.values().filter_map(|(snapshot, _)| snapshot.step.as_ref());
+        let used = Vec::from_iter(steps.map(|step| step.mark.in_wal()));
         drop(open);
+        if self.snapshots.marks.is_in_use() {
+            let marks = Arc::clone(&self.snapshots.marks);
+            let replica = Arc::clone(&self.replica);
+            drop(self.coordinator.io().pool.run(Box::new(move || marks.expire(&replica, &used, now))));
+        }
         for id in expired {
             tracing::warn!(id = format_args!("{id:016x}"), "closed the snapshot of an abandoned backup");
             self.close_snapshot(id);
@@ -135,6 +162,7 @@ impl Backups {
             open: self.snapshots.open.lock().len(),
             read_bytes,
             dropped: self.replica.engine().dropped_views(),
+            retained_wal_bytes: self.replica.engine().retained_wal_bytes(),
         }
     }
 }

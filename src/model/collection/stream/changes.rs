@@ -16,7 +16,7 @@ use annulus_base::codec::{Reader, put_bytes, put_varint};
 
 use crate::collection::Unreadable;
 use crate::collection::stream::rows::{ConsumerRow, GroupRow, InlineRows, NameTag, PendingRow, Row, RowClass};
-use crate::collection::stream::{Stream, StreamId, entries, put_entry};
+use crate::collection::stream::{Stream, StreamEntry, StreamId, entries, put_entry};
 
 /// The first byte of encoded changes. No stream starts with it.
 const CHANGES_TAG: u8 = 3;
@@ -41,6 +41,17 @@ pub struct StreamChanges {
     pub(super) rows: BTreeMap<Row, bool>,
 }
 
+/// The result of [`StreamChanges::group_rows`].
+#[derive(Debug, Default)]
+pub struct GroupRows {
+    /// The groups.
+    pub groups: Vec<GroupRow>,
+    /// The consumers.
+    pub consumers: Vec<ConsumerRow>,
+    /// The pending entries, by group and id.
+    pub pending: Vec<PendingRow>,
+}
+
 impl StreamChanges {
     /// Returns the empty changes for `stream`.
     pub(super) fn none_for(stream: &Stream<'_>) -> StreamChanges {
@@ -56,6 +67,28 @@ impl StreamChanges {
     pub fn add<'w>(&mut self, id: StreamId, words: impl ExactSizeIterator<Item = &'w [u8]>) {
         put_entry(id, words, &mut self.appended);
         (self.last, self.added) = (id, self.added.wrapping_add(1));
+    }
+
+    /// Iterates over the appended entries. An error ends the iteration.
+    pub fn appended(&self) -> impl Iterator<Item = Result<StreamEntry<'_>, Unreadable>> {
+        entries(&self.appended)
+    }
+
+    /// Decodes the rows that are added if `is_added`, and otherwise those that are removed. A changed row is in both.
+    ///
+    /// # Errors
+    /// Fails if a row is malformed.
+    pub fn group_rows(&self, is_added: bool) -> Result<GroupRows, Unreadable> {
+        let mut rows = GroupRows::default();
+        for ((class, row), _) in self.rows.iter().filter(|(_, is_present)| **is_present == is_added) {
+            match class {
+                RowClass::Group => rows.groups.push(GroupRow::read(row)?),
+                RowClass::Consumer => rows.consumers.push(ConsumerRow::read(row)?),
+                RowClass::Pending => rows.pending.push(PendingRow::read(*class, row)?),
+                RowClass::Entry | RowClass::ConsumerPending => {}
+            }
+        }
+        Ok(rows)
     }
 
     /// Replaces a group's row.

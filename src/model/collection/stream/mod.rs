@@ -22,8 +22,8 @@ mod rows;
 mod tests;
 mod view;
 
-pub use changes::StreamChanges;
 pub(crate) use changes::longest_row;
+pub use changes::{GroupRows, StreamChanges};
 pub use consumer_times::ConsumerTimes;
 pub use lag::StreamTotals;
 pub use large::LargeStream;

@@ -1,10 +1,12 @@
 //! A backup that stays open during another event. Its contents enter the archive's history as reads at the time of its start.
+//! So do those of a follower, which takes steps throughout a pair of events.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::rc::Rc;
 
 use crate::oracle::history::{Form, Operation, Outcome, Request};
+use crate::oracle::mix::Feature;
 use crate::oracle::run::{RECOVERY_LIMIT, Run};
 use crate::sim::faults::node_name;
 use crate::sim::resp_value::RespValue;
@@ -50,6 +52,38 @@ impl Run {
         Backup { token: token.clone(), start_ms: call_ms..=self.now().as_millis() as i64 }
     }
 
+    /// Takes a step if the mix has that feature. It may fail during an event.
+    pub(super) fn try_step(&mut self) -> Result<(), String> {
+        if !self.mix.has(Feature::Steps) {
+            return Ok(());
+        }
+        let call_ms = self.now().as_millis() as i64;
+        let node = node_name(self.bystander());
+        let round = Rc::clone(&self.rounds[0]);
+        let mut follower = self.overlap.as_ref().unwrap().follower.clone();
+        let stepping = async move {
+            let step = follower.step(&mut async |words| Rc::clone(&round).ask_once(node, words).await, false).await;
+            Some((follower, step))
+        };
+        let (follower, step) = self.await_client(stepping).unwrap();
+        self.cluster.world.log(&format!("BACKUP STEP: {step:?}"));
+        step?;
+        let entries = follower.entries.values().map(|entry| (entry.key.clone(), entry.value.clone()));
+        self.record_snapshot(&entries.collect(), &(call_ms..=self.now().as_millis() as i64));
+        self.overlap.as_mut().unwrap().follower = follower;
+        Ok(())
+    }
+
+    pub(super) fn take_step(&mut self) {
+        let deadline = self.now() + RECOVERY_LIMIT;
+        while let Err(error) = self.try_step() {
+            if self.now() > deadline {
+                self.fail(&format!("the step fails: {error}"));
+            }
+            self.advance(200);
+        }
+    }
+
     /// Returns each key with the last piece of its value.
     fn read_backup(&mut self, backup: &Backup) -> BTreeMap<Vec<u8>, Vec<u8>> {
         let mut values = BTreeMap::new();
@@ -74,6 +108,10 @@ impl Run {
         let values = self.read_backup(backup);
         self.ask_for_backup(&[b"BACKUP", b"END", &backup.token]);
         self.cluster.world.log(&format!("the backup has {} keys", values.len()));
+        self.record_snapshot(&values, &backup.start_ms);
+    }
+
+    fn record_snapshot(&self, values: &BTreeMap<Vec<u8>, Vec<u8>>, taken_ms: &RangeInclusive<i64>) {
         let archive = &self.overlap.as_ref().unwrap().archive;
         let strings = archive.strings.iter().map(|key| {
             (format!("GET {key}"), values.get(key.as_bytes()).map_or(RespValue::Nil, |value| number_in(value)))
@@ -88,8 +126,8 @@ impl Run {
             node: "backup",
             request: Request::parse(Form::Plain, &read),
             outcome: Outcome::Replied(reply),
-            call_ms: *backup.start_ms.start(),
-            return_ms: *backup.start_ms.end(),
+            call_ms: *taken_ms.start(),
+            return_ms: *taken_ms.end(),
         }));
     }
 }

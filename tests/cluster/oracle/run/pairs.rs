@@ -12,6 +12,7 @@ use crate::oracle::mix::Feature;
 use crate::oracle::run::events::Event;
 use crate::oracle::run::{FILLER_KEYS, PURGE_DELAY_MS, RECOVERY_LIMIT, Run, has_flush};
 use crate::sim::faults::node_name;
+use crate::sim::follower::Follower;
 
 const THROTTLE: &str = "RING CONFIG SET repair-bandwidth 10KB move-bandwidth 10KB";
 const LIFT_THROTTLE: &str = "RING CONFIG RESET repair-bandwidth move-bandwidth";
@@ -25,6 +26,7 @@ const ARCHIVE_REQUESTS: usize = 8;
 /// The state of the pair that is in progress.
 pub(super) struct Overlap {
     pub(super) archive: Archive,
+    pub(super) follower: Follower,
     /// The index of the archive's round. It and all later ones are open.
     first_round: usize,
     is_throttled: bool,
@@ -36,6 +38,7 @@ impl Run {
         self.await_quiet();
         self.cluster.world.log(&format!("the pair {kinds:?}"));
         self.create_archive();
+        self.take_step();
         let mut events = kinds.map(|kind| self.prepare_event(kind));
         self.age_archive(events.iter().any(Event::loses_data));
         self.cluster.expect_ok(self.first_bystander(), THROTTLE);
@@ -54,6 +57,7 @@ impl Run {
         events.rotate_left(self.rng.below(2) as usize);
         events.iter_mut().for_each(|event| self.release_event(event));
         self.await_events(&mut events);
+        self.take_step();
         let overlap = self.overlap.take().unwrap();
         for round in self.rounds.clone().split_off(overlap.first_round) {
             self.end_round(&round, &[]);
@@ -67,7 +71,7 @@ impl Run {
     fn create_archive(&mut self) {
         let first_round = self.rounds.len();
         let archive = Archive::new(self.begin_round());
-        self.overlap = Some(Overlap { archive, first_round, is_throttled: true });
+        self.overlap = Some(Overlap { archive, follower: Follower::default(), first_round, is_throttled: true });
         self.write_archive(Archive::write_strings);
         self.write_archive(Archive::write_hashes);
     }
@@ -169,6 +173,7 @@ impl Run {
         self.await_clients(round, self.now() + RECOVERY_LIMIT);
         self.check_availability(round);
         self.check_availability(&archive);
+        drop(self.try_step());
     }
 
     /// Returns whether repairs and moves run at full speed. Until the voters have a majority again, they do not.

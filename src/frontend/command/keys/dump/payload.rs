@@ -326,7 +326,7 @@ fn read_string_header(reader: &mut Reader<'_>) -> Option<StringHeader> {
 }
 
 /// Reads a length.
-pub(crate) fn read_len(reader: &mut Reader<'_>) -> Result<u64, PayloadError> {
+pub fn read_len(reader: &mut Reader<'_>) -> Result<u64, PayloadError> {
     let first = reader.u8().map_err(|_| PayloadError::Format)?;
     read_len_after(first, reader).ok_or(PayloadError::Format)
 }

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use annulus_model::ring::Topology;
 use futures_util::future::BoxFuture;
 
-use crate::coordinator::{BroadcastKind, Broadcaster, Cluster, ClusterHooks, ReplicaIo, SnapshotViews, TxnMessages};
+use crate::coordinator::{
+    BroadcastKind, Broadcaster, Cluster, ClusterHooks, ReplicaIo, SnapshotKind, SnapshotViews, TxnMessages,
+};
 use crate::replica::Failure;
 
 struct Unused;
@@ -29,7 +31,14 @@ impl SnapshotViews for Unused {
         unreachable!()
     }
 
-    fn open(&self, _: &ReplicaIo, _: u64, _: u64, _: Option<Arc<Topology>>) -> BoxFuture<'_, Result<u64, Failure>> {
+    fn open(
+        &self,
+        _: &ReplicaIo,
+        _: u64,
+        _: SnapshotKind,
+        _: u64,
+        _: Option<Arc<Topology>>,
+    ) -> BoxFuture<'_, Result<u64, Failure>> {
         unreachable!()
     }
 

@@ -1,20 +1,24 @@
 //! BACKUP START, READ, RELEASE and END: the protocol with which `annulus backup` and `annulus export` read a consistent
 //! snapshot of the whole cluster. Values are sent in Redis's RDB encoding.
 
+mod edits;
+mod steps;
+
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use annulus_base::types::{Args, NodeNumber, SLOTS, Slot};
+use annulus_base::types::{Args, ClusterId, NodeNumber, SLOTS, Slot};
 use annulus_kv::coordinator::{BackupStart, BackupToken};
 use annulus_kv::replica::Failure;
-use annulus_kv::services::{BackupItem, BackupPage, BackupReadOptions, BackupValue};
+use annulus_kv::services::{BackupItem, BackupPage, BackupReadOptions, BackupValue, Backups};
 use annulus_model::causality::ClockSlew;
-use annulus_model::ring::{Member, Topology};
+use annulus_model::ring::Member;
 use annulus_resp::{Protocol, Reply};
 
 use crate::command::arguments::{integer, is_word};
+use crate::command::backup::steps::{plan_changes, plan_edits, plan_step, plan_value};
 use crate::command::cluster::endpoint_for;
 use crate::command::context::{FinishContext, FinishResult, PlanContext, finish_ok, plan_nothing};
 use crate::command::error::{CommandError, Result};
@@ -23,7 +27,7 @@ use crate::command::help::reply_help;
 use crate::command::keys::dump::payload;
 use crate::command::keys::dump::pieces::encode_piece;
 use crate::command::table::{Command, CommandFlags, CommandGroup};
-use crate::status::record_backup;
+use crate::status::{record_backup, record_step};
 
 const FLAGS: CommandFlags =
     CommandFlags::ADMIN.with(CommandFlags::UNBATCHED).with(CommandFlags::NOSCRIPT).with(CommandFlags::NO_MULTI);
@@ -40,7 +44,7 @@ static SUBCOMMANDS: &[Command] = &[
         "Takes a snapshot of all databases on all nodes, and returns its token.",
     ),
     Command::new(
-        "read token first-slot last-slot cursor [SIBLINGS] [THROTTLE] [SINCE token]",
+        "read token first-slot last-slot cursor [SIBLINGS] [THROTTLE] [VERSIONS] [SINCE token]",
         -6,
         FLAGS,
         (plan_read, finish_prepared),
@@ -50,6 +54,23 @@ static SUBCOMMANDS: &[Command] = &[
         "0.2.0",
         "Returns the next cursor and a page of a snapshot's keys. The first and the final cursor are empty.",
     ),
+    Command::new("step positions [READABLE]", -3, FLAGS, (plan_step, finish_prepared)).docs(
+        CommandGroup::Server,
+        "0.5.0",
+        "Takes a snapshot, and returns how to read its difference from the step with these positions.",
+    ),
+    Command::new("changes token cursor [SIBLINGS] [VERSIONS]", -4, FLAGS, (plan_changes, finish_prepared)).docs(
+        CommandGroup::Server,
+        "0.5.0",
+        "Returns the next cursor and a page of the keys that a step has written or deleted.",
+    ),
+    Command::new("edits token database key version", 6, FLAGS, (plan_edits, finish_prepared)).docs(
+        CommandGroup::Server,
+        "0.5.0",
+        "Returns the commands that turn this version of a large value into that of a step, or nil.",
+    ),
+    Command::new("value token database key cursor [SIBLINGS] [VERSIONS]", -6, FLAGS, (plan_value, finish_prepared))
+        .docs(CommandGroup::Server, "0.5.0", "Returns the next cursor and a page of one key's value in a step."),
     Command::new("release token first-slot last-slot", 5, FLAGS, (plan_release, finish_ok)).docs(
         CommandGroup::Server,
         "0.5.0",
@@ -70,10 +91,10 @@ static SUBCOMMANDS: &[Command] = &[
         "0.2.0",
         "Releases a snapshot.",
     ),
-    Command::new("done time", 3, FLAGS, (plan_done, finish_ok)).docs(
+    Command::new("done time [STEP]", -3, FLAGS, (plan_done, finish_ok)).docs(
         CommandGroup::Server,
         "0.3.0",
-        "Records, for monitoring, that the snapshot of this time is stored as a complete backup.",
+        "Records, for monitoring, that the snapshot of this time is stored as a complete backup, or as a step.",
     ),
     Command::new("help", 2, CommandFlags::UNBATCHED, (plan_nothing, finish_help)).docs(
         CommandGroup::Server,
@@ -94,44 +115,57 @@ fn finish_prepared(finishing: &mut FinishContext<'_>) -> FinishResult {
 }
 
 fn plan_start(planning: &mut PlanContext<'_>, _: Args<'_>) -> Result<()> {
-    let (backups, topology) = (Arc::clone(&planning.services.backups), Arc::clone(&planning.services.topology));
-    let libraries = Arc::clone(&planning.services.libraries);
-    let protocol = if planning.session.protocol == 3 { Protocol::Resp3 } else { Protocol::Resp2 };
-    let local = planning.session.client.local_address;
-    let endpoint = |member: &Member| (member.number, endpoint_for(planning.services, local, member));
-    let endpoints = topology.topology().members().iter().map(endpoint).collect();
+    let backups = Arc::clone(&planning.services.backups);
+    let start_reply = StartReply::new(planning);
     planning.batch.wait_for_bytes(async move {
         let (start, mut out) = (backups.start().await?, Vec::new());
-        put_start(&start, &topology.topology(), &endpoints, &libraries, &mut Reply::new(&mut out, protocol));
+        start_reply.put(&start, 0, &mut Reply::new(&mut out, start_reply.protocol));
         Ok(out)
     });
     Ok(())
 }
 
-fn put_start(
-    start: &BackupStart,
-    topology: &Topology,
-    endpoints: &BTreeMap<NodeNumber, SocketAddr>,
-    libraries: &Libraries,
-    reply: &mut Reply<'_>,
-) {
-    let libraries = &libraries.catalog().libraries;
-    reply.map(6);
-    reply.bulk(b"token");
-    reply.bulk(start.token.to_string().as_bytes());
-    reply.bulk(b"time");
-    reply.integer(start.wall_ms as i64);
-    reply.bulk(b"keys");
-    reply.integer(start.keys as i64);
-    reply.bulk(b"cluster");
-    reply.bulk(topology.cluster().to_string().as_bytes());
-    reply.bulk(b"nodes");
-    let addresses: Vec<_> = start.token.nodes.iter().filter_map(|node| endpoints.get(node)).collect();
-    reply.array(addresses.len());
-    addresses.iter().for_each(|address| reply.bulk(address.to_string().as_bytes()));
-    reply.bulk(b"libraries");
-    reply.array(libraries.len());
-    libraries.values().for_each(|library| reply.bulk(library.source.text()));
+/// What the reply to the start of a snapshot needs from its connection and its node.
+struct StartReply {
+    protocol: Protocol,
+    cluster: ClusterId,
+    endpoints: BTreeMap<NodeNumber, SocketAddr>,
+    libraries: Arc<Libraries>,
+}
+
+impl StartReply {
+    fn new(planning: &PlanContext<'_>) -> StartReply {
+        let topology = planning.services.topology.topology();
+        let local = planning.session.client.local_address;
+        let endpoint = |member: &Member| (member.number, endpoint_for(planning.services, local, member));
+        StartReply {
+            protocol: if planning.session.protocol == 3 { Protocol::Resp3 } else { Protocol::Resp2 },
+            cluster: topology.cluster(),
+            endpoints: topology.members().iter().map(endpoint).collect(),
+            libraries: Arc::clone(&planning.services.libraries),
+        }
+    }
+
+    /// Writes a map, to which the caller adds `further_entries`.
+    fn put(&self, start: &BackupStart, further_entries: usize, reply: &mut Reply<'_>) {
+        let libraries = &self.libraries.catalog().libraries;
+        reply.map(6 + further_entries);
+        reply.bulk(b"token");
+        reply.bulk(start.token.to_string().as_bytes());
+        reply.bulk(b"time");
+        reply.integer(start.wall_ms as i64);
+        reply.bulk(b"keys");
+        reply.integer(start.keys as i64);
+        reply.bulk(b"cluster");
+        reply.bulk(self.cluster.to_string().as_bytes());
+        reply.bulk(b"nodes");
+        let addresses: Vec<_> = start.token.nodes.iter().filter_map(|node| self.endpoints.get(node)).collect();
+        reply.array(addresses.len());
+        addresses.iter().for_each(|address| reply.bulk(address.to_string().as_bytes()));
+        reply.bulk(b"libraries");
+        reply.array(libraries.len());
+        libraries.values().for_each(|library| reply.bulk(library.source.text()));
+    }
 }
 
 fn finish_users(finishing: &mut FinishContext<'_>) -> FinishResult {
@@ -174,51 +208,70 @@ fn plan_release(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     Ok(())
 }
 
+/// Parses the arguments from `first` on, which may be the `allowed` options.
+fn parse_options(args: Args<'_>, first: usize, allowed: &[&'static str]) -> Result<BackupReadOptions> {
+    let mut options = BackupReadOptions::default();
+    let mut words = args.iter().skip(first);
+    while let Some(word) = words.next() {
+        match *allowed.iter().find(|option| is_word(word, option)).ok_or(CommandError::SYNTAX)? {
+            "SIBLINGS" => options.with_siblings = true,
+            "VERSIONS" => options.with_versions = true,
+            "SINCE" => options.since = Some(parse_token(words.next().ok_or(CommandError::SYNTAX)?)?),
+            // Tools send THROTTLE for older nodes. Here every read of the disk yields to clients.
+            _ => {}
+        }
+    }
+    Ok(options)
+}
+
 fn plan_read(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     let token = parse_token(args.get(2))?;
     let slots = parse_slots(args.get(3), args.get(4))?;
-    let mut options = BackupReadOptions::default();
-    let mut words = args.iter().skip(6);
-    while let Some(option) = words.next() {
-        if is_word(option, "SIBLINGS") {
-            options.with_siblings = true;
-        } else if is_word(option, "THROTTLE") {
-            // Tools send it for older nodes. Here every read of the disk yields to clients.
-        } else if is_word(option, "SINCE") {
-            options.since = Some(parse_token(words.next().ok_or(CommandError::SYNTAX)?)?);
-        } else {
-            return Err(CommandError::SYNTAX);
-        }
-    }
     let cursor = args.get(5).to_vec();
-    let (backups, slew) = (Arc::clone(&planning.services.backups), planning.batch.now().slew);
+    let options = parse_options(args, 6, &["SIBLINGS", "THROTTLE", "VERSIONS", "SINCE"])?;
+    let format = PageFormat::new(planning, &options);
+    let backups = Arc::clone(&planning.services.backups);
     planning.batch.wait_for_bytes(async move {
-        let has_since = options.since.is_some();
         let page = backups.read(&token, slots, &cursor, options, encode_piece).await?;
-        let encode = move || {
-            let mut out = Vec::with_capacity(page.bytes);
-            // A page has only types that are the same in RESP3.
-            put_page(&page, has_since, slew, &mut Reply::new(&mut out, Protocol::Resp2))?;
-            Ok(out)
-        };
-        backups.in_background(encode).await
+        format.encode(&backups, page).await
     });
     Ok(())
 }
 
-fn put_page(
-    page: &BackupPage,
+/// How a page is sent.
+#[derive(Clone, Copy)]
+struct PageFormat {
     has_since: bool,
+    has_versions: bool,
     slew: ClockSlew,
-    reply: &mut Reply<'_>,
-) -> std::result::Result<(), Failure> {
+}
+
+impl PageFormat {
+    fn new(planning: &PlanContext<'_>, options: &BackupReadOptions) -> PageFormat {
+        let slew = planning.batch.now().slew;
+        PageFormat { has_since: options.since.is_some(), has_versions: options.with_versions, slew }
+    }
+
+    async fn encode(self, backups: &Backups, page: BackupPage) -> std::result::Result<Vec<u8>, Failure> {
+        let encode = move || {
+            let mut out = Vec::with_capacity(page.bytes);
+            // A page has only types that are the same in RESP3.
+            put_page(&page, self, &mut Reply::new(&mut out, Protocol::Resp2))?;
+            Ok(out)
+        };
+        backups.in_background(encode).await
+    }
+}
+
+fn put_page(page: &BackupPage, format: PageFormat, reply: &mut Reply<'_>) -> std::result::Result<(), Failure> {
+    let PageFormat { has_since, has_versions, slew } = format;
     reply.array(3 + usize::from(has_since));
     reply.bulk(page.next.as_deref().unwrap_or_default());
     reply.array(page.items.len());
     let mut encoded = Vec::new();
-    for BackupItem { position, database, key, expiry, value } in &page.items {
+    for BackupItem { position, database, key, expiry, value, version } in &page.items {
         let (offset, is_last, bytes) = encode_value(value, slew, &mut encoded)?;
-        reply.array(7);
+        reply.array(7 + usize::from(has_versions));
         reply.bulk(position);
         reply.integer(i64::from(database.0));
         reply.bulk(key);
@@ -226,6 +279,11 @@ fn put_page(
         reply.integer(offset as i64);
         reply.integer(i64::from(is_last));
         reply.bulk(bytes);
+        match version {
+            _ if !has_versions => {}
+            Some(version) => reply.bulk(&version.to_bytes()),
+            None => reply.bulk(b""),
+        }
     }
     reply.integer(page.keys_with_siblings as i64);
     if has_since {
@@ -249,14 +307,21 @@ pub(super) fn encode_value<'a>(
         }
         BackupValue::Siblings(bytes) => (0, true, &bytes[..]),
         BackupValue::Piece { offset, bytes, is_last } => (*offset, *is_last, &bytes[..]),
+        BackupValue::Deleted => (0, true, &[]),
+        BackupValue::Omitted => (0, false, &[]),
     })
 }
 
 fn plan_done(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     let time_ms = u64::try_from(integer(args.get(2))?).map_err(|_| CommandError::text("ERR invalid backup time"))?;
+    let record = match args.count() {
+        3 => record_backup,
+        4 if is_word(args.get(3), "STEP") => record_step,
+        _ => return Err(CommandError::SYNTAX),
+    };
     let now_ms = planning.batch.now_ms();
     planning.batch.wait_for(planning.services.admin.update_metadata(Box::new(move |metadata| {
-        record_backup(metadata, time_ms, now_ms);
+        record(metadata, time_ms, now_ms);
         Ok(())
     })));
     Ok(())

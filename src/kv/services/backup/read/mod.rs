@@ -3,13 +3,18 @@
 //! The reader keeps no state between requests. Everything is in the token and the cursor, so a backup continues through
 //! any other node, and with any other majority.
 
-use std::collections::BTreeMap;
+mod step;
+
+pub(super) use step::first_changes_cursor;
+pub use step::{ValueEdits, ValueVersion};
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_base::types::{Database, NodeNumber, PartitionId, SLOTS, Slot, ValueKind};
-use annulus_model::causality::{RecordView, Time, Version};
+use annulus_model::causality::{Record, RecordView, Time, Version};
 use annulus_model::collection::{element_bytes, has_chunks, key_expiry, without_expired};
 use annulus_model::membership::ProtocolLevel;
 use annulus_model::ring::Topology;
@@ -20,7 +25,7 @@ use tokio::task::yield_now;
 use tokio::time::Instant;
 
 use crate::coordinator::{BackupToken, Coordinator, encode};
-use crate::replica::{Failure, Moment, combine_encoded, decode_key};
+use crate::replica::{Failure, Moment, combine_encoded, decode_key, is_followed_by_edits};
 use crate::services::backup::changes::{unchanged_parts, union};
 use crate::services::backup::message::{BACKUP, BackupRequest, BackupResponse, KeyRange};
 use crate::services::backup::{BackupSibling, Backups, EncodePiece};
@@ -36,7 +41,7 @@ const ITEM_OVERHEAD: usize = 64;
 /// A page also ends after this time, such as in a range of tombstones.
 const PAGE_TIME: Duration = Duration::from_millis(500);
 /// How often all nodes of a snapshot hear that it is in use.
-const KEEP_INTERVAL_MS: u64 = 30_000;
+const KEEP_INTERVAL_MS: u64 = 10_000;
 /// How often one large value may start again.
 const MAX_RESTARTS: usize = 8;
 
@@ -47,6 +52,8 @@ pub struct BackupReadOptions {
     pub with_siblings: bool,
     /// An earlier snapshot that the reader has. Keys that are as they were then may be left out.
     pub since: Option<BackupToken>,
+    /// Whether the reader follows large values by their [edits](Backups::read_edits). A step then omits them.
+    pub with_versions: bool,
 }
 
 /// A key, or a piece of one.
@@ -62,6 +69,8 @@ pub struct BackupItem {
     pub expiry: Option<u64>,
     /// Its value.
     pub value: BackupValue,
+    /// The version of a value that is too large to be read again for each change. Only its first item has it.
+    pub version: Option<ValueVersion>,
 }
 
 /// The value of a [`BackupItem`].
@@ -80,6 +89,10 @@ pub enum BackupValue {
         /// Whether it completes the value.
         is_last: bool,
     },
+    /// The key of a step has no value.
+    Deleted,
+    /// A step has only the version of this value.
+    Omitted,
 }
 
 /// The result of [`Backups::read`].
@@ -125,6 +138,7 @@ struct MergedKey {
     cell: Blob,
     expiry: Option<u64>,
     value: MergedValue,
+    version: Option<ValueVersion>,
     /// Whether it has further concurrent values, which are left out.
     loses_siblings: bool,
 }
@@ -161,6 +175,7 @@ struct Reader<'a> {
     token: &'a BackupToken,
     encode_piece: EncodePiece,
     options: BackupReadOptions,
+    omits_large_values: bool,
     me: NodeNumber,
     now: Moment,
     topology: Option<Arc<Topology>>,
@@ -194,33 +209,7 @@ impl Backups {
                 postcard::from_bytes(bytes).ok().filter(|cursor: &Cursor| (first..end.clone()).contains(&cursor.from))
             }
         };
-        let mut cursor = cursor.ok_or_else(|| Failure::Refused("invalid backup cursor".into()))?;
-        let now = self.replica.clock().now();
-        if now.wall_ms.abs_diff(cursor.kept_ms) >= KEEP_INTERVAL_MS {
-            cursor.kept_ms = now.wall_ms;
-            self.keep_snapshot(token);
-        }
-        let me = self.own_number();
-        let deadline = Instant::now() + PAGE_TIME;
-        let (topology, absent, items, keys_with_siblings, bytes) = Default::default();
-        let mut reader = Reader {
-            backups: self,
-            coordinator: &self.coordinator,
-            token,
-            encode_piece,
-            options,
-            me,
-            now,
-            topology,
-            absent,
-            cursor,
-            items,
-            keys_with_siblings,
-            unchanged: Vec::new(),
-            bytes,
-            deadline,
-        };
-        reader.describe().await?;
+        let mut reader = self.reader(token, cursor.ok_or_else(invalid_cursor)?, options, encode_piece).await?;
         loop {
             let failed_before = reader.absent.len();
             match reader.cursor.large.is_some() {
@@ -237,10 +226,55 @@ impl Backups {
             }
         }
     }
+
+    async fn reader<'a>(
+        &'a self,
+        token: &'a BackupToken,
+        mut cursor: Cursor,
+        options: BackupReadOptions,
+        encode_piece: EncodePiece,
+    ) -> Result<Reader<'a>, Failure> {
+        let now = self.replica.clock().now();
+        if now.wall_ms.abs_diff(cursor.kept_ms) >= KEEP_INTERVAL_MS {
+            cursor.kept_ms = now.wall_ms;
+            self.keep_snapshot(token);
+        }
+        let me = self.own_number();
+        let deadline = Instant::now() + PAGE_TIME;
+        let (topology, absent, items, keys_with_siblings, bytes) = Default::default();
+        let mut reader = Reader {
+            backups: self,
+            coordinator: &self.coordinator,
+            token,
+            encode_piece,
+            options,
+            omits_large_values: false,
+            me,
+            now,
+            topology,
+            absent,
+            cursor,
+            items,
+            keys_with_siblings,
+            unchanged: Vec::new(),
+            bytes,
+            deadline,
+        };
+        reader.describe().await?;
+        Ok(reader)
+    }
+}
+
+fn invalid_cursor() -> Failure {
+    Failure::Refused("invalid backup cursor".into())
 }
 
 pub(super) fn slot_key(slot: u16) -> Vec<u8> {
     slot.to_be_bytes().to_vec()
+}
+
+fn to_each(nodes: &[NodeNumber], request: &BackupRequest) -> Vec<(NodeNumber, BackupRequest)> {
+    nodes.iter().map(|node| (*node, request.clone())).collect()
 }
 
 async fn yield_periodically(index: usize) {
@@ -325,15 +359,22 @@ impl Reader<'_> {
         Err(self.shortfall(&self.token.nodes, 1))
     }
 
-    /// Chooses a majority of a partition's replicas, the nearest first.
+    fn is_replica(&self, node: NodeNumber, cell: &[u8]) -> bool {
+        let partition = self.coordinator.replica().partition_of_cell(cell);
+        let is_in = |topology: &Topology| topology.partition(partition).replicas.iter().any(|it| it.node == node);
+        self.topology.as_deref().is_none_or(is_in)
+    }
+
+    /// Chooses a majority of a partition's replicas, the nearest first. For a step, it is all those in the token.
     ///
     /// Only the old preference list of a moving partition counts. A pending replica may be incomplete, or still have the
     /// data from when it last was a replica.
     fn sources(&self, topology: &Topology, partition: PartitionId) -> Result<Sources, Failure> {
         let replicas = &topology.partition(partition).replicas;
-        let needed = replicas.len() / 2 + 1;
+        let majority = replicas.len() / 2 + 1;
         let holders: Vec<_> =
             replicas.iter().map(|replica| replica.node).filter(|node| self.token.nodes.contains(node)).collect();
+        let needed = if self.token.is_step { majority.max(holders.len()) } else { majority };
         let mut chosen: Vec<_> = holders.iter().copied().filter(|node| !self.absent.contains_key(node)).collect();
         if chosen.len() < needed {
             return Err(self.shortfall(&holders, needed));
@@ -342,7 +383,7 @@ impl Reader<'_> {
         let distance = |node| (node != self.me, is_away(node), !topology.in_same_dc(self.me, node), node);
         chosen.sort_by_key(|&node| (self.cursor.failed.iter().rposition(|failed| *failed == node), distance(node)));
         chosen.truncate(needed);
-        let reporters = self.reporters(replicas.iter().map(|replica| replica.node), needed);
+        let reporters = self.reporters(replicas.iter().map(|replica| replica.node), majority);
         Ok(Sources { majority: chosen, reporters })
     }
 
@@ -351,8 +392,9 @@ impl Reader<'_> {
     /// *Breaks otherwise:* only a has a write, and the earlier backup reads b and c. The write reaches c, and is then
     /// acknowledged. Neither a nor b reports a change.
     fn reporters(&self, replicas: impl Iterator<Item = NodeNumber>, majority: usize) -> Vec<NodeNumber> {
-        // A large value that starts again must be sent in any case.
-        if !self.cursor.failed.is_empty() {
+        // A large value that starts again must be sent in any case. A step trusts all nodes of the slots that it reads whole,
+        // so it must see each key on which they differ.
+        if !self.cursor.failed.is_empty() || self.token.has_whole_slots {
             return Vec::new();
         }
         let Some(since) = &self.options.since else { return Vec::new() };
@@ -392,14 +434,14 @@ impl Reader<'_> {
             Some(since) if !reporters.is_empty() => since,
             _ => {
                 let request = BackupRequest::Page(self.token.id, range.from[..].into(), range.to[..].into());
-                return self.merge_pages(majority, &request, range.to).await;
+                return self.merge_pages(to_each(&majority, &request), None, range.to).await;
             }
         };
         let Some(changed) = self.ask_for_changes(reporters, since, &range).await else { return Ok(()) };
         if let Some(last) = changed.ranges.last() {
             let request =
                 BackupRequest::PageOfRanges(self.token.id, changed.ranges.iter().map(KeyRange::from).collect());
-            self.merge_pages(majority, &request, last.to.clone()).await?;
+            self.merge_pages(to_each(&majority, &request), None, last.to.clone()).await?;
         }
         if changed.ranges.last().is_none_or(|last| self.cursor.from >= last.to) {
             self.cursor.from = changed.end;
@@ -432,37 +474,61 @@ impl Reader<'_> {
         union(pages)
     }
 
-    /// Asks each of `sources` for a page of records up to `covered`, and adds the keys that all these pages cover.
-    async fn merge_pages(
+    /// Adds the pages of records that `requests` ask for to `keys`, and lowers `covered` to the key that all have reached.
+    /// Returns `false` if a node has failed.
+    async fn gather(
         &mut self,
-        sources: Vec<NodeNumber>,
-        request: &BackupRequest,
-        mut covered: Vec<u8>,
-    ) -> Result<(), Failure> {
-        let responses = join_all(sources.iter().map(|node| self.ask(*node, request))).await;
-        let mut keys = BTreeMap::<Blob, Copies>::new();
+        requests: &[(NodeNumber, BackupRequest)],
+        keys: &mut BTreeMap<Blob, Copies>,
+        covered: &mut Vec<u8>,
+    ) -> bool {
+        let responses = join_all(requests.iter().map(|(node, request)| self.ask(*node, request))).await;
         let mut is_complete = true;
-        for (node, response) in sources.iter().copied().zip(responses) {
+        for (&(node, _), response) in requests.iter().zip(responses) {
             if let Ok(BackupResponse::Page(records, next)) = response {
                 for (index, (cell, record)) in records.into_iter().enumerate() {
                     keys.entry(cell).or_default().push((node, record));
                     yield_periodically(index).await;
                 }
-                covered = covered.min(next.0.to_vec());
+                *covered = std::mem::take(covered).min(next.0.to_vec());
             } else {
                 self.give_up(node, response);
                 is_complete = false;
             }
         }
-        if !is_complete {
+        is_complete
+    }
+
+    /// Asks for pages of records up to `covered`, and adds the keys that all these pages cover. If the keys were `listed`, those
+    /// without a value are added as deletes.
+    async fn merge_pages(
+        &mut self,
+        requests: Vec<(NodeNumber, BackupRequest)>,
+        listed: Option<BTreeSet<Blob>>,
+        mut covered: Vec<u8>,
+    ) -> Result<(), Failure> {
+        let has_deletes = listed.is_some();
+        let mut keys = BTreeMap::from_iter(listed.into_iter().flatten().map(|cell| (cell, Copies::new())));
+        if !self.gather(&requests, &mut keys, &mut covered).await {
             return Ok(());
         }
+        let sources = Vec::from_iter(requests.into_iter().map(|(node, _)| node));
         keys.retain(|cell, _| *cell.0 < *covered);
         let Some(floors) = self.ask_for_floors(&sources, &keys).await else { return Ok(()) };
+        if self.token.is_step && !self.relist_minority_writes(&keys, &floors).await {
+            return Ok(());
+        }
         let mut merged = Vec::with_capacity(keys.len());
         for (index, (cell, copies)) in keys.into_iter().enumerate() {
             yield_periodically(index).await;
-            let Some(key) = self.merge_key(cell, &copies, &floors)? else { continue };
+            let key = match self.merge_key(cell.clone(), &copies, &floors)? {
+                Some(key) => key,
+                None if has_deletes => {
+                    let value = MergedValue::Ready(BackupValue::Deleted);
+                    MergedKey { cell, expiry: None, value, version: None, loses_siblings: false }
+                }
+                None => continue,
+            };
             // It may fill the page, and the collections after it would have been read in vain.
             let is_last = matches!(key.value, MergedValue::InChunks { bytes, .. } if bytes > Threshold::WholeCollectionBytes.get());
             if is_last {
@@ -513,17 +579,22 @@ impl Reader<'_> {
 
     /// Adds `keys` to the page, and returns whether all are complete. Otherwise the cursor is where to continue.
     async fn add_keys(&mut self, keys: Vec<MergedKey>) -> Result<bool, Failure> {
-        for MergedKey { cell, expiry, value, loses_siblings } in keys {
+        for MergedKey { cell, expiry, value, version, loses_siblings } in keys {
             self.keys_with_siblings += usize::from(loses_siblings);
             match value {
                 MergedValue::Ready(value) => {
-                    self.push(&cell, expiry, value)?;
+                    self.push(&cell, expiry, value)?.version = version;
                     self.cursor.failed.clear();
                 }
-                MergedValue::InChunks { node, version, .. } => {
+                MergedValue::InChunks { node, version: index, .. } => {
                     self.cursor.from = cell.0.to_vec();
-                    self.cursor.large = Some(LargeCursor { node, version, expiry, offset: 0, position: Vec::new() });
+                    self.cursor.large =
+                        Some(LargeCursor { node, version: index, expiry, offset: 0, position: Vec::new() });
+                    let first = self.items.len();
                     self.read_large().await?;
+                    if let Some(first) = self.items.get_mut(first) {
+                        first.version = version;
+                    }
                     if *self.cursor.from == *cell.0 || self.is_full() {
                         return Ok(false);
                     }
@@ -535,9 +606,12 @@ impl Reader<'_> {
 
     /// Returns the floors that are needed to combine the records of `keys`, or `None` if one of `sources` has failed.
     async fn ask_for_floors(&mut self, sources: &[NodeNumber], keys: &BTreeMap<Blob, Copies>) -> Option<Floors> {
-        let differ =
-            |copies: &Copies| copies.len() < sources.len() || copies.windows(2).any(|pair| pair[0].1.0 != pair[1].1.0);
-        let differing = keys.iter().filter(|(_, copies)| differ(copies));
+        let differ = |(cell, copies): &(&Blob, &Copies)| {
+            let replicas = || sources.iter().filter(|node| self.is_replica(**node, &cell.0)).count();
+            copies.len() < sources.len() && copies.len() < replicas()
+                || copies.windows(2).any(|pair| pair[0].1.0 != pair[1].1.0)
+        };
+        let differing = keys.iter().filter(differ);
         let mut floors: Floors =
             differing.map(|(cell, _)| (self.coordinator.replica().partition_of_cell(&cell.0), Vec::new())).collect();
         let can_ask = self.coordinator.cluster().is_some_and(|it| it.level() >= ProtocolLevel::BACKUP_FLOORS);
@@ -560,14 +634,24 @@ impl Reader<'_> {
         Some(floors)
     }
 
-    /// Merges the records of a key. Returns `None` if it has no value.
-    fn merge_key(&self, cell: Blob, copies: &Copies, floors: &Floors) -> Result<Option<MergedKey>, Failure> {
+    fn combine(&self, cell: &Blob, copies: &Copies, floors: &Floors) -> Result<Record, Failure> {
         let record_of =
             |node: NodeNumber| copies.iter().find(|(from, _)| *from == node).map_or(&[][..], |(_, record)| &*record.0);
-        let merged = match floors.get(&self.coordinator.replica().partition_of_cell(&cell.0)) {
-            Some(floors) => combine_encoded(floors.iter().map(|&(node, floor)| (record_of(node), floor)))?,
-            None => combine_encoded(copies.iter().map(|(_, record)| (&*record.0, Time::ZERO)))?,
-        };
+        match floors.get(&self.coordinator.replica().partition_of_cell(&cell.0)) {
+            Some(floors) => {
+                let of_replicas = floors.iter().filter(|(node, _)| self.is_replica(*node, &cell.0));
+                combine_encoded(of_replicas.map(|&(node, floor)| (record_of(node), floor)))
+            }
+            None => {
+                let distinct = copies.chunk_by(|(_, one), (_, next)| one == next).map(|equal| &equal[0].1);
+                combine_encoded(distinct.map(|record| (&*record.0, Time::ZERO)))
+            }
+        }
+    }
+
+    /// Merges the records of a key. Returns `None` if it has no value.
+    fn merge_key(&self, cell: Blob, copies: &Copies, floors: &Floors) -> Result<Option<MergedKey>, Failure> {
+        let merged = self.combine(&cell, copies, floors)?;
         let merged = merged.view();
         let own_ms = self.now.own_ms();
         let Some(winner) = merged.winner(own_ms) else { return Ok(None) };
@@ -583,8 +667,12 @@ impl Reader<'_> {
         let keeps_siblings = has_siblings
             && self.options.with_siblings
             && strings.iter().all(|version| version.kind == ValueKind::String);
+        let is_large = is_followed_by_edits(&winner);
+        let version = is_large.then(|| ValueVersion::of(winner.dot));
         let value = if keeps_siblings {
             MergedValue::Ready(BackupValue::Siblings(self.encode_siblings(strings)))
+        } else if is_large && self.omits_large_values {
+            MergedValue::Ready(BackupValue::Omitted)
         } else if has_chunks(winner.kind, winner.payload) {
             let bytes = element_bytes(winner.kind, winner.payload);
             let locate = |(node, record): &(NodeNumber, Blob)| {
@@ -596,7 +684,7 @@ impl Reader<'_> {
             let unexpired = if is_hash { without_expired(winner.payload, own_ms) } else { None };
             MergedValue::Ready(BackupValue::Whole(winner.kind, unexpired.unwrap_or_else(|| winner.payload.to_vec())))
         };
-        Ok(Some(MergedKey { cell, expiry, value, loses_siblings: has_siblings && !keeps_siblings }))
+        Ok(Some(MergedKey { cell, expiry, value, version, loses_siblings: has_siblings && !keeps_siblings }))
     }
 
     fn encode_siblings(&self, mut strings: Vec<Version<'_>>) -> Vec<u8> {
@@ -649,17 +737,17 @@ impl Reader<'_> {
         Ok(())
     }
 
-    fn push(&mut self, cell: &Blob, expiry: Option<u64>, value: BackupValue) -> Result<(), Failure> {
+    fn push(&mut self, cell: &Blob, expiry: Option<u64>, value: BackupValue) -> Result<&mut BackupItem, Failure> {
         let key = decode_key(&cell.0).ok_or_else(|| Failure::Storage("a stored key cannot be read".into()))?;
         let value_bytes = match &value {
             BackupValue::Whole(_, bytes) | BackupValue::Siblings(bytes) => bytes.len(),
             BackupValue::Piece { bytes, .. } => bytes.len(),
+            BackupValue::Deleted | BackupValue::Omitted => 0,
         };
         self.bytes += 2 * key.key.len() + value_bytes + ITEM_OVERHEAD;
         let position = Arc::clone(&cell.0);
         let database = key.database;
         let key = key.key.to_vec();
-        self.items.push(BackupItem { position, database, key, expiry, value });
-        Ok(())
+        Ok(self.items.push_mut(BackupItem { position, database, key, expiry, value, version: None }))
     }
 }

@@ -1,0 +1,132 @@
+//! What a restore writes: a backup, and the steps from there to a time.
+
+use std::sync::Arc;
+
+use futures_util::StreamExt as _;
+
+use crate::backup::chain::{Chain, ChainBackup, RestorableRange};
+use crate::backup::error::{BackupError, Result};
+use crate::backup::manifest::Manifest;
+use crate::backup::overlay::{Overlay, OverlayBuilder};
+use crate::backup::progress::{Progress, warn};
+use crate::backup::step::StepRecord;
+use crate::backup::time::{WantedTime, format_time};
+use crate::backup::value_versions::VersionMap;
+
+/// A longer time without steps means that `annulus backup --follow` was not running.
+const USUAL_STEP_MS: u64 = 60_000;
+
+#[derive(Default)]
+pub(super) struct RestorePoint {
+    /// Its time, libraries, users and settings are those of the last step.
+    pub(super) manifest: Manifest,
+    pub(super) overlay: Arc<Overlay>,
+    /// The number of the last step, unless it is the backup alone.
+    pub(super) step: Option<u64>,
+}
+
+impl RestorePoint {
+    /// Returns what the marker of a restore calls it: the id of the backup, or the time.
+    pub(super) fn id(&self) -> String {
+        if self.step.is_some() { format_time(self.manifest.time_ms) } else { self.manifest.id.clone() }
+    }
+
+    /// Returns what messages call it.
+    pub(super) fn name(&self) -> String {
+        format!("{} {}", if self.step.is_some() { "the state of" } else { "backup" }, self.id())
+    }
+
+    /// Returns the flag that selects it.
+    pub(super) fn flag(&self) -> String {
+        format!("{} {}", if self.step.is_some() { "--time" } else { "--backup" }, self.id())
+    }
+}
+
+/// A restore point whose steps have not been read yet.
+pub(super) struct TimeSearch {
+    chain: Chain,
+    backups: Vec<ChainBackup>,
+    start: ChainBackup,
+    time: WantedTime,
+}
+
+impl TimeSearch {
+    /// Starts from the backup `wanted`, or else from the last one before `time`.
+    pub(super) async fn new(chain: Chain, time: WantedTime, wanted: Option<&str>) -> Result<TimeSearch> {
+        let backups = chain.backups().await?;
+        let is_usable = |backup: &&ChainBackup| {
+            wanted.is_none_or(|id| backup.id == id) && time.as_ms().is_none_or(|time_ms| backup.time_ms <= time_ms)
+        };
+        match (backups.iter().rfind(is_usable).cloned(), wanted) {
+            (Some(start), _) => Ok(TimeSearch { chain, backups, start, time }),
+            (None, Some(id)) => Err(BackupError::Refused(format!("no steps lead from backup {id} to that time"))),
+            (None, None) => Err(unreachable(&chain, &backups, time).await),
+        }
+    }
+
+    pub(super) fn backup(&self) -> &str {
+        &self.start.id
+    }
+
+    /// Verifies the steps up to the time, and adds their `selected` records to the backup's `manifest`.
+    pub(super) async fn finish(
+        self,
+        mut manifest: Manifest,
+        selected: impl Fn(&StepRecord<'_>) -> bool,
+    ) -> Result<RestorePoint> {
+        let chain = &self.chain;
+        let mut reached = self.start.step.clone();
+        let last = chain.last_number(&self.backups).await?.unwrap_or(0);
+        let mut steps = chain.load_all(reached.number + 1..=last);
+        let mut overlay = OverlayBuilder::new(VersionMap::load(chain, &reached, self.start.versions.as_ref()).await?);
+        let progress = Progress::new("reading steps", 0);
+        let wanted_ms = self.time.as_ms().unwrap_or(u64::MAX);
+        while manifest.time_ms < wanted_ms {
+            let step = steps.next().await.transpose().map_err(|error| with_advice(error, manifest.time_ms))?;
+            let Some(step) = step.filter(|step| !step.header.starts_chain()) else {
+                if self.time == WantedTime::Latest {
+                    break;
+                }
+                return Err(unreachable(chain, &self.backups, self.time).await);
+            };
+            chain.check_link(&reached, &step).map_err(|error| with_advice(error, manifest.time_ms))?;
+            if step.header.time_ms > wanted_ms {
+                if wanted_ms - manifest.time_ms > USUAL_STEP_MS {
+                    let [from, to] = [manifest.time_ms, step.header.time_ms].map(format_time);
+                    progress.clear();
+                    warn(&format!("no step was stored between {from} and {to}, so the earlier time is used"));
+                }
+                break;
+            }
+            overlay.add(chain, &step, &selected).await.map_err(|error| with_advice(error, manifest.time_ms))?;
+            progress.advance(step.header.keys(), step.header.bytes());
+            reached = step.id();
+            manifest.time_ms = step.header.time_ms;
+            if let Some(metadata) = step.header.metadata {
+                manifest.set_metadata(metadata);
+            }
+        }
+        progress.clear();
+        Ok(RestorePoint { manifest, overlay: Arc::new(overlay.finish()?), step: Some(reached.number) })
+    }
+}
+
+fn with_advice(error: BackupError, reached_ms: u64) -> BackupError {
+    let BackupError::Damaged { object, what } = error else { return error };
+    let what = format!("{what}; the last time before it that can be restored is {}", format_time(reached_ms));
+    BackupError::Damaged { object, what }
+}
+
+async fn unreachable(chain: &Chain, backups: &[ChainBackup], time: WantedTime) -> BackupError {
+    let ranges = match chain.restorable(backups).await {
+        Ok(ranges) => Vec::from_iter(ranges.iter().map(RestorableRange::describe)),
+        Err(error) => return error,
+    };
+    let location = &chain.location;
+    BackupError::Refused(match time {
+        WantedTime::At(time_ms) if !ranges.is_empty() => {
+            format!("cannot restore {}; {location} has the times {}", format_time(time_ms), ranges.join(" and "))
+        }
+        _ => format!("{location} has steps, but no complete backup that they start from"),
+    })
+}

@@ -1,0 +1,99 @@
+//! What `annulus backups` says about steps: the times that can be restored, and when keys were removed in bulk.
+
+use annulus_base::types::{DATABASES, plain};
+use serde_json::{Value, json};
+
+use crate::backup::chain::{Chain, RestorableRange};
+use crate::backup::error::{BackupError, Result};
+use crate::backup::progress::counted;
+use crate::backup::step::StepHeader;
+use crate::backup::time::format_time;
+
+/// Only so many of the latest flushes and mass deletes are listed.
+const MAX_REMOVALS: usize = 100;
+
+pub(super) struct StepListing {
+    cluster: String,
+    ranges: Vec<RestorableRange>,
+    /// Latest first.
+    removals: Vec<StepHeader>,
+    /// Why the listing is incomplete.
+    error: Option<String>,
+}
+
+impl StepListing {
+    pub(super) async fn read(chain: &Chain) -> Result<StepListing> {
+        let mut listing =
+            StepListing { cluster: chain.cluster.clone(), ranges: Vec::new(), removals: Vec::new(), error: None };
+        match listing.fill(chain).await {
+            Err(error @ BackupError::Damaged { .. }) => listing.error = Some(error.to_string()),
+            filled => filled?,
+        }
+        Ok(listing)
+    }
+
+    async fn fill(&mut self, chain: &Chain) -> Result<()> {
+        self.ranges = chain.restorable(&chain.backups().await?).await?;
+        for RestorableRange { steps, .. } in self.ranges.iter().rev() {
+            let mut next = chain.load(*steps.end()).await?.header.latest_removal();
+            while let Some(number) = next.filter(|number| number > steps.start()) {
+                if self.removals.len() == MAX_REMOVALS {
+                    self.error = Some("earlier flushes and mass deletes are not listed".to_owned());
+                    return Ok(());
+                }
+                let header = chain.load(number).await?.header;
+                next = header.last_removal;
+                self.removals.push(header);
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn text(&self) -> String {
+        let mut lines = vec![format!("steps of the cluster {}:", plain(&self.cluster))];
+        for range in &self.ranges {
+            let steps = &range.steps;
+            lines.push(format!("  steps {} to {} can be restored, {}", steps.start(), steps.end(), range.describe()));
+        }
+        if self.ranges.is_empty() && self.error.is_none() {
+            lines.push("  no complete backup precedes them yet".to_owned());
+        }
+        for header in self.removals.iter().rev() {
+            let before = format_time(header.previous_time_ms);
+            lines.push(format!("  step {} {}; before it: --time {before}", header.number, describe(header)));
+        }
+        lines.extend(self.error.iter().map(|error| format!("  {error}")));
+        lines.join("\n")
+    }
+
+    pub(super) fn json(&self) -> Value {
+        let range = |RestorableRange { steps, times_ms }: &RestorableRange| {
+            json!({
+                "first_step": steps.start(), "last_step": steps.end(),
+                "from": format_time(*times_ms.start()), "to": format_time(*times_ms.end()),
+            })
+        };
+        let removal = |header: &StepHeader| {
+            json!({
+                "step": header.number, "time": format_time(header.time_ms), "before": format_time(header.previous_time_ms),
+                "flushed": header.flushed, "deleted": header.deleted,
+            })
+        };
+        json!({
+            "cluster": self.cluster,
+            "ranges": Vec::from_iter(self.ranges.iter().map(range)),
+            "removals": Vec::from_iter(self.removals.iter().rev().map(removal)),
+            "error": self.error,
+        })
+    }
+}
+
+fn describe(header: &StepHeader) -> String {
+    let databases = Vec::from_iter(header.flushed.iter().map(u64::to_string));
+    match databases.len() {
+        0 => format!("deletes {}", counted(header.deleted, "key")),
+        1 => format!("flushes database {}", databases[0]),
+        count if count == usize::from(DATABASES) => "flushes all databases".to_owned(),
+        _ => format!("flushes databases {}", databases.join(", ")),
+    }
+}
