@@ -13,6 +13,7 @@ use tokio::time::sleep;
 use crate::backup::error::{BackupError, Result};
 use crate::backup::location::{Location, STEP_PARTS, STEPS};
 use crate::backup::manifest::Manifest;
+use crate::backup::progress::warn;
 use crate::backup::step::{Step, StepId, StepPart, step_name, step_number};
 use crate::backup::time::format_time;
 
@@ -171,7 +172,15 @@ impl Chain {
         let mut ranges = Vec::new();
         let mut end = self.last_number(backups).await?.unwrap_or(0);
         while backups.first().is_some_and(|oldest| oldest.step.number <= end) {
-            let header = self.load(end).await?.header;
+            let header = match self.load(end).await {
+                Ok(step) => step.header,
+                Err(error @ BackupError::Damaged { .. }) => {
+                    warn(&error.to_string());
+                    end -= 1;
+                    continue;
+                }
+                Err(error) => return Err(error),
+            };
             if let Some(first) = backups.iter().find(|backup| (header.base..=end).contains(&backup.step.number)) {
                 let times_ms = first.time_ms..=header.time_ms;
                 ranges.insert(0, RestorableRange { steps: first.step.number..=end, times_ms });

@@ -71,6 +71,7 @@ pub(super) async fn follow(
 
 /// A backup that is being read while further steps are stored.
 struct RunningBackup {
+    step: u64,
     time_ms: u64,
     versions: Arc<BackupVersions>,
     task: JoinHandle<Result<()>>,
@@ -90,6 +91,8 @@ struct Follower {
     open_snapshot: Option<Arc<Snapshot>>,
     /// The time of the chain's latest complete backup, or 0 if the steps after that could not be read.
     backup_ms: Option<u64>,
+    /// The number of that backup's step.
+    backup_step: u64,
     backup: Option<RunningBackup>,
     next_backup_attempt: Instant,
     stop_backup: CancellationToken,
@@ -121,6 +124,7 @@ impl Follower {
         }
         Ok(Follower {
             backup_ms,
+            backup_step: backup.map_or(0, |backup| backup.step.number),
             chain,
             source,
             options,
@@ -205,11 +209,24 @@ impl Follower {
             self.open_snapshot = None;
             self.begin_backup(snapshot, step.id());
         }
+        self.check_backup().await;
         if self.backup_ms.is_some() && self.next_record <= Instant::now() {
             self.next_record = Instant::now() + RECORD_INTERVAL;
             self.source.record(step.header.time_ms).await;
         }
         Ok(Some(step))
+    }
+
+    /// Before the cluster hears of a step, notices if the backup that it needs has been deleted with its steps.
+    async fn check_backup(&mut self) {
+        if self.backup_ms.is_none() || self.backup.is_some() || Instant::now() < self.next_record {
+            return;
+        }
+        if matches!(self.chain.find(self.backup_step).await, Ok(None)) {
+            warn("the backup that the steps start from has been deleted, so another follows now");
+            self.backup_ms = None;
+            self.versions = StoredVersions::default();
+        }
     }
 
     fn advance(&mut self, step: Step) {
@@ -288,6 +305,7 @@ impl Follower {
     }
 
     fn begin_backup(&mut self, snapshot: Arc<Snapshot>, step: StepId) {
+        let number = step.number;
         let versions = Arc::new(self.versions.begin_backup(step, self.backup_ms.is_none()));
         let mut options = self.options.clone();
         options.backup.versions = Some(Arc::clone(&versions));
@@ -297,15 +315,16 @@ impl Follower {
         // On a thread of its own, so that its compression does not delay the steps.
         let task =
             spawn_blocking(move || Handle::current().block_on(Box::pin(back_up(&chain, &snapshot, options, &stop))));
-        self.backup = Some(RunningBackup { time_ms, versions, task });
+        self.backup = Some(RunningBackup { step: number, time_ms, versions, task });
     }
 
     /// Waits for the running backup, if there is one.
     async fn collect_backup(&mut self) {
-        let Some(RunningBackup { time_ms, versions, task }) = &mut self.backup else { return };
+        let Some(RunningBackup { step, time_ms, versions, task }) = &mut self.backup else { return };
         match task.await.unwrap_or_else(|error| Err(BackupError::Failed(error.to_string()))) {
             Ok(()) => {
                 self.backup_ms = Some(*time_ms);
+                self.backup_step = *step;
                 self.options.backup.is_full = false;
                 self.versions.end_backup(versions);
             }

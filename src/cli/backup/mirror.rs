@@ -60,7 +60,9 @@ pub(super) async fn mirror(chain: Chain, target: MirrorTarget, options: MirrorOp
         final_step = Some(chain.last_number(&chain.backups().await?).await?.unwrap_or(0) + further);
     }
     let reached = Cell::new(None);
-    let mut mirror = Mirror { chain, target, may_flush: options.may_flush, run: OsRandom.next_u64(), last: None };
+    let promotes = options.further_steps == Some(0) && !options.may_flush;
+    let run = OsRandom.next_u64();
+    let mut mirror = Mirror { chain, target, may_flush: options.may_flush, promotes, run, last: None };
     let work = async {
         let mut failure = None;
         loop {
@@ -100,6 +102,8 @@ struct Mirror {
     chain: Chain,
     target: MirrorTarget,
     may_flush: bool,
+    /// Whether it finishes at the last whole step if the next one cannot be read.
+    promotes: bool,
     run: u64,
     /// The last position that this process is known to have stored.
     last: Option<MirrorPosition>,
@@ -137,6 +141,12 @@ impl Mirror {
                 && writer.position.phase == (Phase::Following { applied: 0 })
             {
                 writer.position.phase = Phase::Finishing;
+            } else if self.promotes
+                && writer.position.phase == (Phase::Following { applied: 0 })
+                && let Some(why) = dead_end(&self.chain, &writer.position).await?
+            {
+                warn(&format!("{why}; finishing at step {number}, without the later changes"));
+                writer.position.phase = Phase::Finishing;
             } else {
                 writer.apply(&self.chain.wait_after(number).await?).await?;
             }
@@ -170,7 +180,11 @@ impl Mirror {
                 }
                 Some(why) => Some(format!("has a mirror that cannot go on, because {why}")),
             },
-            None => self.target.find_data().await?.map(|data| format!("has other data: {data}")),
+            None => self
+                .target
+                .find_data()
+                .await?
+                .map(|data| format!("has other data: {data}, perhaps from a finished mirror")),
         };
         if let (Some(why), false) = (&obstacle, self.may_flush) {
             let address = &self.target.address;
@@ -204,6 +218,9 @@ impl Mirror {
         }
         match &position.phase {
             Phase::Finishing => return Ok(None),
+            Phase::Following { applied: 0 } if self.promotes && dead_end(&self.chain, position).await?.is_some() => {
+                return Ok(None);
+            }
             Phase::Copying { backup, .. } if !Manifest::list(&self.chain.location).await?.contains(backup) => {
                 return Ok(Some("the backup that it was copying is deleted".to_owned()));
             }
@@ -218,6 +235,22 @@ impl Mirror {
             Err(error @ (BackupError::Damaged { .. } | BackupError::Refused(_))) => Ok(Some(error.to_string())),
             checked => checked.map(|()| None),
         }
+    }
+}
+
+/// Returns why the step after a position can never be applied, if no later backup leads past it either.
+async fn dead_end(chain: &Chain, position: &MirrorPosition) -> Result<Option<String>> {
+    let checked = async {
+        let step = chain.load(position.step.number + 1).await?;
+        chain.check_link(&position.step, &step)?;
+        StepReader::verify(chain, &step).await
+    };
+    match checked.await {
+        Err(error @ (BackupError::Damaged { .. } | BackupError::Refused(_))) => {
+            let is_last = chain.backups().await?.iter().all(|backup| backup.step.number <= position.step.number);
+            Ok(is_last.then(|| error.to_string()))
+        }
+        checked => checked.map(|_| None),
     }
 }
 

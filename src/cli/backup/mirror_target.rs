@@ -99,6 +99,12 @@ pub(super) struct MirrorTarget {
     database: u64,
 }
 
+/// Returns the policy by which a server with this `INFO` may evict keys. Redis evicts none without a limit.
+fn eviction_policy(info: &str, is_annulus: bool) -> Option<&str> {
+    let has_limit = is_annulus || info_field(info, "maxmemory") != Some("0");
+    info_field(info, "maxmemory_policy").filter(|policy| has_limit && *policy != "noeviction")
+}
+
 impl MirrorTarget {
     pub(super) async fn connect(address: &str, access: &Access) -> Result<MirrorTarget> {
         let failed = |error: io::Error| BackupError::Failed(format!("cannot use the server at {address}: {error}"));
@@ -110,6 +116,11 @@ impl MirrorTarget {
             connections = Connections::open_target_at_quorum(address, access).await.map_err(failed)?;
         } else if info_field(&info, "cluster_enabled") == Some("1") {
             let why = format!("{address} is a node of a Redis Cluster, which has no transactions across slots");
+            return Err(BackupError::Refused(why));
+        }
+        let memory = connections.call(0, &[b"INFO", b"memory"]).await.and_then(into_bytes).map_err(failed)?;
+        if let Some(policy) = eviction_policy(&String::from_utf8_lossy(&memory), cluster.is_some()) {
+            let why = format!("{address} may evict keys ({}); set its maxmemory-policy to noeviction", plain(policy));
             return Err(BackupError::Refused(why));
         }
         // A SELECT that failed inside a transaction would leave the later commands in another database.

@@ -85,6 +85,10 @@ impl TimeSearch {
             let step = steps.next().await.transpose().map_err(|error| with_advice(error, manifest.time_ms))?;
             let Some(step) = step.filter(|step| !step.header.starts_chain()) else {
                 if self.time == WantedTime::Latest {
+                    if reached.number < last {
+                        progress.clear();
+                        warn(&format!("steps {} to {last} have no complete backup to start from", reached.number + 1));
+                    }
                     break;
                 }
                 return Err(unreachable(chain, &self.backups, self.time).await);
