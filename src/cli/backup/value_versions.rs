@@ -5,7 +5,7 @@
 //! entry                                database u8 and key | expiry in Unix ms, or 0 | version
 //! ```
 //!
-//! Invariant: whoever starts from a backup and applies the later steps knows each version that the follower knows. So only
+//! Invariant: a reader that starts from a backup and applies the later steps knows each version that the follower knows. So only
 //! a step, or the first backup of a chain, adds a version. Forgetting one is always safe, and costs one copy of the value.
 
 use std::collections::{BTreeSet, HashMap};
