@@ -298,6 +298,18 @@ class Release:
         self.await_greeting(2)
         self.namespace.until(lambda: self.pod(1).execute(*hook, "1"))
 
+    def stop_hook_follows_a_rotated_password(self) -> None:
+        """The kubelet updates the mounted Secret, but not the variables of a running pod."""
+        *hook, _ = self.stop_hook()
+        old = self.namespace.data("Secret", NAME)["requirepass"]
+        expect(self.redis(1, "ACL", "SETUSER", "default", "resetpass", ">rotated"), "OK")
+        mounted = self.namespace.engine.volume(f"auth-{NAME}-1") / "requirepass"
+        mounted.write_text("rotated")
+        self.namespace.until(lambda: self.pod(1).execute(*hook, "1"))
+        expect(self.redis(1, "--pass", "rotated", "ACL", "SETUSER", "default", "requirepass"), "OK")
+        mounted.write_text(old)
+        self.await_greeting(0, 1, 2)
+
     def backup_job_writes_a_backup_that_verifies(self) -> None:
         """Through the service, with TLS."""
         network, pod = Network(), only(self.objects, "CronJob")["spec"]["jobTemplate"]["spec"]["template"]["spec"]
@@ -332,6 +344,7 @@ def check(directory: pathlib.Path, report: Report) -> None:
         run_steps(
             report, "chart", it.three_pods_form_a_cluster, it.first_pod_rejoins_after_losing_its_volume_while_all_were_down,
             it.rolling_updates_switch_to_tls, it.stop_hook_holds_a_pod_while_another_is_down, it.stop_hook_holds_a_pod_while_another_is_about_to_stop,
+            it.stop_hook_follows_a_rotated_password,
             it.scaler_asks_for_a_fourth_pod_which_joins, it.backup_job_writes_a_backup_that_verifies,
         )
         if report.failed > failed:

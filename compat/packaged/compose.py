@@ -68,6 +68,7 @@ class Project:
         contains(self.config("", code=1), "in .env")
         self.services = json.loads(self.config(SECRETS))["services"]
         expect({port["host_ip"] for service in self.services.values() for port in service["ports"]}, {"127.0.0.1"}, "published addresses")
+        expect({int(self.services[name]["mem_limit"]) for name in NODES}, {1 << 30}, "memory limits")
         expect({self.services[name]["image"] for name in NODES}, {f"localhost/annulus:{VERSION}"}, "images")
 
     def three_nodes_form_a_cluster(self) -> None:

@@ -12,6 +12,8 @@ x-node: &node
     BOOTSTRAP_HOST: node-1
     BOOTSTRAP_NODES: "3"
     CLUSTER_CLIENTS: node-2:6379 node-3:6379
+  # A node fits itself to this limit. Without one, each would take the machine's memory for its own.
+  mem_limit: ${ANNULUS_NODE_MEMORY:-1g}
   restart: unless-stopped
   stop_grace_period: 30s
   read_only: true

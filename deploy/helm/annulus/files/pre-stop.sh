@@ -1,11 +1,14 @@
 #!/bin/sh
-# Keeps a deleted pod running while a quorum depends on it. Arguments: the headless service, and the longest wait in seconds.
+# Keeps a deleted pod running while a quorum depends on it.
+# Arguments: the headless service, the file with the password, and the longest wait in seconds.
 
 service=$1
-seconds=$2
+# The pod's variables keep the password from its start, which may have been rotated since.
+password_file=$2
+seconds=$3
 
 wait_for_check() {
-  annulus status --can-stop "$@" --wait "$seconds" &
+  annulus status --can-stop "$@" --pass-file "$password_file" --wait "$seconds" &
   check=$!
   while sleep 1 && kill -0 "$check" 2>/dev/null; do
     # An uninstall deletes the service, and no pod will return. The other two lookups tell that from a failure of DNS.

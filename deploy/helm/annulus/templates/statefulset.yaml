@@ -129,6 +129,7 @@ spec:
                   - | {{- .Files.Get "files/pre-stop.sh" | trim | nindent 20 }}
                   - pre-stop
                   - {{ $name }}-nodes
+                  - {{ ternary "/etc/annulus-auth/requirepass" "/etc/annulus-login/password" (empty .Values.auth.loginSecret) }}
                   - {{ int $stopWait | quote }}
           resources: {{- toYaml .Values.resources | nindent 12 }}
           volumeMounts:
@@ -137,12 +138,23 @@ spec:
             - name: auth
               mountPath: /etc/annulus-auth
               readOnly: true
+            {{- if .Values.auth.loginSecret }}
+            - name: login
+              mountPath: /etc/annulus-login
+              readOnly: true
+            {{- end }}
             {{- include "annulus.tlsMount" . | nindent 12 }}
       volumes:
         - name: auth
           secret:
             secretName: {{ include "annulus.secretName" . | quote }}
             defaultMode: 288  # 0440
+        {{- with .Values.auth.loginSecret }}
+        - name: login
+          secret:
+            secretName: {{ quote . }}
+            defaultMode: 288  # 0440
+        {{- end }}
         {{- include "annulus.tlsVolume" . | nindent 8 }}
   volumeClaimTemplates:
     - apiVersion: v1
