@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use annulus::cli::{
     Access, Decommission, Import, LiveImport, LocalCluster, LostLedger, MAX_LOCAL_NODES, Report, SalvageMode, Scaler,
-    access_flags, live_import_flags,
+    access_flags, address_flag, live_import_flags,
 };
 use annulus::config::{Config, Kind, SPECS, Sources, Spec, heading, meaning, print, redis_names, summary, wrap};
 use annulus::env::Disk;
@@ -177,7 +177,7 @@ fn parse_scale_range(text: &str) -> Result<(u16, u16), String> {
 }
 
 fn status_command(json: Arg) -> Command {
-    let at = address_arg().default_value("127.0.0.1:6379").help("Client address of the node to query: HOST:PORT");
+    let at = address_flag("Node to query").default_value("127.0.0.1:6379");
     let about = "Show the status of a running cluster, as seen by one node";
     annulus::cli::with_cluster_check_flags(Command::new("status").about(about).arg(at).args(access_flags()).arg(json))
 }
@@ -187,7 +187,7 @@ fn leave_command(data: Arg) -> Command {
         .about("Decommission a running node and wait until its data has moved; the node then exits")
         .args([
             data.help("Data directory of the node to decommission"),
-            address_arg().conflicts_with("data").help("Client address of the node, instead of --data: HOST:PORT"),
+            address_flag("The node, instead of --data").conflicts_with("data"),
             Arg::new("force")
                 .long("force")
                 .action(ArgAction::SetTrue)
@@ -197,7 +197,7 @@ fn leave_command(data: Arg) -> Command {
 }
 
 fn scaler_command() -> Command {
-    let at = address_arg().default_value("127.0.0.1:6379").value_delimiter(',');
+    let at = address_flag("Nodes to query, separated by commas").default_value("127.0.0.1:6379").value_delimiter(',');
     Command::new("scaler")
         .about("Run a command whenever the cluster's desired node count changes, until SIGTERM or SIGINT")
         .after_help(
@@ -207,7 +207,7 @@ fn scaler_command() -> Command {
              The command is retried unless it exits with 0.",
         )
         .args([
-            at.help("Client addresses of one or more nodes: HOST:PORT,.."),
+            at,
             Arg::new("command").long("command").value_name("PROGRAM").required(true).help("Shell command to run"),
         ])
         .args(access_flags())
@@ -244,7 +244,7 @@ fn import_command() -> Command {
              is safe to switch clients. SIGTERM only pauses it.",
         )
         .arg(dump.help("RDB file: a dump.rdb, the output of `redis-cli --rdb FILE`, or - for standard input"))
-        .arg(address_arg().default_value("127.0.0.1:6379").help("Client address of the node: HOST:PORT"))
+        .arg(address_flag("Any node").default_value("127.0.0.1:6379"))
         .args(live_import_flags())
         .group(
             ArgGroup::new("live")
@@ -252,10 +252,6 @@ fn import_command() -> Command {
                 .multiple(true),
         )
         .args(access_flags())
-}
-
-fn address_arg() -> Arg {
-    Arg::new("at").long("at").value_name("ADDR")
 }
 
 fn flag(spec: &'static Spec) -> Arg {

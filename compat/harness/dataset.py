@@ -1,6 +1,7 @@
 """A realistic data set of any size, which is written, changed and verified in bounded memory.
 
-It has every type in two databases, with TTLs of keys and fields, queues, and streams with pending entries. Most keys are small,
+It has every type in two databases, with TTLs of keys and fields, queues, and streams with pending entries. JSON
+documents and Bloom filters are optional, because plain Redis and older releases lack them. Most keys are small,
 a fifth are collections just above the inline limit, and a few have megabytes. Every byte follows from the seed, the key's number
 and the revision, so nothing is remembered between writing and verifying.
 """
@@ -23,6 +24,9 @@ DATABASES = (0, 2)
 FAR = 4102444800000
 # An edited string is built by APPEND and SETRANGE, so a large one is stored in chunks.
 KINDS = ("string", "edited", "list", "set", "hash", "zset", "stream")
+# The kinds that replace a quarter of the lists and sets. A document is an array of strings.
+MODULE_KINDS = {"list": "json", "set": "bloom"}
+LENGTH_COMMANDS = {"list": "LLEN", "set": "SCARD", "hash": "HLEN", "zset": "ZCARD", "stream": "XLEN", "json": "JSON.ARRLEN", "bloom": "BF.CARD"}
 SMALL_WEIGHTS = (60, 2, 8, 7, 15, 5, 3)
 # The largest inline collections at the default `collection-inline-max`.
 INLINE_BYTES = {"list": 1 << 10, "stream": 1 << 10, "set": 4 << 10, "hash": 4 << 10, "zset": 4 << 10}
@@ -82,9 +86,9 @@ class Value:
 
     def content(self, element: int) -> bytes:
         """An element's bytes: text that compresses in half of the keys, and binary data in the others."""
-        version = 0 if self.kind in ("set", "zset", "stream") else self.version(element)
+        version = 0 if self.kind in ("set", "zset", "stream", "bloom") else self.version(element)
         noise = hashlib.shake_128(b"%d %d %d %d" % (self.seed, self.number, element, version))
-        if self.number % 2:
+        if self.number % 2 or self.kind == "json":
             return noise.hexdigest(self.element_bytes // 2 + 1).encode()[: self.element_bytes]
         return noise.digest(self.element_bytes)
 
@@ -103,7 +107,7 @@ class Value:
     def rewritten(self, revision: int) -> "Value":
         """The key after one change. A collection is used as a queue: as many elements come as go."""
         step = 0 if self.kind == "string" else len(self.elements) // 8 + 1
-        first = 0 if self.kind == "edited" else self.first + step
+        first = 0 if self.kind in ("edited", "bloom") else self.first + step
         return dataclasses.replace(self, first=first, end=self.end + step, revision=revision, exists=True, expiry=self.expiry and self.expiry + 1)
 
     def pages(self, elements: range) -> Iterator[range]:
@@ -120,6 +124,11 @@ def field(element: int) -> bytes:
 def entry_id(element: int) -> bytes:
     """The ID of a stream entry."""
     return b"%d-1" % (element + 1)
+
+
+def quoted(content: bytes) -> bytes:
+    """An element of a document, as JSON."""
+    return b'"%s"' % content
 
 
 def flat(pairs: Iterable[tuple]) -> list:
@@ -141,6 +150,10 @@ def additions(value: Value, elements: range) -> Iterator[Command]:
                 yield "RPUSH", key, *contents
             case "set":
                 yield "SADD", key, *contents
+            case "json":
+                yield "JSON.ARRAPPEND", key, "$", *map(quoted, contents)
+            case "bloom":
+                yield "BF.MADD", key, *contents
             case "zset":
                 yield "ZADD", key, *flat(zip(map(value.score, page), contents, strict=True))
             case "hash":
@@ -158,6 +171,8 @@ def removals(value: Value, elements: range) -> Iterator[Command]:
         match value.kind:
             case "list":
                 yield "LPOP", key, len(page)
+            case "json":
+                yield "JSON.ARRTRIM", key, "$", len(page), -1
             case "set" | "zset":
                 yield "SREM" if value.kind == "set" else "ZREM", key, *map(value.content, page)
             case "hash":
@@ -167,11 +182,13 @@ def removals(value: Value, elements: range) -> Iterator[Command]:
 
 
 def rewrites(value: Value, elements: range) -> Iterator[Command]:
-    """Commands that overwrite elements in place. Sets and streams have nothing to overwrite."""
+    """Commands that overwrite elements in place. Sets, streams and filters have nothing to overwrite."""
     if value.kind in ("string", "hash", "zset"):
         yield from additions(value, elements)
     elif value.kind == "list":
         yield from (("LSET", value.key, element - value.first, value.content(element)) for element in elements)
+    elif value.kind == "json":
+        yield from (("JSON.SET", value.key, f"$[{element - value.first}]", quoted(value.content(element))) for element in elements)
     elif value.kind == "edited":
         yield from (("SETRANGE", value.key, element * value.element_bytes, value.content(element)) for element in elements)
 
@@ -183,6 +200,11 @@ def transition(old: Value | None, new: Value) -> Iterator[Command]:
         yield ("DEL", key) if new.number % 2 else ("PEXPIRE", key, 1)
         return
     if is_new:
+        if new.kind == "json":
+            yield "JSON.SET", key, "$", "[]"
+        elif new.kind == "bloom":
+            # At this error rate, no item is taken for another.
+            yield "BF.RESERVE", key, "1e-12", new.size // 16 + 1
         yield from additions(new, new.elements)
     else:
         yield from additions(new, range(old.end, new.end))
@@ -210,6 +232,10 @@ def element_checks(value: Value, page: range) -> Iterator[Check]:
             yield ("LRANGE", key, *ranks), contents
         case "set":
             yield ("SMISMEMBER", key, *contents), [1] * len(page)
+        case "json":
+            yield ("JSON.GET", key, f"$[{ranks[0]}:{ranks[1] + 1}]"), b"[%s]" % b",".join(map(quoted, contents))
+        case "bloom":
+            yield ("BF.MEXISTS", key, *contents, "absent"), [*[1] * len(page), 0]
         case "zset":
             scores = [value.score(element) for element in page]
             yield ("ZRANGE", key, *ranks, "WITHSCORES"), flat(zip(contents, scores, strict=True))
@@ -232,7 +258,7 @@ def checks(value: Value) -> Iterator[Check]:
     if value.kind == "edited":
         yield ("STRLEN", key), count * value.element_bytes
     elif value.kind != "string":
-        yield ({"list": "LLEN", "set": "SCARD", "hash": "HLEN", "zset": "ZCARD", "stream": "XLEN"}[value.kind], key), count
+        yield (LENGTH_COMMANDS[value.kind], key), count
     for page in value.pages(value.elements):
         yield from element_checks(value, page)
     for removed in value.pages(range(value.first)):
@@ -304,6 +330,12 @@ class DataSet:
     revision: int = 0
     # Large values get so many times longer elements. Loading costs mostly per element, so the same bytes then take less time.
     large_factor: int = 1
+    has_module_types: bool = False
+
+    @functools.cached_property
+    def kinds(self) -> tuple[str, ...]:
+        """The kinds of the first keys."""
+        return (*KINDS, *MODULE_KINDS.values()) if self.has_module_types else KINDS
 
     @functools.cached_property
     def count(self) -> int:
@@ -313,8 +345,8 @@ class DataSet:
 
     def shape(self, number: int, draw: random.Random) -> tuple[str, float]:
         """The kind and size of a key. The first keys are a large one of each kind, so that no seed or size lacks them."""
-        if number < len(KINDS):
-            return KINDS[number], min(MAX_VALUE_BYTES, self.total_bytes / (4 if number == 0 else 24))
+        if number < len(self.kinds):
+            return self.kinds[number], min(MAX_VALUE_BYTES, self.total_bytes / (4 if number == 0 else 24))
         share = draw.random()
         if share < 0.77:
             return draw.choices(KINDS, SMALL_WEIGHTS)[0], 2 ** draw.uniform(0, 9.5)
@@ -328,6 +360,8 @@ class DataSet:
         """A key before any change."""
         draw = random.Random(self.seed << 40 | number)
         kind, size = self.shape(number, draw)
+        if self.has_module_types and number >= len(self.kinds) and number % 8 < 2:
+            kind = MODULE_KINDS.get(kind, kind)
         # Shorter members of a set could collide.
         element_bytes = int(size) if kind == "string" else max(12, int(min(size / 2, 2 ** draw.uniform(4, 9))), int(size / 4000))
         count = 1 if kind == "string" else int(size / element_bytes) + 1
@@ -342,9 +376,9 @@ class DataSet:
     def changed(self, value: Value, revision: int) -> Value:
         """A key after one more round, which changes a quarter of the keys and all of the first ones, and deletes or recreates a few."""
         share = random.Random(f"{self.seed} {value.number} {revision}").random()
-        if value.number >= len(KINDS) and share >= 0.25:
+        if value.number >= len(self.kinds) and share >= 0.25:
             return value
-        if value.number >= len(KINDS) and share < 0.03:
+        if value.number >= len(self.kinds) and share < 0.03:
             return dataclasses.replace(value, exists=False)
         return value.rewritten(revision)
 

@@ -21,6 +21,7 @@ class Change:
     redis: str | None = None
     annulus: str = ""
     digits: str | None = None
+    from_length: int = 0
     fields: str | None = None
     diverges: bool = False
     skip: bool = False
@@ -36,7 +37,7 @@ class Change:
         if isinstance(value, list):
             names = {index for index, (_, name) in enumerate(value) if self.fields and isinstance(name, bytes) and re.fullmatch(self.fields.encode(), name)}
             return kind, [self.normalize(item) for index, item in enumerate(value) if names.isdisjoint((index, index - 1))]
-        if self.digits and kind in "$," and value and NUMBER.fullmatch(value):
+        if self.digits and kind in "$," and value and NUMBER.fullmatch(value) and (len(value) >= self.from_length or value == b"-0"):
             return kind, format(float(value), self.digits).encode()
         return reply
 
@@ -46,10 +47,12 @@ class DivergedError(Exception):
 
 
 class Changes:
-    """The entries of a file; none without one."""
+    """The entries of a file; none without one. With a `version` of Redis, only those that it has."""
 
-    def __init__(self, path: pathlib.Path | None = None) -> None:
+    def __init__(self, path: pathlib.Path | None = None, version: str | None = None) -> None:
         self.entries = [Change(**entry) for entry in tomllib.loads(path.read_text())["change"]] if path else []
+        if version and version.startswith("7.4"):
+            self.entries = [entry for entry in self.entries if entry.since == "7.4"]
 
     def find(self, words: Iterable[bytes]) -> list[Change]:
         """The entries for a command or a named case."""

@@ -11,6 +11,7 @@ use clap::builder::FalseyValueParser;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches};
 
+use crate::address::ServerUrl;
 use crate::client::{Access, host_of};
 
 /// The flags that give the password, in order of precedence, each with whether it names a file.
@@ -52,14 +53,18 @@ impl Access {
     /// Fails if a password, certificate or key file cannot be used.
     pub fn from_flags(flags: &ArgMatches) -> Result<Access, Error> {
         let mut options = tls_options(flags, ["cacert", "cert", "key", "sni", "insecure"])?;
-        let uses_tls = flags.get_flag("tls") || options != ConnectorOptions::default();
+        let texts = flags.try_get_raw("at").ok().flatten().into_iter().flatten();
+        let urls: Result<Vec<_>, _> = texts.map(|text| ServerUrl::parse_any(&text.to_string_lossy())).collect();
+        let urls = urls.map_err(|what| invalid_flag("at", what.to_owned()))?;
+        let uses_tls =
+            flags.get_flag("tls") || options != ConnectorOptions::default() || urls.iter().any(|url| url.uses_tls);
         if uses_tls {
-            let places = flags.try_get_many::<String>("at").ok().flatten().into_iter().flatten();
-            options.other_names = places.map(|place| host_of(place).to_owned()).collect();
+            options.other_names = urls.iter().map(|url| host_of(&url.address).to_owned()).collect();
             check_tls_files(&options)?;
         }
-        let password = password(flags, &PASSWORD_FLAGS)?;
-        Ok(Access { user: flag_text(flags, "user"), password, tls: uses_tls.then_some(options) })
+        let with_login = urls.into_iter().find(|url| url.user.is_some() || url.password.is_some());
+        let (user, password) = with_login.unwrap_or_default().login(password(flags, &PASSWORD_FLAGS)?);
+        Ok(Access { user: user.or_else(|| flag_text(flags, "user")), password, tls: uses_tls.then_some(options) })
     }
 }
 

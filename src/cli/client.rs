@@ -11,6 +11,8 @@ use redis_protocol::resp2::types::OwnedFrame;
 use serde_json::{Map, Value};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
+use crate::address::is_socket_path;
+
 /// Size limit of a reply. The status of a thousand nodes is far smaller.
 const MAX_REPLY_BYTES: usize = 16 << 20;
 /// An incomplete reply is scanned again after each read, so the buffer starts large.
@@ -229,6 +231,9 @@ fn skip_frame(bytes: &[u8], depth: usize) -> io::Result<Option<&[u8]>> {
 
 /// Connects to the first resolved address that accepts. A node need not listen on every address of `localhost`.
 async fn connect(place: &str) -> io::Result<Box<dyn Stream>> {
+    if is_socket_path(place) {
+        return OsNet::connect_unix(place.as_ref()).await;
+    }
     let mut refused = io::Error::from(io::ErrorKind::AddrNotAvailable);
     for address in OsNet.resolve(place).await? {
         match OsNet.connect(address).await {

@@ -6,6 +6,7 @@
 )]
 
 mod access;
+mod address;
 mod backup;
 mod client;
 mod cluster_check;
@@ -20,6 +21,7 @@ mod status;
 mod target;
 
 pub use access::access_flags;
+pub use address::address_flag;
 pub use backup::{backup_commands, run_backup_command, step_commands};
 pub use client::Access;
 pub use cluster_check::{run_cluster_check, with_cluster_check_flags};

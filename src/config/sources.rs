@@ -128,6 +128,9 @@ impl Settings {
         if EventClasses::parse(self.text("notify-keyspace-events")).is_none() {
             return Err(self.conflict("notify-keyspace-events", EventClasses::INVALID));
         }
+        if parse_percentiles(self.text("latency-tracking-info-percentiles")).is_none() {
+            return Err(self.conflict("latency-tracking-info-percentiles", "it must be up to 32 numbers from 0 to 100"));
+        }
         if let Some(port) = self.sentinel_port()
             && (self.tls_port() == Some(port) || self.listens().iter().any(|listen| listen.port() == port))
         {
@@ -147,6 +150,13 @@ impl Settings {
     #[doc(hidden)]
     pub fn event_classes(&self) -> EventClasses {
         EventClasses::parse(self.text("notify-keyspace-events")).unwrap_or_default()
+    }
+
+    /// Returns the percentiles of INFO latencystats, or `None` if it lists no commands.
+    #[doc(hidden)]
+    pub fn latency_percentiles(&self) -> Option<Vec<f64>> {
+        let percentiles = parse_percentiles(self.text("latency-tracking-info-percentiles"));
+        percentiles.filter(|_| self.text("latency-tracking") == "yes")
     }
 
     /// Returns the partitions of a new cluster.
@@ -225,6 +235,11 @@ impl Settings {
         }
         Err(self.conflict(small, format!("must be at most 1/{count} of {large}")))
     }
+}
+
+fn parse_percentiles(text: &str) -> Option<Vec<f64>> {
+    let parse = |word: &str| word.parse().ok().filter(|number| (0.0..=100.0).contains(number));
+    text.split_whitespace().map(parse).collect::<Option<Vec<f64>>>().filter(|numbers| numbers.len() <= 32)
 }
 
 #[cfg(test)]

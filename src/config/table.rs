@@ -348,8 +348,8 @@ pub static SPECS: &[Spec] = &[
         "redis-replies",
         Kind::Choice(&["yes", "no"]),
         "no",
-        "Whether an outage looks as on Redis: a connection is closed instead of getting UNAVAILABLE or TIMEOUT, so \
-         clients reconnect or turn to another node.",
+        "Whether replies are those of Redis 7.4. A connection is closed instead of getting UNAVAILABLE or TIMEOUT, \
+         doubles have the fewest digits, and a blocked XREADGROUP gets NOGROUP or WRONGTYPE instead of UNBLOCKED.",
     )
     .live(),
     Spec::new(
@@ -686,6 +686,14 @@ pub static SPECS: &[Spec] = &[
     )
     .live(),
     Spec::new("slowlog-max-len", Kind::Number(0, 1_000_000), "128", "Maximum number of entries in SLOWLOG.").live(),
+    Spec::new("latency-tracking", Kind::Choice(&["yes", "no"]), "yes", "Whether INFO latencystats lists commands.").live(),
+    Spec::new(
+        "latency-tracking-info-percentiles",
+        Kind::Text,
+        "50 99 99.9",
+        "The percentiles in INFO latencystats, separated by spaces.",
+    )
+    .live(),
     Spec::new(
         "latency-monitor-threshold",
         Kind::Number(0, i64::MAX),

@@ -7,6 +7,7 @@
 //! Invariant: all work is charged to a [`Budget`]. Once that is spent, results are incomplete, and [`Budget::check`] fails.
 
 mod budget;
+mod cbor;
 mod edit;
 mod error;
 mod indent;
@@ -19,6 +20,7 @@ mod tests;
 mod value;
 
 pub use budget::Budget;
+pub use cbor::from_cbor;
 pub use edit::{Condition, check_depth, clear, delete, merge, rewrite, set};
 pub use error::Error;
 pub use indent::Indentation;

@@ -303,6 +303,7 @@ impl NodeAdmin {
         ];
         switches.into_iter().for_each(|(old, new)| old.store(new.into_inner(), Ordering::Relaxed));
         self.replica.changes().enable_events(settings.event_classes().is_enabled());
+        *self.tunables.latency_percentiles.lock() = new.latency_percentiles.into_inner();
         self.tunables.reply_limit.replace(new.reply_limit);
         self.tunables.message_limit.replace(new.message_limit);
         self.tunables.slowlog_slower_than_us.store(new.slowlog_slower_than_us.into_inner(), Ordering::Relaxed);
@@ -481,6 +482,7 @@ fn tunables(settings: &Settings) -> Tunables {
         tracking_max_keys: settings.count("tracking-table-max-keys").into(),
         orders_by_slot: (settings.text("ordering") == "slot").into(),
         exactly_once_updates: (settings.text("exactly-once-updates") == "yes").into(),
+        latency_percentiles: Mutex::new(settings.latency_percentiles()),
         replies_as_redis: (settings.text("redis-replies") == "yes").into(),
     }
 }

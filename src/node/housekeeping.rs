@@ -86,6 +86,7 @@ async fn run_checks(
             return Some(Ending::Accompanied);
         }
         admin.record_moves();
+        services.limit_tracked_keys();
         services.coordinator.repropose_refused();
         if let Some(txns) = services.coordinator.transactions() {
             txns.resolve_old_locks();

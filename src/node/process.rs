@@ -178,11 +178,12 @@ fn print_banner(identity: &NodeIdentity, settings: &Settings, last_run: &str) {
         ip => format!("-h {ip} "),
     };
     let scheme = if settings.text("tls-http") == "no" { "http" } else { "https" };
-    let metrics = if http == "off" { http } else { format!("{scheme}://{http}/metrics") };
+    let url = |path: &str| if http == "off" { http.clone() } else { format!("{scheme}://{http}/{path}") };
+    let (page, metrics) = (url(""), url("metrics"));
     let tls = if settings.tls_port().is_some() { " --tls" } else { "" };
     let lines = format!(
-        "Annulus {version} is ready\n  node     {name} ({node_id})\n  clients  {clients}\n  metrics  {metrics}\n  \
-         data     {data}\n  connect  redis-cli {host}-p {port}{tls}\n",
+        "Annulus {version} is ready\n  node     {name} ({node_id})\n  clients  {clients}\n  status   {page}\n  \
+         metrics  {metrics}\n  data     {data}\n  connect  redis-cli {host}-p {port}{tls}\n",
         port = settings.tls_port().unwrap_or(client_address.port()),
     );
     // Ignore errors: the node serves even if standard output is closed.

@@ -326,6 +326,10 @@ fn services(
         stats: command::new_stats(),
         slow_log: SlowLog::default(),
         hot_keys: Arc::clone(&admin.hot_keys),
+        access_times: command::AccessTimes::new(
+            admin.replica.clock().now().own_ms(),
+            admin.agreement.current().topology().removed().count(),
+        ),
         summary: command::SummaryCache::default(),
         latency: command::LatencyMonitor::default(),
         sentinel: command::Sentinel::new(Arc::clone(&admin.gossip)),

@@ -33,7 +33,7 @@ mod split;
 pub use double::{parse_bound, parse_double};
 pub use error::{ProtocolError, TooLarge};
 pub use long_double::LongDouble;
-pub use number::{format_double, format_i64, parse_i64};
+pub use number::{Digits, format_double, format_i64, parse_i64};
 pub use reply::{Protocol, Reply};
 pub use scanner::{AuthState, LongArgument, RequestLimits, Scanned, Scanner};
 pub use split::split_replies;

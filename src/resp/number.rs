@@ -5,7 +5,7 @@
 //!
 //! The extended-precision numbers of `INCRBYFLOAT` are in `long_double`.
 //!
-//! Source: Redis 7.0.15 `util.c` (`string2ll`), `networking.c` (`addReplyDouble`).
+//! Source: Redis 7.0.15 `util.c` (`string2ll`), `networking.c` (`addReplyDouble`); the replies of Redis 7.4.
 
 /// Longest text of an `i64`.
 pub(crate) const I64_TEXT_MAX: usize = 20;
@@ -78,6 +78,53 @@ pub(crate) fn fill_i64(value: i64, text: &mut [u8; I64_TEXT_MAX]) -> usize {
     start
 }
 
+/// The greatest double that Redis 7.4 always writes as an integer.
+const MAX_INTEGER_DOUBLE: f64 = (1_u64 << 62) as f64;
+
+/// How many digits a double is written with.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Digits {
+    /// As in Redis 7.0: 19.99 is `19.989999999999998`.
+    #[default]
+    Seventeen,
+    /// As in Redis 7.4: the fewest that identify it.
+    Shortest,
+}
+
+impl Digits {
+    /// Appends the text of `value`.
+    pub fn format(self, value: f64, out: &mut Vec<u8>) {
+        match self {
+            Digits::Shortest if value.is_finite() && value != 0.0 => format_shortest(value, out),
+            _ => format_double(value, out),
+        }
+    }
+
+    /// Like [`Digits::format`], but an integer up to 2^62 never has an exponent.
+    pub fn format_preferring_integer(self, value: f64, out: &mut Vec<u8>) {
+        if is_integer(value) { format_i64(value as i64, out) } else { self.format(value, out) }
+    }
+}
+
+fn is_integer(value: f64) -> bool {
+    value.abs() <= MAX_INTEGER_DOUBLE && (value as i64) as f64 == value
+}
+
+fn format_shortest(value: f64, out: &mut Vec<u8>) {
+    if is_integer(value) {
+        return format_i64(value as i64, out);
+    }
+    let scientific = format!("{value:e}");
+    let (mantissa, exponent) = scientific.split_once('e').unwrap_or((&scientific, "0"));
+    let exponent: i32 = exponent.parse().unwrap_or(0);
+    let digits = mantissa.bytes().filter(u8::is_ascii_digit).count() as i32;
+    // The power of ten of the last digit.
+    let last = exponent + 1 - digits;
+    let is_plain = if last >= 0 { last < 8 } else { last > -7 || exponent.abs() < 4 };
+    let text = if is_plain { value.to_string() } else { format!("{mantissa}e{exponent:+}") };
+    out.extend_from_slice(text.as_bytes());
+}
+
 /// Appends `value` in C's `%.17g` format, with `inf`, `-inf` and `nan`.
 pub fn format_double(value: f64, out: &mut Vec<u8>) {
     if !value.is_finite() {
@@ -116,7 +163,7 @@ fn without_trailing_zeros(text: &str) -> &str {
 
 #[cfg(test)]
 mod tests {
-    use super::{format_double, format_i64, parse_i64};
+    use super::{Digits, format_double, format_i64, parse_i64};
 
     #[test]
     fn integer_parsing_matches_string2ll() {
@@ -157,6 +204,19 @@ mod tests {
             format_i64(value, &mut text);
             assert_eq!(String::from_utf8(text.clone()).expect("digits"), value.to_string());
             assert_eq!(parse_i64(&text), Some(value));
+        }
+    }
+
+    /// The expected values are replies of Redis 7.4.7.
+    #[test]
+    fn shortest_digits_are_laid_out_as_in_redis() {
+        let texts = "19.99 -0 inf 5e-324 1e-7 1.2345678901234568e-7 1.234567890123e-6 0.00001 1.2345e-5 0.001234 \
+                     1234567890123.5 100000000000000000 4611686018427387904 9223372036854776000 1e+19 1.2345678e+19 \
+                     123456789012345690000000 1.234567e+25 -1.5e+300";
+        for expected in texts.split(' ') {
+            let mut text = Vec::new();
+            Digits::Shortest.format(expected.parse().expect("a number"), &mut text);
+            assert_eq!(String::from_utf8(text).expect("ASCII"), expected);
         }
     }
 

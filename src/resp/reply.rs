@@ -10,7 +10,7 @@
 use std::fmt::{Arguments, Write as _};
 
 use crate::LongDouble;
-use crate::number::{I64_TEXT_MAX, fill_i64, format_double};
+use crate::number::{Digits, I64_TEXT_MAX, fill_i64};
 
 /// Which version of RESP a connection speaks, as chosen by `HELLO`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -183,10 +183,10 @@ impl<'a> Reply<'a> {
         self.number_line(self.marker(b'*', b'>'), count as i64);
     }
 
-    /// A double as `%.17g`; in RESP2 a bulk of that text.
-    pub fn double(&mut self, value: f64) {
+    /// A double; in RESP2 a bulk string.
+    pub fn double(&mut self, value: f64, digits: Digits) {
         let mut text = Vec::with_capacity(32);
-        format_double(value, &mut text);
+        digits.format(value, &mut text);
         self.text_by_protocol(b',', &text);
     }
 
@@ -317,8 +317,12 @@ mod tests {
         check(|reply| reply.map(7), "*14\r\n", "%7\r\n");
         check(|reply| reply.set(100), "*100\r\n", "~100\r\n");
         check(|reply| reply.push(3), "*3\r\n", ">3\r\n");
-        check(|reply| reply.double(0.1), "$19\r\n0.10000000000000001\r\n", ",0.10000000000000001\r\n");
-        check(|reply| reply.double(f64::INFINITY), "$3\r\ninf\r\n", ",inf\r\n");
+        check(
+            |reply| reply.double(0.1, crate::Digits::Seventeen),
+            "$19\r\n0.10000000000000001\r\n",
+            ",0.10000000000000001\r\n",
+        );
+        check(|reply| reply.double(f64::INFINITY, crate::Digits::Shortest), "$3\r\ninf\r\n", ",inf\r\n");
         check(|reply| reply.boolean(true), ":1\r\n", "#t\r\n");
         check(|reply| reply.boolean(false), ":0\r\n", "#f\r\n");
         check(|reply| reply.verbatim("hi"), "$2\r\nhi\r\n", "=6\r\ntxt:hi\r\n");

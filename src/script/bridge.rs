@@ -253,6 +253,28 @@ unsafe extern "C-unwind" fn checked_shift(state: *mut ffi::lua_State) -> c_int {
     }
 }
 
+/// `pairs`. Its upvalues are `next`, and the iterator of each read-only table.
+unsafe extern "C-unwind" fn pairs(state: *mut ffi::lua_State) -> c_int {
+    // SAFETY: a C function has room for these values, and an error unwinds no Rust value.
+    unsafe {
+        ffi::luaL_checktype(state, 1, ffi::LUA_TTABLE);
+        ffi::lua_pushvalue(state, 1);
+        ffi::lua_rawget(state, ffi::lua_upvalueindex(2));
+        if ffi::lua_isnil(state, -1) != 0 {
+            ffi::lua_pushvalue(state, ffi::lua_upvalueindex(1));
+        }
+        ffi::lua_pushvalue(state, 1);
+        ffi::lua_pushnil(state);
+    }
+    3
+}
+
+/// Returns a `pairs` that also sees the members of the read-only tables in `views`.
+pub(super) fn pairs_function(lua: &Lua, next: &Function, views: &Table) -> mlua::Result<Function> {
+    // SAFETY: as in `wrap_in_c_closure`.
+    unsafe { lua.exec_raw((next, views), |state| ffi::lua_pushcclosure(state, pairs, 2)) }
+}
+
 /// Wraps `native`, which shifts table elements, with a bounds check. It refuses the read-only tables in `views`.
 pub(super) fn wrap_shift(lua: &Lua, (native, views): (&Function, &Table)) -> mlua::Result<Function> {
     // SAFETY: as in `wrap_in_c_closure`.

@@ -18,7 +18,7 @@ use std::rc::Rc;
 use std::slice;
 
 use annulus_base::types::{Args, Span};
-use annulus_resp::parse_i64;
+use annulus_resp::{Digits, parse_i64};
 use mlua::{Function, LightUserData, Lua, Value, ffi};
 
 use crate::bridge::{self, LuaArgs, NativeError};
@@ -196,7 +196,7 @@ impl HostCall {
         buffers.clear();
         let mut are_texts = true;
         args.try_for_each(|value| {
-            are_texts &= append_argument(value, &mut buffers.input);
+            are_texts &= append_argument(value, self.protocol.digits.get(), &mut buffers.input);
             buffers.end_argument();
             self.guard.check_memory(buffers.input.len())
         })?;
@@ -234,7 +234,7 @@ impl HostCall {
         buffers.clear();
         for index in 1..=count {
             // SAFETY: as above.
-            unsafe { append_stack_argument(state, index, &mut buffers.input) }?;
+            unsafe { append_stack_argument(state, index, self.protocol.digits.get(), &mut buffers.input) }?;
             buffers.end_argument();
         }
         self.guard.check_memory(buffers.input.len()).ok()?;
@@ -253,7 +253,12 @@ impl HostCall {
 ///
 /// # Safety
 /// The stack must have a value at `index`.
-unsafe fn append_stack_argument(state: *mut ffi::lua_State, index: c_int, out: &mut Vec<u8>) -> Option<()> {
+unsafe fn append_stack_argument(
+    state: *mut ffi::lua_State,
+    index: c_int,
+    digits: Digits,
+    out: &mut Vec<u8>,
+) -> Option<()> {
     // SAFETY: the string is read in place in Lua's memory, with its length, and copied at once.
     unsafe {
         match ffi::lua_type(state, index) {
@@ -263,10 +268,7 @@ unsafe fn append_stack_argument(state: *mut ffi::lua_State, index: c_int, out: &
                 out.extend_from_slice(slice::from_raw_parts(text, bytes));
             }
             ffi::LUA_TNUMBER => {
-                let number = ffi::lua_tonumber(state, index);
-                let integer = number as i64;
-                let is_integer = (integer as f64).to_bits() == number.to_bits();
-                append_argument(&if is_integer { Value::Integer(integer) } else { Value::Number(number) }, out);
+                append_argument(&Value::Number(ffi::lua_tonumber(state, index)), digits, out);
             }
             _ => return None,
         }

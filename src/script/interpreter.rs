@@ -221,12 +221,15 @@ impl Interpreter {
         self.guard.begin(limits);
         self.random.set_state(seed);
         self.protocol.protocol.set(Protocol::Resp2);
+        let digits = host.digits();
+        self.protocol.digits.set(digits);
         self.json.take();
         let before = reply.buffered_bytes();
         let ended = self.host_call.with_host(host, launch);
         let result = ended.and_then(|(is_done, value)| match (is_done, value) {
             (true, value) => {
-                ResultEncoder { reply, protocol: self.protocol.protocol.get(), guard: &self.guard }.write(&value, 0)
+                ResultEncoder { reply, protocol: self.protocol.protocol.get(), digits, guard: &self.guard }
+                    .write(&value, 0)
             }
             (false, error) => {
                 write_failure(name, &error, reply);

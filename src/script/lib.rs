@@ -65,7 +65,7 @@ mod tests;
 mod values;
 
 use annulus_base::types::Args;
-use annulus_resp::Protocol;
+use annulus_resp::{Digits, Protocol};
 
 pub use cache::{CalledFunction, RunningScript, ScriptCache, ScriptOrigin};
 pub use error::SourceError;
@@ -88,6 +88,11 @@ pub trait CommandHost {
     /// As for [`CommandHost::call`].
     fn call_as_statement(&mut self, args: Args<'_>, protocol: Protocol, reply: &mut Vec<u8>) -> Result<(), Stopped> {
         self.call(args, protocol, reply)
+    }
+
+    /// How the script's doubles are written, in arguments and in its reply.
+    fn digits(&self) -> Digits {
+        Digits::default()
     }
 
     /// Whether the script's user may run a command; `None` if it is not a valid command.

@@ -12,7 +12,7 @@
 //!
 //! Source: Redis 7.0.15 `script_lua.c`.
 
-use annulus_resp::{Protocol, Reply, format_double, format_i64, parse_i64};
+use annulus_resp::{Digits, Protocol, Reply, parse_i64};
 use mlua::{Lua, Table, Value};
 
 use crate::guard::ScriptGuard;
@@ -20,18 +20,14 @@ use crate::guard::ScriptGuard;
 /// Maximum nesting of tables, which also ends cycles.
 const MAX_DEPTH: usize = 200;
 
-/// Integers of this magnitude or more are formatted with an exponent, like doubles.
-const EXPONENT_THRESHOLD: i64 = 100_000_000_000_000_000;
-
 /// Appends a value as a command argument. Returns `false` if it is neither a string nor a number.
-pub(super) fn append_argument(value: &Value, out: &mut Vec<u8>) -> bool {
+pub(super) fn append_argument(value: &Value, digits: Digits, out: &mut Vec<u8>) -> bool {
     match value {
         Value::String(text) => out.extend_from_slice(&text.as_bytes()),
-        Value::Integer(number) if (-EXPONENT_THRESHOLD + 1..EXPONENT_THRESHOLD).contains(number) => {
-            format_i64(*number, out)
-        }
-        Value::Integer(number) => format_double(*number as f64, out),
-        Value::Number(number) => format_double(*number, out),
+        Value::Integer(number) => digits.format_preferring_integer(*number as f64, out),
+        // Redis 7.0 keeps the sign of zero.
+        Value::Number(number) if digits == Digits::Seventeen && *number == 0.0 => digits.format(*number, out),
+        Value::Number(number) => digits.format_preferring_integer(*number, out),
         _ => return false,
     }
     true
@@ -129,6 +125,7 @@ pub(super) struct ResultEncoder<'a, 'b> {
     pub(super) reply: &'a mut Reply<'b>,
     /// The script's protocol version, which determines how its booleans are written.
     pub(super) protocol: Protocol,
+    pub(super) digits: Digits,
     pub(super) guard: &'a ScriptGuard,
 }
 
@@ -163,7 +160,7 @@ impl ResultEncoder<'_, '_> {
             self.reply.raw(&single_line(&text.as_bytes()));
             self.reply.raw(b"\r\n");
         } else if let Some(number) = as_number(&table.raw_get("double")?) {
-            self.reply.double(number);
+            self.reply.double(number, self.digits);
         } else if let Value::String(digits) = table.raw_get("big_number")? {
             self.reply.big_number(&String::from_utf8_lossy(&single_line(&digits.as_bytes())));
         } else if let Some(text) = verbatim(&table.raw_get("verbatim_string")?)? {
@@ -245,7 +242,7 @@ mod tests {
     use std::sync::Arc;
 
     use annulus_env::os::OsClock;
-    use annulus_resp::{Protocol, Reply};
+    use annulus_resp::{Digits, Protocol, Reply};
     use mlua::{Lua, Value};
 
     use super::{MAX_DEPTH, ReplyDecoder, ResultEncoder, append_argument};
@@ -261,7 +258,9 @@ mod tests {
         let value: Value = lua.load(expression).eval().expect("an expression");
         let mut out = Vec::new();
         let mut reply = Reply::new(&mut out, client);
-        ResultEncoder { reply: &mut reply, protocol: script, guard: &guard() }.write(&value, 0).expect("room");
+        ResultEncoder { reply: &mut reply, protocol: script, guard: &guard(), digits: Digits::Seventeen }
+            .write(&value, 0)
+            .expect("room");
         assert_eq!(String::from_utf8_lossy(&out), expected, "{expression}");
     }
 
@@ -313,7 +312,9 @@ mod tests {
         let (lua, mut out) = (Lua::new(), Vec::new());
         let value: Value = lua.load("local t = {} t[1] = t return t").eval().expect("a table");
         let mut reply = Reply::new(&mut out, Protocol::Resp2);
-        ResultEncoder { reply: &mut reply, protocol: Protocol::Resp2, guard: &guard() }.write(&value, 0).expect("room");
+        ResultEncoder { reply: &mut reply, protocol: Protocol::Resp2, guard: &guard(), digits: Digits::Seventeen }
+            .write(&value, 0)
+            .expect("room");
         assert_eq!(String::from_utf8_lossy(&out), expected);
     }
 
@@ -349,7 +350,8 @@ mod tests {
         for (expression, expected) in [
             ("0.1", "0.10000000000000001"),
             ("1e20", "1e+20"),
-            ("1e17", "1e+17"),
+            ("1e17", "100000000000000000"),
+            ("-2^62", "-4611686018427387904"),
             ("99999999999999984", "99999999999999984"),
             ("-0.0", "-0"),
             ("-5", "-5"),
@@ -357,9 +359,9 @@ mod tests {
         ] {
             let (lua, mut text) = (Lua::new(), Vec::new());
             let value = lua.load(expression).eval().expect("a value");
-            assert!(append_argument(&value, &mut text));
+            assert!(append_argument(&value, Digits::Seventeen, &mut text));
             assert_eq!(String::from_utf8_lossy(&text), expected, "{expression}");
         }
-        assert!(!append_argument(&Value::Boolean(true), &mut Vec::new()));
+        assert!(!append_argument(&Value::Boolean(true), Digits::Seventeen, &mut Vec::new()));
     }
 }

@@ -1,6 +1,6 @@
 //! Fuzzes the reply writer: the redis-protocol crate must decode any written reply tree to the same tree.
 
-use annulus_resp::{Protocol, Reply};
+use annulus_resp::{Digits, Protocol, Reply};
 use proptest::collection::vec;
 use proptest::prelude::{Just, Strategy, any, prop_assert, prop_assert_eq, prop_oneof, proptest};
 use redis_protocol::{resp2, resp3};
@@ -40,7 +40,7 @@ fn write(meant: &Meant, reply: &mut Reply<'_>) {
         Meant::Bulk(bytes) => reply.bulk(bytes),
         Meant::Null => reply.null(),
         Meant::NullArray => reply.null_array(),
-        Meant::Double(value) => reply.double(*value),
+        Meant::Double(value) => reply.double(*value, Digits::Seventeen),
         Meant::Boolean(value) => reply.boolean(*value),
         Meant::Verbatim(text) => reply.verbatim(text),
         Meant::BigNumber(digits) => reply.big_number(digits),

@@ -163,6 +163,11 @@ fn check_long_operations(client: &mut Connection) {
     check("BITOP AND result none sparse", vec![0; sparse.len()]);
     check("BITOP OR result short none sparse", all().map(|at| byte(&short, at) | sparse[at]).collect());
     check("BITOP XOR result result long", all().map(|at| byte(&short, at) ^ sparse[at] ^ byte(&long, at)).collect());
+    check(
+        "BITOP DIFF1 result short long sparse",
+        all().map(|at| !byte(&short, at) & (byte(&long, at) | sparse[at])).collect(),
+    );
+    check("BITOP ONE result long long sparse", all().map(|at| !byte(&long, at) & sparse[at]).collect());
     check("BITOP NOT result long", long.iter().map(|byte| !byte).collect());
     client.check(&[
         ("BITOP OR result sparse", ":1024000\r\n"),
@@ -171,6 +176,9 @@ fn check_long_operations(client: &mut Connection) {
         ("BITOP OR result long list", "-WRONGTYPE Operation against a key holding the wrong kind of value\r\n"),
         ("BITCOUNT result", ":3\r\n"),
     ]);
+    // DIGEST hashes it in pages, and DELEX whole.
+    let digest = client.line("DIGEST result");
+    client.check(&[(&format!("DELEX result IFDEQ {}", &digest[5..21]), ":1\r\n")]);
 }
 
 #[test]

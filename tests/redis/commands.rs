@@ -14,8 +14,7 @@ fn command_docs_match_redis() {
     let mut client = server.connect();
     // redis-cli builds its hints after `SET ` and the syntax of `help set` from these.
     let docs = words(&client.line("COMMAND DOCS set"));
-    let first =
-        "arguments name key type key key_spec_index name value type string name nx_xx_ifeq-value_ifne-value type oneof";
+    let first = "arguments name key type key key_spec_index name value type string name nx_xx_ifeq-value_ifne-value_ifdeq-digest_ifdne-digest type oneof";
     assert!(docs.contains(first), "{docs}");
     assert!(docs.contains("name seconds type integer token EX name milliseconds type integer token PX"), "{docs}");
     let help = client.line("CLIENT HELP");

@@ -248,6 +248,15 @@ fn much_work_leaves_the_reactor(nodes: &[Server]) {
     let count = 3 * nodes.len();
     let client = clients.last_mut().expect("a client");
     expect(client, &[(&format!("JSON.MGET {}n", "large ".repeat(6)), &format!("*6{}", format!(" {count}").repeat(6)))]);
+    // A read at ONE takes no locks, and leaves the reactor all the same.
+    expect(client, &[("SET string 1", "+OK"), ("CONSISTENCY READ ONE", "+OK")]);
+    let several = format!("JSON.MGET none string {}$.s[0]", "large ".repeat(30));
+    let matches = format!("*32 $-1 $-1{}", " []".repeat(30));
+    for (line, reply) in [(&endless, refusal), (&several, &matches)] {
+        let before = long_commands(nodes);
+        expect(client, &[(line, reply)]);
+        assert_eq!(long_commands(nodes), before + 1);
+    }
 }
 
 #[test]

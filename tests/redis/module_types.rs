@@ -23,7 +23,7 @@ struct Sample {
     category: &'static str,
 }
 
-const SAMPLES: [Sample; 3] = [
+const SAMPLES: [Sample; 4] = [
     Sample {
         create: r#"JSON.SET k $ {"n":1}"#,
         update: "JSON.NUMINCRBY k n 1",
@@ -34,6 +34,13 @@ const SAMPLES: [Sample; 3] = [
     Sample { create: "BF.ADD k a", update: "BF.ADD k b", read: "BF.MEXISTS k a b", event: "bf.add", category: "bloom" },
     Sample {
         create: "BF.INSERT k CAPACITY 300000 ITEMS a",
+        update: "BF.ADD k b",
+        read: "BF.MEXISTS k a b",
+        event: "bf.add",
+        category: "bloom",
+    },
+    Sample {
+        create: "BF.INSERT k CAPACITY 300000 SEED the-seed-of-a-filter-from-valkey ITEMS a",
         update: "BF.ADD k b",
         read: "BF.MEXISTS k a b",
         event: "bf.add",
@@ -245,11 +252,12 @@ fn both_survive_backups_and_exports() {
             ("BF.RESERVE chunked 0.01 100000", "+OK"),
             // Above the limit for pairs of the target, so that RESTORE cannot carry it.
             ("BF.RESERVE huge 0.01 1600000", "+OK"),
+            ("BF.INSERT seeded CAPACITY 50 SEED the-seed-of-a-filter-from-valkey", "*0"),
             ("PEXPIREAT large 4102444800123", ":1"),
             ("PEXPIREAT huge 4102444800123", ":1"),
         ],
     );
-    for key in ["scaled", "chunked", "huge"] {
+    for key in ["scaled", "chunked", "huge", "seeded"] {
         client.line(&format!("BF.MADD {key}{}", items(0..400)));
     }
     let directory = tempfile::tempdir().expect("a temporary directory");
@@ -263,15 +271,15 @@ fn both_survive_backups_and_exports() {
         expect(&mut copy, &[("FLUSHALL", "+OK")]);
         run_at(&source, save);
         run_at(&target, load);
-        for key in ["small", "large", "scaled", "chunked", "huge"] {
+        for key in ["small", "large", "scaled", "chunked", "huge", "seeded"] {
             assert!(dump(&mut client, key) == dump(&mut copy, key), "{key} after {load:?}");
             let expiry = format!("PEXPIRETIME {key}");
             assert_eq!(client.number(&expiry), copy.number(&expiry), "{key}");
         }
     }
     run_at(&target, &["import", "--from", &from, "--verify"]);
-    expect(&mut copy, &[("JSON.NUMINCRBY small z 1", "1.1"), ("BF.ADD huge new", ":1")]);
+    expect(&mut copy, &[("JSON.NUMINCRBY small z 1", "1.1"), ("BF.ADD huge new", ":1"), ("BF.ADD seeded new", ":1")]);
     let (code, report) =
         annulus(&["import", "--from", &from, "--verify", "--at", &format!("127.0.0.1:{}", target.port())]);
-    assert!(code == Some(1) && report.matches("different value").count() == 2, "{report}");
+    assert!(code == Some(1) && report.matches("different value").count() == 3, "{report}");
 }

@@ -53,6 +53,24 @@ const CASES: &[(&str, &str)] = &[
     (LAG, ":1"),
     ("XREADGROUP GROUP g c STREAMS t >", "*1 *2 $1 t *1 *2 $3 3-0 *2 $1 f $1 v"),
     (LAG, ":0"),
+    ("XADD t 4 f v", "$3 4-0"),
+    ("XADD t 5 f v", "$3 5-0"),
+    ("XREADGROUP GROUP g c COUNT 1 NOACK STREAMS t >", "*1 *2 $1 t *1 *2 $3 4-0 *2 $1 f $1 v"),
+    ("XTRIM t MAXLEN 0 ACKED", ":1"),
+    ("EVAL return(redis.call(unpack(ARGV))[1][2][1][4]) 0 XREADGROUP GROUP g d COUNT 1 CLAIM 0 STREAMS t >", ":1"),
+    ("XADD t DELREF MAXLEN 2 6 f v", "$3 6-0"),
+    ("XPENDING t g - + 9", "*0"),
+    ("XREAD CLAIM 1 STREAMS t 0", "-ERR The CLAIM option is only supported by XREADGROUP. You called XREAD instead."),
+    ("SET a hello", "+OK"),
+    ("DIGEST a", "$16 9555e8555c62dcfd"),
+    ("SET a x IFDNE 9555E8555C62DCFD", "$-1"),
+    ("SET a x IFDEQ 9555", "-ERR must be exactly 16 hexadecimal characters"),
+    ("SET a hello IFDEQ 9555e8555c62dcfd", "+OK"),
+    ("DELEX a IFDEQ 9555e8555c62dcfd", ":1"),
+    ("BITOP ANDOR a b", "-ERR BITOP ANDOR must be called with at least two source keys."),
+    ("EVAL redis.call('INCRBY','a',1e17);return(redis.call('GET','a')) 0", "$18 100000000000000000"),
+    ("EVAL return{(pairs(os)(os))} 0", "*1 $5 clock"),
+    ("COMMAND GETKEYS SORT a STORE b STORE c", "*2 $1 a $1 c"),
     ("DEL a b c z h s t", ":6"),
 ];
 
@@ -122,5 +140,125 @@ fn approximate_trimming_depends_on_the_size_of_entries() {
             assert!(client.line(&format!("XADD s{bytes} MAXLEN ~ 5 * f {}", "v".repeat(bytes))).starts_with('$'));
         }
         assert_eq!(client.number(&format!("XLEN s{bytes}")), length);
+    }
+}
+
+#[test]
+fn redis_replies_selects_the_digits_of_redis_7_4() {
+    for nodes in [vec![Server::start()], connected_cluster(&[])] {
+        let mut client = nodes[0].connect();
+        check(&mut client, &[("ZADD z 19.99 m", ":1"), ("ZSCORE z m", "$18 19.989999999999998")]);
+        check(&mut client, &[("RING CONFIG SET redis-replies yes", "+OK")]);
+        for node in &nodes {
+            wait_until("the setting", || node.connect().line("CONFIG GET redis-replies").contains("yes"));
+        }
+        let cases = [
+            ("ZRANGE z 0 -1 WITHSCORES", "*2 $1 m $5 19.99"),
+            ("ZSCAN z 0", "*2 $1 0 *2 $1 m $5 19.99"),
+            ("EVAL return{{double=0.1},redis.call('ECHO',0.1)} 0", "*2 $3 0.1 $3 0.1"),
+        ];
+        nodes.iter().for_each(|node| check(&mut node.connect(), &cases));
+        // A reply of this size is streamed.
+        for first in (0..100_000).step_by(5000) {
+            client.line(&format!("ZADD z{}", String::from_iter((first..first + 5000).map(|it| format!(" 0.1 {it}")))));
+        }
+        assert_eq!(client.line("ZRANGE z 0 -1 WITHSCORES").matches("$3\r\n0.1\r\n").count(), 100_000);
+    }
+}
+
+#[test]
+fn hello_checks_all_options_before_it_applies_the_last_of_each() {
+    let server = Server::start();
+    let mut client = server.connect();
+    check(&mut client, &[("ACL SETUSER app on >secret +@all", "+OK")]);
+    for refused in
+        ["HELLO 2 AUTH app secret SETNAME é", "HELLO 2 SETNAME early AUTH app wrong", "HELLO 2 SETNAME early X"]
+    {
+        assert!(client.line(refused).starts_with('-'), "{refused}");
+        check(&mut client, &[("ACL WHOAMI", "$7 default"), ("CLIENT GETNAME", "$-1")]);
+    }
+    assert!(client.line("HELLO 2 AUTH app wrong SETNAME a AUTH app secret SETNAME b").starts_with('*'));
+    check(&mut client, &[("ACL WHOAMI", "$3 app"), ("CLIENT GETNAME", "$1 b")]);
+}
+
+#[test]
+fn latency_percentiles_follow_their_settings() {
+    let server = Server::start();
+    let mut client = server.connect();
+    let set = |client: &mut Connection, text: &[u8]| {
+        client.call(&[b"CONFIG", b"SET", b"latency-tracking-info-percentiles", text])
+    };
+    assert_eq!(set(&mut client, b"0.0 12.5 100"), b"+OK\r\n");
+    assert!(set(&mut client, b"50 101").starts_with(b"-ERR CONFIG SET failed"));
+    client.line("GET a");
+    let info = client.line("INFO latencystats");
+    assert!(info.contains("_get:p0=") && info.contains(",p12.5=") && info.contains(",p100="), "{info}");
+    check(&mut client, &[("CONFIG SET latency-tracking no", "+OK")]);
+    assert!(!client.line("INFO latencystats").contains("latency_percentiles"));
+}
+
+#[test]
+fn lowering_the_limit_of_tracked_keys_invalidates_the_excess() {
+    let server = Server::start();
+    let mut client = server.connect();
+    client.line("HELLO 3");
+    check(&mut client, &[("CLIENT TRACKING ON", "+OK"), ("MGET a b c", "*3 _ _ _")]);
+    check(&mut server.connect(), &[("CONFIG SET tracking-table-max-keys 1", "+OK")]);
+    for _ in 0..2 {
+        assert!(client.reply().starts_with(b">2\r\n$10\r\ninvalidate"));
+    }
+    assert!(server.connect().line("INFO").contains("tracking_total_keys:1\r\n"));
+}
+
+#[test]
+fn trims_pass_long_runs_of_pending_entries() {
+    let server = Server::start();
+    let mut client = server.connect();
+    let fill = "for id = 1, 3000 do redis.call('XADD', 's', id, 'f', 'v') end
+        redis.call('XGROUP', 'CREATE', 's', 'g', 0)
+        redis.call('XREADGROUP', 'GROUP', 'g', 'c', 'STREAMS', 's', '>')
+        for id = 2501, 3000 do redis.call('XACK', 's', 'g', id) end";
+    client.call(&[b"EVAL", fill.as_bytes(), b"1", b"s"]);
+    let cases = [
+        ("XTRIM s MAXLEN ~ 10 LIMIT 200 ACKED", ":200"),
+        ("XTRIM s MAXLEN ~ 10 LIMIT 200 ACKED", ":200"),
+        ("XTRIM s MAXLEN 10 ACKED", ":100"),
+        // There are now as many entries as pending entries, but they are not the same.
+        ("XDEL s 700", ":1"),
+        ("XACK s g 800", ":1"),
+        ("XTRIM s MAXLEN 10 ACKED", ":1"),
+        ("XLEN s", ":2498"),
+    ];
+    check(&mut client, &cases);
+}
+
+#[test]
+fn trims_of_a_large_stream_respect_references() {
+    for nodes in [vec![Server::start()], connected_cluster(&["--request-timeout", "20s"])] {
+        let mut client = nodes[0].connect();
+        let script = |body: &str| format!("for id = 1, 3000 do {body} end");
+        let add = script("redis.call('XADD', 's', id, 'f', string.rep('v', 100))");
+        let acknowledge = script("if id % 500 ~= 0 then redis.call('XACK', 's', 'g', id) end");
+        client.call(&[b"EVAL", add.as_bytes(), b"1", b"s"]);
+        check(&mut client, &[("XGROUP CREATE s g 0", "+OK")]);
+        client.line("XREADGROUP GROUP g c COUNT 2700 STREAMS s >");
+        client.call(&[b"EVAL", acknowledge.as_bytes(), b"1", b"s"]);
+        let cases = [
+            ("XADD s ACKED MAXLEN 2000 3001 f v", "$6 3001-0"),
+            ("XLEN s", ":2000"),
+            ("XTRIM s MINID 9999 ACKED", ":1694"),
+            ("XLEN s", ":306"),
+            ("XTRIM s MINID 1600 DELREF", ":3"),
+            ("XPENDING s g", "*4 :2 $6 2000-0 $6 2500-0 *1 *2 $1 c $1 2"),
+        ];
+        check(&mut client, &cases);
+        let entries = client.line("XRANGE s - +");
+        for node in &nodes {
+            wait_until("that the replicas agree", || {
+                let mut local = node.connect();
+                local.line("CONSISTENCY READ ONE");
+                local.line("XRANGE s - +") == entries
+            });
+        }
     }
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use rustix::process::Signal;
 use tempfile::TempDir;
 
+use crate::command_line::annulus;
 use crate::server::{Server, bulks};
 
 fn new_path() -> (TempDir, String) {
@@ -129,4 +130,20 @@ fn unusable_values_stop_the_start() {
     server.start_again_without_waiting(&["--unixsocket", &inside]);
     let (code, log) = server.wait_until_it_ends();
     assert!(code == Some(2) && log.contains("inside the data directory"), "{log}");
+}
+
+#[test]
+fn tools_take_a_socket_or_a_url() {
+    let (directory, path) = new_path();
+    let server = Server::with(&["--unixsocket", &path, "--requirepass", "p@ss"]);
+    let url = format!("redis://default:p%40ss@127.0.0.1:{}", server.port());
+    let backups = directory.path().join("backups").display().to_string();
+    for at in [&["--at", &path, "--pass", "p@ss"][..], &["--at", &url]] {
+        for command in [&["status"][..], &["backup", "--to", &backups]] {
+            let (code, text) = annulus(&[command, at].concat());
+            assert!(code == Some(0) && !text.contains("p%40ss"), "{text}");
+        }
+    }
+    let (code, text) = annulus(&["status", "--at", "redis://:hunter2@localhost:x"]);
+    assert!(code == Some(2) && text.contains("port") && !text.contains("hunter2"), "{text}");
 }

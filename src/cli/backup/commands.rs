@@ -54,7 +54,7 @@ pub(super) fn location(name: &'static str) -> Arg {
 /// Returns the subcommands that [`run_backup_command`] runs.
 #[must_use]
 pub fn backup_commands() -> [Command; 5] {
-    let at = option("at", "ADDR", "Client address of any node: HOST:PORT").default_value("127.0.0.1:6379");
+    let at = crate::address_flag("Any node").default_value("127.0.0.1:6379");
     let chosen = option("backup", "ID", "The backup, as `annulus backups` lists it [default: the latest]");
     let backup = Command::new("backup").about("Back up a running cluster, storing only what changed").args([
         at.clone(),

@@ -22,7 +22,7 @@ use crate::backup::value_requests::words_of;
 use crate::backup::value_versions::{ValueVersion, VersionMap};
 use crate::client::{ErrorReply, unexpected_reply};
 use crate::import::{
-    Connections, FILTER_TYPE, display_key, encode_request, error, first_cursor, info_field, into_bytes, is_transient,
+    Connections, FILTER_TYPES, display_key, encode_request, error, first_cursor, info_field, into_bytes, is_transient,
     libraries, scan_page,
 };
 
@@ -241,9 +241,13 @@ impl MirrorTarget {
         self.queue(0, &request);
     }
 
-    /// Returns the DUMP of a key if it is a Bloom filter of Redis's module, on which no string command works.
+    /// Returns the DUMP of a key if it is a Bloom filter of a module, on which no string command works.
     pub(super) async fn dump_filter(&mut self, database: u64, key: &[u8]) -> Result<Option<Vec<u8>>> {
-        if self.cluster.is_some() || into_bytes(self.call_in(database, &[b"TYPE", key]).await?)? != FILTER_TYPE {
+        if self.cluster.is_some() {
+            return Ok(None);
+        }
+        let kind = into_bytes(self.call_in(database, &[b"TYPE", key]).await?)?;
+        if !FILTER_TYPES.contains(&&kind[..]) {
             return Ok(None);
         }
         Ok(into_optional(self.call_in(database, &[b"DUMP", key]).await?))

@@ -7,6 +7,7 @@ use annulus_node::signal::{HangupAction, StopSignals};
 use clap::{Arg, ArgMatches, Command, value_parser};
 use tokio_util::sync::CancellationToken;
 
+use crate::address::ServerUrl;
 use crate::backup::chain::Chain;
 use crate::backup::changes::ChangePrinter;
 use crate::backup::commands::{S3_HELP, access, backup_options, location, option, optional, switch, text};
@@ -18,7 +19,6 @@ use crate::backup::mirror::{MirrorOptions, mirror};
 use crate::backup::mirror_target::MirrorTarget;
 use crate::backup::step::MAX_NUMBER;
 use crate::backup::time::parse_duration;
-use crate::import::SourceUrl;
 use crate::{Access, access_flags};
 
 /// Returns the subcommands that read the steps of a continuous backup. [`run_backup_command`](crate::run_backup_command) runs them.
@@ -108,8 +108,8 @@ pub(super) async fn run_changes(flags: &ArgMatches) -> Result<()> {
 }
 
 pub(super) async fn run_mirror(flags: &ArgMatches) -> Result<()> {
-    let url = SourceUrl::parse(text(flags, "to"));
-    let url = url.map_err(|why| BackupError::Refused(format!("--to: {}", why.replace("imported", "mirrored"))))?;
+    let url = ServerUrl::parse(text(flags, "to"));
+    let url = url.map_err(|why| BackupError::Refused(format!("--to: {why}")))?;
     let given = access(flags)?;
     let access = Access {
         user: url.user.or(given.user),

@@ -9,9 +9,10 @@ use clap::{Arg, ArgAction, ArgMatches, value_parser};
 
 use crate::Access;
 use crate::access::{check_tls_files, flag_text, invalid_flag, password, tls_options};
+use crate::address::ServerUrl;
 use crate::client::host_of;
 use crate::import::live::{Job, LiveImport};
-use crate::import::source::{Source, SourceUrl};
+use crate::import::source::Source;
 
 /// Returns the flags that [`LiveImport::from_flags`] reads, apart from `--at` and the node's access flags.
 #[must_use]
@@ -89,7 +90,7 @@ impl LiveImport {
 }
 
 fn source(url: &str, flags: &ArgMatches) -> Result<Source, Error> {
-    let url = SourceUrl::parse(url).map_err(|what| invalid_flag("from", what.to_owned()))?;
+    let url = ServerUrl::parse(url).map_err(|what| invalid_flag("from", what.to_owned()))?;
     let mut tls = tls_options(flags, ["from-cacert", "from-cert", "from-key", "from-sni", "from-insecure"])?;
     if url.uses_tls {
         // A cluster names its primaries by IP address.
@@ -99,10 +100,7 @@ fn source(url: &str, flags: &ArgMatches) -> Result<Source, Error> {
         return Err(invalid_flag("from", "the TLS flags of the source need a rediss:// URL".to_owned()));
     }
     let given = password(flags, &[("from-pass", false), ("from-pass-file", true)])?;
-    let (user, password) = match url.password {
-        Some(word) if url.is_login_one_word && !given.is_empty() => (Some(word), given),
-        password => (url.user, password.unwrap_or(given)),
-    };
+    let (user, password) = url.login(given);
     let user = user.or_else(|| flag_text(flags, "from-user"));
     Ok(Source { address: url.address, access: Access { user, password, tls: url.uses_tls.then_some(tls) } })
 }

@@ -58,9 +58,9 @@ pub(super) use large::{LargeValue, LaterEdits, encode_request};
 pub(super) use rdb::RdbPair;
 pub(super) use reader::{ReadAt, temporary_file};
 pub(super) use sender::{KeySender, STAGING_PREFIX, WriteMode, key_id};
-pub(super) use source::{SourceUrl, info_field};
+pub(super) use source::info_field;
 pub(super) use verify::libraries;
-pub(super) use verify::summary::FILTER_TYPE;
+pub(super) use verify::summary::FILTER_TYPES;
 
 /// Larger values are not buffered while the file is scanned, but read again later.
 const VALUE_BYTES: usize = 1 << 20;

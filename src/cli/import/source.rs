@@ -1,4 +1,4 @@
-//! The running Redis or Valkey that an import reads: its URL, and the primaries that it consists of.
+//! The running Redis or Valkey that an import reads, and the primaries that it consists of.
 
 use std::io;
 use std::time::Duration;
@@ -16,62 +16,6 @@ use crate::import::resharding::check_not_resharding;
 
 /// How long the source may take to accept a connection or to answer a short command.
 const TIMEOUT: Duration = Duration::from_secs(5);
-const DEFAULT_PORT: u16 = 6379;
-
-/// The parts of `redis://USER:PASSWORD@HOST:PORT`.
-#[derive(Default)]
-pub(crate) struct SourceUrl {
-    pub(crate) address: String,
-    pub(crate) user: Option<String>,
-    pub(crate) password: Option<String>,
-    /// Whether only one word precedes the `@`. It is returned as the password, as redis-cli reads it.
-    pub(crate) is_login_one_word: bool,
-    pub(crate) uses_tls: bool,
-}
-
-impl SourceUrl {
-    /// Parses a URL. The error does not quote it, because it may contain a password.
-    pub(crate) fn parse(url: &str) -> Result<SourceUrl, &'static str> {
-        let (uses_tls, rest) = match url.trim().split_once("://") {
-            Some(("redis" | "valkey", rest)) => (false, rest),
-            Some(("rediss" | "valkeys", rest)) => (true, rest),
-            _ => return Err("expected redis://HOST:PORT, or rediss://HOST:PORT for TLS"),
-        };
-        let (login, place) = rest.rsplit_once('@').unwrap_or(("", rest));
-        let (user, password) = login.split_once(':').unwrap_or(("", login));
-        let (place, path) = place.split_once('/').unwrap_or((place, ""));
-        if !matches!(path, "" | "0") || place.contains('?') {
-            return Err("the URL cannot name a database or options: all databases are imported");
-        }
-        let (host, port) = match place.rsplit_once(':').filter(|_| !place.ends_with(']')) {
-            Some((host, port)) => (host, port.parse().map_err(|_| "the port is not a number up to 65535")?),
-            None => (place, DEFAULT_PORT),
-        };
-        if host.is_empty() {
-            return Err("the URL has no host");
-        }
-        Ok(SourceUrl {
-            address: format!("{host}:{port}"),
-            user: unescape(user)?,
-            password: unescape(password)?,
-            is_login_one_word: !login.contains(':'),
-            uses_tls,
-        })
-    }
-}
-
-/// Decodes `%XX`. Returns `None` for an empty text.
-fn unescape(text: &str) -> Result<Option<String>, &'static str> {
-    const INVALID: &str = "the user or password has an invalid escape; write a percent sign as %25";
-    let mut parts = text.split('%');
-    let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();
-    for part in parts {
-        let (digits, rest) = part.split_at_checked(2).filter(|(digits, _)| !digits.starts_with('+')).ok_or(INVALID)?;
-        bytes.push(u8::from_str_radix(digits, 16).map_err(|_| INVALID)?);
-        bytes.extend_from_slice(rest.as_bytes());
-    }
-    String::from_utf8(bytes).map(|text| Some(text).filter(|text| !text.is_empty())).map_err(|_| INVALID)
-}
 
 /// The slots of a primary, as sorted ranges of first and last slot. Empty for a server that is not in a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

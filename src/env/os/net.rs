@@ -30,6 +30,16 @@ const MAX_UNSENT_BYTES: u32 = 256 << 10;
 #[derive(Clone, Copy, Debug)]
 pub struct OsNet;
 
+impl OsNet {
+    /// Connects to the Unix socket at `path`. Only the tools do that, so the simulated network lacks it.
+    ///
+    /// # Errors
+    /// Fails if no server accepts there.
+    pub async fn connect_unix(path: &Path) -> io::Result<Box<dyn Stream>> {
+        unix_socket::connect(path).await
+    }
+}
+
 impl Net for OsNet {
     fn listen(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>> {
         Box::pin(async move {

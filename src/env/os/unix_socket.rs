@@ -1,4 +1,4 @@
-//! Listening on a Unix socket, and the file that belongs to it.
+//! Unix sockets, and the files that belong to them.
 //!
 //! Invariant: the only files that are removed are a socket that refuses connections, and the listener's own.
 
@@ -52,6 +52,11 @@ fn bind(path: &Path, mode: Option<Mode>) -> io::Result<(OwnFile, PathListener)> 
     }
     socket.listen(BACKLOG)?;
     Ok((file, PathListener { socket: AsyncFd::new(UnixListener::from(socket))?, path: path.to_owned() }))
+}
+
+pub(super) async fn connect(path: &Path) -> io::Result<Box<dyn Stream>> {
+    let stream = tokio::net::UnixStream::connect(path).await;
+    Ok(Box::new(stream.map_err(|error| path_error("connect to", path, error))?))
 }
 
 fn new_socket() -> io::Result<Socket> {

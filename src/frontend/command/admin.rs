@@ -16,7 +16,9 @@ use annulus_kv::gossip::GossipView;
 use annulus_kv::topology::{MetadataListener, MetadataUpdate, MoveHistory};
 use annulus_model::membership::ProtocolLevel;
 use annulus_model::ring::TopologyChange;
+use annulus_resp::Digits;
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::command::events::EventClasses;
@@ -123,9 +125,21 @@ pub struct Tunables {
     pub exactly_once_updates: AtomicBool,
     /// `redis-replies`.
     pub replies_as_redis: AtomicBool,
+    /// `latency-tracking-info-percentiles`, or `None` if `latency-tracking` is off.
+    pub latency_percentiles: Mutex<Option<Vec<f64>>>,
 }
 
 impl Tunables {
+    /// `redis-replies`.
+    pub(crate) fn replies_as_redis(&self) -> bool {
+        self.replies_as_redis.load(Ordering::Relaxed)
+    }
+
+    /// How doubles are written.
+    pub(crate) fn digits(&self) -> Digits {
+        if self.replies_as_redis() { Digits::Shortest } else { Digits::Seventeen }
+    }
+
     /// Whether the node presents itself to clients as a Redis Cluster.
     pub(crate) fn shows_cluster(&self) -> bool {
         self.shows_cluster.load(Ordering::Relaxed)

@@ -158,14 +158,14 @@ impl Command {
 
 /// Returns the index of the value of option `name` of XREAD or XREADGROUP. If the option is repeated, the last one
 /// counts.
-fn stream_option(args: Args<'_>, name: &str) -> Option<usize> {
+pub(super) fn stream_option(args: Args<'_>, name: &str) -> Option<usize> {
     let (mut index, mut found) = (1, None);
     while index + 1 < args.count() && !is_word(args.get(index), "STREAMS") {
         if is_word(args.get(index), name) {
             found = Some(index + 1);
         }
         index += match args.get(index) {
-            option if is_word(option, "BLOCK") || is_word(option, "COUNT") => 2,
+            option if ["BLOCK", "COUNT", "CLAIM"].into_iter().any(|name| is_word(option, name)) => 2,
             option if is_word(option, "GROUP") => 3,
             _ => 1,
         };

@@ -9,7 +9,7 @@ use annulus_kv::coordinator::{BatchPlan, BatchResults, Coordinator};
 use annulus_kv::replica::{Action, Answer, AnswerError, Failure, FeedTopics, Operand, Outcome};
 use annulus_kv::services::{Backups, Scrubber, Watches};
 use annulus_kv::topology::CurrentTopology;
-use annulus_resp::{AuthState, Reply};
+use annulus_resp::{AuthState, Digits, Reply};
 use annulus_script::ScriptCache;
 
 use crate::command::OwnedArgs;
@@ -20,6 +20,7 @@ use crate::command::connection::shared_scripts::SharedScripts;
 use crate::command::error::{CommandError, Result};
 use crate::command::events::FeedInbox;
 use crate::command::functions::Libraries;
+use crate::command::keys::idle::AccessTimes;
 use crate::command::pubsub::PendingMessages;
 use crate::command::sentinel::{Sentinel, is_sentinel_channel};
 use crate::command::server::latency::LatencyMonitor;
@@ -50,6 +51,8 @@ pub struct Services {
     pub slow_log: SlowLog,
     /// A sample of the keys that this node's clients access.
     pub hot_keys: Arc<HotKeys>,
+    /// When this node's commands last used each key.
+    pub access_times: AccessTimes,
     /// What this node last reported to a status page.
     pub summary: SummaryCache,
     /// Latency spikes.
@@ -91,6 +94,16 @@ pub struct Services {
 }
 
 impl Services {
+    /// Invalidates tracked keys until `tracking-table-max-keys` holds, which may have been lowered.
+    pub fn limit_tracked_keys(&self) {
+        self.tracking.limit_keys(self.admin.tunables().tracking_max_keys.load(Ordering::Relaxed), self.push_limits());
+    }
+
+    /// How doubles are written.
+    pub(crate) fn digits(&self) -> Digits {
+        self.admin.tunables().digits()
+    }
+
     /// Builds a status report for the wall time `now_ms`.
     #[must_use]
     pub(crate) fn report(&self, now_ms: u64) -> StatusReport<'_> {
@@ -98,6 +111,7 @@ impl Services {
             identity: self.admin.identity(),
             status: self.admin.status(),
             stats: &self.stats,
+            latency_percentiles: self.admin.tunables().latency_percentiles.lock().clone(),
             topology: self.topology.topology(),
             cluster: self.coordinator.cluster().map(|cluster| cluster.stats()),
             wakeup_registrations: self.coordinator.replica().waiting().registration_count(),

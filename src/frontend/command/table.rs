@@ -280,6 +280,12 @@ impl Command {
                 || self.flags.has(CommandFlags::BROADCAST) && is_cluster())
     }
 
+    /// Whether the first argument is the only key of every call.
+    #[inline]
+    pub(crate) fn has_only_first_key(&self) -> bool {
+        self.keys.first == 1 && self.keys.last == 1 && self.numkeys_index == 0 && self.key_options.is_empty()
+    }
+
     /// Returns the indexes of the arguments that are keys.
     #[inline]
     pub fn key_indexes(&self, args: Args<'_>) -> impl Iterator<Item = usize> {

@@ -209,15 +209,16 @@ pub(crate) struct CommandCounts {
     pub failed: u64,
 }
 
-/// Latencies of one command, in nanoseconds.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Latency {
-    /// The median.
-    pub p50: u64,
-    /// The 99th percentile.
-    pub p99: u64,
-    /// The 99.9th percentile.
-    pub p999: u64,
+/// The distribution of one command's latencies.
+#[derive(Debug)]
+pub(crate) struct Latency(histogram::Histogram);
+
+impl Latency {
+    /// Returns the nanoseconds at a quantile from 0 to 1, or `None` if nothing was counted.
+    pub(crate) fn at(&self, quantile: f64) -> Option<u64> {
+        let found = self.0.quantiles(&[quantile]).ok()??;
+        Some(found.get(&Quantile::new(quantile).ok()?)?.end())
+    }
 }
 
 /// The period that counters cover.
@@ -490,9 +491,7 @@ impl CommandStats {
 
     /// `None` if nothing was counted since the last reset.
     fn latency(&self) -> Option<Latency> {
-        let found = self.latency.get()?.load().quantiles(&[0.5, 0.99, 0.999]).ok()??;
-        let at = |quantile| Some(found.get(&Quantile::new(quantile).ok()?)?.end());
-        Some(Latency { p50: at(0.5)?, p99: at(0.99)?, p999: at(0.999)? })
+        Some(Latency(self.latency.get()?.load())).filter(|latency| latency.at(1.0).is_some())
     }
 }
 
@@ -543,8 +542,8 @@ mod tests {
         };
         let all = ("get:3:0,set:1:1".to_owned(), vec![("WRONGTYPE".to_owned(), 1)]);
         assert_eq!((shown(StatsPeriod::SinceStart), shown(StatsPeriod::SinceReset)), (all.clone(), all));
-        let latency = stats.commands(StatsPeriod::SinceReset)[0].2.expect("it was called");
-        assert!((1_990..2_020).contains(&latency.p50) && latency.p50 == latency.p999, "{latency:?}");
+        let latency = latency_of_first(&stats, StatsPeriod::SinceReset);
+        assert!((1_990..2_020).contains(&latency[0]) && latency[0] == latency[2], "{latency:?}");
         stats.count_lookups(LookupCounts { hits: 3, misses: 1 });
         let totals = Totals { received_bytes: 70, ..Totals::default() };
         stats.reset(totals);
@@ -559,6 +558,11 @@ mod tests {
         assert_eq!(stats.total_calls(), 5);
     }
 
+    fn latency_of_first(stats: &Stats, period: StatsPeriod) -> [u64; 3] {
+        let latency = stats.commands(period).remove(0).2.expect("it was called");
+        [0.5, 0.99, 0.999].map(|quantile| latency.at(quantile).expect("a quantile"))
+    }
+
     #[test]
     fn quantiles_are_accurate_for_any_latency() {
         let stats = stats();
@@ -566,13 +570,13 @@ mod tests {
         for (calls, share_ns) in [(600, 1_000), (398, 40_000), (2, 20_000_000_000), (0, u64::MAX)] {
             stats.count_batch(std::iter::repeat_n(call, calls), BatchTiming { share_ns, wait: Duration::ZERO });
         }
-        let latency = stats.commands(StatsPeriod::SinceStart)[0].2.expect("it was called");
+        let latency = latency_of_first(&stats, StatsPeriod::SinceStart);
         let is_near = |found: u64, expected: u64| found >= expected && found - expected <= expected / 100;
-        assert!(is_near(latency.p50, 1_000) && is_near(latency.p99, 40_000), "{latency:?}");
-        assert!(is_near(latency.p999, 20_000_000_000), "{latency:?}");
+        assert!(is_near(latency[0], 1_000) && is_near(latency[1], 40_000), "{latency:?}");
+        assert!(is_near(latency[2], 20_000_000_000), "{latency:?}");
         stats.reset(Totals::default());
         stats.count_batch([call].into_iter(), BatchTiming { share_ns: u64::MAX >> 1, wait: Duration::ZERO });
-        let longest = stats.commands(StatsPeriod::SinceReset)[0].2.expect("it was called").p50;
+        let longest = latency_of_first(&stats, StatsPeriod::SinceReset)[0];
         assert_eq!(longest, super::MAX_LATENCY_NS, "what was before is forgotten");
     }
 

@@ -256,13 +256,15 @@ fn error_stats(report: &StatusReport<'_>, lines: &mut Lines) {
 }
 
 fn latency_stats(report: &StatusReport<'_>, lines: &mut Lines) {
-    let us = |nanoseconds: u64| nanoseconds as f64 / 1000.0;
+    let Some(percentiles) = &report.latency_percentiles else { return };
     for (name, _, latency) in report.stats.commands(StatsPeriod::SinceReset) {
         let Some(latency) = latency else { continue };
-        lines.line(
-            &format!("latency_percentiles_usec_{name}"),
-            format_args!("p50={:.3},p99={:.3},p99.9={:.3}", us(latency.p50), us(latency.p99), us(latency.p999)),
-        );
+        let field = |percentile: &f64| {
+            let microseconds = latency.at(percentile / 100.0).unwrap_or(0) as f64 / 1000.0;
+            format!("p{percentile}={microseconds:.3}")
+        };
+        lines
+            .line(&format!("latency_percentiles_usec_{name}"), Vec::from_iter(percentiles.iter().map(field)).join(","));
     }
 }
 

@@ -93,9 +93,9 @@ fn commands(board: &mut MetricsSnapshot, stats: &Stats) {
         board.count(&metrics::COMMAND_MICROSECONDS, &[name], counts.nanoseconds / 1000);
         board.count(&metrics::COMMAND_FAILURES, &[name], counts.failed);
         board.count(&metrics::COMMAND_REJECTIONS, &[name], counts.rejected);
-        let latency = latency.unwrap_or_default();
-        for (quantile, nanoseconds) in [("0.5", latency.p50), ("0.99", latency.p99), ("0.999", latency.p999)] {
-            board.gauge(&metrics::COMMAND_LATENCY, &[name, quantile], nanoseconds as f64 / 1e9);
+        for (label, quantile) in [("0.5", 0.5), ("0.99", 0.99), ("0.999", 0.999)] {
+            let nanoseconds = latency.as_ref().and_then(|latency| latency.at(quantile)).unwrap_or(0);
+            board.gauge(&metrics::COMMAND_LATENCY, &[name, label], nanoseconds as f64 / 1e9);
         }
     }
     let lookups = stats.lookups(StatsPeriod::SinceStart);

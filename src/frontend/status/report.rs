@@ -17,6 +17,8 @@ pub(crate) struct StatusReport<'a> {
     pub status: NodeStatus,
     /// Its command statistics.
     pub stats: &'a Stats,
+    /// The percentiles that INFO shows of each command, if it shows any latencies.
+    pub latency_percentiles: Option<Vec<f64>>,
     /// Its current topology.
     pub topology: Arc<Topology>,
     /// Counters of quorum operations; `None` on a standalone node.

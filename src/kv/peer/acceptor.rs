@@ -177,7 +177,8 @@ impl PeerAcceptor {
                 };
                 // A successor cancels the token under this lock.
                 self.state.latest.lock().retain(|node, _| *node != from.node || superseded.is_cancelled());
-                tracing::info!(peer = %from.node, %address, reason = %broken, "inbound peer connection closed");
+                let name = self.state.local.name_of(from.node);
+                tracing::info!(name, peer = %from.node, %address, reason = %broken, "inbound peer connection closed");
             }
             Err(error) => {
                 self.state.stats.count_fault(error.fault);

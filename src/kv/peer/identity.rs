@@ -1,5 +1,6 @@
 //! The identities of this node and of its authenticated peers.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -50,6 +51,8 @@ pub struct LocalIdentity {
     level: watch::Sender<ProtocolLevel>,
     /// How many times longer than `ping_after` a connection may be idle before it is pinged.
     idle_factor: AtomicU32,
+    /// The names of the members, for the log.
+    pub(super) names: Mutex<BTreeMap<NodeId, String>>,
 }
 
 impl LocalIdentity {
@@ -62,6 +65,7 @@ impl LocalIdentity {
             security: Arc::default(),
             level: watch::Sender::new(ProtocolLevel::OLDEST),
             idle_factor: AtomicU32::new(1),
+            names: Mutex::default(),
         }
     }
 
@@ -88,6 +92,10 @@ impl LocalIdentity {
     /// Refuses releases below `level` from now on, and closes their connections.
     pub fn require_level(&self, level: ProtocolLevel) {
         self.level.send_modify(|required| *required = level.max(*required));
+    }
+
+    pub(super) fn name_of(&self, node: NodeId) -> Option<String> {
+        self.names.lock().get(&node).cloned()
     }
 
     pub(super) fn required_level(&self) -> ProtocolLevel {

@@ -327,7 +327,8 @@ async fn keep_connected(parts: &PeerParts, shared: &Shared) {
                     outdated = parts.local.outdated(remote) => outdated,
                     broken = link.run(|| shared.on_connected(parts, remote)) => broken,
                 };
-                tracing::info!(peer = %remote.node, reason = %broken, "outbound peer connection closed");
+                let name = parts.local.name_of(remote.node);
+                tracing::info!(name, peer = %remote.node, reason = %broken, "outbound peer connection closed");
                 shared.on_disconnected(parts);
                 backoff.on_disconnect(since.elapsed());
             }
@@ -348,7 +349,8 @@ async fn keep_connected(parts: &PeerParts, shared: &Shared) {
 impl Shared {
     fn on_connected(&self, parts: &PeerParts, remote: RemoteNode) {
         *self.connection.lock() = ConnectionState { connected: Some(remote), failure: None };
-        tracing::info!(peer = %remote.node, address = %self.target.address, "connected to a peer");
+        let name = parts.local.name_of(remote.node);
+        tracing::info!(name, peer = %remote.node, address = %self.target.address, "connected to a peer");
         (parts.observer)(&PeerEvent::Connected(remote));
         self.is_connecting_back.store(false, Ordering::Relaxed);
     }

@@ -77,6 +77,11 @@ impl Peers {
         self.known.store(Arc::new(kept.collect()));
     }
 
+    /// Sets the names under which the log mentions connections.
+    pub(crate) fn set_names(&self, names: BTreeMap<NodeId, String>) {
+        *self.parts.local.names.lock() = names;
+    }
+
     /// Sets whether the time between the pings of an idle connection grows with the number of peers. All members must
     /// allow for that, or they close the connection.
     pub(crate) fn set_pings_rarely(&self, is_rare: bool) {

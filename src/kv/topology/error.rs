@@ -7,8 +7,8 @@ use crate::ledger;
 use crate::replica::Failure;
 
 /// What an operator can do without a majority of the voters.
-const REMEDY: &str = "start the nodes that `annulus status` shows as down or, if they are permanently lost, stop one \
-                      survivor and run `annulus recover --data DIR --lost NAME,..` on it";
+pub const NO_MAJORITY_REMEDY: &str = "start the nodes that `annulus status` shows as down or, if they are permanently \
+                                      lost, stop one survivor and run `annulus recover --data DIR --lost NAME,..` on it";
 
 /// The reason why a topology was not changed or not adopted.
 #[derive(Debug, thiserror::Error)]
@@ -19,7 +19,7 @@ pub enum Error {
     /// Too few voters answered in time. The change may still take effect: `open_rounds.rs` finishes the round.
     #[error(
         "a topology change needs {needed} of {voters} voters, {reached} reachable; it may still take effect, which is \
-         decided within seconds once {needed} are reachable; {REMEDY}"
+         decided within seconds once {needed} are reachable; {NO_MAJORITY_REMEDY}"
     )]
     NoMajority {
         /// The number of voters that must agree.
@@ -30,7 +30,7 @@ pub enum Error {
         reached: usize,
     },
     /// Too few voters were reachable, so the change was not proposed.
-    #[error("a topology change needs {needed} of {voters} voters, {reached} reachable; {REMEDY}")]
+    #[error("a topology change needs {needed} of {voters} voters, {reached} reachable; {NO_MAJORITY_REMEDY}")]
     NotProposed {
         /// The number of voters that must agree.
         needed: usize,

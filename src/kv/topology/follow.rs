@@ -31,10 +31,12 @@ impl Agreement {
     pub async fn run(&self, candidate: Candidate, stopping: CancellationToken) {
         let mut changes = self.current.watch();
         let mut known = self.current.topology();
+        self.peers.set_names(member_names(&known));
         self.peers.set_targets(&member_addresses(&known));
         let connecting = async {
             while changes.changed().await.is_ok() {
                 let topology = changes.borrow_and_update().clone();
+                self.peers.set_names(member_names(&topology));
                 self.peers.set_targets(&self.peer_addresses(&topology, &known));
                 self.relay(&topology);
                 known = topology;
@@ -146,6 +148,10 @@ impl Agreement {
         let index = self.env.random.next_u64().checked_rem(reachable.len() as u64)?;
         reachable.get(index as usize).copied()
     }
+}
+
+fn member_names(topology: &Topology) -> BTreeMap<NodeId, String> {
+    topology.members().iter().map(|member| (member.id, member.name.clone())).collect()
 }
 
 fn member_addresses(topology: &Topology) -> BTreeMap<NodeId, SocketAddr> {

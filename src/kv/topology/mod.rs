@@ -44,7 +44,7 @@ pub use bootstrap::PendingBootstrap;
 
 pub use controller::{Controller, ControllerView, MoveStatus, controller};
 pub use current::CurrentTopology;
-pub use error::Error;
+pub use error::{Error, NO_MAJORITY_REMEDY};
 pub use join::{JoinError, JoinState, join};
 pub use message::{JoinGrant, JoinRequest, JoinResponse, TopologyRequest, TopologyResponse};
 pub use metadata::{MetadataListener, MetadataUpdate};

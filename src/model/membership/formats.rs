@@ -69,6 +69,9 @@ impl ProtocolLevel {
     /// Records may contain JSON documents, and every member runs the commands for those and for Bloom filters.
     pub const JSON_AND_BLOOM: ProtocolLevel = ProtocolLevel(4);
 
+    /// Members tell how long a key or a consumer has been idle, and whether XREADGROUP could claim an entry.
+    pub const IDLE_TIMES: ProtocolLevel = ProtocolLevel(4);
+
     /// The level as gossip and the ledger store it.
     #[must_use]
     pub fn formats(self) -> u64 {

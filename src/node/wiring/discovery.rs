@@ -111,7 +111,8 @@ impl Discovery {
         });
         self.peers.set_targets(&targets.collect());
         for (node, address) in &found {
-            tracing::info!(%node, %address, "a member was found at another address");
+            let name = topology.member_by_id(*node).map(|member| member.name.as_str());
+            tracing::info!(name, %node, %address, "a member was found at another address");
         }
         let message = TopologyRequest::Decided(self.agreement.current().decided()).message();
         let now = Instant::now();

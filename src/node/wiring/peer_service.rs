@@ -195,7 +195,8 @@ impl NodeService {
         match self.agreement.handle(from.node, asked).await {
             Ok(answer) => answer.message(),
             Err(error) => {
-                tracing::error!(%error, peer = %from.node, "a peer's topology request failed");
+                let name = self.agreement.current().topology().member_by_id(from.node).map(|it| it.name.clone());
+                tracing::error!(%error, name, peer = %from.node, "a peer's topology request failed");
                 refused(RefusalReason::Failed, &error.to_string())
             }
         }

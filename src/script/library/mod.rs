@@ -15,7 +15,7 @@ use std::rc::Rc;
 
 use mlua::{Function, Lua, Table, Value};
 
-use crate::bridge::{NativeError, native_function, wrap_shift};
+use crate::bridge::{NativeError, native_function, pairs_function, wrap_shift};
 use crate::guard::ScriptGuard;
 
 pub(super) use json::SharedJsonSettings;
@@ -45,9 +45,10 @@ pub(super) fn open(lua: &Lua, context: &LibraryContext) -> mlua::Result<(Table, 
     native.set("math", random::open(lua, &context.random)?)?;
     let views = lua.create_table()?;
     native.set("table", table_overrides(lua, &views)?)?;
+    let next = lua.globals().get("next")?;
+    native.set("pairs", pairs_function(lua, &next, &views)?)?;
     native.set("views", views)?;
     native.set("string", strings::open(lua, guard)?)?;
-    let next = lua.globals().get("next")?;
     native.set("cjson", json::open(lua, guard, (&context.json, &next))?)?;
     native.set("cmsgpack", msgpack::open(lua, guard)?)?;
     native.set("struct", struct_pack::open(lua, guard)?)?;

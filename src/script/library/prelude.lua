@@ -4,7 +4,7 @@
 -- in the real ones (bytecode.rs), so nothing here may hand out a function's environment.
 
 local native = ...
-local error, tostring, type, byte = error, tostring, type, string.byte
+local error, next, tostring, type, byte = error, next, tostring, type, string.byte
 local raw_pcall, raw_set, set_metatable, load_text, concat = pcall, rawset, setmetatable, loadstring, table.concat
 
 local views = native.views
@@ -15,12 +15,13 @@ end
 
 local function view(real)
   local seen = set_metatable({}, { __index = real, __newindex = refuse, __metatable = false })
-  views[seen] = true
+  -- What `pairs` iterates with. The real table must not reach the script.
+  views[seen] = function(_, key) return next(real, key) end
   return seen
 end
 
 local globals = {}
-for name in ('assert error gcinfo getmetatable ipairs next pairs rawequal rawget select tonumber tostring type '
+for name in ('assert error gcinfo getmetatable ipairs next rawequal rawget select tonumber tostring type '
     .. 'unpack _VERSION'):gmatch('%S+') do
   globals[name] = _G[name]
 end
@@ -121,6 +122,8 @@ set_metatable(globals, {
     error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2)
   end,
 })
+
+globals.pairs = native.pairs
 
 function globals.rawset(table, key, value)
   if views[table] then

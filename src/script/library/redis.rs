@@ -7,7 +7,7 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
-use annulus_resp::Protocol;
+use annulus_resp::{Digits, Protocol};
 use mlua::{Lua, Table, Value};
 
 use crate::ScriptSha;
@@ -23,6 +23,7 @@ const REDIS_VERSION: (&str, i64) = ("7.4.0", 0x0007_0400);
 #[derive(Default)]
 pub(crate) struct ScriptProtocol {
     pub(crate) protocol: Cell<Protocol>,
+    pub(crate) digits: Cell<Digits>,
 }
 
 /// Builds an error as Redis raises its own: a table without a source position.

@@ -57,6 +57,15 @@ fn cut_off_node_claims_no_further_slots() {
 }
 
 #[test]
+fn removal_without_a_majority_advises_recovery() {
+    let mut cluster = start(3, &[]);
+    kill(&mut cluster, &[1, 2]);
+    cluster.world.advance(10 * SECOND);
+    let refusal = cluster.ask(0, "RING REMOVE two");
+    assert!(refusal.contains("annulus recover") && !refusal.contains("FORCE"), "{refusal}");
+}
+
+#[test]
 fn blocked_clients_wait_through_a_short_outage() {
     let kinds: [fn(usize) -> (Fault, Fault); 3] = [
         |node| (Fault::Die(node, CrashKind::Kill), Fault::Start(node)),

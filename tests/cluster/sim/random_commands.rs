@@ -29,7 +29,7 @@ const READ_ONLY: &str = "LRANGE LINDEX LLEN ZRANGE ZRANK ZCARD GET STRLEN EXISTS
                          HEXPIRETIME HPEXPIRETIME SISMEMBER SRANDMEMBER SSCAN SUNION XREAD XINFO GEODIST GEOHASH GEOPOS \
                          GEORADIUS_RO GEORADIUSBYMEMBER_RO GEOSEARCH JSON.GET JSON.MGET JSON.RESP JSON.TYPE JSON.OBJKEYS \
                          JSON.OBJLEN JSON.STRLEN JSON.ARRLEN JSON.ARRINDEX JSON.DEBUG BF.EXISTS BF.MEXISTS BF.CARD BF.INFO \
-                         BF.DEBUG BF.SCANDUMP";
+                         BF.DEBUG BF.SCANDUMP DIGEST";
 
 /// Weighted templates of commands. `k` is a key, `v` a value, `l` a long one, `n` a number, `s` seconds and `m` milliseconds
 /// that outlast the run, `b` milliseconds that expire during it, `f` a time far in the future, `o` an offset in a
@@ -163,6 +163,10 @@ const BITMAP_COMMANDS: Templates = &[
     (1, "BITFIELD_RO k GET u8 o"),
     (2, "BITOP OR k k k"),
     (1, "BITOP NOT k k"),
+    (1, "BITOP ONE k k k k"),
+    (1, "BITOP DIFF k k k"),
+    (1, "DIGEST k"),
+    (1, "SET k v IFDNE 0123456789abcdef"),
     (8, "SETBIT k h 1"),
     (8, "SET k l"),
     (2, "SET k v"),
@@ -311,6 +315,8 @@ const STREAM_COMMANDS: Templates = &[
     (3, "XADD k MAXLEN 3 20-* field v"),
     (1, "XDEL k o 20-1"),
     (1, "XTRIM k MINID o"),
+    (1, "XTRIM k MAXLEN 1 ACKED"),
+    (1, "XADD k DELREF MAXLEN 2 20-* field v"),
     (2, "XRANGE k - +"),
     (1, "XREVRANGE k + o COUNT 2"),
     (1, "XLEN k"),
@@ -391,6 +397,7 @@ const BLOOM_COMMANDS: Templates = &[
     (3, "BF.RESERVE k 0.001 1000"),
     (2, "BF.RESERVE k 0.01 2 EXPANSION 3"),
     (1, "BF.RESERVE k 0.01 3 NONSCALING"),
+    (1, "BF.INSERT k CAPACITY 3 SEED 0123456789abcdef0123456789abcdef"),
     (6, "BF.ADD k n"),
     (4, "BF.MADD k v n s"),
     (3, "BF.INSERT k CAPACITY 5000 ITEMS n s"),

@@ -11,8 +11,7 @@ use annulus_resp::parse_i64;
 use crate::import::deferred_expiry::defer_fields;
 use crate::import::large::encode_request;
 
-/// Does the work of XDELEX, XACKDEL and XNACK.
-const STREAM_SCRIPT: &str = include_str!("stream_commands.lua");
+const XNACK_SCRIPT: &str = include_str!("xnack.lua");
 
 /// What a command of the stream means for the node.
 pub(super) enum Translation {
@@ -76,8 +75,7 @@ pub(super) fn translate(name: &[u8], words: &[&[u8]], now_ms: i64) -> Translatio
         (b"HSETEX", [_, key, rest @ ..]) => set_fields(key, rest, now_ms),
         (b"XADD" | b"XTRIM", [_, _, ..]) => add_or_trim(words),
         (b"XCLAIM", _) => Some(claim(words)),
-        (b"XDELEX", [_, key, rest @ ..]) => stream_script((name, key, b""), rest),
-        (b"XACKDEL" | b"XNACK", [_, key, group, rest @ ..]) => stream_script((name, key, group), rest),
+        (b"XNACK", [_, key, group, rest @ ..]) => release(key, group, rest),
         _ => Some(Write::of(words)),
     };
     write.map_or_else(|| Translation::Refused("Annulus does not support its options".to_owned()), Translation::Write)
@@ -177,17 +175,10 @@ fn set_fields(key: &[u8], rest: &[&[u8]], now_ms: i64) -> Option<Write> {
 /// The source has made an approximate trim exact, but has left its LIMIT, which replicas ignore.
 fn add_or_trim(words: &[&[u8]]) -> Option<Write> {
     let (mut kept, mut rest) = (words[..2].to_vec(), &words[2..]);
-    let (mut trims, mut checks_groups) = (false, false);
     while let Some(option) = rest.first() {
         let (count, is_kept) = match option.to_ascii_uppercase().as_slice() {
-            b"MAXLEN" | b"MINID" => {
-                trims = true;
-                (if is_any(rest.get(1)?, &["=", "~"]) { 3 } else { 2 }, true)
-            }
-            b"DELREF" | b"ACKED" => {
-                checks_groups = true;
-                (1, false)
-            }
+            b"MAXLEN" | b"MINID" => (if is_any(rest.get(1)?, &["=", "~"]) { 3 } else { 2 }, true),
+            b"DELREF" | b"ACKED" => (1, true),
             b"NOMKSTREAM" | b"KEEPREF" => (1, false),
             b"LIMIT" | b"IDMPAUTO" => (2, false),
             b"IDMP" => (3, false),
@@ -199,7 +190,7 @@ fn add_or_trim(words: &[&[u8]]) -> Option<Write> {
             kept.extend_from_slice(taken);
         }
     }
-    (!(trims && checks_groups)).then(|| Write::of(&kept))
+    Some(Write::of(&kept))
 }
 
 /// Redis 7.0 sends a first delivery without the group's count of entries read, which would then stay too low for good.
@@ -214,18 +205,18 @@ fn claim(words: &[&[u8]]) -> Write {
     write
 }
 
-fn stream_script((name, key, group): (&[u8], &[u8], &[u8]), rest: &[&[u8]]) -> Option<Write> {
+fn release(key: &[u8], group: &[u8], rest: &[&[u8]]) -> Option<Write> {
     let (ids, options) = list(rest, "IDS", 1)?;
     let (mut options, mut mode, mut deliveries, mut force) = (options.into_iter(), Vec::new(), &b""[..], &b""[..]);
     while let Some(option) = options.next() {
         match option.to_ascii_uppercase().as_slice() {
-            word @ (b"KEEPREF" | b"DELREF" | b"ACKED" | b"SILENT" | b"FAIL" | b"FATAL") => mode = word.to_vec(),
+            word @ (b"SILENT" | b"FAIL" | b"FATAL") => mode = word.to_vec(),
             b"RETRYCOUNT" => deliveries = options.next()?,
             b"FORCE" => force = option,
             _ => return None,
         }
     }
-    let head = [b"EVAL", STREAM_SCRIPT.as_bytes(), b"1", key, name, group, &mode, deliveries, force];
+    let head = [b"EVAL", XNACK_SCRIPT.as_bytes(), b"1", key, group, &mode, deliveries, force];
     Some(Write::of(&[&head, ids].concat()))
 }
 

@@ -11,8 +11,10 @@ use std::io;
 use annulus_base::codec::continue_crc64_redis;
 use annulus_env::Clock as _;
 use annulus_env::os::OsClock;
-use annulus_frontend::command::FILTER_MARKER;
 use annulus_frontend::command::rdb::real;
+use annulus_frontend::command::{FILTER_MARKER, VALKEY_FILTER_MARKER, payload};
+use annulus_model::causality::ClockSlew;
+use annulus_model::collection::string::MAX_STRING_BYTES;
 use annulus_resp::parse_double;
 use redis_protocol::resp2::types::OwnedFrame;
 
@@ -25,16 +27,19 @@ use crate::import::deferred_expiry::field_expiries_request;
 use crate::import::display_key;
 use crate::import::large::encode_request;
 
-/// Keys whose first page is read at the same time, and keys whose later pages are.
+/// Keys whose first page is read at the same time. Larger pages count as several of those.
 const FIRST_PAGES: usize = 256;
-const LATER_PAGES: usize = 16;
+const LATER_PAGE_WEIGHT: usize = 16;
+const WHOLE_FILTER_WEIGHT: usize = 64;
 const PAGE_ELEMENTS: usize = 100;
 const FIRST_STRING_BYTES: usize = 64 << 10;
 const LATER_STRING_BYTES: usize = 1 << 20;
 /// The allowed difference between expiries, if one was worked out from a remaining time.
 const RELATIVE_TOLERANCE_MS: i64 = 2000;
-/// What TYPE says of a Bloom filter in Redis. In Annulus it is a string.
-pub(crate) const FILTER_TYPE: &[u8] = b"MBbloom--";
+/// What TYPE says of a Bloom filter in Redis and in Valkey. In Annulus it is a string.
+pub(crate) const FILTER_TYPES: [&[u8]; 2] = [FILTER_TYPE, VALKEY_FILTER_TYPE];
+const FILTER_TYPE: &[u8] = b"MBbloom--";
+const VALKEY_FILTER_TYPE: &[u8] = b"bloomfltr";
 /// How the errors begin that show that a key has been replaced or deleted.
 const REPLACED: [&str; 5] = ["WRONGTYPE ", "NOGROUP ", "ERR no such key", "ERR not found", "Existing key has wrong"];
 const HYPERLOGLOG_HEADER_BYTES: usize = 16;
@@ -104,14 +109,16 @@ impl Side {
         let mut summaries = Vec::with_capacity(keys.len());
         for keys in keys.chunks(FIRST_PAGES) {
             let mut readings = self.start(database, keys).await?;
-            let mut width = FIRST_PAGES;
             loop {
-                let (mut active, mut requests) = (Vec::new(), Vec::new());
-                for (request, reading) in
-                    readings.iter_mut().filter_map(|reading| Some((reading.request()?, reading))).take(width)
-                {
-                    requests.push(request);
-                    active.push(reading);
+                let (mut active, mut requests, mut weight) = (Vec::new(), Vec::new(), 0);
+                for reading in &mut readings {
+                    if weight < FIRST_PAGES
+                        && let Some(request) = reading.request()
+                    {
+                        weight += reading.weight();
+                        requests.push(request);
+                        active.push(reading);
+                    }
                 }
                 if active.is_empty() {
                     break;
@@ -119,7 +126,6 @@ impl Side {
                 for (reading, reply) in active.into_iter().zip(self.connections.query(database, &requests).await?) {
                     reading.absorb(reply, self)?;
                 }
-                width = LATER_PAGES;
             }
             summaries.extend(readings.into_iter().map(|reading| reading.summary));
         }
@@ -149,6 +155,7 @@ impl Side {
                 b"stream" => Step::StreamInfo,
                 b"ReJSON-RL" => Step::Json,
                 FILTER_TYPE => Step::Filter(0),
+                VALKEY_FILTER_TYPE => Step::ValkeyFilter,
                 _ => Step::Done,
             };
             let expiry =
@@ -157,6 +164,7 @@ impl Side {
                 key,
                 step,
                 position: 0,
+                is_first_page: true,
                 summary: Summary { kind, expiry, tolerance_ms, ..Summary::default() },
             });
         }
@@ -180,6 +188,8 @@ enum Step {
     Json,
     /// The iterator of BF.SCANDUMP.
     Filter(i64),
+    /// Valkey has no BF.SCANDUMP.
+    ValkeyFilter,
     StreamInfo,
     /// The start of the range.
     Entries(Vec<u8>),
@@ -195,6 +205,7 @@ struct Reading<'a> {
     step: Step,
     /// The bytes or elements so far, if they are ordered.
     position: usize,
+    is_first_page: bool,
     summary: Summary,
 }
 
@@ -204,6 +215,15 @@ impl Reading<'_> {
             Step::String if self.position == 0 => FIRST_STRING_BYTES,
             Step::String => LATER_STRING_BYTES,
             _ => PAGE_ELEMENTS,
+        }
+    }
+
+    fn weight(&self) -> usize {
+        match self.step {
+            Step::ValkeyFilter => WHOLE_FILTER_WEIGHT,
+            Step::Json => LATER_PAGE_WEIGHT,
+            _ if self.is_first_page => 1,
+            _ => LATER_PAGE_WEIGHT,
         }
     }
 
@@ -220,6 +240,7 @@ impl Reading<'_> {
             Step::FieldTtls(fields, _) => field_expiries_request(key, fields),
             Step::Json => encode_request(&[b"JSON.GET", key]),
             Step::Filter(iterator) => encode_request(&[b"BF.SCANDUMP", key, iterator.to_string().as_bytes()]),
+            Step::ValkeyFilter => encode_request(&[b"DUMP", key]),
             Step::StreamInfo => encode_request(&[b"XINFO", b"STREAM", key]),
             Step::Entries(start) => encode_request(&[b"XRANGE", key, start, b"+", b"COUNT", count]),
             Step::Groups => encode_request(&[b"XINFO", b"GROUPS", key]),
@@ -230,6 +251,7 @@ impl Reading<'_> {
 
     fn absorb(&mut self, reply: OwnedFrame, side: &Side) -> io::Result<()> {
         let (size, step) = (self.page_size(), std::mem::replace(&mut self.step, Step::Done));
+        self.is_first_page = false;
         if reply == OwnedFrame::Null
             || error(&reply).is_some_and(|why| REPLACED.iter().any(|start| why.starts_with(start)))
         {
@@ -237,13 +259,17 @@ impl Reading<'_> {
             return Ok(());
         }
         let (start, value) = (self.position, &mut self.summary.value);
+        let has_marker = |marker| start == 0 && matches!(&reply, OwnedFrame::BulkString(it) if it.starts_with(marker));
         self.step = match step {
-            Step::String
-                if start == 0 && matches!(&reply, OwnedFrame::BulkString(it) if it.starts_with(FILTER_MARKER)) =>
-            {
+            Step::String if has_marker(FILTER_MARKER) => {
                 self.summary.kind = Some(FILTER_TYPE.to_vec());
                 Step::Filter(0)
             }
+            Step::String if has_marker(VALKEY_FILTER_MARKER) => {
+                self.summary.kind = Some(VALKEY_FILTER_TYPE.to_vec());
+                Step::ValkeyFilter
+            }
+            Step::ValkeyFilter => add_valkey_filter(value, &into_bytes(reply)?),
             Step::Json => add_document(value, &into_bytes(reply)?),
             Step::Filter(_) => add_filter_part(value, reply)?,
             Step::String => {
@@ -343,6 +369,12 @@ impl Reading<'_> {
 
 fn add(sum: &mut u64, item: impl Hash) {
     *sum = sum.wrapping_add(BuildHasherDefault::<DefaultHasher>::default().hash_one(item));
+}
+
+fn add_valkey_filter(sum: &mut u64, dump: &[u8]) -> Step {
+    let filter = payload::decode(dump, (MAX_STRING_BYTES, ClockSlew::default()));
+    add(sum, filter.as_ref().map_or(dump, |(_, string)| string));
+    Step::Done
 }
 
 /// The order of members does not count, because it may depend on the version of a server.

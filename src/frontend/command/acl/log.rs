@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use annulus_resp::Reply;
+use annulus_resp::{Digits, Reply};
 use parking_lot::Mutex;
 
 use crate::command::connection::client::client_line;
@@ -81,7 +81,7 @@ impl DenialLog {
     }
 
     /// Replies with the `count` newest entries.
-    pub(super) fn reply(&self, reply: &mut Reply<'_>, count: usize, now_ms: u64) {
+    pub(super) fn reply(&self, reply: &mut Reply<'_>, count: usize, now_ms: u64, digits: Digits) {
         let entries: Vec<LogEntry> = self.entries.lock().iter().take(count).cloned().collect();
         reply.array(entries.len());
         for LogEntry { id, count, denial, context, user, created_ms, last_ms, client_info } in &entries {
@@ -104,7 +104,7 @@ impl DenialLog {
                 reply.bulk(text);
             }
             reply.bulk(b"age-seconds");
-            reply.double(now_ms.saturating_sub(*last_ms) as f64 / 1000.0);
+            reply.double(now_ms.saturating_sub(*last_ms) as f64 / 1000.0, digits);
             reply.bulk(b"client-info");
             reply.bulk(client_info.as_bytes());
             let numbers = [("entry-id", id), ("timestamp-created", created_ms), ("timestamp-last-updated", last_ms)];

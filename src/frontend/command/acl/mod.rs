@@ -168,7 +168,7 @@ fn finish_log(finishing: &mut FinishContext<'_>) -> FinishResult {
             finishing.reply.ok();
         } else {
             let count = usize::try_from(argument.map_or(Ok(10), integer)?).unwrap_or(0);
-            log.reply(&mut finishing.reply, count, finishing.batch.now_ms());
+            log.reply(&mut finishing.reply, count, finishing.batch.now_ms(), finishing.services.digits());
         }
         Ok(())
     })

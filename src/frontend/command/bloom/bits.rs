@@ -1,4 +1,4 @@
-//! Tests and sets the bits of items. These are the bits that Redis uses, so filters can move between both.
+//! Tests and sets the bits of items. These are the bits that Redis or Valkey uses, so filters can move in both directions.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 use annulus_kv::replica::{Draft, Inputs, StringView};
 use annulus_model::collection::string::CHUNK_BYTES;
 
-use crate::command::bloom::layout::{Filter, Layer, MARKER};
+use crate::command::bloom::layout::{Filter, Layer};
+use crate::command::bloom::valkey;
 use crate::command::hyperloglog::murmur;
 
 const SEED: u64 = 0xc6a4_a793_5bd1_e995;
@@ -30,19 +31,31 @@ pub(super) enum Insertion {
 
 /// The two hashes from which all bits of an item follow.
 #[derive(Clone, Copy)]
-struct ItemHash(u64, u64);
+enum ItemHash {
+    Redis([u64; 2]),
+    Valkey([u64; 2]),
+}
 
 impl ItemHash {
-    fn of(item: &[u8]) -> ItemHash {
+    fn of(item: &[u8], filter: &Filter) -> ItemHash {
+        if let Some(seeded) = &filter.seeded {
+            return ItemHash::Valkey(seeded.hashes(item));
+        }
         let first = murmur(item, SEED);
-        ItemHash(first, murmur(item, first))
+        ItemHash::Redis([first, murmur(item, first)])
+    }
+
+    fn probe(self, index: u64) -> u64 {
+        match self {
+            ItemHash::Redis([first, second]) => first.wrapping_add(index.wrapping_mul(second)),
+            ItemHash::Valkey(hashes) => valkey::probe(hashes, index),
+        }
     }
 
     /// The offset and the mask of each of its bits in a layer that starts at `start`.
     fn bits(self, layer: &Layer, start: usize) -> impl Iterator<Item = (usize, u8)> + use<> {
         let used_bits = layer.used_bits();
-        let bits =
-            (0..u64::from(layer.hashes)).map(move |index| self.0.wrapping_add(index.wrapping_mul(self.1)) % used_bits);
+        let bits = (0..u64::from(layer.hashes)).map(move |index| self.probe(index) % used_bits);
         bits.map(move |bit| (start + (bit / 8) as usize, 1 << (bit % 8)))
     }
 }
@@ -98,7 +111,7 @@ impl<'a> OpenFilter<'a> {
 
     /// Whether `item` may have been added.
     pub(super) fn contains(&mut self, item: &[u8]) -> bool {
-        self.inputs.spend_steps(item.len()) && self.contains_hash(ItemHash::of(item))
+        self.inputs.spend_steps(item.len()) && self.contains_hash(ItemHash::of(item, &self.filter))
     }
 
     fn contains_hash(&mut self, hash: ItemHash) -> bool {
@@ -120,7 +133,7 @@ impl<'a> OpenFilter<'a> {
 
     /// Adds `item`, and a layer if the last one is full. The string may grow to `max_bytes`.
     pub(super) fn insert(&mut self, item: &[u8], max_bytes: usize) -> Insertion {
-        let hash = ItemHash::of(item);
+        let hash = ItemHash::of(item, &self.filter);
         if !self.inputs.spend_steps(item.len()) || self.contains_hash(hash) {
             return Insertion::Present;
         }
@@ -147,7 +160,7 @@ impl<'a> OpenFilter<'a> {
         let OpenFilter { filter, string, stored_end, .. } = self;
         let end = filter.end_of_bits();
         if string.len == 0 {
-            draft.overwrite(string, 0, MARKER);
+            draft.overwrite(string, 0, filter.marker());
         } else if end > stored_end {
             draft.overwrite(string, stored_end, &vec![0; string.len - stored_end]);
         }

@@ -5,6 +5,7 @@ use annulus_resp::{parse_double, parse_i64};
 use crate::command::arguments::is_word;
 use crate::command::bloom::TOO_LARGE;
 use crate::command::bloom::layout::Filter;
+use crate::command::bloom::valkey::{self, Seeded};
 use crate::command::error::{CommandError, Result};
 
 const MAX_EXPANSION: i64 = 32_768;
@@ -16,11 +17,14 @@ pub(super) struct Creation {
     error_rate: f64,
     expansion: u32,
     is_scaling: bool,
+    /// These two make a filter of Valkey, which sends them to its replicas.
+    seed: Option<[u8; 32]>,
+    tightening: Option<f64>,
 }
 
 impl Default for Creation {
     fn default() -> Self {
-        Creation { capacity: 100, error_rate: 0.01, expansion: 2, is_scaling: true }
+        Creation { capacity: 100, error_rate: 0.01, expansion: 2, is_scaling: true, seed: None, tightening: None }
     }
 }
 
@@ -63,6 +67,10 @@ impl Creation {
         let mut may_create = true;
         let wrong_arity = || CommandError::wrong_arity(None, "bf.insert");
         loop {
+            // So Valkey replicates BF.RESERVE.
+            if words.is_empty() && creation.seed.is_some() {
+                return Ok((may_create.then_some(creation), words));
+            }
             let mut next = || words.split_off_first().copied().ok_or_else(wrong_arity);
             let option = next()?;
             if is_word(option, "ITEMS") {
@@ -80,6 +88,11 @@ impl Creation {
             } else if is_word(option, "EXPANSION") {
                 let expansion = parse_i64(next()?).filter(|expansion| (1..=MAX_EXPANSION).contains(expansion));
                 creation.expansion = expansion.ok_or(CommandError::text("ERR Bad expansion"))? as u32;
+            } else if is_word(option, "SEED") {
+                creation.seed = Some(next()?.try_into().map_err(|_| CommandError::text("ERR invalid seed"))?);
+            } else if is_word(option, "TIGHTENING") {
+                let tightening = parse_double(next()?).filter(is_rate);
+                creation.tightening = Some(tightening.ok_or(CommandError::text("ERR bad tightening ratio"))?);
             } else {
                 return Err(CommandError::text("ERR Unknown argument received"));
             }
@@ -88,7 +101,16 @@ impl Creation {
 
     /// Returns the empty filter, if it takes at most `max_bytes`.
     pub(super) fn filter(self, max_bytes: usize) -> Result<Filter> {
-        let filter = Filter::new(self.capacity, self.error_rate, self.expansion, self.is_scaling);
+        let filter = match (self.seed, self.tightening) {
+            (None, None) => Filter::new(self.capacity, self.error_rate, self.expansion, self.is_scaling),
+            (None, Some(_)) => return Err(CommandError::text("ERR TIGHTENING needs a SEED")),
+            (Some(seed), tightening) => {
+                let seeded = Seeded { seed, tightening: tightening.unwrap_or(0.5) };
+                let expansion = if self.is_scaling { self.expansion } else { 0 };
+                let layer = valkey::new_layer(self.capacity, self.error_rate);
+                layer.and_then(|layer| Filter::of_valkey(seeded, expansion, vec![layer]))
+            }
+        };
         filter.filter(|filter| filter.stored_bytes() <= max_bytes).ok_or(TOO_LARGE)
     }
 }

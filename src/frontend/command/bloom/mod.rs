@@ -7,6 +7,7 @@ mod create;
 mod inspect;
 pub(in crate::command) mod layout;
 mod transfer;
+pub(in crate::command) mod valkey;
 
 use annulus_base::types::{Args, Span, ValueKind};
 use annulus_kv::replica::{Action, Answer, Change, Current, Draft, Effect, Examine, Inputs, Params, Reach};
@@ -241,7 +242,8 @@ fn add_items(
             break;
         }
     }
-    if call.inputs.steps_left() == 0 || !insertions.contains(&Insertion::Added) {
+    let is_changed = call.current.is_none() || insertions.contains(&Insertion::Added);
+    if call.inputs.steps_left() == 0 || !is_changed {
         return Ok((Effect::Keep, insertions));
     }
     open.write(draft);

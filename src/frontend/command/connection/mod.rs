@@ -4,6 +4,7 @@
 //! that changes the reply format or the authentication state forms a batch of its own.
 
 pub(super) mod client;
+mod hello_options;
 pub(super) mod pause;
 pub(super) mod scripting;
 pub(super) mod shared_scripts;
@@ -17,7 +18,8 @@ use annulus_base::types::{Args, DATABASES, Database};
 use annulus_resp::{AuthState, Protocol, parse_i64};
 
 use crate::command::acl::{DenialContext, DenialSource};
-use crate::command::arguments::{integer, is_word};
+use crate::command::arguments::integer;
+use crate::command::connection::hello_options::HelloOptions;
 use crate::command::context::{FinishContext, FinishResult, PlanContext, Services, finish_ok, plan_nothing};
 use crate::command::error::{CommandError, Result};
 use crate::command::modules::reply_modules;
@@ -162,8 +164,10 @@ fn log_in(finishing: &mut FinishContext<'_>, command: &str, user: &[u8], passwor
 fn finish_hello(finishing: &mut FinishContext<'_>) -> FinishResult {
     let protocol = parse_protocol(finishing.args);
     let replied = protocol.and_then(|protocol| {
-        let detail = apply_hello_options(finishing)?;
-        reply_hello(finishing, protocol, detail)
+        let options = HelloOptions::parse(finishing.args, finishing.session.in_exec)?;
+        apply_hello_options(finishing, &options)?;
+        reply_hello(finishing, protocol, options.with_ids);
+        Ok(())
     });
     match replied {
         Ok(()) => FinishResult::Done,
@@ -174,17 +178,8 @@ fn finish_hello(finishing: &mut FinishContext<'_>) -> FinishResult {
 /// The RESP version that a HELLO is going to select, or `None` if it names none or is going to fail.
 pub(crate) fn protocol_after_hello(services: &Services, args: Args<'_>) -> Option<u8> {
     let protocol = parse_protocol(args).ok()??;
-    let mut options = args.iter().skip(2);
-    while let Some(option) = options.next() {
-        let is_valid = match is_word(option, "AUTH") {
-            true => services.users.log_in(options.next()?, options.next()?, |_| {}),
-            false => is_word(option, "SETNAME") && parse_client_name(options.next()?).is_ok(),
-        };
-        if !is_valid {
-            return None;
-        }
-    }
-    Some(protocol)
+    let credentials = HelloOptions::parse(args, true).ok()?.credentials;
+    credentials.is_none_or(|(user, password)| services.users.log_in(user, password, |_| {})).then_some(protocol)
 }
 
 fn parse_protocol(args: Args<'_>) -> Result<Option<u8>> {
@@ -197,57 +192,33 @@ fn parse_protocol(args: Args<'_>) -> Result<Option<u8>> {
     version.map(Some).ok_or(CommandError::text("NOPROTO unsupported protocol version"))
 }
 
-/// What the reply to HELLO contains.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum HelloDetail {
-    AsRedis,
-    /// Also the ids of the cluster and the node, by which the tools recognise them whatever their user may run.
-    WithIds,
-}
-
-/// Applies the options one by one, as Redis does: those before an invalid one take effect.
-fn apply_hello_options(finishing: &mut FinishContext<'_>) -> Result<HelloDetail> {
-    let mut detail = HelloDetail::AsRedis;
-    let args = finishing.args;
-    let memory = finishing.services.coordinator.client_memory();
-    let mut index = 2;
-    let mut has_fence_option = false;
-    while index < args.count() {
-        let (option, left) = (args.get(index), args.count() - index - 1);
-        if is_word(option, "AUTH") && left >= 2 {
-            log_in(finishing, "hello", args.get(index + 1), args.get(index + 2))?;
-            index += 3;
-        } else if is_word(option, "SETNAME") && left >= 1 {
-            finishing.session.reserve_state(memory, args.get(index + 1).len())?;
-            finishing.session.client.set_name(parse_client_name(args.get(index + 1))?);
-            index += 2;
-        } else if is_word(option, "FENCE") && left >= 2 && !finishing.session.in_exec {
-            if !finishing.session.is_authenticated() {
-                return Err(HELLO_NEEDS_AUTH);
-            }
-            let (key, prefix) = (args.get(index + 1), args.get(index + 2));
-            finishing.session.reserve_state(memory, FenceCondition::bytes(key, prefix))?;
-            if !std::mem::replace(&mut has_fence_option, true) {
-                finishing.session.fence = None;
-            }
-            let database = finishing.session.database;
-            let fence = finishing.session.fence.get_or_insert_default();
-            fence.conditions.push(FenceCondition { database, key: key.to_vec(), prefix: prefix.to_vec() });
-            index += 3;
-        } else if is_word(option, "WITHIDS") && !finishing.session.in_exec {
-            detail = HelloDetail::WithIds;
-            index += 1;
-        } else {
-            return Err(CommandError::quoting("ERR Syntax error in HELLO option '", option, "'"));
-        }
+fn apply_hello_options(finishing: &mut FinishContext<'_>, options: &HelloOptions<'_>) -> Result<()> {
+    if let Some((user, password)) = options.credentials {
+        log_in(finishing, "hello", user, password)?;
     }
-    Ok(detail)
-}
-
-fn reply_hello(finishing: &mut FinishContext<'_>, protocol: Option<u8>, detail: HelloDetail) -> Result<()> {
-    if !finishing.session.is_authenticated() {
+    let session = &mut *finishing.session;
+    if !session.is_authenticated() {
         return Err(HELLO_NEEDS_AUTH);
     }
+    let fence_bytes: usize = options.fences.iter().map(|(key, prefix)| FenceCondition::bytes(key, prefix)).sum();
+    let bytes = fence_bytes + options.name.map_or(0, <[u8]>::len);
+    if bytes > 0 {
+        session.reserve_state(finishing.services.coordinator.client_memory(), bytes)?;
+    }
+    if let Some(name) = options.name {
+        session.client.set_name(parse_client_name(name)?);
+    }
+    if !options.fences.is_empty() {
+        let database = session.database;
+        let fence = session.fence.insert(Default::default());
+        for (key, prefix) in &options.fences {
+            fence.conditions.push(FenceCondition { database, key: key.to_vec(), prefix: prefix.to_vec() });
+        }
+    }
+    Ok(())
+}
+
+fn reply_hello(finishing: &mut FinishContext<'_>, protocol: Option<u8>, with_ids: bool) {
     if let Some(version) = protocol {
         finishing.append_messages();
         finishing.session.set_protocol(version);
@@ -256,7 +227,7 @@ fn reply_hello(finishing: &mut FinishContext<'_>, protocol: Option<u8>, detail: 
     let mode = if finishing.services.admin.tunables().shows_cluster() { "cluster" } else { "standalone" };
     let mode = if finishing.session.client.is_on_sentinel_port() { "sentinel" } else { mode };
     let reply = &mut finishing.reply;
-    reply.map(if detail == HelloDetail::WithIds { 9 } else { 7 });
+    reply.map(if with_ids { 9 } else { 7 });
     for (field, value) in [("server", "redis"), ("version", REDIS_VERSION)] {
         reply.bulk(field.as_bytes());
         reply.bulk(value.as_bytes());
@@ -271,13 +242,12 @@ fn reply_hello(finishing: &mut FinishContext<'_>, protocol: Option<u8>, detail: 
     }
     reply.bulk(b"modules");
     reply_modules(reply);
-    if detail == HelloDetail::WithIds {
+    if with_ids {
         reply.bulk(b"cluster-id");
         reply.bulk(finishing.services.topology.topology().cluster().to_string().as_bytes());
         reply.bulk(b"node-id");
         reply.bulk(finishing.services.admin.identity().node_id.to_string().as_bytes());
     }
-    Ok(())
 }
 
 /// Accepts a connection name if all its bytes are printable and none is a space.

@@ -6,6 +6,7 @@
 
 mod arrays;
 mod call;
+pub(super) mod copies;
 mod multi;
 mod read;
 mod scalars;

@@ -9,6 +9,7 @@
 pub(super) mod dump;
 pub(super) mod encoding;
 pub(super) mod expire;
+pub(super) mod idle;
 pub(super) mod object;
 pub(super) mod rename;
 pub(super) mod scan;

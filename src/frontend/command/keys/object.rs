@@ -1,7 +1,7 @@
 //! OBJECT and MEMORY: metadata about values and memory use.
 //!
-//! Values are stored as plain bytes, so Redis's metadata is derived: the encoding from the bytes, the idle time from
-//! the version's timestamp and the memory use from the lengths.
+//! Values are stored as plain bytes, so Redis's metadata is derived: the encoding from the bytes, and the memory use from
+//! the lengths.
 
 use annulus_base::types::Args;
 use annulus_kv::replica::{Action, Answer, Found, Params, Reach};
@@ -12,6 +12,7 @@ use crate::command::error::{CommandError, Result};
 use crate::command::help::reply_help;
 use crate::command::inert::finish_malloc_stats;
 use crate::command::keys::encoding;
+use crate::command::keys::idle::finish_idletime;
 use crate::command::table::{Command, CommandFlags, CommandGroup, FinishFn, KeyRange, PlanFn};
 
 /// This family's entries in the command table.
@@ -41,9 +42,9 @@ static OBJECT: &[Command] = &[
         "idletime key",
         (plan_lookup, finish_idletime),
         "2.2.3",
-        "Returns the seconds since the last write of the key.",
+        "Returns for how many seconds, at least, the key has not been used.",
     )
-    .also(CommandFlags::NO_TOUCH),
+    .also(CommandFlags::NO_TOUCH.with(CommandFlags::BROADCAST)),
     key_subcommand("refcount key", (plan_lookup, finish_refcount), "2.2.3", "Returns 1 for every key that exists.")
         .also(CommandFlags::NO_TOUCH),
     help(finish_object_help, "6.2.0"),
@@ -140,12 +141,6 @@ fn finish_freq(finishing: &mut FinishContext<'_>) -> FinishResult {
         }
     }
     FinishResult::Done
-}
-
-fn finish_idletime(finishing: &mut FinishContext<'_>) -> FinishResult {
-    reply_number(finishing, |finishing, found| {
-        (finishing.batch.now().own_ms().saturating_sub(found.written.wall_ms()) / 1000) as usize
-    })
 }
 
 fn finish_refcount(finishing: &mut FinishContext<'_>) -> FinishResult {

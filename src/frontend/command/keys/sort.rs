@@ -82,6 +82,11 @@ struct SortOptions<'a> {
     first_lookup: Option<(&'static str, usize)>,
 }
 
+/// Returns the index of the argument that a valid SORT stores to. Of several, the last counts.
+pub(in crate::command) fn destination(args: Args<'_>) -> Option<usize> {
+    SortOptions::parse(args).ok()?.target
+}
+
 impl<'a> SortOptions<'a> {
     fn parse(args: Args<'a>) -> Result<SortOptions<'a>> {
         let mut options = SortOptions::default();
@@ -255,6 +260,9 @@ const FIELD: i64 = 2;
 fn look_up(finishing: &mut FinishContext<'_>, target_key: Option<(Vec<u8>, Option<Vec<u8>>)>) {
     let wanted = target_key.as_ref().map_or(NOTHING, |(_, field)| if field.is_some() { FIELD } else { STRING });
     let (key, field) = target_key.unwrap_or_default();
+    if wanted != NOTHING {
+        finishing.services.touch_key(finishing.session, &key, finishing.batch.now());
+    }
     let numbers = [wanted, 0, 0];
     let (key, operand) = (finishing.batch.store(&key), finishing.batch.store(&field.unwrap_or_default()));
     let reach = if wanted == FIELD { Reach::Name } else { Reach::ByteScan };

@@ -7,6 +7,7 @@ use crate::command::acl::categories::{ENTRIES, find_category, find_entry};
 use crate::command::context::{FinishContext, FinishResult, plan_nothing};
 use crate::command::error::{CommandError, Result};
 use crate::command::help::reply_help;
+use crate::command::keys::sort;
 use crate::command::limits::{MAX_REPLY_BYTES, REPLY_TOO_LARGE};
 use crate::command::lookup::{find, resolve};
 use crate::command::modules::group_of;
@@ -138,6 +139,7 @@ fn flag_names(command: &Command) -> Vec<&'static str> {
         false
             if command.numkeys_index > 0
                 || !command.key_options.is_empty()
+                || has_patterns(command)
                 || command.flags.has(CommandFlags::STREAMS) =>
         {
             &["movablekeys"]
@@ -148,47 +150,113 @@ fn flag_names(command: &Command) -> Vec<&'static str> {
     shown.chain(counted.iter().copied()).collect()
 }
 
-/// Writes one key specification per entry of the command's key flags. The last one covers the keys that `numkeys`
-/// counts, if any.
-fn describe_keys(reply: &mut Reply<'_>, command: &Command) {
+/// Whether it is SORT or SORT_RO, whose patterns name further keys.
+fn has_patterns(command: &Command) -> bool {
+    matches!(command.name, "sort" | "sort_ro")
+}
+
+/// Where the search for keys begins.
+#[derive(Clone, Copy)]
+enum Begin {
+    Index(i16),
+    /// After this word, which is sought from that index on.
+    Keyword(&'static str, i16),
+    Unknown,
+}
+
+/// Which arguments are keys from there on.
+#[derive(Clone, Copy)]
+enum Find {
+    /// `last` is relative to the first key, unless it counts from the end. With a `limit` of 2, only half of the rest counts.
+    Range {
+        last: i16,
+        step: i16,
+        limit: i16,
+    },
+    /// As many as the first argument says.
+    Counted {
+        step: i16,
+    },
+    Unknown,
+}
+
+/// Returns the flags, the beginning and the extent of each key specification.
+fn specifications(command: &Command) -> Vec<(&'static str, Begin, Find)> {
+    const ONE_KEY: Find = Find::Range { last: 0, step: 1, limit: 0 };
     let KeyRange { first, last, step } = command.keys;
     let flags = command.declared_key_flags();
-    let counted = flags.last().filter(|_| command.numkeys_index > 0);
-    let ranged = if first == 0 { 0 } else { flags.len() - usize::from(counted.is_some()) };
-    reply.set(ranged + usize::from(counted.is_some()));
-    for (index, names) in flags.iter().take(ranged).enumerate() {
-        let begin = first + index as i16 * step;
-        // The last key is relative to the first, unless it counts from the end. The final specification covers all
-        // remaining keys.
-        let last = match last {
-            _ if index + 1 < ranged => 0,
-            last if last < 0 => last,
-            last => last - begin,
-        };
-        describe_specification(reply, names, begin, ("range", &[("lastkey", last), ("keystep", step), ("limit", 0)]));
+    let last_flags = flags[flags.len() - 1];
+    if command.flags.has(CommandFlags::STREAMS) {
+        let from = if command.flags.has(CommandFlags::WRITE) { 4 } else { 1 };
+        return vec![(last_flags, Begin::Keyword("STREAMS", from), Find::Range { last: -1, step: 1, limit: 2 })];
     }
-    if let Some(names) = counted {
-        let fields = [("keynumidx", 0), ("firstkey", 1), ("keystep", i16::from(command.numkeys_step))];
-        describe_specification(reply, names, i16::from(command.numkeys_index), ("keynum", &fields));
+    let mut found = Vec::new();
+    if has_patterns(command) {
+        found.push((flags[0], Begin::Index(first), ONE_KEY));
+        found.extend(flags.iter().map(|names| (*names, Begin::Unknown, Find::Unknown)));
+    } else if !command.key_options.is_empty() {
+        found.push((flags[0], Begin::Index(first), ONE_KEY));
+        found
+            .extend(command.key_options.iter().map(|word| (last_flags, Begin::Keyword(word, -command.arity), ONE_KEY)));
+    } else if first > 0 {
+        let ranged = flags.len() - usize::from(command.numkeys_index > 0);
+        for (index, names) in flags.iter().take(ranged).enumerate() {
+            let begin = first + index as i16 * step;
+            // The final specification covers all remaining keys.
+            let last = match last {
+                _ if index + 1 < ranged => 0,
+                last if last < 0 => last,
+                last => last - begin,
+            };
+            found.push((*names, Begin::Index(begin), Find::Range { last, step, limit: 0 }));
+        }
+    }
+    if command.numkeys_index > 0 {
+        let find = Find::Counted { step: command.numkeys_step.into() };
+        found.push((last_flags, Begin::Index(command.numkeys_index.into()), find));
+    }
+    found
+}
+
+fn describe_keys(reply: &mut Reply<'_>, command: &Command) {
+    let specifications = specifications(command);
+    reply.set(specifications.len());
+    for (names, begin, find) in specifications {
+        reply.map(3);
+        reply.bulk(b"flags");
+        describe_key_flags(reply, names);
+        reply.bulk(b"begin_search");
+        match begin {
+            Begin::Index(index) => describe_search(reply, "index", None, &[("index", index)]),
+            Begin::Keyword(word, from) => describe_search(reply, "keyword", Some(word), &[("startfrom", from)]),
+            Begin::Unknown => describe_search(reply, "unknown", None, &[]),
+        }
+        reply.bulk(b"find_keys");
+        match find {
+            Find::Range { last, step, limit } => {
+                describe_search(reply, "range", None, &[("lastkey", last), ("keystep", step), ("limit", limit)]);
+            }
+            Find::Counted { step } => {
+                describe_search(reply, "keynum", None, &[("keynumidx", 0), ("firstkey", 1), ("keystep", step)]);
+            }
+            Find::Unknown => describe_search(reply, "unknown", None, &[]),
+        }
     }
 }
 
-/// Writes one key specification: its flags, the argument where the search begins, and how keys are found from there.
-fn describe_specification(reply: &mut Reply<'_>, names: &str, begin: i16, (kind, fields): (&str, &[(&str, i16)])) {
-    reply.map(3);
-    reply.bulk(b"flags");
-    describe_key_flags(reply, names);
-    for (part, kind, fields) in [("begin_search", "index", &[("index", begin)][..]), ("find_keys", kind, fields)] {
-        reply.bulk(part.as_bytes());
-        reply.map(2);
-        reply.bulk(b"type");
-        reply.bulk(kind.as_bytes());
-        reply.bulk(b"spec");
-        reply.map(fields.len());
-        for (field, value) in fields {
-            reply.bulk(field.as_bytes());
-            reply.integer(i64::from(*value));
-        }
+fn describe_search(reply: &mut Reply<'_>, kind: &str, keyword: Option<&str>, numbers: &[(&str, i16)]) {
+    reply.map(2);
+    reply.bulk(b"type");
+    reply.bulk(kind.as_bytes());
+    reply.bulk(b"spec");
+    reply.map(usize::from(keyword.is_some()) + numbers.len());
+    if let Some(keyword) = keyword {
+        reply.bulk(b"keyword");
+        reply.bulk(keyword.as_bytes());
+    }
+    for (field, number) in numbers {
+        reply.bulk(field.as_bytes());
+        reply.integer(i64::from(*number));
     }
 }
 
@@ -280,9 +348,9 @@ fn document(reply: &mut Reply<'_>, container: Option<&str>, command: &Command) {
 
 fn finish_getkeys(finishing: &mut FinishContext<'_>) -> FinishResult {
     match keys_of(finishing.args.from(2)) {
-        Ok((_, keys)) => {
+        Ok(keys) => {
             finishing.reply.array(keys.len());
-            keys.iter().for_each(|key| finishing.reply.bulk(key));
+            keys.iter().for_each(|(key, _)| finishing.reply.bulk(key));
             FinishResult::Done
         }
         Err(error) => finishing.fail(&error),
@@ -290,13 +358,12 @@ fn finish_getkeys(finishing: &mut FinishContext<'_>) -> FinishResult {
 }
 
 fn finish_getkeysandflags(finishing: &mut FinishContext<'_>) -> FinishResult {
-    let args = finishing.args.from(2);
-    match keys_of(args) {
-        Ok((command, keys)) => {
+    match keys_of(finishing.args.from(2)) {
+        Ok(keys) => {
             finishing.reply.array(keys.len());
-            for (index, names) in command.keys_with_flags(args) {
+            for (key, names) in keys {
                 finishing.reply.array(2);
-                finishing.reply.bulk(args.get(index));
+                finishing.reply.bulk(key);
                 describe_key_flags(&mut finishing.reply, names);
             }
             FinishResult::Done
@@ -306,13 +373,17 @@ fn finish_getkeysandflags(finishing: &mut FinishContext<'_>) -> FinishResult {
 }
 
 /// Resolves a full command line and returns the command and its keys.
-fn keys_of(args: Args<'_>) -> Result<(&'static Command, Vec<&[u8]>)> {
+fn keys_of(args: Args<'_>) -> Result<Vec<(&[u8], &'static str)>> {
     if find(args.get(0)).is_none() {
         return Err(CommandError::text("ERR Invalid command specified"));
     }
     let wrong = |_| CommandError::text("ERR Invalid number of arguments specified for command");
     let command = resolve(args).map_err(wrong)?.command;
-    let keys: Vec<&[u8]> = command.key_indexes(args).map(|index| args.get(index)).collect();
+    let mut keys: Vec<(usize, &str)> = command.keys_with_flags(args).collect();
+    if has_patterns(command) {
+        let destination = sort::destination(args);
+        keys.retain(|(index, _)| *index == 1 || Some(*index) == destination);
+    }
     let runs_script = command.flags.has(CommandFlags::RUNS_SCRIPT);
     if command.numkeys_index > 0 && command.counted_key_indexes(args).is_empty() && !runs_script {
         return Err(CommandError::text("ERR Invalid arguments specified for command"));
@@ -320,5 +391,5 @@ fn keys_of(args: Args<'_>) -> Result<(&'static Command, Vec<&[u8]>)> {
     if keys.is_empty() && !runs_script {
         return Err(CommandError::text("ERR The command has no key arguments"));
     }
-    Ok((command, keys))
+    Ok(keys.into_iter().map(|(index, names)| (args.get(index), names)).collect())
 }

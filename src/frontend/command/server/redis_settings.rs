@@ -64,8 +64,6 @@ const IGNORED: &[(&str, Allowed, &str)] = &[
     ("io-threads", Allowed::From(1), "1"),
     ("io-threads-do-reads", Allowed::YesOrNo, "no"),
     ("jemalloc-bg-thread", Allowed::YesOrNo, "yes"),
-    ("latency-tracking", Allowed::YesOrNo, "yes"),
-    ("latency-tracking-info-percentiles", Allowed::Text, "50 99 99.9"),
     ("lazyfree-lazy-eviction", Allowed::YesOrNo, "no"),
     ("lazyfree-lazy-expire", Allowed::YesOrNo, "no"),
     ("lazyfree-lazy-server-del", Allowed::YesOrNo, "no"),

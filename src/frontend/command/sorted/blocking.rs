@@ -69,7 +69,7 @@ fn finish_one(finishing: &mut FinishContext<'_>, end: ScoreEnd) -> FinishResult 
         finishing.reply.bulk(key);
         for (score, member) in scored_items(popped) {
             finishing.reply.bulk(member);
-            finishing.reply.double(score);
+            finishing.reply.double(score, finishing.services.digits());
         }
     })
 }
@@ -87,7 +87,7 @@ fn finish_bzmpop(finishing: &mut FinishContext<'_>) -> FinishResult {
     finish_first(finishing, 3..3 + keys, (end, count), |finishing, key, popped| {
         finishing.reply.array(2);
         finishing.reply.bulk(key);
-        write_scored(&mut finishing.reply, scored_items(popped), true);
+        write_scored(&mut finishing.reply, scored_items(popped), true, finishing.services.digits());
     })
 }
 

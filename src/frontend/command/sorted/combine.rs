@@ -212,7 +212,7 @@ fn finish(finishing: &mut FinishContext<'_>, (combination, output): (Combination
         Output::Count => finishing.reply.integer(elements.len().min(options.limit) as i64),
         Output::Members if options.with_scores => {
             let is_nested = finishing.reply.protocol() == Protocol::Resp3;
-            write_scored(&mut finishing.reply, elements.into_iter(), is_nested);
+            write_scored(&mut finishing.reply, elements.into_iter(), is_nested, finishing.services.digits());
         }
         Output::Members => {
             finishing.reply.array(elements.len());

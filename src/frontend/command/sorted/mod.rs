@@ -21,7 +21,7 @@ use annulus_base::types::ValueKind;
 use annulus_kv::replica::{Answer, Current, Effect, Operand, Params, Reach};
 use annulus_model::collection::Unreadable;
 use annulus_model::collection::sorted::{Scored, ScoredElement, SortedSet};
-use annulus_resp::{Protocol, Reply};
+use annulus_resp::{Digits, Protocol, Reply};
 
 use crate::command::context::{FinishContext, FinishResult};
 use crate::command::table::CommandFlags;
@@ -71,7 +71,7 @@ pub(super) fn score_of(bytes: &[u8]) -> f64 {
 /// Replies with the score that the operation answered.
 pub(super) fn finish_score(finishing: &mut FinishContext<'_>) -> FinishResult {
     let Answer::Bytes(span) = finishing.answer(0) else { return finishing.reply_answer(0) };
-    finishing.reply.double(score_of(finishing.batch.bytes(span)));
+    finishing.reply.double(score_of(finishing.batch.bytes(span)), finishing.services.digits());
     FinishResult::Done
 }
 
@@ -85,7 +85,12 @@ fn scored_items(bytes: &[u8]) -> impl Iterator<Item = Scored<'_>> + Clone {
 }
 
 /// Writes members with their scores, as nested pairs if `is_nested`.
-fn write_scored<'a>(reply: &mut Reply<'_>, elements: impl Iterator<Item = Scored<'a>> + Clone, is_nested: bool) {
+fn write_scored<'a>(
+    reply: &mut Reply<'_>,
+    elements: impl Iterator<Item = Scored<'a>> + Clone,
+    is_nested: bool,
+    digits: Digits,
+) {
     let count = elements.clone().count();
     reply.array(if is_nested { count } else { 2 * count });
     for (score, member) in elements {
@@ -93,7 +98,7 @@ fn write_scored<'a>(reply: &mut Reply<'_>, elements: impl Iterator<Item = Scored
             reply.array(2);
         }
         reply.bulk(member);
-        reply.double(score);
+        reply.double(score, digits);
     }
 }
 
@@ -101,6 +106,11 @@ fn write_scored<'a>(reply: &mut Reply<'_>, elements: impl Iterator<Item = Scored
 fn finish_scored(finishing: &mut FinishContext<'_>) -> FinishResult {
     let Answer::List(span) = finishing.answer(0) else { return finishing.reply_list(0, Reply::array) };
     let is_nested = finishing.reply.protocol() == Protocol::Resp3;
-    write_scored(&mut finishing.reply, scored_items(finishing.batch.bytes(span)), is_nested);
+    write_scored(
+        &mut finishing.reply,
+        scored_items(finishing.batch.bytes(span)),
+        is_nested,
+        finishing.services.digits(),
+    );
     FinishResult::Done
 }

@@ -94,7 +94,12 @@ fn plan(planning: &mut PlanContext<'_>, args: Args<'_>, end: ScoreEnd) -> Result
 fn finish(finishing: &mut FinishContext<'_>) -> FinishResult {
     match finishing.answer(0) {
         Answer::List(span) if finishing.args.count() == 2 => {
-            write_scored(&mut finishing.reply, scored_items(finishing.batch.bytes(span)), false);
+            write_scored(
+                &mut finishing.reply,
+                scored_items(finishing.batch.bytes(span)),
+                false,
+                finishing.services.digits(),
+            );
             FinishResult::Done
         }
         _ => finish_scored(finishing),
@@ -173,7 +178,12 @@ fn finish_zmpop(finishing: &mut FinishContext<'_>) -> FinishResult {
         Outcome::Changed(Answer::List(span)) if span.len > 0 => {
             finishing.reply.array(2);
             finishing.reply.bulk(args.get(key));
-            write_scored(&mut finishing.reply, scored_items(finishing.batch.bytes(span)), true);
+            write_scored(
+                &mut finishing.reply,
+                scored_items(finishing.batch.bytes(span)),
+                true,
+                finishing.services.digits(),
+            );
         }
         Outcome::Changed(Answer::Error(error)) => return finishing.fail_with_answer(error),
         _ => finishing.reply.null_array(),

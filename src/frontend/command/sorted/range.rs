@@ -12,7 +12,7 @@ use annulus_model::collection::sorted::{
     LargeSortedSet, Scored, ScoredElement, SortedRange, SortedSet, apply_limit, encode,
 };
 use annulus_model::collection::{Unreadable, large_count};
-use annulus_resp::{Protocol, Reply};
+use annulus_resp::{Digits, Protocol, Reply};
 
 use crate::command::arguments::{integer, is_word};
 use crate::command::build::Build;
@@ -230,16 +230,17 @@ fn finish(finishing: &mut FinishContext<'_>) -> FinishResult {
 /// The position in a streamed range.
 pub(in crate::command) struct RangePages {
     query: RangeQuery,
+    digits: Digits,
     /// The remaining ranks, once the header is written.
     left: Option<Range<usize>>,
 }
 
 impl RangePages {
     /// Returns `None` for a lexicographic range of a few large members, which may be out of order.
-    pub(in crate::command) fn new(snapshot: &CollectionSnapshot) -> Option<RangePages> {
+    pub(in crate::command) fn new(snapshot: &CollectionSnapshot, digits: Digits) -> Option<RangePages> {
         let query = RangeQuery::from_numbers(snapshot.numbers);
         let count = large_count(snapshot.kind, &snapshot.header)?;
-        (query.bounds != BoundKind::Lex || count > MAX_FULL_SCAN).then_some(RangePages { query, left: None })
+        (query.bounds != BoundKind::Lex || count > MAX_FULL_SCAN).then_some(RangePages { query, digits, left: None })
     }
 }
 
@@ -274,7 +275,7 @@ impl Pages for RangePages {
             }
             reply.bulk(member);
             if with_scores {
-                reply.double(score);
+                reply.double(score, self.digits);
             }
         }
         *left = rest;

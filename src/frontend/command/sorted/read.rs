@@ -2,10 +2,10 @@
 
 use annulus_base::codec::{put_item, put_null};
 use annulus_base::types::{Args, ValueKind};
-use annulus_kv::replica::{Action, Answer, Current, Inputs, Operand, Reach};
+use annulus_kv::replica::{Action, Answer, Current, Examine, Inputs, Operand, Reach};
 use annulus_model::collection::sorted::{ScoredElement, SortedRange};
 use annulus_model::collection::{ElementSet, Sampler, Unreadable};
-use annulus_resp::{Reply, format_double, format_i64};
+use annulus_resp::{Digits, Reply};
 
 use crate::command::arguments::is_word;
 use crate::command::collections::{
@@ -117,7 +117,7 @@ fn finish_scores(finishing: &mut FinishContext<'_>) -> FinishResult {
     finishing.reply.array(scores.count());
     for score in scores {
         match score {
-            Some(score) => finishing.reply.double(score_of(score)),
+            Some(score) => finishing.reply.double(score_of(score), finishing.services.digits()),
             None => finishing.reply.null(),
         }
     }
@@ -167,7 +167,7 @@ fn finish_rank(finishing: &mut FinishContext<'_>) -> FinishResult {
             let (rank, score) = finishing.batch.bytes(span).split_at(size_of::<i64>());
             finishing.reply.array(2);
             finishing.reply.integer(i64::from_le_bytes(rank.try_into().unwrap_or_default()));
-            finishing.reply.double(score_of(score));
+            finishing.reply.double(score_of(score), finishing.services.digits());
         }
         _ => return finishing.reply_answer(0),
     }
@@ -237,31 +237,30 @@ fn finish_sample(finishing: &mut FinishContext<'_>) -> FinishResult {
 }
 
 fn plan_scan(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
+    let scan: Examine = match planning.services.digits() {
+        Digits::Seventeen => |current, inputs, arena| scan(current, inputs, arena, Digits::Seventeen),
+        Digits::Shortest => |current, inputs, arena| scan(current, inputs, arena, Digits::Shortest),
+    };
     plan_collection_scan(planning, args, (ValueKind::SortedSet, scan))
 }
 
-fn scan(current: Option<Current<'_>>, inputs: &Inputs<'_>, arena: &mut Vec<u8>) -> Answer {
+fn scan(current: Option<Current<'_>>, inputs: &Inputs<'_>, arena: &mut Vec<u8>, digits: Digits) -> Answer {
     if current.is_none() {
         return Answer::Nil;
     }
-    try_read(|| load_elements(current).map(|elements| scan_page(&elements, (name, put_scan_element), inputs, arena)))
+    let put = |element: &ScoredElement<'_>, arena: &mut Vec<u8>| put_scan_element(element, digits, arena);
+    try_read(|| load_elements(current).map(|elements| scan_page(&elements, (name, put), inputs, arena)))
 }
 
 fn name<'a>(element: &'a ScoredElement<'_>) -> &'a [u8] {
     element.member
 }
 
-/// ZSCAN prints integer scores up to this with all their digits, as Redis does for small sorted sets.
-const MAX_INTEGER_SCORE: f64 = (i64::MAX / 2) as f64;
-
 /// Appends a member and its score for ZSCAN, which replies with scores as text in both protocol versions.
-fn put_scan_element(element: &ScoredElement<'_>, arena: &mut Vec<u8>) {
+fn put_scan_element(element: &ScoredElement<'_>, digits: Digits, arena: &mut Vec<u8>) {
     put_item(arena, element.member);
     let mut score = Vec::new();
-    if element.score.fract() == 0.0 && element.score.abs() <= MAX_INTEGER_SCORE {
-        format_i64(element.score as i64, &mut score);
-    } else {
-        format_double(element.score, &mut score);
-    }
+    // As Redis does for small sorted sets.
+    digits.format_preferring_integer(element.score, &mut score);
     put_item(arena, &score);
 }

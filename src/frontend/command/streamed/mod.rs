@@ -19,6 +19,7 @@ use annulus_model::collection::has_external_values;
 use annulus_resp::{Protocol, Reply};
 
 use crate::command::collections::scan_omits_values;
+use crate::command::context::Services;
 use crate::command::hashes::pages::{FieldPages, ScanPages};
 use crate::command::keys::dump::DumpPages;
 use crate::command::sorted::range::RangePages;
@@ -70,7 +71,7 @@ pub(crate) struct StreamedReply {
 impl StreamedReply {
     /// Begins the reply to a read that has left `snapshot`. Returns `None` if the command cannot stream its reply.
     pub(crate) fn begin(
-        coordinator: &Arc<Coordinator>,
+        services: &Services,
         (command, args): (&Command, Args<'_>),
         snapshot: Box<CollectionSnapshot>,
         protocol: Protocol,
@@ -82,7 +83,7 @@ impl StreamedReply {
             "hgetall" => Box::new(MapPages::new(MapForm::Pairs)),
             "lrange" => Box::new(ListPages::default()),
             "zrange" | "zrevrange" | "zrangebyscore" | "zrevrangebyscore" | "zrangebylex" | "zrevrangebylex" => {
-                Box::new(RangePages::new(&snapshot)?)
+                Box::new(RangePages::new(&snapshot, services.digits())?)
             }
             "xrange" => Box::new(EntryPages::new(args, false)?),
             "xrevrange" => Box::new(EntryPages::new(args, true)?),
@@ -94,7 +95,7 @@ impl StreamedReply {
             }
             _ => return None,
         };
-        coordinator.register_snapshot(&snapshot);
+        services.coordinator.register_snapshot(&snapshot);
         let values = LongValues::default();
         Some(StreamedReply { snapshot, pages, protocol, step_elements: MAX_STEP_ELEMENTS, values, has_step: true })
     }

@@ -1,11 +1,12 @@
-//! XCLAIM and XAUTOCLAIM: transfers pending entries to another consumer.
+//! XCLAIM, XAUTOCLAIM and the option CLAIM of XREADGROUP: transfers pending entries to another consumer.
 //!
 //! Source: Redis 7.0.15 `t_stream.c`, for the order in which arguments, key and group are checked.
 
 use annulus_base::types::Args;
 use annulus_kv::replica::{Current, Draft, Effect, Inputs};
+use annulus_model::collection::Unreadable;
 use annulus_model::collection::stream::{
-    EntryIndex, GroupRow, NameTag, PendingOwner, PendingRow, StreamEntry, StreamId,
+    EntryIndex, GroupRow, NameTag, PendingOwner, PendingRow, StreamEntry, StreamId, StreamView, put_entry,
 };
 use annulus_resp::{Reply, parse_i64};
 
@@ -13,9 +14,10 @@ use crate::command::arguments::is_word;
 use crate::command::context::PlanContext;
 use crate::command::error::{CommandError, Result};
 use crate::command::limits::{MAX_REPLY_BYTES, REPLY_TOO_LARGE};
+use crate::command::streams::groups::mark_seen;
 use crate::command::streams::read::no_group;
 use crate::command::streams::{
-    WRITE, arg_words, finish, ids, operand_words, plan_update, reply_entry, sorted_ids, update_stream,
+    WRITE, arg_words, entries_in, finish, ids, operand_words, plan_update, reply_entry, sorted_ids, update_stream,
 };
 use crate::command::table::{Command, CommandFlags, CommandGroup as Family, KeyRange};
 
@@ -126,7 +128,9 @@ fn claim(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Draft<'_
             changes.set_pending(pending.insert(id, new).as_ref(), Some(&new));
             claimed.push(entry);
         }
-        if !claimed.is_empty() {
+        if claimed.is_empty() {
+            mark_seen(stream, changes, group, claimant, inputs)?;
+        } else {
             stream.touch_consumer((group, claimant), inputs.now_ms, changes)?;
         }
         reply.array(claimed.len());
@@ -214,7 +218,9 @@ fn autoclaim(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Draf
                 Some(_) => {}
             }
         }
-        if !claimed.is_empty() {
+        if claimed.is_empty() {
+            mark_seen(stream, changes, group, claimant, inputs)?;
+        } else {
             stream.touch_consumer((group, claimant), inputs.now_ms, changes)?;
         }
         reply.array(3);
@@ -225,4 +231,53 @@ fn autoclaim(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Draf
         deleted.iter().for_each(|id| ids::reply(reply, *id));
         Ok(Effect::Write)
     })
+}
+
+/// Parses the milliseconds of CLAIM.
+pub(super) fn parse_min_idle(argument: &[u8]) -> Result<u64> {
+    let milliseconds =
+        parse_i64(argument).ok_or(CommandError::text("ERR min-idle-time is not an integer or out of range"))?;
+    u64::try_from(milliseconds).map_err(|_| CommandError::text("ERR min-idle-time must be a positive integer"))
+}
+
+/// Pending entries that XREADGROUP can claim.
+#[derive(Default)]
+pub(super) struct Claimable {
+    /// The longest idle comes first.
+    pub(super) rows: Vec<PendingRow>,
+    /// Their encoded entries, in the same order.
+    pub(super) entries: Vec<u8>,
+}
+
+/// Returns up to `count` idle pending entries that have not been deleted. This reads the group's whole pending list.
+pub(super) fn claimable(
+    stream: &StreamView<'_>,
+    group: NameTag,
+    min_idle_ms: u64,
+    count: usize,
+    now_ms: u64,
+) -> std::result::Result<Claimable, Unreadable> {
+    let owner = PendingOwner::Group(group);
+    let mut idle = stream.pending(owner, &stream.pending_ranks(owner, StreamId::ALL)?, usize::MAX)?;
+    idle.retain(|row| now_ms.saturating_sub(row.delivered_ms) >= min_idle_ms);
+    idle.sort_by_key(|row| row.delivered_ms);
+    let count = count.min(stream.max_read_count());
+    let mut claimable = Claimable::default();
+    let mut sought = 0;
+    while claimable.rows.len() < count && sought < idle.len() {
+        // The pages double, so that many deleted entries cause few lookups.
+        let page = &idle[sought..idle.len().min(sought.saturating_add(count.max(sought)))];
+        sought += page.len();
+        let found = stream.find(&sorted_ids(page.iter().map(|row| row.id)))?;
+        let entries = entries_in(&found)?;
+        for row in page {
+            if claimable.rows.len() < count
+                && let Ok(index) = entries.binary_search_by_key(&row.id, |entry| entry.id)
+            {
+                claimable.rows.push(*row);
+                put_entry(row.id, entries[index].fields_and_values(), &mut claimable.entries);
+            }
+        }
+    }
+    Ok(claimable)
 }

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use annulus_base::types::Args;
 use annulus_kv::replica::{Action, Answer, Current, Draft, Effect, Inputs, Wakes};
 use annulus_kv::wire::ErrorKind;
+use annulus_model::collection::Unreadable;
 use annulus_model::collection::stream::{
     ConsumerRow, ConsumerTimes, GroupRow, NameTag, PendingOwner, PendingRow, StreamChanges, StreamId, StreamView,
 };
@@ -103,6 +104,20 @@ fn plan_group(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     let params = params_from(planning, args, 1);
     planning.push_op(args, 2, Action::Change(update_groups, params));
     Ok(())
+}
+
+/// Recording each poll would make it a durable write, so a consumer's idle time can be too long by this much.
+const POLL_RESOLUTION_MS: u64 = 5000;
+
+/// Whether a poll that finds nothing should be recorded with [`mark_seen`].
+pub(super) fn is_poll_due(
+    stream: &StreamView<'_>,
+    group: NameTag,
+    name: &[u8],
+    now_ms: u64,
+) -> std::result::Result<bool, Unreadable> {
+    let consumer = stream.consumer(group, name)?;
+    Ok(consumer.is_none_or(|consumer| now_ms.abs_diff(consumer.times.seen_ms) >= POLL_RESOLUTION_MS))
 }
 
 /// Records a request that gave a consumer no new entries, creating the consumer if necessary. Returns whether it is new.

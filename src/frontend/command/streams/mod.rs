@@ -14,6 +14,7 @@ pub(super) mod pages;
 pub(super) mod probe;
 pub(super) mod read;
 pub(super) mod references;
+mod trim;
 
 use annulus_base::types::{Args, Span, ValueKind};
 use annulus_kv::replica::{
@@ -27,6 +28,8 @@ use crate::command::arguments::{integer, is_word};
 use crate::command::context::{FinishContext, FinishResult, PlanContext};
 use crate::command::error::{CommandError, Result};
 use crate::command::streams::ids::NewId;
+use crate::command::streams::references::Policy;
+use crate::command::streams::trim::TrimOptions;
 use crate::command::table::{Command, CommandFlags, CommandGroup, KeyRange};
 
 const WRITE: CommandFlags = CommandFlags::WRITE;
@@ -35,7 +38,8 @@ const GROW: CommandFlags = WRITE.with(CommandFlags::DENYOOM);
 /// This family's entries in the command table.
 pub(super) static COMMANDS: &[Command] = &[
     Command::new(
-        "xadd key [NOMKSTREAM] [(MAXLEN | MINID) [= | ~] threshold [LIMIT count]] (* | id) (field value) ...",
+        "xadd key [NOMKSTREAM] [KEEPREF | DELREF | ACKED] [(MAXLEN | MINID) [= | ~] threshold [LIMIT count]] \
+         (* | id) (field value) ...",
         -5,
         GROW.with(CommandFlags::FAST),
         (plan_add, finish),
@@ -43,10 +47,15 @@ pub(super) static COMMANDS: &[Command] = &[
     .keys(KeyRange::ONE)
     .key_flags(&["RW update"])
     .docs(CommandGroup::Stream, "5.0.0", "Appends an entry to a stream, creating it if needed."),
-    Command::new("xtrim key (MAXLEN | MINID) [= | ~] threshold [LIMIT count]", -4, WRITE, (plan_trim, finish))
-        .keys(KeyRange::ONE)
-        .key_flags(&["RW delete"])
-        .docs(CommandGroup::Stream, "5.0.0", "Deletes the oldest entries of a stream."),
+    Command::new(
+        "xtrim key (MAXLEN | MINID) [= | ~] threshold [LIMIT count] [KEEPREF | DELREF | ACKED]",
+        -4,
+        WRITE,
+        (plan_trim, finish),
+    )
+    .keys(KeyRange::ONE)
+    .key_flags(&["RW delete"])
+    .docs(CommandGroup::Stream, "5.0.0", "Deletes the oldest entries of a stream."),
     Command::new("xdel key id ...", -3, WRITE.with(CommandFlags::FAST), (plan_delete, finish))
         .keys(KeyRange::ONE)
         .key_flags(&["RW delete"])
@@ -176,6 +185,10 @@ fn entries_in(bytes: &[u8]) -> std::result::Result<Vec<StreamEntry<'_>>, Unreada
 /// Replies with an entry: its ID, and its fields and values in one array.
 fn reply_entry(reply: &mut Reply<'_>, entry: &StreamEntry<'_>) {
     reply.array(2);
+    reply_id_and_fields(reply, entry);
+}
+
+fn reply_id_and_fields(reply: &mut Reply<'_>, entry: &StreamEntry<'_>) {
     ids::reply(reply, entry.id);
     let words = entry.fields_and_values();
     reply.array(words.len());
@@ -188,21 +201,6 @@ fn reply_entries(reply: &mut Reply<'_>, bytes: &[u8]) -> Result<()> {
     reply.array(entries.len());
     entries.iter().for_each(|entry| reply_entry(reply, entry));
     Ok(())
-}
-
-/// How XADD and XTRIM trim a stream.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct TrimOptions {
-    trim: Option<StreamTrim>,
-    /// For approximate trimming (`~`), the maximum number of entries to remove.
-    approximate_limit: Option<u64>,
-}
-
-impl TrimOptions {
-    /// Returns how many entries to remove, counting a new entry with the ID `new` if there is one.
-    fn trim_count(self, stream: &StreamView<'_>, new: Option<StreamId>) -> std::result::Result<usize, Unreadable> {
-        self.trim.map_or(Ok(0), |trim| stream.trim_count((trim, self.approximate_limit), new))
-    }
 }
 
 /// The maximum number of entries that approximate trimming removes if LIMIT is not given.
@@ -251,6 +249,10 @@ impl AddTrimOptions {
                 index += 1;
                 let given = u64::try_from(integer(word(index))?);
                 limit = Some(given.map_err(|_| CommandError::text("ERR The LIMIT argument must be >= 0."))?);
+            } else if options.trimming.policy.is_none()
+                && let Some(policy) = Policy::parse(option)
+            {
+                options.trimming.policy = Some(policy);
             } else if is_xadd && is_word(option, "NOMKSTREAM") {
                 options.creates_stream = false;
             } else if is_xadd {
@@ -301,7 +303,7 @@ fn add(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Draft<'_>)
         }
         let id = new_id(options.id, stream.last(), inputs.now_ms)?;
         changes.add(id, words.iter().skip(options.end + 1).copied());
-        changes.trimmed = options.trimming.trim_count(stream, Some(id))?;
+        options.trimming.apply(stream, Some(id), changes)?;
         ids::reply(reply, id);
         Ok(Effect::Write)
     })
@@ -331,9 +333,9 @@ fn plan_trim(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
 /// Deletes the oldest entries, and answers how many.
 fn trim(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Draft<'_>) -> Effect {
     update_stream((current, inputs), draft, |reply, stream, changes| {
-        changes.trimmed = AddTrimOptions::parse(&operand_words(inputs), false)?.trimming.trim_count(stream, None)?;
-        reply.integer(changes.trimmed as i64);
-        Ok(written_if(changes.trimmed > 0))
+        let count = AddTrimOptions::parse(&operand_words(inputs), false)?.trimming.apply(stream, None, changes)?;
+        reply.integer(count as i64);
+        Ok(written_if(count > 0))
     })
 }
 

@@ -16,15 +16,18 @@ use annulus_kv::wire::ErrorKind;
 use annulus_model::collection::stream::{
     EntryIndex, GroupRow, NameTag, PendingOwner, PendingRow, StreamChanges, StreamId, StreamView,
 };
+use annulus_model::membership::ProtocolLevel;
 use annulus_resp::{Protocol, Reply, parse_i64};
 
 use crate::command::arguments::{integer, is_word};
 use crate::command::context::{FinishContext, FinishResult, PlanContext};
 use crate::command::error::{CommandError, Result, c_string};
 use crate::command::limits::{MAX_REPLY_BYTES, REPLY_TOO_LARGE};
-use crate::command::streams::groups::mark_seen;
+use crate::command::streams::claims::{Claimable, claimable, parse_min_idle};
+use crate::command::streams::groups::{is_poll_due, mark_seen};
 use crate::command::streams::{
-    encoded_reply, entries_in, ids, operand_words, params, reply_entries, reply_entry, stream_of, update_stream,
+    encoded_reply, entries_in, ids, operand_words, params, reply_entries, reply_entry, reply_id_and_fields, stream_of,
+    update_stream, written_if,
 };
 use crate::command::table::{Command, CommandFlags, CommandGroup as Family};
 
@@ -43,7 +46,8 @@ pub(in crate::command) static COMMANDS: &[Command] = &[
     .key_flags(&["RO access"])
     .docs(Family::Stream, "5.0.0", "Returns stream entries after an ID, optionally blocking until there are some."),
     Command::new(
-        "xreadgroup GROUP (group consumer) [COUNT count] [BLOCK milliseconds] [NOACK] STREAMS key ... id ...",
+        "xreadgroup GROUP (group consumer) [COUNT count] [BLOCK milliseconds] [CLAIM min-idle-time] [NOACK] \
+         STREAMS key ... id ...",
         -7,
         CONSUMES,
         (plan_read_group, finish_read_group),
@@ -58,6 +62,8 @@ struct ReadOptions<'a> {
     count: usize,
     group: Option<(&'a [u8], &'a [u8])>,
     no_ack: bool,
+    /// The argument of CLAIM.
+    min_idle: Option<&'a [u8]>,
     /// Argument indexes of the keys. The same number of IDs follows.
     keys: Range<usize>,
 }
@@ -89,6 +95,13 @@ impl<'a> ReadOptions<'a> {
                 }
                 options.group = Some((args.get(index + 1), args.get(index + 2)));
                 index += 2;
+            } else if left > 0 && is_word(option, "CLAIM") {
+                if !is_group {
+                    return Err(xreadgroup_only_error("CLAIM"));
+                }
+                index += 1;
+                parse_min_idle(args.get(index))?;
+                options.min_idle = Some(args.get(index));
             } else if is_word(option, "NOACK") {
                 if !is_group {
                     return Err(xreadgroup_only_error("NOACK"));
@@ -120,11 +133,14 @@ pub(in crate::command) fn parse_timeout(argument: &[u8]) -> Result<u64> {
     u64::try_from(milliseconds).map_err(|_| CommandError::text("ERR timeout is negative"))
 }
 
-/// Packs the operand for the stream at argument `key`: the key, its ID, the group and the consumer.
+/// Packs the operand for the stream at argument `key`: the key, its ID, the group, the consumer and the time of any CLAIM.
 fn operand(args: Args<'_>, options: &ReadOptions<'_>, key: usize) -> Vec<u8> {
     let ((group, consumer), mut operand) = (options.group.unwrap_or_default(), Vec::new());
     let id = args.get(key + options.keys.len());
-    [args.get(key), id, group, consumer].into_iter().for_each(|word| put_item(&mut operand, word));
+    [args.get(key), id, group, consumer]
+        .into_iter()
+        .chain(options.min_idle)
+        .for_each(|word| put_item(&mut operand, word));
     operand
 }
 
@@ -244,7 +260,12 @@ fn finish_read(finishing: &mut FinishContext<'_>) -> FinishResult {
 
 /// Plans a check of every stream first, so that none delivers entries if another one has no such group.
 fn plan_read_group(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
-    plan_each(planning, args, &ReadOptions::parse(args, true)?, check_group);
+    let options = ReadOptions::parse(args, true)?;
+    if options.min_idle.is_some() && planning.services.admin.protocol_level() < ProtocolLevel::IDLE_TIMES {
+        let line = "ERR CLAIM needs protocol level 4; finish the upgrade of all nodes first";
+        return Err(CommandError::new(ErrorKind::Limit, line));
+    }
+    plan_each(planning, args, &options, check_group);
     Ok(())
 }
 
@@ -252,7 +273,7 @@ fn plan_read_group(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()>
 fn check_group(current: Option<Current<'_>>, inputs: &Inputs<'_>, arena: &mut Vec<u8>) -> Answer {
     encoded_reply(inputs, arena, |_| {
         let words = operand_words(inputs);
-        let [key, id, name, _] = words[..] else { return Ok(()) };
+        let [key, id, name, ..] = words[..] else { return Ok(()) };
         if typed_stream(current, inputs)?.group(name)?.is_none() {
             return Err(no_group(key, name, " in XREADGROUP with GROUP option"));
         }
@@ -302,25 +323,43 @@ fn read_group(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Dra
             return Err(REPLY_TOO_LARGE);
         }
         let words = operand_words(inputs);
-        let [_, id, name, consumer] = words[..] else { return Ok(Effect::Keep) };
+        let [_, id, name, consumer, ref min_idle @ ..] = words[..] else { return Ok(Effect::Keep) };
         let [_, count, flags] = inputs.numbers;
         let Some(group) = stream.group(name)? else { return Ok(Effect::Keep) };
         let (now_ms, tag) = (inputs.now_ms, NameTag::new(consumer));
         if id == b">" {
-            let found = stream.after(group.last, count as usize)?;
-            if found.is_empty() {
-                // Recording the attempt would make every poll a durable write.
-                return Ok(Effect::Keep);
+            let min_idle_ms = min_idle.first().map(|word| parse_min_idle(word)).transpose()?;
+            let claimed =
+                min_idle_ms.map(|ms| claimable(stream, group.tag(), ms, count as usize, now_ms)).transpose()?;
+            let claimed_count = claimed.as_ref().map_or(0, |claimed| claimed.rows.len());
+            let found = stream.after(group.last, count as usize - claimed_count)?;
+            if found.is_empty() && claimed_count == 0 {
+                let is_due = is_poll_due(stream, group.tag(), consumer, now_ms)?;
+                if is_due {
+                    mark_seen(stream, changes, group.tag(), consumer, inputs)?;
+                }
+                return Ok(written_if(is_due));
             }
             let ids: Vec<StreamId> = entries_in(&found)?.iter().map(|entry| entry.id).collect();
             // The next consumer takes the entries that remain. It also has to learn when the stream expires.
             if ids.last() != Some(&stream.last()) || current.is_some_and(|current| current.expiry.is_some()) {
                 wakes = Wakes::Group(group.tag());
             }
+            for old in claimed.iter().flat_map(|claimed| &claimed.rows) {
+                // One that is also new, because the group's last ID was moved back, is recorded as new.
+                if flags & NO_ACK != 0 || ids.binary_search(&old.id).is_err() {
+                    let deliveries = old.deliveries.saturating_add(1);
+                    let new = PendingRow { consumer: tag, delivered_ms: now_ms, deliveries, ..*old };
+                    changes.set_pending(Some(old), Some(&new));
+                }
+            }
             deliver((stream, changes), (&group, (flags & NO_ACK == 0).then_some(tag)), &ids, now_ms)?;
             stream.touch_consumer((group.tag(), consumer), now_ms, changes)?;
             reply_name(reply, &words);
-            reply_entries(reply, &found)?;
+            match claimed {
+                Some(claimed) => reply_with_claims(reply, &claimed, &found, now_ms)?,
+                None => reply_entries(reply, &found)?,
+            }
         } else {
             reply_name(reply, &words);
             let asked = (PendingOwner::Consumer(group.tag(), tag), ids::parse_exact(id)?, count as usize);
@@ -331,6 +370,20 @@ fn read_group(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Dra
     });
     draft.wakes = wakes;
     effect
+}
+
+/// Replies with the claimed entries and then the `new` ones, each with its idle time and its earlier deliveries.
+fn reply_with_claims(reply: &mut Reply<'_>, claimed: &Claimable, new: &[u8], now_ms: u64) -> Result<()> {
+    let entries = [entries_in(&claimed.entries)?, entries_in(new)?].concat();
+    reply.array(entries.len());
+    for (index, entry) in entries.iter().enumerate() {
+        let old = claimed.rows.get(index);
+        reply.array(4);
+        reply_id_and_fields(reply, entry);
+        reply.integer(old.map_or(0, |old| now_ms.saturating_sub(old.delivered_ms) as i64));
+        reply.integer(old.map_or(0, |old| old.deliveries as i64));
+    }
+    Ok(())
 }
 
 /// Advances a group to the last of `ids`, and records them as pending for `consumer`, which is `None` with NOACK.

@@ -36,8 +36,9 @@ const NOT_FOUND: i64 = -1;
 const DELETED: i64 = 1;
 const STILL_REFERENCED: i64 = 2;
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Policy {
+/// What the deletion of an entry does about the groups' references to it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Policy {
     /// The entry stays in the groups' pending lists.
     KeepReferences,
     DeleteReferences,
@@ -47,6 +48,12 @@ enum Policy {
 
 const POLICIES: [(&str, Policy); 3] =
     [("KEEPREF", Policy::KeepReferences), ("DELREF", Policy::DeleteReferences), ("ACKED", Policy::IfAcknowledged)];
+
+impl Policy {
+    pub(super) fn parse(word: &[u8]) -> Option<Policy> {
+        POLICIES.into_iter().find(|(name, _)| is_word(word, name)).map(|(_, policy)| policy)
+    }
+}
 
 struct Deletion<'a> {
     policy: Policy,
@@ -67,8 +74,7 @@ impl<'a> Deletion<'a> {
                     (ids, words) = rest.split_at_checked(count as usize).ok_or(too_few)?;
                 }
                 [word, rest @ ..] => {
-                    let named = POLICIES.into_iter().find(|(name, _)| policy.is_none() && is_word(word, name));
-                    policy = Some(named.ok_or(CommandError::SYNTAX)?.1);
+                    policy = Some(Policy::parse(word).filter(|_| policy.is_none()).ok_or(CommandError::SYNTAX)?);
                     words = rest;
                 }
             }

@@ -5,7 +5,7 @@
 //!
 //! Invariant: an empty result deletes the destination.
 //!
-//! Source: Redis 7.0.15 `bitops.c` (`bitopCommand`).
+//! Source: Redis 7.0.15 `bitops.c` (`bitopCommand`), and the replies of Redis 8.8.
 
 use annulus_base::types::Args;
 use annulus_kv::coordinator::PhaseState;
@@ -26,15 +26,28 @@ const TARGET: usize = 2;
 const SOURCE: usize = 3;
 
 /// This family's entries in the command table.
-pub(in crate::command) static COMMANDS: &[Command] =
-    &[Command::new("bitop (AND | OR | XOR | NOT) destkey key ...", -4, FLAGS, (plan, finish))
-        .keys(KeyRange { first: 2, last: -1, step: 1 })
-        .key_flags(&["OW update", "RO access"])
-        .docs(CommandGroup::Bitmap, "2.6.0", "Stores the result of a bitwise operation on strings.")];
+pub(in crate::command) static COMMANDS: &[Command] = &[Command::new(
+    "bitop (AND | OR | XOR | NOT | DIFF | DIFF1 | ANDOR | ONE) destkey key ...",
+    -4,
+    FLAGS,
+    (plan, finish),
+)
+.keys(KeyRange { first: 2, last: -1, step: 1 })
+.key_flags(&["OW update", "RO access"])
+.docs(CommandGroup::Bitmap, "2.6.0", "Stores the result of a bitwise operation on strings.")];
 
 fn parse_operator(argument: &[u8]) -> Result<BitOperator> {
-    use BitOperator::{And, Not, Or, Xor};
-    let operators = [("AND", And), ("OR", Or), ("XOR", Xor), ("NOT", Not)];
+    use BitOperator::{And, AndOr, Diff, Diff1, Not, One, Or, Xor};
+    let operators = [
+        ("AND", And),
+        ("OR", Or),
+        ("XOR", Xor),
+        ("NOT", Not),
+        ("DIFF", Diff),
+        ("DIFF1", Diff1),
+        ("ANDOR", AndOr),
+        ("ONE", One),
+    ];
     let named = operators.into_iter().find(|(word, _)| is_word(argument, word));
     named.map(|(_, operator)| operator).ok_or(CommandError::SYNTAX)
 }
@@ -43,6 +56,10 @@ fn plan(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
     let (operator, database) = (parse_operator(args.get(1))?, planning.session.database);
     if operator == BitOperator::Not && args.count() != 4 {
         return Err(CommandError::text("ERR BITOP NOT must be called with a single source key."));
+    }
+    if matches!(operator, BitOperator::Diff | BitOperator::Diff1 | BitOperator::AndOr) && args.count() < 5 {
+        let name = String::from_utf8_lossy(args.get(1)).to_ascii_uppercase();
+        return Err(CommandError::line(format!("ERR BITOP {name} must be called with at least two source keys.")));
     }
     *planning.batch.phase_state() = PhaseState::default();
     if planning.batch.may_build() {
@@ -95,7 +112,8 @@ fn fold_source(finishing: &mut FinishContext<'_>, found: Option<Found>, number: 
     } else {
         operator.fold(&mut result, source);
     }
-    finishing.batch.phase_state().bytes = result;
+    let is_last = SOURCE + number == finishing.args.count();
+    finishing.batch.phase_state().bytes = if is_last { operator.finish(result) } else { result };
     if let Some(found) = found {
         finishing.batch.truncate_arena(found.value.start as usize);
     }

@@ -5,7 +5,7 @@
 //! Invariant: an expiry in the past leaves no key; it deletes the existing one.
 //!
 //! Source: Redis 7.0.15 `t_string.c`. Options are checked in the same order, and the expiry of GETEX only if the key
-//! exists. IFEQ is as in Valkey 9, and IFNE as in Redis 8.4.
+//! exists. IFEQ is as in Valkey 9, and the other comparisons as in Redis 8.4.
 
 pub(super) mod bitfield;
 pub(super) mod bitmap;
@@ -26,6 +26,7 @@ use crate::command::arguments::{ExpiryForm, is_word};
 use crate::command::context::{FinishContext, FinishResult, PlanContext};
 use crate::command::error::{CommandError, Result};
 use crate::command::role::CommandRole;
+use crate::command::strings::compare::Comparison;
 use crate::command::table::{Command, CommandFlags, CommandGroup, KeyRange};
 
 const WRITE: CommandFlags = CommandFlags::WRITE.with(CommandFlags::DENYOOM);
@@ -37,8 +38,8 @@ pub(super) static COMMANDS: &[Command] = &[
         .keys(KeyRange::ONE)
         .docs(CommandGroup::String, "1.0.0", "Returns the value of a key."),
     Command::new(
-        "set key value [NX | XX | IFEQ ifeq-value | IFNE ifne-value] [GET] [EX seconds | PX milliseconds | \
-         EXAT unix-time-seconds | PXAT unix-time-milliseconds | KEEPTTL]",
+        "set key value [NX | XX | IFEQ ifeq-value | IFNE ifne-value | IFDEQ ifdeq-digest | IFDNE ifdne-digest] [GET] \
+         [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | KEEPTTL]",
         -3,
         WRITE,
         (plan_set, finish_set),
@@ -106,17 +107,15 @@ enum Condition {
     Absent,
     /// `XX`: only if it exists.
     Present,
-    /// `IFEQ`: only if its value is the argument at `index`.
-    Equal { index: usize },
-    /// `IFNE`: only if it does not exist, or its value is not the argument at `index`.
-    Different { index: usize },
+    /// Only if its value compares so with the argument at `index`.
+    Compared { comparison: Comparison, index: usize },
 }
 
 impl Condition {
     /// The index of the argument that the value is compared with.
     fn compared_index(self) -> Option<usize> {
         match self {
-            Condition::Equal { index } | Condition::Different { index } => Some(index),
+            Condition::Compared { index, .. } => Some(index),
             _ => None,
         }
     }
@@ -191,11 +190,8 @@ impl SetOptions {
             self.reply = SetReply::Old;
         } else if is_word(argument, "KEEPTTL") && matches!(self.ttl, TtlChange::Unspecified | TtlChange::Keep) {
             self.ttl = TtlChange::Keep;
-        } else if is_word(argument, "IFEQ") && may_compare {
-            self.condition = Condition::Equal { index: index + 1 };
-            return 2;
-        } else if is_word(argument, "IFNE") && may_compare {
-            self.condition = Condition::Different { index: index + 1 };
+        } else if may_compare && let Some(comparison) = Comparison::parse(argument) {
+            self.condition = Condition::Compared { comparison, index: index + 1 };
             return 2;
         } else {
             return 0;
@@ -333,8 +329,8 @@ fn plan_getset(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {
 // for a comparison two items: the new value and the one to compare with.
 const ABSENT: i64 = 1;
 const PRESENT: i64 = 2;
-const EQUAL: i64 = 3;
-const DIFFERENT: i64 = 4;
+/// The number of a [`Comparison`] is added to this.
+const COMPARED: i64 = 3;
 const KEEP_EXPIRY: i64 = 1;
 const ANSWER_OLD: i64 = 2;
 
@@ -343,8 +339,7 @@ fn set_params(options: SetOptions, expiry: Option<u64>, value: Operand) -> Param
         Condition::Always => 0,
         Condition::Absent => ABSENT,
         Condition::Present => PRESENT,
-        Condition::Equal { .. } => EQUAL,
-        Condition::Different { .. } => DIFFERENT,
+        Condition::Compared { comparison, .. } => COMPARED + comparison as i64,
     };
     let keep = if options.ttl == TtlChange::Keep { KEEP_EXPIRY } else { 0 };
     let old = if options.reply == SetReply::Old { ANSWER_OLD } else { 0 };
@@ -365,11 +360,18 @@ fn set(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Draft<'_>)
     let [expiry, condition, flags] = inputs.numbers;
     let mut value = inputs.operand;
     let is_met = match condition {
-        EQUAL | DIFFERENT => {
+        COMPARED.. if let Some(comparison) = Comparison::from_number(condition - COMPARED) => {
             let mut items = inputs.items().flatten();
             value = items.next().unwrap_or_default();
-            let is_equal = current.is_some_and(|current| Some(current.value) == items.next());
-            is_equal == (condition == EQUAL)
+            let compared = items.next().unwrap_or_default();
+            match current.map(|_| comparison.is_met(inputs.string(current), compared)) {
+                None => comparison.is_negated(),
+                Some(Ok(is_met)) => is_met,
+                Some(Err(error)) => {
+                    draft.answer = error;
+                    return Effect::Keep;
+                }
+            }
         }
         ABSENT => current.is_none(),
         PRESENT => current.is_some(),

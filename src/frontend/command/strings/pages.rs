@@ -1,13 +1,15 @@
-//! The pages of GET, GETRANGE, BITCOUNT and BITPOS for a long string.
+//! The pages of GET, GETRANGE, BITCOUNT, BITPOS and DIGEST for a long string.
 
 use std::ops::Range;
 
 use annulus_kv::replica::CollectionSnapshot;
 use annulus_model::collection::chunks::MissingChunk;
 use annulus_model::collection::string::ChunkedString;
+use xxhash_rust::xxh3::Xxh3;
 
 use crate::command::streamed::{Pages, Step};
 use crate::command::strings::bitmap::BitScan;
+use crate::command::strings::compare::digest_text;
 use crate::command::strings::ranges::resolve_range;
 
 /// The bits that one step of a scan reads.
@@ -22,6 +24,7 @@ pub(in crate::command) fn string_pages(name: &str, snapshot: &CollectionSnapshot
         "getrange" | "substr" => Box::new(Substring(string, resolve_range(len, numbers[0], numbers[1])?)),
         "bitcount" => Box::new(BitPages(string, BitScan::count(len, numbers))),
         "bitpos" => Box::new(BitPages(string, BitScan::search(len, numbers))),
+        "digest" => Box::new(DigestPages { string, offset: 0, hasher: Xxh3::new() }),
         _ => return None,
     })
 }
@@ -44,5 +47,24 @@ impl Pages for BitPages {
         scan.add(range.start, &string.slice(range, chunks)?);
         scan.result().into_iter().for_each(|result| reply.integer(result));
         Ok(scan.result().is_none())
+    }
+}
+
+struct DigestPages {
+    string: ChunkedString,
+    offset: usize,
+    hasher: Xxh3,
+}
+
+impl Pages for DigestPages {
+    fn step(&mut self, Step { chunks, mut reply, .. }: Step<'_, '_, '_>) -> Result<bool, MissingChunk> {
+        let end = self.string.bytes().min(self.offset + STEP_BITS / 8);
+        self.hasher.update(&self.string.slice(self.offset..end, chunks)?);
+        self.offset = end;
+        let is_done = end == self.string.bytes();
+        if is_done {
+            reply.bulk(&digest_text(self.hasher.digest()));
+        }
+        Ok(!is_done)
     }
 }

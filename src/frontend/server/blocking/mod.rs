@@ -16,6 +16,7 @@
 //! which replaces the second try. `order.rs` chooses among several keys, and `outage.rs` decides what follows an
 //! attempt that lacks replicas.
 
+mod claims;
 mod order;
 mod outage;
 pub(crate) mod retry;
@@ -35,7 +36,8 @@ use annulus_kv::replica::WaitTicket;
 use annulus_kv::wire::{CommandVerdict, ErrorKind};
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
-use crate::command::{BlockingSpec, CommandError, CommandFlags, OwnedArgs, ResolvedCommand};
+use crate::command::{BlockingSpec, CommandError, CommandFlags, GroupReader, OwnedArgs, ResolvedCommand};
+use crate::server::blocking::claims::ClaimTimer;
 use crate::server::blocking::retry::{BlockedCommand, RETRY_DELAY, RetryOutcome};
 use crate::server::buffer_pool::{BufferSet, RequestEntry, RequestStep};
 use crate::server::connection::{Connection, ConnectionClosed};
@@ -199,22 +201,24 @@ impl Connection {
         stream_ids: &[u8],
     ) -> Result<(), ConnectionClosed> {
         let command = OwnedArgs::copy_of(Args::new(&work.input, &work.spans[spans]));
-        let Some(spec) = resolved.command.blocking_spec(command.args()) else { return Ok(()) };
-        let mut order = self.key_order(resolved, command.args(), &spec);
-        let BlockingSpec { timeout, keys, kind, group } = spec;
         let args = command.args();
-        let group = group.map(|group| command.args().get(group));
+        let Some(spec) = resolved.command.blocking_spec(args) else { return Ok(()) };
+        let mut order = self.key_order(resolved, args, &spec);
+        let BlockingSpec { timeout, keys, kind, group } = spec;
+        let group = group.map(|group| GroupReader::of(args, group));
         let services = Arc::clone(&self.reactor.services);
         let client = Arc::clone(&self.session.client);
         let waiting = services.coordinator.replica().waiting();
         let database = self.session.database;
         let after = resolved.command.stream_positions(args, &keys, stream_ids);
-        let enter = || waiting.register(database, keys.iter().map(|key| args.get(*key)), kind, group, &after);
+        let names = || keys.iter().map(|key| args.get(*key));
+        let enter = || waiting.register(database, names(), kind, group.map(|it| it.group), &after);
         let mut woken = if waiting.uses_wakeups() { WakeReason::Registered } else { WakeReason::RetryDue };
         let mut waiter = enter();
         client.set_last_command(resolved.index);
         let mut deadline = std::pin::pin!(sleep_until(Instant::now() + timeout.unwrap_or(FOREVER)));
         let mut due = None;
+        let mut claims = ClaimTimer::default();
         let mut blocked = None;
         let mut throttle = WakeupThrottle::default();
         let mut is_announced = false;
@@ -224,11 +228,7 @@ impl Connection {
                 WakeReason::KeyWritten(index) => self.keys_to_try(work, &mut order, &waiter, index).await,
                 WakeReason::RetryDue => (0..keys.len()).collect(),
                 WakeReason::Messages => {
-                    work.output.clear();
-                    client.outbox.move_into(&mut work.output);
-                    // Leave the queue while sending: a client that does not read must not delay other waiters.
-                    drop(waiter);
-                    self.send(work).await?;
+                    self.send_messages(work, waiter).await?;
                     waiter = enter();
                     (0..keys.len()).collect()
                 }
@@ -237,10 +237,9 @@ impl Connection {
                 WakeReason::Disconnected => return Err(ConnectionClosed),
             };
             let tries_all = tried.len() >= keys.len();
-            if tries_all {
-                due = None;
-            }
-            let at_key = |key| BlockedCommand { resolved, args, key, kind, group, stream_ids, is_announced };
+            due.take_if(|_| tries_all);
+            let reader = group.map(|group| claims.reader(group));
+            let at_key = |key| BlockedCommand { resolved, args, key, kind, group: reader, stream_ids, is_announced };
             let commands = tried.into_iter().filter_map(|index| Some((index, at_key(*keys.get(index)?))));
             match self.retry_each(work, commands, &waiter, deadline.deadline(), &mut due).await? {
                 RetryOutcome::Replied(_) => return Ok(()),
@@ -249,6 +248,8 @@ impl Connection {
             }
             // After the first retry, which ignores the queue order: a client listed as blocked is served in order.
             blocked.get_or_insert_with(|| BlockedGuard::new(&client));
+            let claim_due = self.next_claim(work, &mut claims, group, names()).await;
+            due = due.into_iter().chain(claim_due).min();
             if due.is_some() {
                 waiter.mark_timed_retry();
             }
@@ -260,6 +261,14 @@ impl Connection {
                 throttle.admit(asleep).await;
             }
         }
+    }
+
+    /// Leaves the queue while it sends the client's messages: a client that does not read must not delay other waiters.
+    async fn send_messages(&mut self, work: &mut BufferSet, waiter: WaitTicket<'_>) -> Result<(), ConnectionClosed> {
+        work.output.clear();
+        self.session.client.outbox.move_into(&mut work.output);
+        drop(waiter);
+        self.send(work).await
     }
 
     /// Retries `commands` until one replies or meets an outage. Brings `due` forward to the time of the next retry.

@@ -12,7 +12,7 @@ use annulus_kv::services::are_untouched;
 use annulus_kv::wire::CommandVerdict;
 use annulus_model::causality::Time;
 
-use crate::command::{BlockingSpec, CommandFlags, ResolvedCommand};
+use crate::command::{BlockingSpec, CommandFlags, GroupReader, ResolvedCommand};
 use crate::server::buffer_pool::BufferSet;
 use crate::server::connection::Connection;
 
@@ -21,7 +21,7 @@ pub(super) struct KeyOrder<'a> {
     /// Empty if there is nothing to choose, or if the signals already come in order.
     keys: Vec<&'a [u8]>,
     kind: ValueKind,
-    group: Option<&'a [u8]>,
+    group: Option<GroupReader<'a>>,
     pops: bool,
     /// When it has blocked. A stream with an earlier write has nothing for it.
     since: Time,
@@ -36,7 +36,7 @@ impl Connection {
         KeyOrder {
             keys: if has_choice { spec.keys.iter().map(|key| args.get(*key)).collect() } else { Vec::new() },
             kind: spec.kind,
-            group: spec.group.map(|group| args.get(group)),
+            group: spec.group.map(|group| GroupReader::of(args, group)),
             pops: !resolved.command.flags.has(CommandFlags::READONLY),
             since: replica.clock().hlc_now(),
             awaited: None,

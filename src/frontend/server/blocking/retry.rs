@@ -12,9 +12,10 @@ use annulus_base::types::{Args, ValueKind};
 use annulus_kv::coordinator::ExecMode;
 use annulus_kv::replica::Action;
 use annulus_kv::wire::{CommandVerdict, ErrorClass, ErrorKind};
+use annulus_model::membership::ProtocolLevel;
 
 use crate::command::{
-    BlockingSpec, CommandError, CommandFlags, GROUP_PROBE, OwnedArgs, ResolvedCommand, resolve_internal,
+    BlockingSpec, CommandError, CommandFlags, GroupReader, OwnedArgs, POLL_IS_DUE, ResolvedCommand, resolve_internal,
 };
 use crate::server::buffer_pool::BufferSet;
 use crate::server::connection::{Connection, ConnectionClosed};
@@ -34,8 +35,7 @@ pub(crate) struct BlockedCommand<'a> {
     /// Index into `args`.
     pub(crate) key: usize,
     pub(crate) kind: ValueKind,
-    /// The consumer group of an XREADGROUP.
-    pub(crate) group: Option<&'a [u8]>,
+    pub(crate) group: Option<GroupReader<'a>>,
     /// The IDs after which an XREAD continues.
     pub(crate) stream_ids: &'a [u8],
     /// Whether a replica has reported that the key has something for this client.
@@ -73,11 +73,15 @@ impl Connection {
         let made = OwnedArgs::copy_of(args);
         let receipt = work.batch.receipt().cloned();
         let args = made.args();
-        let group = group.map(|group| args.get(group));
+        let group = group.map(|group| GroupReader::of(args, group));
         let mut would_block = self.may_block(work, &ParsedCommand { resolved, args });
         if would_block {
             let keys = Vec::from_iter(keys.into_iter().map(|key| args.get(key)));
-            would_block = self.peek(work, &keys, kind, group).await == CommandVerdict::Nothing;
+            let found = match group {
+                Some(reader) => self.peek_and_record_poll(work, &keys, reader).await,
+                None => self.peek(work, &keys, kind, None).await,
+            };
+            would_block = found == CommandVerdict::Nothing;
             if let Some(error) = self.outage_error(work, true) {
                 // Only reads have failed, even if they have timed out.
                 self.session.last_error = Some(ErrorClass::no_effect(error));
@@ -146,6 +150,8 @@ impl Connection {
         let verdict = self.run_once(work, &ParsedCommand { resolved, args: made.args() }).await;
         let error = self.exec_context(work).0.error_at(0);
         self.publish_before_blocking(work).await;
+        // Redis 7.4 gives a blocked XREADGROUP the errors of any other.
+        let has_own_errors = group.is_some() && !self.reactor.services.admin.tunables().replies_as_redis();
         Ok(match verdict {
             // The script that woke the client is still running.
             CommandVerdict::Busy => RetryOutcome::Waits(Some(RETRY_DELAY)),
@@ -157,9 +163,10 @@ impl Connection {
             }
             CommandVerdict::Nothing => RetryOutcome::Waits(None),
             CommandVerdict::WrongType if flags.has(CommandFlags::FIRST_NON_EMPTY) => RetryOutcome::Waits(None),
-            CommandVerdict::WrongType if group.is_some() => self.unblock_with(work, &STREAM_GONE),
+            CommandVerdict::WrongType if has_own_errors => self.unblock_with(work, &STREAM_GONE),
+            CommandVerdict::WrongType if group.is_some() => RetryOutcome::Replied(verdict),
             CommandVerdict::WrongType => self.after_refused_move(work, key, args.get(2)).await,
-            CommandVerdict::Failed if error.is_some_and(|class| class.kind == ErrorKind::NoGroup) => {
+            CommandVerdict::Failed if has_own_errors && error.is_some_and(|class| class.kind == ErrorKind::NoGroup) => {
                 let is_gone = self.read(work, &[b"EXISTS", key]).await == CommandVerdict::Nothing;
                 self.unblock_with(work, &if is_gone { STREAM_GONE } else { GROUP_GONE })
             }
@@ -180,11 +187,11 @@ impl Connection {
         work: &mut BufferSet,
         keys: &[&[u8]],
         kind: ValueKind,
-        group: Option<&[u8]>,
+        group: Option<GroupReader<'_>>,
     ) -> CommandVerdict {
         if let Some(group) = group {
             for key in keys {
-                let verdict = self.read(work, &[GROUP_PROBE.name.as_bytes(), key, group]).await;
+                let verdict = self.read(work, &group.probe(key, None)).await;
                 if verdict != CommandVerdict::Nothing {
                     return verdict;
                 }
@@ -201,6 +208,28 @@ impl Connection {
             // A list or sorted set that exists has an element.
             if let Some(found) = work.batch.found(index) {
                 return if found.kind == kind { CommandVerdict::Done } else { CommandVerdict::WrongType };
+            }
+        }
+        CommandVerdict::Nothing
+    }
+
+    /// Like [`Connection::peek`], and records that the consumer has been seen where that is due. That takes no entry.
+    async fn peek_and_record_poll(
+        &mut self,
+        work: &mut BufferSet,
+        keys: &[&[u8]],
+        reader: GroupReader<'_>,
+    ) -> CommandVerdict {
+        let is_supported = self.reactor.services.admin.protocol_level() >= ProtocolLevel::IDLE_TIMES;
+        for key in keys {
+            let verdict = self.read(work, &reader.probe(key, is_supported.then_some(reader.consumer))).await;
+            if work.output == POLL_IS_DUE {
+                // Its failure is no reason not to block.
+                self.read(work, &reader.empty_read(key)).await;
+                self.publish_before_blocking(work).await;
+                work.output.clear();
+            } else if verdict != CommandVerdict::Nothing {
+                return verdict;
             }
         }
         CommandVerdict::Nothing

@@ -66,7 +66,7 @@ impl ExecContext<'_> {
     pub(super) fn return_long(&mut self, resolved: ResolvedCommand, args: Args<'_>) {
         let coordinator = &self.services.coordinator;
         let protocol = protocol_of(self.session);
-        let begin = |snapshot| StreamedReply::begin(coordinator, (resolved.command, args), snapshot, protocol);
+        let begin = |snapshot| StreamedReply::begin(self.services, (resolved.command, args), snapshot, protocol);
         let Some(reply) = self.batch.take_snapshot().and_then(begin) else { return self.output.push(RUN_AS_TXN) };
         match self.services.remote_replies.open(coordinator, reply) {
             Ok(id) => self.output.extend([FETCH_PAGES].into_iter().chain(id.to_le_bytes())),

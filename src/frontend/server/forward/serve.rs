@@ -28,8 +28,8 @@ use futures_util::future::LocalBoxFuture;
 use tokio::time::Instant;
 
 use crate::command::{
-    Command, CommandError, CommandFlags, FinishResult, Services, answer_pubsub_query, publish_deferred,
-    resolve_internal,
+    Command, CommandError, CommandFlags, FinishResult, Services, answer_idle_query, answer_pubsub_query,
+    publish_deferred, resolve_internal,
 };
 use crate::server::backpressure;
 use crate::server::forward::envelope::{Envelope, attach, attach_denials, attached_user, header_length};
@@ -140,7 +140,8 @@ impl ForwardedService {
     /// Answers a query that was broadcast to all members.
     #[must_use]
     pub fn answer_broadcast(&self, query: &[u8]) -> Option<PeerMessage> {
-        let answer = answer_pubsub_query(&self.services, query, self.clock.wall_ms())?;
+        let answer = answer_idle_query(&self.services, query)
+            .or_else(|| answer_pubsub_query(&self.services, query, self.clock.wall_ms()))?;
         Some(PeerMessage::cold_answer(topic::BROADCAST, &answer))
     }
 

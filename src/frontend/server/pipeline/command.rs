@@ -96,9 +96,7 @@ impl ExecContext<'_> {
     /// The command's error reply. No operations are planned in that case.
     #[inline]
     pub(crate) fn plan(&mut self, resolved: ResolvedCommand, args: Args<'_>) -> Result<Range<usize>, CommandError> {
-        if self.services.coordinator.replica().eviction().tracks_access() {
-            self.touch_keys(resolved, args);
-        }
+        self.touch_keys(resolved, args);
         let first = self.batch.len();
         let is_isolated = self.is_isolated;
         let mut planning =

@@ -80,10 +80,9 @@ impl Connection {
         let entry = &work.entries[index];
         let args = Args::new(&work.input, &work.spans[entry.spans.clone()]);
         let levels = work.batch.levels(entry.operations.start);
-        let coordinator = &self.reactor.services.coordinator;
+        let services = &self.reactor.services;
         let protocol = protocol_of(&self.session);
-        match snapshot
-            .and_then(|snapshot| StreamedReply::begin(coordinator, (resolved.command, args), snapshot, protocol))
+        match snapshot.and_then(|snapshot| StreamedReply::begin(services, (resolved.command, args), snapshot, protocol))
         {
             Some(reply) => {
                 self.reactor.services.stats.count_lookups(LookupCounts { hits: 1, misses: 0 });

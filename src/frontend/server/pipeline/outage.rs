@@ -5,8 +5,6 @@
 //!
 //! Invariant: no reply of a command that has taken effect is dropped, because clients send unanswered commands again.
 
-use std::sync::atomic::Ordering;
-
 use annulus_kv::wire::ErrorClass;
 use annulus_resp::split_replies;
 
@@ -26,7 +24,7 @@ impl Connection {
     #[cold]
     fn close_like_redis(&mut self, work: &mut BufferSet) {
         self.session.has_met_outage = false;
-        let is_enabled = self.reactor.services.admin.tunables().replies_as_redis.load(Ordering::Relaxed);
+        let is_enabled = self.reactor.services.admin.tunables().replies_as_redis();
         if !is_enabled || self.knows_error_codes() || work.is_partly_sent {
             return;
         }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use annulus_base::types::{Args, Database, slot_of};
 use annulus_env::Clock;
 use annulus_kv::coordinator::{Batch, BatchProgress, ScriptView, TxnView};
-use annulus_resp::{Protocol, Reply};
+use annulus_resp::{Digits, Protocol, Reply};
 use annulus_script::{CommandHost, RunningScript, Stopped};
 
 use crate::command::{CommandError, CommandFlags, FinishResult, ResolvedCommand, Services, resolve};
@@ -165,6 +165,10 @@ fn record_keys(keys: &mut ScriptKeys, ResolvedCommand { command, .. }: ResolvedC
 }
 
 impl CommandHost for ScriptHost<'_, '_> {
+    fn digits(&self) -> Digits {
+        self.services.digits()
+    }
+
     fn call(&mut self, args: Args<'_>, protocol: Protocol, reply: &mut Vec<u8>) -> Result<(), Stopped> {
         let resolved = match self.admit(args) {
             Ok(resolved) => resolved,

@@ -12,7 +12,7 @@ use annulus_kv::coordinator::ConsistencyLevels;
 use annulus_kv::thresholds::Threshold;
 use annulus_model::quorum::ConsistencyLevel;
 
-use crate::command::{CommandFlags, CommandRole};
+use crate::command::{CommandFlags, CommandGroup, CommandRole, payload};
 use crate::server::connection::Reactor;
 use crate::server::forward::is_single_key;
 use crate::server::pipeline::command::{ExecContext, NO_LIMIT, ParsedCommand};
@@ -41,7 +41,9 @@ impl Reactor {
         // Locks need a majority, which a read at these levels must not depend on.
         let is_weak = is_read && matches!(levels.read, ConsistencyLevel::One | ConsistencyLevel::LocalOne);
         let locking = ClusterTxn::new(commands, TxnKind::Command, levels);
-        if is_weak && is_single_key(part.resolved.command, part.args.count()) {
+        if is_weak && part.resolved.command.group == CommandGroup::Json {
+            stage.read_documents_on_thread(part).await;
+        } else if is_weak && is_single_key(part.resolved.command, part.args.count()) {
             self.read_on_replica(stage, part).await;
         } else if !is_weak || !stage.try_read_here(part).await {
             self.run_on_executor(stage, cluster, locking).await;
@@ -66,7 +68,7 @@ impl ExecContext<'_> {
     pub(super) fn check_short_input(&self, next: &ParsedCommand<'_>) -> Result<(), Abort> {
         let decodes_much = || {
             next.resolved.command.role == CommandRole::Restore
-                && next.args.get(3).len() > Threshold::ShortValueBytes.get()
+                && payload::decoding_cost(next.args.get(3)) > Threshold::ShortValueBytes.get()
         };
         if self.batch.limits_work() && decodes_much() { Err(Abort::Long) } else { Ok(()) }
     }

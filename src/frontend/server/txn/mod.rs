@@ -23,6 +23,7 @@
 
 mod cause;
 mod command;
+mod documents;
 mod encode;
 mod exclusive;
 mod exec;

@@ -20,7 +20,7 @@ use annulus_kv::replica::{Failure, GLOBAL_LOG};
 use annulus_model::quorum::ConsistencyLevel;
 use tokio::time::Instant;
 
-use crate::command::{CommandError, CommandFlags};
+use crate::command::{CommandError, CommandFlags, CommandGroup};
 use crate::server::buffer_pool::ForwardRoute;
 use crate::server::connection::Reactor;
 use crate::server::forward::{Step, follow_leader};
@@ -266,6 +266,9 @@ impl Reactor {
             let is_plain_read = !needs_whole_store(part) && part.resolved.command.key_indexes(part.args).count() < 2;
             // A blocking XREAD goes on to wait for entries after the ids that it has found on this node.
             let blocks = flags.has(CommandFlags::BLOCKING) && part.resolved.command.blocking_spec(part.args).is_some();
+            if (is_weak || is_plain_read) && part.resolved.command.group == CommandGroup::Json {
+                return Box::pin(stage.read_documents(part)).await;
+            }
             if (is_weak || is_plain_read || blocks) && stage.try_read_here(part).await {
                 return;
             }

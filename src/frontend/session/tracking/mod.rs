@@ -165,6 +165,11 @@ impl TrackingTable {
         table.evict(max_keys, limits);
     }
 
+    /// Invalidates keys while there are more than `max_keys`, unless that is 0.
+    pub(crate) fn limit_keys(&self, max_keys: u64, limits: PushLimits<'_>) {
+        self.table.lock().evict(max_keys, limits);
+    }
+
     /// Tracks the keys that the scripts of the batch have read, and invalidates those that have changed since it began.
     pub(crate) fn track_script_reads(&self, id: ClientId, used: &ScriptKeys, max_keys: u64, limits: PushLimits<'_>) {
         let table = &mut *self.table.lock();

@@ -10,7 +10,7 @@ use annulus_base::types::{Database, Lsn, Span};
 use crate::coordinator::WaitReason;
 use crate::coordinator::batch::BatchPlan;
 use crate::coordinator::request::cell_operations;
-use crate::replica::{Applied, ExclusiveTxn, Existed, Failure, Found, Outcome, Page, Replica};
+use crate::replica::{Answer, Applied, ExclusiveTxn, Existed, Failure, Found, Outcome, Page, Replica};
 
 /// Keyspace hits and misses of reads.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -93,6 +93,13 @@ impl BatchResults {
     #[must_use]
     pub fn outcome(&self, index: usize) -> Outcome {
         self.outcomes[index]
+    }
+
+    /// Replaces what the read function of operation `index` has answered.
+    pub fn replace_answer(&mut self, index: usize, new: Answer) {
+        if let Outcome::Examined(answer, _) = &mut self.outcomes[index] {
+            *answer = new;
+        }
     }
 
     /// Resets the outcomes from `index` on to pending, because their operations are planned again.

@@ -110,10 +110,11 @@ impl LossRepair {
         node: NodeNumber,
         job: &SyncJob,
         transport: &dyn RepairTransport,
-        placement: &PartitionPlacement,
+        topology: &Topology,
         now: Duration,
     ) -> bool {
         let partition = job.partition;
+        let placement = topology.partition(partition);
         let peer = job.peer();
         let mut lost = self.records.as_ref().map(|it| MissingKeys::within(it.ranges.clone())).unwrap_or_default();
         let missing = self.missing.entry(partition).or_insert_with(|| lost.clone());
@@ -142,7 +143,7 @@ impl LossRepair {
         if !lost.is_empty() && !is_below_floor && !std::mem::replace(&mut self.has_warned_of_overlap, true) {
             tracing::warn!(
                 partition = partition.0,
-                member = node.0,
+                member = topology.member(node).map(|member| member.name.as_str()),
                 "another replica is damaged where this node has lost data; a write that only these two had is lost"
             );
         }

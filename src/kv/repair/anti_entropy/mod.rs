@@ -544,7 +544,7 @@ impl AntiEntropy {
     ) {
         AntiEntropyStats::add(&self.stats.partitions, 1);
         if let (SyncReason::DataLoss, Some(repair)) = (reason, &mut self.loss_repair)
-            && !repair.add_sync(node, job, &*self.parts.transport, topology.partition(job.partition), now)
+            && !repair.add_sync(node, job, &*self.parts.transport, topology, now)
         {
             return queue.postpone(job.partition, reason, now);
         }

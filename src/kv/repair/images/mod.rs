@@ -283,7 +283,8 @@ impl ImageCopier {
             }
             Err(failure) => {
                 let partition = transfer.range.first.0;
-                tracing::info!(%failure, member = source.0, partition, "cannot copy SSTables from a member now");
+                let member = context.topology.member(source).map(|member| member.name.as_str());
+                tracing::info!(%failure, member, partition, "cannot copy SSTables from a member now");
                 self.failed_transfers += 1;
                 self.back_off(self.failed_transfers, context.now);
             }

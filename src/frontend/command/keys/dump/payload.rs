@@ -175,6 +175,21 @@ pub fn kind_of(payload: &[u8]) -> ValueKind {
     kind.unwrap_or_default()
 }
 
+/// Estimates the work of decoding a payload, in bytes of an uncompressed one.
+pub(crate) fn decoding_cost(payload: &[u8]) -> usize {
+    let reader = &mut Reader::new(payload);
+    let text_bytes = (read_type(reader) == Ok(TYPE_MODULE)).then(|| modules::max_text_bytes(reader)).flatten();
+    text_bytes.unwrap_or(0).max(payload.len())
+}
+
+/// Reads the length that a string has when it is decompressed.
+pub(super) fn read_string_len(reader: &mut Reader<'_>) -> Option<u64> {
+    match read_string_header(reader)? {
+        StringHeader::Length(bytes) | StringHeader::Lzf { bytes, .. } => Some(bytes),
+        StringHeader::Integer(_) => Some(0),
+    }
+}
+
 /// Whether a payload declares a JSON document or a Bloom filter.
 pub(super) fn is_module_value(payload: &[u8]) -> bool {
     let reader = &mut Reader::new(payload);

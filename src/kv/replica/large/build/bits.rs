@@ -32,7 +32,7 @@ pub(super) fn combine_bits(
                 None => page = Some(operator.begin(&part)),
             }
         }
-        let page = page.unwrap_or_default();
+        let page = operator.finish(page.unwrap_or_default());
         append(&mut result, &page, writer)?;
         offset += page.len();
         if page.len() < PAGE_BYTES {
