@@ -116,10 +116,20 @@ fn paths_select_values() {
 }
 
 #[test]
+fn a_filter_searches_the_root_once() {
+    let items = Vec::from_iter((0..20_000).map(|price| format!(r#"{{"price":{price}}}"#))).join(",");
+    let document = format!(r#"{{"items":[{items}],"low":2,"high":19998}}"#);
+    let budget = Budget::new(Budget::limit_for(document.len()));
+    let cheap_or_dear = path("$.items[?($.low && !$.none && (@.price < $.low || @.price > $.high))].price");
+    let found = cheap_or_dear.values(Value::new(document.as_bytes()), &budget).unwrap();
+    assert_eq!(Vec::from_iter(found.iter().map(|value| value.text())), [&b"0"[..], b"1", b"19999"]);
+}
+
+#[test]
 fn expensive_paths_are_refused() {
     let deep = "[".repeat(100) + &"]".repeat(100);
     let small = Budget::new(1 << 20);
-    let filters = format!("${}{}", "..[?$".repeat(20), "]".repeat(20));
+    let filters = format!("${}{}", "..[?@".repeat(20), "]".repeat(20));
     assert_eq!(path(&filters).select(Value::new(deep.as_bytes()), &small).unwrap_err(), Error::TooManySteps);
     for path in [
         format!("${}", "[0,0,0,0,0,0,0,0,0,0,0,0,0,0,0,0]".repeat(10)),

@@ -99,7 +99,7 @@ impl Filter {
             Filter::Not(filter) => !filter.accepts(current, search)?,
             Filter::Exists(Term::Literal(text)) => text != b"false",
             Filter::Exists(Term::Relative(segments)) => !search.select(segments, current)?.is_empty(),
-            Filter::Exists(Term::Absolute(segments)) => !search.select(segments, search.document)?.is_empty(),
+            Filter::Exists(Term::Absolute(segments)) => search.exists(segments)?,
             Filter::Compare(left, comparison, right) => {
                 let values = left.value(current, search)?.zip(right.value(current, search)?);
                 comparison.holds(values.and_then(|(left, right)| order(left, right, budget)))
@@ -118,14 +118,13 @@ impl Filter {
 impl Term {
     /// A path has a value only if it matches exactly one.
     fn value<'a>(&'a self, current: Value<'a>, search: Search<'a, '_>) -> Result<Option<Value<'a>>, Error> {
-        let only = |segments, start| {
-            let matches = search.select(segments, start)?;
-            Ok::<_, Error>(if let [found] = matches[..] { Some(found.value) } else { None })
-        };
         let value = match self {
             Term::Literal(text) => Some(Value::new(text)),
-            Term::Relative(segments) => only(segments, current)?,
-            Term::Absolute(segments) => only(segments, search.document)?,
+            Term::Relative(segments) => match search.select(segments, current)?[..] {
+                [only] => Some(only.value),
+                _ => None,
+            },
+            Term::Absolute(segments) => search.only_value(segments)?,
         };
         // The caller decodes it.
         search.budget.charge(value.filter(|value| !value.is_container()).map_or(0, |value| value.text().len()))?;

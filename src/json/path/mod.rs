@@ -79,7 +79,7 @@ impl Path {
     /// # Errors
     /// Fails if a limit is exceeded.
     pub fn select<'a>(&self, document: Value<'a>, budget: &Budget) -> Result<Vec<Match<'a>>, Error> {
-        select::Search { document, budget }.select(&self.segments, document)
+        select::search(&self.segments, document, budget)
     }
 
     /// Like [`Path::select`], for the values alone.
@@ -104,7 +104,7 @@ impl Path {
             return Err(Error::NotStatic);
         }
         let [Selector::Name(name)] = &last.selectors[..] else { return Err(Error::NoElement) };
-        let parents = select::Search { document, budget }.select(leading, document)?;
+        let parents = select::search(leading, document, budget)?;
         Ok((parents.into_iter().map(|found| found.value).collect(), name))
     }
 }

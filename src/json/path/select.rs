@@ -1,5 +1,8 @@
 //! Finds the matches of a path, one segment at a time.
 
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+
 use crate::budget::{Budget, VISIT_STEPS};
 use crate::error::Error;
 use crate::path::{Match, Segment, Selector};
@@ -11,11 +14,55 @@ const MAX_MATCHES: usize = 1 << 20;
 /// A search of one document.
 #[derive(Clone, Copy)]
 pub(super) struct Search<'a, 'b> {
-    pub(super) document: Value<'a>,
+    document: Value<'a>,
     pub(super) budget: &'b Budget,
+    /// What the paths from `$` within filters have selected, by the address of their segments.
+    absolute: &'b RefCell<BTreeMap<usize, Selected>>,
+}
+
+#[derive(Clone, Copy)]
+enum Selected {
+    Nothing,
+    /// Its place in the document.
+    One {
+        offset: usize,
+        len: usize,
+    },
+    Several,
+}
+
+/// Returns what `segments` select in `document`.
+pub(super) fn search<'a>(segments: &[Segment], document: Value<'a>, budget: &Budget) -> Result<Vec<Match<'a>>, Error> {
+    Search { document, budget, absolute: &RefCell::default() }.select(segments, document)
 }
 
 impl<'a> Search<'a, '_> {
+    /// Whether a path from `$` matches anything.
+    pub(super) fn exists(self, segments: &[Segment]) -> Result<bool, Error> {
+        Ok(!matches!(self.select_once(segments)?, Selected::Nothing))
+    }
+
+    /// Returns the match of a path from `$`, if it has exactly one.
+    pub(super) fn only_value(self, segments: &[Segment]) -> Result<Option<Value<'a>>, Error> {
+        let Selected::One { offset, len } = self.select_once(segments)? else { return Ok(None) };
+        Ok(Some(Value::new(&self.document.text()[offset..][..len])))
+    }
+
+    /// A filter asks for each value that it tests, and each search may scan the whole document.
+    fn select_once(self, segments: &[Segment]) -> Result<Selected, Error> {
+        let address = segments.as_ptr().addr();
+        if let Some(selected) = self.absolute.borrow().get(&address) {
+            return Ok(*selected);
+        }
+        let selected = match self.select(segments, self.document)?[..] {
+            [] => Selected::Nothing,
+            [Match { value, .. }] => Selected::One { offset: value.offset_in(self.document), len: value.text().len() },
+            _ => Selected::Several,
+        };
+        self.absolute.borrow_mut().insert(address, selected);
+        Ok(selected)
+    }
+
     /// Returns what `segments` select, beginning at `start`.
     pub(super) fn select(self, segments: &[Segment], start: Value<'a>) -> Result<Vec<Match<'a>>, Error> {
         let mut matches = vec![Match { value: start, parent: start, position: 0 }];
