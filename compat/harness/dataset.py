@@ -26,7 +26,7 @@ FAR = 4102444800000
 KINDS = ("string", "edited", "list", "set", "hash", "zset", "stream")
 # The kinds that replace a quarter of the lists and sets. A document is an array of strings.
 MODULE_KINDS = {"list": "json", "set": "bloom"}
-LENGTH_COMMANDS = {"list": "LLEN", "set": "SCARD", "hash": "HLEN", "zset": "ZCARD", "stream": "XLEN", "json": "JSON.ARRLEN", "bloom": "BF.CARD"}
+LENGTH_COMMANDS = {"list": "LLEN", "set": "SCARD", "hash": "HLEN", "zset": "ZCARD", "stream": "XLEN", "json": "JSON.ARRLEN"}
 SMALL_WEIGHTS = (60, 2, 8, 7, 15, 5, 3)
 # The largest inline collections at the default `collection-inline-max`.
 INLINE_BYTES = {"list": 1 << 10, "stream": 1 << 10, "set": 4 << 10, "hash": 4 << 10, "zset": 4 << 10}
@@ -203,7 +203,7 @@ def transition(old: Value | None, new: Value) -> Iterator[Command]:
         if new.kind == "json":
             yield "JSON.SET", key, "$", "[]"
         elif new.kind == "bloom":
-            # At this error rate, no item is taken for another.
+            # At this error rate, a lost item is rarely taken for another.
             yield "BF.RESERVE", key, "1e-12", new.size // 16 + 1
         yield from additions(new, new.elements)
     else:
@@ -235,7 +235,7 @@ def element_checks(value: Value, page: range) -> Iterator[Check]:
         case "json":
             yield ("JSON.GET", key, f"$[{ranks[0]}:{ranks[1] + 1}]"), b"[%s]" % b",".join(map(quoted, contents))
         case "bloom":
-            yield ("BF.MEXISTS", key, *contents, "absent"), [*[1] * len(page), 0]
+            yield ("BF.MEXISTS", key, *contents), [1] * len(page)
         case "zset":
             scores = [value.score(element) for element in page]
             yield ("ZRANGE", key, *ranks, "WITHSCORES"), flat(zip(contents, scores, strict=True))
@@ -257,7 +257,8 @@ def checks(value: Value) -> Iterator[Check]:
         return
     if value.kind == "edited":
         yield ("STRLEN", key), count * value.element_bytes
-    elif value.kind != "string":
+    # A filter does not count an item that is a false positive.
+    elif value.kind not in ("string", "bloom"):
         yield (LENGTH_COMMANDS[value.kind], key), count
     for page in value.pages(value.elements):
         yield from element_checks(value, page)

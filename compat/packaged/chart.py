@@ -154,8 +154,8 @@ def stop_hook_checks_without_a_reservation_only_if_it_cannot_reserve() -> None:
     hook = (CHART / "files/pre-stop.sh").read_text()
     for reserved, checked, code, calls in ((0, 1, 0, 1), (1, 0, 1, 1), (2, 0, 0, 2), (2, 1, 1, 2)):
         annulus = f'annulus() {{ echo "ran $*"; case $* in *--reserve*) return {reserved};; esac; return {checked}; }}'
-        said = run("sh", "-c", f"sleep() {{ :; }}; getent() {{ :; }}; {annulus}\n{hook}", "pre-stop", "service", "7", code=code)
-        expected = ["ran status --can-stop --reserve=60 --wait 7", "ran status --can-stop --wait 7"][:calls]
+        said = run("sh", "-c", f"sleep() {{ :; }}; getent() {{ :; }}; {annulus}\n{hook}", "pre-stop", "service", "file", "7", code=code)
+        expected = [f"ran status --can-stop {flag}--pass-file file --wait 7" for flag in ("--reserve=60 ", "")][:calls]
         expect(re.findall("ran .*", said), expected, "the checks")
 
 

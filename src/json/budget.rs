@@ -24,7 +24,7 @@ impl Budget {
     /// The limit for a command whose document and arguments have `bytes` together. It allows a few searches of all values.
     #[must_use]
     pub fn limit_for(bytes: usize) -> usize {
-        bytes.saturating_mul(128).saturating_add(32 << 20)
+        bytes.saturating_mul(128).saturating_add(256 << 20)
     }
 
     /// Counts `steps`, and returns whether they were within the limit.

@@ -32,7 +32,7 @@ pub enum Error {
     #[error("the path {0}")]
     PathLimit(&'static str),
     /// The budget is spent.
-    #[error("the path visits too many values for a document of this size; use a more specific path")]
+    #[error("the path visits too many values for a document of this size; use fewer or simpler paths")]
     TooManySteps,
     /// The edited document would be nested too deep.
     #[error("the document would be nested more than {MAX_DEPTH} levels deep")]

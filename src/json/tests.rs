@@ -13,7 +13,7 @@ use crate::{
 const ROOM: usize = 1 << 20;
 
 fn budget() -> Budget {
-    Budget::new(Budget::limit_for(0))
+    Budget::new(32 << 20)
 }
 
 fn string(text: Vec<u8>) -> String {
@@ -123,6 +123,16 @@ fn a_filter_searches_the_root_once() {
     let cheap_or_dear = path("$.items[?($.low && !$.none && (@.price < $.low || @.price > $.high))].price");
     let found = cheap_or_dear.values(Value::new(document.as_bytes()), &budget).unwrap();
     assert_eq!(Vec::from_iter(found.iter().map(|value| value.text())), [&b"0"[..], b"1", b"19999"]);
+}
+
+#[test]
+fn an_ordinary_expression_can_search_a_megabyte() {
+    let line = format!(r#""{} Disk Full""#, "x".repeat(240));
+    let document = format!("[{}]", vec![line; 200].join(","));
+    // A twentieth of the document and of its limit keeps the test quick.
+    let budget = Budget::new(Budget::limit_for(20 * document.len()) / 20);
+    let search = path("$[?(@=~'(?i)(connection refused|out of memory|disk full)')]");
+    assert_eq!(search.values(Value::new(document.as_bytes()), &budget).map(|found| found.len()), Ok(200));
 }
 
 #[test]

@@ -226,9 +226,9 @@ fn long_commands(nodes: &[Server]) -> u64 {
 fn much_work_leaves_the_reactor(nodes: &[Server]) {
     let mut clients = Vec::from_iter(nodes.iter().map(Server::connect));
     let large = format!(r#"JSON.SET large $ {{"s":"{}","n":0}}"#, "x".repeat(3 << 20));
-    let text = format!(r#"JSON.SET text $ ["{}"]"#, "a".repeat(100_000));
+    let text = format!(r#"JSON.SET text $ ["{}"]"#, "a".repeat(200_000));
     let endless = "JSON.GET text $[?(@=~'(a{30}){30}b')]".to_owned();
-    let refusal = "-ERR the path visits too many values for a document of this size; use a more specific path";
+    let refusal = "-ERR the path visits too many values for a document of this size; use fewer or simpler paths";
     expect(&mut clients[0], &[(&text, "+OK")]);
     assert_eq!(long_commands(nodes), 0);
     for (line, reply) in [(&large, "+OK"), (&endless, refusal)] {

@@ -228,6 +228,16 @@ fn trims_pass_long_runs_of_pending_entries() {
         ("XACK s g 800", ":1"),
         ("XTRIM s MAXLEN 10 ACKED", ":1"),
         ("XLEN s", ":2498"),
+        ("DEL s", ":1"),
+    ];
+    check(&mut client, &cases);
+    // The same after a trim, which leaves its entries pending.
+    client.call(&[b"EVAL", fill.as_bytes(), b"1", b"s"]);
+    let cases = [
+        ("XTRIM s MAXLEN 10 ACKED", ":500"),
+        ("XTRIM s MINID 2", ":1"),
+        ("XACK s g 800", ":1"),
+        ("XTRIM s MAXLEN ~ 10 ACKED", ":1"),
     ];
     check(&mut client, &cases);
 }

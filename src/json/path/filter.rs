@@ -11,7 +11,7 @@ use crate::path::select::Search;
 use crate::value::{Kind, Value};
 
 /// The size limits with which a regular expression is compiled in turn. The first that suffices bounds the cost of matching.
-const PATTERN_BYTES: [usize; 4] = [512, 2 << 10, 16 << 10, 128 << 10];
+const PATTERN_BYTES: [usize; 9] = [512, 1 << 10, 2 << 10, 4 << 10, 8 << 10, 16 << 10, 32 << 10, 64 << 10, 128 << 10];
 /// The size of a state of a compiled expression. Matching may visit each state for each character.
 const STATE_BYTES: usize = 16;
 

@@ -249,6 +249,18 @@ pub(super) struct Claimable {
     pub(super) entries: Vec<u8>,
 }
 
+/// Returns the group's pending entries, without those that a trim has removed from the stream.
+pub(super) fn untrimmed_pending(
+    stream: &StreamView<'_>,
+    group: NameTag,
+) -> std::result::Result<Vec<PendingRow>, Unreadable> {
+    if stream.count() == 0 {
+        return Ok(Vec::new());
+    }
+    let owner = PendingOwner::Group(group);
+    stream.pending(owner, &stream.pending_ranks(owner, (stream.totals()?.first, StreamId::MAX))?, usize::MAX)
+}
+
 /// Returns up to `count` idle pending entries that have not been deleted. This reads the group's whole pending list.
 pub(super) fn claimable(
     stream: &StreamView<'_>,
@@ -257,8 +269,7 @@ pub(super) fn claimable(
     count: usize,
     now_ms: u64,
 ) -> std::result::Result<Claimable, Unreadable> {
-    let owner = PendingOwner::Group(group);
-    let mut idle = stream.pending(owner, &stream.pending_ranks(owner, StreamId::ALL)?, usize::MAX)?;
+    let mut idle = untrimmed_pending(stream, group)?;
     idle.retain(|row| now_ms.saturating_sub(row.delivered_ms) >= min_idle_ms);
     idle.sort_by_key(|row| row.delivered_ms);
     let count = count.min(stream.max_read_count());

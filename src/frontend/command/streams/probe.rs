@@ -4,14 +4,14 @@ use std::iter::once;
 
 use annulus_base::types::{Args, ValueKind};
 use annulus_kv::replica::{Action, Answer, Current, Inputs, Params};
-use annulus_model::collection::stream::{PendingOwner, StreamId, entries};
+use annulus_model::collection::stream::entries;
 
 use crate::command::blocking::{OwnedArgs, stream_option};
 use crate::command::collections::try_read;
 use crate::command::context::PlanContext;
 use crate::command::error::Result;
 use crate::command::lookup::{ResolvedCommand, resolve};
-use crate::command::streams::claims::{claimable, parse_min_idle};
+use crate::command::streams::claims::{claimable, parse_min_idle, untrimmed_pending};
 use crate::command::streams::groups::is_poll_due;
 use crate::command::streams::{encoded_reply, finish, ids, operand_words, params, plan_read_op, stream_of};
 use crate::command::table::{Command, CommandFlags, KeyRange};
@@ -32,6 +32,8 @@ static CLAIM_PROBE: Command =
         .keys(KeyRange::ONE);
 
 const MIN_CLAIM_DELAY_MS: u64 = 20;
+/// Keeps the searches of a long pending list to a small share of the time.
+const ROWS_PER_MS_OF_DELAY: u64 = 50;
 /// XCLAIM can make an entry idle at any time. That is noticed after this, or after a millisecond for each pending entry.
 const RECHECK_MS: u64 = 1000;
 
@@ -137,15 +139,15 @@ fn claim_delay(current: Option<Current<'_>>, inputs: &Inputs<'_>, _: &mut Vec<u8
         let (Some(group), Ok(min_idle_ms)) = (stream.group(group)?, parse_min_idle(min_idle)) else {
             return Ok(Answer::Nil);
         };
-        let owner = PendingOwner::Group(group.tag());
-        let rows = stream.pending(owner, &stream.pending_ranks(owner, StreamId::ALL)?, usize::MAX)?;
+        let rows = untrimmed_pending(&stream, group.tag())?;
         let delays = rows.iter().map(|row| row.delivered_ms.saturating_add(min_idle_ms).saturating_sub(inputs.now_ms));
         // An entry that is idle already may have been deleted, and then never becomes claimable.
         let is_due = delays.clone().any(|delay| delay == 0)
             && !claimable(&stream, group.tag(), min_idle_ms, 1, inputs.now_ms)?.rows.is_empty();
         let longest = min_idle_ms.min(RECHECK_MS.max(rows.len() as u64));
         let delay = delays.filter(|delay| is_due || *delay > 0).fold(longest, u64::min);
-        Ok(Answer::Integer(delay.max(MIN_CLAIM_DELAY_MS) as i64))
+        let shortest = if is_due { 0 } else { rows.len() as u64 / ROWS_PER_MS_OF_DELAY };
+        Ok(Answer::Integer(delay.max(shortest).max(MIN_CLAIM_DELAY_MS) as i64))
     })
 }
 

@@ -58,7 +58,9 @@ impl TrimOptions {
             StreamTrim::MaxLen(_) => read_by_all,
         };
         let search = Search { stream, groups: &groups, end, is_approximate: self.approximate_limit.is_some() };
-        changes.removed = search.acknowledged(first_kept, excess - changes.trimmed)?;
+        // Earlier trims may have left pending entries before the first entry.
+        let start = first_kept.max(stream.totals()?.first);
+        changes.removed = search.acknowledged(start, excess - changes.trimmed)?;
         Ok(changes.trimmed + changes.removed.len())
     }
 }
