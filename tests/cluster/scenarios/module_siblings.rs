@@ -18,10 +18,14 @@ fn the_latest_sibling_wins_and_the_other_is_kept() {
         cluster.world.advance(10 * SECOND);
         assert_eq!(cluster.ask_at(0, "ONE", "SET key earlier"), "+OK\r\n");
         cluster.world.advance(SECOND);
+        // An update inherits its place in the order, and that of a key that has never existed is before any plain write.
+        cluster.expect_ok(1, "SET key later");
+        assert_eq!(cluster.ask(1, "DEL key"), ":1\r\n");
         assert!(!cluster.ask(1, create).starts_with('-'));
         cluster.inject(Fault::Heal);
         cluster.world.advance(60 * SECOND);
-        assert!(!cluster.ask(0, update).starts_with('-'));
+        let reply = cluster.ask(0, update);
+        assert!(!reply.starts_with('-'), "{update}: {reply}");
         for node in 0..3 {
             assert_eq!(cluster.ask_at(node, "ALL", read), expected);
             assert!(cluster.ask(node, "SIBLINGS key").contains("earlier"), "{create}");

@@ -1,6 +1,7 @@
 //! Fuzzes documents, paths and CBOR with coverage. An input is a document, a path and a value, each on its own line.
 
 #![no_main]
+#![expect(clippy::disallowed_types, reason = "the macro of libfuzzer-sys can write an input to a file")]
 
 use annulus_json::{Budget, Condition, Error, Indentation, Path, Value, clear, delete, from_cbor, merge, parse, set};
 

@@ -30,8 +30,10 @@ impl Connection {
     ) -> RequestStep {
         let coordinator = &self.reactor.services.coordinator;
         let Command { keys, numkeys_index: counter, .. } = resolved.command;
-        let is_unbatched = resolved.command.flags.has(CommandFlags::UNBATCHED);
-        if coordinator.is_standalone() || *counter > 0 || is_unbatched {
+        let flags = resolved.command.flags;
+        // A forwarded command must finish in one step.
+        let has_steps = flags.has(CommandFlags::UNBATCHED) || flags.has(CommandFlags::BROADCAST);
+        if coordinator.is_standalone() || *counter > 0 || has_steps {
             return RequestStep::Finish(resolved);
         }
         if keys.last != keys.first && !work.batch.is_update(first) {
@@ -42,11 +44,8 @@ impl Connection {
             Some(members) => {
                 let levels = work.batch.levels(first);
                 let database = self.session.database;
-                let repeat = if resolved.command.flags.has(CommandFlags::READONLY) {
-                    ForwardRetry::IfSlow
-                } else {
-                    ForwardRetry::IfUnsent
-                };
+                let repeat =
+                    if flags.has(CommandFlags::READONLY) { ForwardRetry::IfSlow } else { ForwardRetry::IfUnsent };
                 work.batch.discard_from(first);
                 RequestStep::Forward(resolved, ForwardRoute { members, epoch: as_of, levels, repeat, database })
             }

@@ -564,7 +564,8 @@ fn plan(stage: &mut ExecContext<'_>, args: Args<'_>, is_only: bool) -> Dispositi
 
 /// Whether a command with `count` arguments is a plain command on one key, so that this node can check that it is a replica.
 pub(in crate::server) fn is_single_key(command: &Command, count: usize) -> bool {
-    let is_special = command.flags.has(CommandFlags::UNBATCHED) || command.flags.has(CommandFlags::BROADCAST);
+    // OBJECT IDLETIME counts, because 0.4.0 forwards it. It asks no other node at that protocol level.
+    let is_special = command.flags.has(CommandFlags::UNBATCHED) || command.flags.has(CommandFlags::PUBSUB);
     command.keys.indexes(count).count() == 1 && command.numkeys_index == 0 && !is_special
 }
 
@@ -616,6 +617,7 @@ mod tests {
         for line in ["GET k", "SET k v PXAT 1", "DEL k", "INCR k", "OBJECT ENCODING k", "VSET k token v", "DUMP k"] {
             assert!(is_accepted(line), "{line}");
         }
+        assert!(is_accepted("OBJECT IDLETIME k") && !is_accepted("SPUBLISH channel message"));
         let others = ["CONFIG SET requirepass x", "CONSISTENCY WRITE ONE", "SELECT 1", "PING", "DBSIZE", "CLIENT ID"];
         for line in others.into_iter().chain(["DEL a b", "MSET a 1 b 2", "RENAME a b", "FLUSHALL", "SHUTDOWN", "EXEC"])
         {
