@@ -167,7 +167,7 @@ fn deletes_compare_the_value(node: &Server, other: &Server) {
         ("DELEX b IFNE 1", ":1\r\n"),
         ("DELEX c ifeq 3", ":1\r\n"),
         ("DELEX d IFEQ", "-ERR wrong number of arguments for 'delex' command\r\n"),
-        ("DELEX d IFDEQ 4", "-ERR Invalid condition. Use IFEQ or IFNE\r\n"),
+        ("DELEX d IFDEQ 4", "-ERR must be exactly 16 hexadecimal characters\r\n"),
         ("DELEX l IFNE x", "-ERR Key should be of string type if conditions are specified\r\n"),
         ("MULTI", OK),
         ("SET d 5 IFEQ 4", QUEUED),
