@@ -348,8 +348,7 @@ pub static SPECS: &[Spec] = &[
         "redis-replies",
         Kind::Choice(&["yes", "no"]),
         "no",
-        "Whether replies are those of Redis 7.4. A connection is closed instead of getting UNAVAILABLE or TIMEOUT, \
-         doubles have the fewest digits, and a blocked XREADGROUP gets NOGROUP or WRONGTYPE instead of UNBLOCKED.",
+        "Whether digits and errors are those of Redis 7.4. UNAVAILABLE and TIMEOUT then close the connection instead.",
     )
     .live(),
     Spec::new(
@@ -686,12 +685,12 @@ pub static SPECS: &[Spec] = &[
     )
     .live(),
     Spec::new("slowlog-max-len", Kind::Number(0, 1_000_000), "128", "Maximum number of entries in SLOWLOG.").live(),
-    Spec::new("latency-tracking", Kind::Choice(&["yes", "no"]), "yes", "Whether INFO latencystats lists commands.").live(),
+    Spec::new("latency-tracking", Kind::Choice(&["yes", "no"]), "yes", "Enables INFO latencystats.").live(),
     Spec::new(
         "latency-tracking-info-percentiles",
         Kind::Text,
         "50 99 99.9",
-        "The percentiles in INFO latencystats, separated by spaces.",
+        "The percentiles in INFO latencystats.",
     )
     .live(),
     Spec::new(
@@ -712,7 +711,7 @@ pub static SPECS: &[Spec] = &[
         "log-format",
         Kind::Choice(&["text", "json"]),
         "text",
-        "Format of the log on standard error. Use text for people and json for log collectors.",
+        "Format of the log on standard error: text or json.",
     ),
 ];
 

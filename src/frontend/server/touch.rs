@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use annulus_base::types::{Args, Database};
+use annulus_base::types::Args;
 use annulus_kv::replica::Moment;
 
 use crate::command::{CommandFlags, ResolvedCommand, Services};
@@ -16,7 +16,7 @@ impl ExecContext<'_> {
         if command.flags.has(CommandFlags::NO_TOUCH) || self.session.client.no_touch.load(Ordering::Relaxed) {
             return;
         }
-        let touch = |index| self.services.touch(self.session.database, args.get(index), self.batch.now().own_ms());
+        let touch = |index| self.services.touch(self.session, args.get(index), self.batch.now().own_ms());
         if command.has_only_first_key() {
             touch(1);
         } else {
@@ -29,12 +29,13 @@ impl Services {
     /// Records an access to a key that is not among the arguments of its command.
     pub(crate) fn touch_key(&self, session: &Session, key: &[u8], now: Moment) {
         if !session.client.no_touch.load(Ordering::Relaxed) {
-            self.touch(session.database, key, now.own_ms());
+            self.touch(session, key, now.own_ms());
         }
     }
 
-    fn touch(&self, database: Database, key: &[u8], now_ms: u64) {
-        self.access_times.touch(database, key, now_ms);
+    fn touch(&self, session: &Session, key: &[u8], now_ms: u64) {
+        let database = session.database;
+        self.access_times.touch(session.client.id.0, database, key, now_ms);
         let eviction = self.coordinator.replica().eviction();
         if eviction.tracks_access() {
             eviction.touch(database, key, now_ms);

@@ -36,7 +36,8 @@ impl ExecContext<'_> {
         let coordinator = &self.services.coordinator;
         self.services.long_commands.fetch_add(1, Ordering::Relaxed);
         while self.batch.done() < operations.end {
-            let (first, arena_bytes) = (self.batch.done(), self.batch.arena_bytes());
+            let first = self.batch.done();
+            let arena_bytes = self.batch.arena_bytes();
             coordinator.execute(ExecMode::Prefix, self.batch, input, operations.end).await;
             let copies =
                 Vec::from_iter((first..self.batch.done()).filter_map(|index| match self.batch.outcome(index) {
