@@ -5,6 +5,7 @@ Each fault takes its victim and all nodes, and lasts for a `with` block.
 
 import contextlib
 import pathlib
+import random
 import signal
 import subprocess
 from collections.abc import Iterator
@@ -16,6 +17,9 @@ from harness.servers import ServerFailed
 from harness.workloads import call
 
 SLOW_DISK_SOURCE = pathlib.Path(__file__).with_name("slow_disk.c")
+FLIPPED_BITS = 32
+# Smaller SSTables may have no block that a read needs.
+MIN_DAMAGED_BYTES = 256 << 10
 
 
 class FallibleNode(Node):
@@ -80,3 +84,17 @@ def slow_disk(victim: FallibleNode, _: list[FallibleNode]) -> Iterator[None]:
 
 
 FAULTS = {"killed": killed, "frozen": frozen, "cut off": cut_off, "on a slow disk": slow_disk}
+
+
+def damage_tables(data: pathlib.Path, draw: random.Random) -> int:
+    """Flips bits throughout the SSTables of a stopped node, except at their ends, where the indexes are. Returns the number of SSTables."""
+    tables = [table for table in sorted((data / "store").glob("*.table")) if table.stat().st_size >= MIN_DAMAGED_BYTES]
+    for table in tables:
+        stride = table.stat().st_size * 8 // 10 // FLIPPED_BITS
+        with table.open("r+b") as file:
+            for offset in [part * stride + draw.randrange(stride) for part in range(FLIPPED_BITS)]:
+                file.seek(offset)
+                (byte,) = file.read(1)
+                file.seek(offset)
+                file.write(bytes([byte ^ 1]))
+    return len(tables)

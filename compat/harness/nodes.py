@@ -6,11 +6,15 @@ import re
 import time
 from collections.abc import Iterator, Sequence
 
+from harness.contents import fields_of, plain
+from harness.report import expect
 from harness.resp import Connection
 from harness.servers import START_SECONDS, ClusterMember, Redis, Server, ServerFailed, build_annulus
 
 # For benchmarks, which measure the default for the machine.
 DEFAULT_REACTORS = ("--reactors", "0")
+# The fields of INFO on a node that has nothing to repair or to hand over.
+SETTLED = {"cluster_nodes_unreachable": "0", "hints_bytes": "0", "collections_behind": "0", "tables_damaged": "0", "data_setback": "none"}
 
 
 class Node(ClusterMember):
@@ -63,3 +67,22 @@ def wait_until_whole(nodes: list[Server]) -> None:
                 if time.monotonic() > deadline:
                     raise ServerFailed(f"the cluster was not whole within {START_SECONDS} s:\n{node.log_tail()}")
                 time.sleep(0.05)
+
+
+def ask(node: Server, *words: object) -> tuple:
+    """The reply to one command."""
+    with contextlib.closing(Connection(node.port, host=node.host)) as connection:
+        return connection.call(*words)
+
+
+def info(node: Server) -> dict[str, str]:
+    """The fields of INFO."""
+    return dict(re.findall(r"^(\w+):(.*)\r$", plain(ask(node, "INFO", "everything")).decode(), re.MULTILINE))
+
+
+def expect_settled(nodes: Sequence[Server]) -> None:
+    """Raises unless the nodes report that all repairs and moves are done."""
+    for node in nodes:
+        fields = info(node)
+        expect({name: fields.get(name) for name in SETTLED}, SETTLED, f"INFO of {node.directory.name}")
+        expect(fields_of(plain(ask(node, "RING")), b"progress", b"moving-arcs"), [[], 0], "the moves")

@@ -41,9 +41,9 @@ COMMANDS = [
 ]
 
 
-def expand(random: Random, text: str) -> list[bytes]:
-    """The arguments of one of COMMANDS."""
-    return [part for word in text.split() for part in (expand(random, random.choice(WORDS[word].split("|"))) if word in WORDS else [word.encode()])]
+def expand(random: Random, text: str, words: dict[str, str] = WORDS) -> list[bytes]:
+    """The arguments of a command like those of COMMANDS."""
+    return [part for word in text.split() for part in (expand(random, random.choice(words[word].split("|")), words) if word in words else [word.encode()])]
 
 
 def make(seed: int) -> Sequence:

@@ -6,11 +6,12 @@ replies are read in order. Rules that need a second look (SCAN, DUMP, DBSIZE, RA
 
 import dataclasses
 import time
+from collections.abc import Callable
 
 from harness.resp import Closed, Connection, encode, encode_inline
 from sequences import commands
 from sequences.changes import Changes, DivergedError
-from sequences.compare import differ, sampled
+from sequences.compare import Rules, differ, sampled
 
 REPLY_SECONDS = 20
 SETTLE_SECONDS = 5
@@ -104,7 +105,7 @@ class Session:
         self.player = player
         self.sequence = sequence
         self.pairs = [self.connect(protocol) for protocol in sequence.protocols]
-        self.queues = [None for _ in sequence.protocols]
+        self.judge = Judge(player.rules, player.restore_everywhere)
 
     def connect(self, protocol):
         """A connection to each server, in a protocol."""
@@ -140,28 +141,37 @@ class Session:
             self.player.commands += 1
             self.player.names.add(step.arguments[0].upper())
             replies = [receive(connection) for connection in pair]
-            what = self.judge(step, pair, *replies)
+            what = self.judge.judge(step, pair, *replies)
             if what is not None:
                 return Difference(step, what, replies[0][0], replies[1][0])
         return None
+
+
+class Judge:
+    """Compares the replies to the steps of a sequence, in order. `restore` gives the values that a dump has on some servers."""
+
+    def __init__(self, rules: Rules, restore: Callable[[bytes], list]) -> None:
+        self.rules = rules
+        self.restore = restore
+        self.queues: dict[int, list | None] = {}
 
     def judge(self, step, pair, left, right):
         """What is wrong with the replies to a step, or `None`."""
         if left[1] is None or right[1] is None:
             return None if left == right else "a connection ended or stayed silent"
         name = step.arguments[0].upper()
-        queue = self.queues[step.connection]
+        queue = self.queues.get(step.connection)
         self.follow(step, left)
         if name == b"EXEC" and queue and left[1][0] == right[1][0] == "*" and left[1][1] is not None and right[1][1] is not None:
             return self.judge_transaction(queue, left, right)
-        rule = None if left[1] == ("+", b"QUEUED") else self.player.rules.find(step.arguments)
+        rule = None if left[1] == ("+", b"QUEUED") else self.rules.find(step.arguments)
         if differ(rule, step.arguments, left, right) is None:
             return self.look(rule, pair, step, left, right)
         return None if self.has_changed(rule, step.arguments, left[1], right[1]) else self.look_again(rule, step, pair, left, right)
 
     def has_changed(self, rule: dict | None, arguments: tuple, left: tuple, right: tuple) -> bool:
         """Whether the changes since Redis 7.0 explain why two parsed replies differ."""
-        changes = self.player.rules.changes
+        changes = self.rules.changes
         if not changes.find(arguments):
             return False
         one, other = (changes.normalize(arguments, reply) for reply in (left, right))
@@ -183,7 +193,7 @@ class Session:
         if len(ours) != len(theirs) or len(ours) != len(queue):
             return "different counts of replies"
         for arguments, one, other in zip(queue, ours, theirs, strict=True):
-            rule = self.player.rules.find(arguments)
+            rule = self.rules.find(arguments)
             if rule is not None and rule["compare"] == "settled":
                 rule = {"compare": "class"}
             what = differ(rule, arguments, (repr(one), one), (repr(other), other))
@@ -208,11 +218,11 @@ class Session:
         if rule is None or left[1][1] is None or left[1][0] == "-":
             return None
         if rule["compare"] == "scanned":
-            return compare_scans(pair, step.arguments, self.player.rules.changes)
+            return compare_scans(pair, step.arguments, self.rules.changes)
         if rule["compare"] == "member":
             return None if all(ask(c, (b"EXISTS", reply[1][1])) == (":", 1) for c, reply in zip(pair, (left, right), strict=True)) else "no such key"
         if rule["compare"] == "restored":
-            values = self.player.restore_everywhere(left[1][1]) + self.player.restore_everywhere(right[1][1])
+            values = self.restore(left[1][1]) + self.restore(right[1][1])
             return None if all(value == values[0] for value in values) and values[0][0] == ("+", b"OK") else f"restored differently: {values!r:.300}"
         return None
 
