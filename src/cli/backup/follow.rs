@@ -74,7 +74,8 @@ struct RunningBackup {
     step: u64,
     time_ms: u64,
     versions: Arc<BackupVersions>,
-    task: JoinHandle<Result<()>>,
+    /// Returns the id of the backup.
+    task: JoinHandle<Result<String>>,
 }
 
 struct Follower {
@@ -89,9 +90,10 @@ struct Follower {
     versions: StoredVersions,
     /// The snapshot of the step that is being written.
     open_snapshot: Option<Arc<Snapshot>>,
-    /// The time of the chain's latest complete backup, or 0 if the steps after that could not be read.
+    /// The time of the chain's latest complete backup, or 0 if another is needed at once.
     backup_ms: Option<u64>,
-    /// The number of that backup's step.
+    /// The id of that backup, and the number of its step.
+    backup_id: String,
     backup_step: u64,
     backup: Option<RunningBackup>,
     next_backup_attempt: Instant,
@@ -108,7 +110,7 @@ impl Follower {
             Some(number) if !options.backup.is_full => Some(chain.load(number).await.map_err(needs_new_chain)?),
             _ => None,
         };
-        let backup = backups.last().filter(|it| last.as_ref().is_some_and(|last| last.header.base <= it.step.number));
+        let backup = latest_of_chain(&backups, last.as_ref());
         let mut backup_ms = backup.map(|backup| backup.time_ms);
         let mut versions = StoredVersions::default();
         if let Some((backup, last)) = backup.zip(last_number) {
@@ -124,6 +126,7 @@ impl Follower {
         }
         Ok(Follower {
             backup_ms,
+            backup_id: backup.map(|backup| backup.id.clone()).unwrap_or_default(),
             backup_step: backup.map_or(0, |backup| backup.step.number),
             chain,
             source,
@@ -217,13 +220,24 @@ impl Follower {
         Ok(Some(step))
     }
 
-    /// Before the cluster hears of a step, notices if the backup that it needs has been deleted with its steps.
+    /// Before the cluster hears of a step, notices if the backup that it needs, or the step of that backup, is lost.
     async fn check_backup(&mut self) {
         if self.backup_ms.is_none() || self.backup.is_some() || Instant::now() < self.next_record {
             return;
         }
-        if matches!(self.chain.find(self.backup_step).await, Ok(None)) {
-            warn("the backup that the steps start from has been deleted, so another follows now");
+        let has_earlier = if matches!(self.chain.find(self.backup_step).await, Ok(None)) {
+            false
+        } else if let Err(BackupError::Damaged { .. }) = Manifest::load(&self.chain.location, &self.backup_id).await
+            && let Ok(backups) = self.chain.backups().await
+        {
+            latest_of_chain(&backups, self.last.as_ref()).is_some()
+        } else {
+            return;
+        };
+        warn("the backup that the steps start from is deleted or damaged, so another follows now");
+        if has_earlier {
+            self.backup_ms = Some(0);
+        } else {
             self.backup_ms = None;
             self.versions = StoredVersions::default();
         }
@@ -322,7 +336,8 @@ impl Follower {
     async fn collect_backup(&mut self) {
         let Some(RunningBackup { step, time_ms, versions, task }) = &mut self.backup else { return };
         match task.await.unwrap_or_else(|error| Err(BackupError::Failed(error.to_string()))) {
-            Ok(()) => {
+            Ok(id) => {
+                self.backup_id = id;
                 self.backup_ms = Some(*time_ms);
                 self.backup_step = *step;
                 self.options.backup.is_full = false;
@@ -339,18 +354,23 @@ impl Follower {
     }
 }
 
+/// Returns the latest of `backups`, if the step `last` continues it.
+fn latest_of_chain<'a>(backups: &'a [ChainBackup], last: Option<&Step>) -> Option<&'a ChainBackup> {
+    backups.last().filter(|backup| last.is_some_and(|last| last.header.base <= backup.step.number))
+}
+
 async fn recover_versions(chain: &Chain, backup: &ChainBackup, last: u64) -> Result<StoredVersions> {
     let recovered = timeout(RECOVERY_TIME, StoredVersions::recover(chain, backup, last)).await;
     recovered.map_err(|_| BackupError::Failed("the steps since the last backup take too long to read".to_owned()))?
 }
 
-/// Stores the snapshot as a backup, releases it, and deletes what is no longer needed.
+/// Stores the snapshot as a backup, releases it, and deletes what is no longer needed. Returns its id.
 async fn back_up(
     chain: &Chain,
     snapshot: &Arc<Snapshot>,
     options: FollowOptions,
     stop: &CancellationToken,
-) -> Result<()> {
+) -> Result<String> {
     let read = async {
         stop.run_until_cancelled(snapshot.detect_unfinished_work()).await.ok_or(BackupError::Interrupted)??;
         create(snapshot, &chain.location, options.backup, stop).await
@@ -365,7 +385,7 @@ async fn back_up(
         warn(&format!("the cluster's metrics will not show this backup: {why}"));
     }
     print(&format!("{}; wrote {}", manifest.summary("complete"), HumanBytes(manifest.new_bytes())));
-    let Some(keep_for) = options.keep_for else { return Ok(()) };
+    let Some(keep_for) = options.keep_for else { return Ok(manifest.id) };
     let pruned = async {
         let keep = count_needed(&chain.backups().await?, manifest.time_ms, keep_for);
         prune(&chain.location, &manifest, keep).await
@@ -373,7 +393,7 @@ async fn back_up(
     if let Some(Err(error)) = stop.run_until_cancelled(pruned).await {
         warn(&format!("old backups and steps stay until the next time: {error}"));
     }
-    Ok(())
+    Ok(manifest.id)
 }
 
 fn needs_new_chain(error: BackupError) -> BackupError {
