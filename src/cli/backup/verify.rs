@@ -2,9 +2,9 @@
 
 use std::ops::RangeInclusive;
 
-use futures_util::TryStreamExt as _;
+use futures_util::StreamExt as _;
 
-use crate::backup::chain::Chain;
+use crate::backup::chain::{Chain, ChainBackup};
 use crate::backup::chunks::ChunkReader;
 use crate::backup::error::{BackupError, Result};
 use crate::backup::layers::LayerMerge;
@@ -13,6 +13,7 @@ use crate::backup::manifest::{Inventory, Manifest, SlotRange};
 use crate::backup::parallel::run_jobs;
 use crate::backup::progress::Progress;
 use crate::backup::record::Value;
+use crate::backup::step::{Step, StepId};
 use crate::backup::step_reader::StepReader;
 use crate::backup::value_versions::VersionMap;
 
@@ -39,7 +40,7 @@ pub(super) async fn verify(location: &Location, manifest: &Manifest) -> Result<(
 }
 
 /// Verifies the steps from the chain's oldest backup on, and that its backups belong to them and have all their objects.
-/// Returns the numbers of those steps.
+/// Returns the numbers of those steps. The error names the last damaged one, and warnings name the others.
 pub(super) async fn verify_steps(chain: &Chain) -> Result<RangeInclusive<u64>> {
     let location = &chain.location;
     let backups = chain.backups().await?;
@@ -57,24 +58,54 @@ pub(super) async fn verify_steps(chain: &Chain) -> Result<RangeInclusive<u64>> {
     let numbers = first..=chain.last_number(&backups).await?.unwrap_or(first);
     let progress = Progress::new("verifying steps", 0);
     let mut steps = chain.load_all(numbers.clone());
-    let mut previous = None;
-    // Unknown until the first backup of a chain.
-    let mut versions = None;
-    while let Some(step) = steps.try_next().await? {
+    let mut verifier = StepVerifier { chain, backups: &backups, previous: None, versions: None };
+    let mut damage = None;
+    for number in numbers.clone() {
+        let Some(loaded) = steps.next().await else { break };
+        match verifier.verify(loaded, &progress).await {
+            Err(BackupError::Damaged { object, what }) => {
+                if let Some((_, object, what)) = damage.replace((number, object, what)) {
+                    progress.warn(&format!("{object} {what}"));
+                }
+            }
+            verified => verified?,
+        }
+    }
+    progress.clear();
+    let Some((number, object, mut what)) = damage else { return Ok(numbers) };
+    if number < *numbers.end() {
+        what = format!("{what}; steps {} to {} are intact", number + 1, numbers.end());
+    }
+    Err(BackupError::Damaged { object, what })
+}
+
+/// Verifies consecutive steps. After a damaged one it knows nothing of the earlier ones.
+struct StepVerifier<'a> {
+    chain: &'a Chain,
+    backups: &'a [ChainBackup],
+    previous: Option<StepId>,
+    /// Unknown until the next backup.
+    versions: Option<VersionMap>,
+}
+
+impl StepVerifier<'_> {
+    async fn verify(&mut self, loaded: Result<Step>, progress: &Progress) -> Result<()> {
+        let chain = self.chain;
+        let previous = self.previous.take();
+        let versions = self.versions.take();
+        let step = loaded?;
         let id = step.id();
-        if let Some(previous) = previous.replace(id.clone())
+        if let Some(previous) = previous
             && !step.header.starts_chain()
         {
             chain.check_link(&previous, &step)?;
         }
-        match versions.as_mut().filter(|_| !step.header.starts_chain()) {
+        let mut versions = versions.filter(|_| !step.header.starts_chain());
+        match &mut versions {
             Some(versions) => StepReader::verify_edits(chain, &step, versions).await?,
-            None => {
-                versions = None;
-                StepReader::verify(chain, &step).await?;
-            }
+            None => StepReader::verify(chain, &step).await?,
         }
-        if let Some(backup) = backups.iter().find(|backup| backup.step.number == id.number) {
+        if let Some(backup) = self.backups.iter().find(|backup| backup.step.number == id.number) {
             if backup.step != id {
                 let what = format!("is not the step that backup {} was taken with", backup.id);
                 return Err(chain.damaged(id.number, what));
@@ -82,9 +113,10 @@ pub(super) async fn verify_steps(chain: &Chain) -> Result<RangeInclusive<u64>> {
             versions = Some(VersionMap::load(chain, &backup.step, backup.versions.as_ref()).await?);
         }
         progress.advance(step.header.keys(), step.header.bytes());
+        self.previous = Some(id);
+        self.versions = versions;
+        Ok(())
     }
-    progress.clear();
-    Ok(numbers)
 }
 
 /// Returns the number of keys.

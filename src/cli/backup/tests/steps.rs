@@ -384,6 +384,21 @@ async fn damaged_missing_and_foreign_steps_are_named_before_any_output() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn the_steps_after_a_damaged_one_are_verified() {
+    let mut cluster = Followed::new(Fixture::new(1)).await;
+    cluster.step().await;
+    cluster.start_chain(3).await;
+    cluster.step().await;
+    cluster.step().await;
+    let chain = &cluster.chain;
+    for number in [2, 4] {
+        chain.location.delete(&chain.steps_folder(), &step_name(number)).await.unwrap();
+        let why = verify_steps(chain).await.unwrap_err().to_string();
+        assert!(why.ends_with(&format!("{number} is missing; steps {} to 5 are intact", number + 1)), "{why}");
+    }
+}
+
 #[cfg(feature = "slow-tests")]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_large_step_has_parts_that_are_checked() {
