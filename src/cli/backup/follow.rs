@@ -200,6 +200,7 @@ impl Follower {
         let is_backup_due = self.is_backup_due();
         let taken = self.source.take(positions, is_backup_due).await?;
         let snapshot = Arc::clone(&taken.snapshot);
+        let is_readable = !taken.unlisted.is_empty();
         self.open_snapshot = Some(Arc::clone(&snapshot));
         let stored = tokio::select! {
             stored = Box::pin(self.write_step(taken)) => stored?,
@@ -208,7 +209,12 @@ impl Follower {
         let Some(step) = stored else { return Ok(None) };
         self.versions.end_step(&step.header);
         self.advance(step.clone());
-        if is_backup_due {
+        // A restore goes from a backup to the first step after its time, so it cannot pass a clock that was set back.
+        let repeats_times = step.header.time_ms < step.header.previous_time_ms && is_readable;
+        if repeats_times {
+            self.backup_ms = self.backup_ms.map(|_| 0);
+        }
+        if is_backup_due || (repeats_times && self.backup.is_none()) {
             self.open_snapshot = None;
             self.begin_backup(snapshot, step.id());
         }

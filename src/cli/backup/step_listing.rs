@@ -3,7 +3,7 @@
 use annulus_base::types::{DATABASES, plain};
 use serde_json::{Value, json};
 
-use crate::backup::chain::{Chain, RestorableRange};
+use crate::backup::chain::{Chain, ChainBackup, RestorableRange};
 use crate::backup::error::{BackupError, Result};
 use crate::backup::progress::counted;
 use crate::backup::step::StepHeader;
@@ -12,8 +12,10 @@ use crate::backup::time::format_time;
 /// Only so many of the latest flushes and mass deletes are listed.
 const MAX_REMOVALS: usize = 100;
 
+#[derive(Default)]
 pub(super) struct StepListing {
     cluster: String,
+    backups: Vec<ChainBackup>,
     ranges: Vec<RestorableRange>,
     /// Latest first.
     removals: Vec<StepHeader>,
@@ -23,8 +25,7 @@ pub(super) struct StepListing {
 
 impl StepListing {
     pub(super) async fn read(chain: &Chain) -> Result<StepListing> {
-        let mut listing =
-            StepListing { cluster: chain.cluster.clone(), ranges: Vec::new(), removals: Vec::new(), error: None };
+        let mut listing = StepListing { cluster: chain.cluster.clone(), ..StepListing::default() };
         match listing.fill(chain).await {
             Err(error @ BackupError::Damaged { .. }) => listing.error = Some(error.to_string()),
             filled => filled?,
@@ -33,7 +34,8 @@ impl StepListing {
     }
 
     async fn fill(&mut self, chain: &Chain) -> Result<()> {
-        self.ranges = chain.restorable(&chain.backups().await?).await?;
+        self.backups = chain.backups().await?;
+        self.ranges = chain.restorable(&self.backups).await?;
         for RestorableRange { steps, .. } in self.ranges.iter().rev() {
             let mut next = chain.load(*steps.end()).await?.header.latest_removal();
             while let Some(number) = next.filter(|number| number > steps.start()) {
@@ -49,6 +51,13 @@ impl StepListing {
         Ok(())
     }
 
+    /// Returns the backup that a restore of the step before `header` must name, because its time has occurred again.
+    fn backup_before(&self, header: &StepHeader) -> Option<&str> {
+        let (earlier, later) = self.backups.split_at(self.backups.partition_point(|it| it.step.number < header.number));
+        let is_repeated = later.iter().any(|backup| backup.time_ms <= header.previous_time_ms);
+        earlier.last().filter(|_| is_repeated).map(|backup| &backup.id[..])
+    }
+
     pub(super) fn text(&self) -> String {
         let mut lines = vec![format!("steps of the cluster {}:", plain(&self.cluster))];
         for range in &self.ranges {
@@ -60,7 +69,8 @@ impl StepListing {
         }
         for header in self.removals.iter().rev() {
             let before = format_time(header.previous_time_ms);
-            lines.push(format!("  step {} {}; before it: --time {before}", header.number, describe(header)));
+            let backup = self.backup_before(header).map(|id| format!(" --backup {id}")).unwrap_or_default();
+            lines.push(format!("  step {} {}; before it: --time {before}{backup}", header.number, describe(header)));
         }
         lines.extend(self.error.iter().map(|error| format!("  {error}")));
         lines.join("\n")
@@ -76,7 +86,7 @@ impl StepListing {
         let removal = |header: &StepHeader| {
             json!({
                 "step": header.number, "time": format_time(header.time_ms), "before": format_time(header.previous_time_ms),
-                "flushed": header.flushed, "deleted": header.deleted,
+                "flushed": header.flushed, "deleted": header.deleted, "backup": self.backup_before(header),
             })
         };
         json!({

@@ -42,6 +42,8 @@ struct Followed {
     /// The records of the next step.
     records: Vec<u8>,
     flushed: Vec<u64>,
+    /// How far its clock has been set back.
+    behind_ms: u64,
 }
 
 fn version_of(value: &[u8]) -> [u8; 8] {
@@ -58,7 +60,8 @@ impl Followed {
     /// Starts with step 1 and its backup.
     async fn new(fixture: Fixture) -> Followed {
         let chain = Chain { location: fixture.location.clone(), cluster: fixture.cluster.to_owned() };
-        let mut followed = Followed { fixture, chain, last: None, records: Vec::new(), flushed: Vec::new() };
+        let mut followed =
+            Followed { fixture, chain, last: None, records: Vec::new(), flushed: Vec::new(), behind_ms: 0 };
         followed.start_chain(1).await;
         followed
     }
@@ -141,7 +144,8 @@ impl Followed {
     }
 
     async fn store(&mut self, header: StepHeader) {
-        let mut writer = StepWriter::new(&self.chain, StepHeader { time_ms: header.number * 1000, ..header });
+        let mut writer =
+            StepWriter::new(&self.chain, StepHeader { time_ms: header.number * 1000 - self.behind_ms, ..header });
         let records = std::mem::take(&mut self.records);
         let mut reader = Reader::new(&records);
         while !reader.is_empty() {
@@ -512,6 +516,32 @@ async fn the_listing_has_flushes_and_unusual_deletes() {
   step 6 deletes 400 keys; before it: --time 1970-01-01T00:00:05.000Z
   step 8 flushes database 1; before it: --time 1970-01-01T00:00:07.000Z";
     assert_eq!(StepListing::read(&cluster.chain).await.unwrap().text(), expected);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_listing_names_the_backup_if_a_time_has_occurred_twice() {
+    let mut cluster = Followed::new(Fixture::new(1)).await;
+    let first = cluster.fixture.latest.clone().unwrap().id;
+    for number in 2..=6 {
+        if number % 3 == 0 {
+            cluster.flush(1);
+        }
+        cluster.behind_ms = if number < 4 { 0 } else { 2500 };
+        cluster.step().await;
+        if number == 4 {
+            cluster.back_up().await;
+        }
+    }
+    let text = StepListing::read(&cluster.chain).await.unwrap().text();
+    let expected = format!(
+        "step 3 flushes database 1; before it: --time 1970-01-01T00:00:02.000Z --backup {first}
+  step 6 flushes database 1; before it: --time 1970-01-01T00:00:02.500Z"
+    );
+    assert!(text.ends_with(&expected), "{text}");
+    assert_eq!(cluster.restore(WantedTime::At(2500)).await.unwrap().step, Some(5));
+    let search = TimeSearch::new(cluster.chain.clone(), WantedTime::At(2000), Some(&first)).await.unwrap();
+    let manifest = Manifest::load(&cluster.chain.location, &first).await.unwrap();
+    assert_eq!(search.finish(manifest, |_| true).await.unwrap().step, Some(2));
 }
 
 #[tokio::test(flavor = "multi_thread")]
