@@ -1,5 +1,6 @@
 //! Tests of `annulus check`, `salvage` and `snapshot`, and of the SNAPSHOT command.
 
+use std::collections::BTreeMap;
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
@@ -9,8 +10,10 @@ use annulus::cli::{LostLedger, SalvageMode, salvage};
 use annulus_env::Env;
 use annulus_env::os::OsDisk;
 use annulus_env::sim::SimMachine;
+use redis::FromRedisValue as _;
 use rustix::process::Signal;
 
+use crate::backup_command::{call, connect};
 use crate::command_line::annulus;
 use crate::server::{Connection, Server};
 
@@ -149,6 +152,20 @@ fn node_with_a_damaged_sstable_serves_the_rest() {
     let replies: Vec<_> = (0..1_000).map(|number| client.line(&format!("STRLEN k{number}"))).collect();
     let refused = replies.iter().filter(|reply| reply.starts_with("-MISCONF")).count();
     assert!((1..10).contains(&refused), "{refused} values of 10 KB in one block");
+    let mut reader = connect(&server);
+    let started: BTreeMap<String, redis::Value> = call(&mut reader, "BACKUP START");
+    let token = String::from_redis_value_ref(&started["token"]).expect("a token");
+    let mut cursor = Vec::new();
+    let error = loop {
+        let page = redis::cmd("BACKUP").arg(&["READ", &token, "0", "16383"]).arg(&cursor).query(&mut reader);
+        (cursor, _, _) = match page {
+            Ok::<(Vec<u8>, redis::Value, i64), _>(page) => page,
+            Err(error) => break error,
+        };
+        assert!(!cursor.is_empty(), "the backup has passed the damage");
+    };
+    assert_eq!(error.code(), Some("NOBACKUP"), "{error}");
+    call::<()>(&mut reader, &format!("BACKUP END {token}"));
     // Enough for several compactions.
     fill(&mut client, 1_000..4_000);
     let health = server.http("/health");

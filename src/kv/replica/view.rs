@@ -7,7 +7,7 @@ use annulus_base::types::{DATABASES, Database, SLOTS};
 use annulus_model::causality::{RecordDraft, Time};
 use annulus_model::collection::chunks::{ChunkAccess, MissingChunk};
 use annulus_model::collection::{element_bytes, has_chunks};
-use annulus_storage::{ChangedRanges, ReadView, ScanLimit, ScanRange};
+use annulus_storage::{ChangedRanges, Error, ReadView, ScanLimit, ScanRange};
 
 use crate::replica::cell_op::view;
 use crate::replica::key::{chunk_key, chunk_number, key_head, renumber};
@@ -93,7 +93,10 @@ impl ReplicaView {
     /// Returns the record at the engine key `cell`, which is empty if there is none, and the approximate size of its chunks.
     pub(crate) fn record(&self, cell: &[u8]) -> Result<(Vec<u8>, usize), Failure> {
         let (_, database) = key_head(cell).unwrap_or_default();
-        self.store.get(cell)?.map_or(Ok((Vec::new(), 0)), |stored| self.visible(database, &stored))
+        self.store
+            .get(cell)
+            .map_err(read_failure)?
+            .map_or(Ok((Vec::new(), 0)), |stored| self.visible(database, &stored))
     }
 
     /// Passes a page of clients' engine keys and their records in the sorted `ranges` to `visit`, including tombstones.
@@ -130,8 +133,8 @@ impl ReplicaView {
                     visit(cell, &record);
                 }
                 ControlFlow::Continue(())
-            })?;
-            reached = match stopped {
+            });
+            reached = match stopped.map_err(read_failure)? {
                 ControlFlow::Break(next) => next?.min(range.to.clone()),
                 ControlFlow::Continue(()) => range.to.clone(),
             };
@@ -148,8 +151,16 @@ impl ReplicaView {
 
     /// Returns a reader for the chunks of the collection at the engine key `cell`. It expects mostly ascending numbers.
     pub(crate) fn chunks(&self, cell: &[u8], chunk_set: u64) -> ViewChunks<'_> {
-        let chunks = ViewChunks::new(chunk_key(cell, chunk_set, 0), |cell| Ok(self.store.get(cell)?));
+        let chunks = ViewChunks::new(chunk_key(cell, chunk_set, 0), |cell| self.store.get(cell).map_err(read_failure));
         ViewChunks { scanned: self.is_scannable().then(|| ScannedChunks::new(&self.store)), ..chunks }
+    }
+}
+
+/// A view keeps a corrupt table even after a salvage, so its reader must not try again.
+fn read_failure(error: Error) -> Failure {
+    match error {
+        Error::Corrupt { .. } => Failure::BackupLost(error.to_string().into()),
+        error => error.into(),
     }
 }
 
@@ -192,8 +203,8 @@ impl<'a> ScannedChunks<'a> {
             self.bytes.extend_from_slice(chunk);
             self.scanned_bytes += cell.len() + chunk.len();
             if self.scanned_bytes >= limit { ControlFlow::Break(number) } else { ControlFlow::Continue(()) }
-        })?;
-        self.ranges.push(number..=stopped.break_value().unwrap_or(last));
+        });
+        self.ranges.push(number..=stopped.map_err(read_failure)?.break_value().unwrap_or(last));
         Ok(true)
     }
 
