@@ -158,6 +158,20 @@ fn executor_that_was_idle_restarts_without_locks() {
 }
 
 #[test]
+fn executor_that_restarts_alone_with_its_mark_lists_keys_at_one() {
+    let (mut cluster, executor) = started(9410);
+    assert!(cluster.ask(executor, TRANSFER).ends_with(":2\r\n:-2\r\n"));
+    cluster.nodes().into_iter().for_each(|node| cluster.inject(Fault::Die(node, CrashKind::Kill)));
+    cluster.inject(Fault::Start(executor));
+    cluster.world.advance(SETTLE_TIME);
+    assert!(!cluster.ask(executor, "INFO cluster").contains("cluster_lock_holders:0"));
+    for (command, start) in [("DBSIZE", ":"), ("KEYS *", "*"), ("SCAN 0", "*2"), ("RANDOMKEY", "$")] {
+        let reply = cluster.ask_at(executor, "ONE", command);
+        assert!(reply.starts_with(start), "{command}: {reply}");
+    }
+}
+
+#[test]
 fn held_cluster_gets_one_leader_and_early_commits_when_it_is_finalized() {
     let mut cluster = Cluster::with_nodes(3, 9409, &[("placement", "groups"), ("upgrade-hold", "yes")]);
     let early_commits = |cluster: &mut Cluster| {

@@ -24,7 +24,7 @@ impl Coordinator {
         database: Database,
         slots: Range<u16>,
     ) -> Result<(), Failure> {
-        let count = self.count_range(cluster, database, slots).await?;
+        let count = self.count_range(cluster, database, slots, batch.levels(batch.done()).read).await?;
         batch.finish_operation(Outcome::Count(count), self.replica.visible_lsn());
         Ok(())
     }
@@ -34,10 +34,16 @@ impl Coordinator {
         cluster: &Cluster,
         database: Database,
     ) -> Result<u64, Failure> {
-        self.count_range(cluster, database, 0..SLOTS).await
+        self.count_range(cluster, database, 0..SLOTS, ConsistencyLevel::Quorum).await
     }
 
-    async fn count_range(&self, cluster: &Cluster, database: Database, range: Range<u16>) -> Result<u64, Failure> {
+    async fn count_range(
+        &self,
+        cluster: &Cluster,
+        database: Database,
+        range: Range<u16>,
+        level: ConsistencyLevel,
+    ) -> Result<u64, Failure> {
         let mut round = ScanRound::new(self, cluster);
         loop {
             let view = cluster.view();
@@ -47,7 +53,7 @@ impl Coordinator {
             let is_all_here = shares.is_empty() && range == (0..SLOTS);
             let asks = shares.into_iter().map(|(node, slots)| (node, KeyCountRequest { database, slots }.message()));
             let pending = round.send(&view, asks.collect())?;
-            self.roles().txns.await_key_locks(self.replica.locks().all()).await?;
+            self.await_local_locks(level).await?;
             let count = |slots: SlotSet| slots.iter().map(|slot| self.replica.live_count_in(slot, database)).sum();
             let own = if is_all_here { self.replica.live_count(database) } else { own.map_or(0, count) };
             let read = &mut |_, answer: PeerResponse<'_>| match answer {

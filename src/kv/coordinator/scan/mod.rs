@@ -152,9 +152,17 @@ impl Coordinator {
 }
 
 impl Coordinator {
-    /// A page of this node's keys.
-    async fn local_page(&self, order: PageQuery) -> Result<Page, Failure> {
-        self.roles().txns.await_key_locks(self.replica.locks().all()).await?;
+    /// Waits for the transactions that have locked keys here. Their release needs a majority, which a weak `level` must not depend on.
+    async fn await_local_locks(&self, level: ConsistencyLevel) -> Result<(), Failure> {
+        if !level.has_query() && self.cluster().is_some_and(|cluster| cluster.is_cut_off()) {
+            return Ok(());
+        }
+        self.roles().txns.await_key_locks(self.replica.locks().all()).await
+    }
+
+    /// A page of this node's keys, for a read at `level`.
+    async fn local_page(&self, order: PageQuery, level: ConsistencyLevel) -> Result<Page, Failure> {
+        self.await_local_locks(level).await?;
         let replica = Arc::clone(&self.replica);
         self.io.on_pool(move || replica.page(&order)).await
     }
@@ -322,7 +330,7 @@ impl<'a> ClusterScan<'a> {
         let asks = window.nodes.iter().map(|node| (*node, ask.message())).collect();
         let pending = self.round.send(&view, asks)?;
         let own = if window.nodes.contains(&self.cluster.me()) {
-            let page = self.coordinator.local_page(peer_page_order(&ask, self.now_ms)).await?;
+            let page = self.coordinator.local_page(peer_page_order(&ask, self.now_ms), self.level).await?;
             self.position = self.position.max(self.coordinator.replica.visible_lsn());
             Some(MemberPage::from_local(self.cluster.me(), page))
         } else {

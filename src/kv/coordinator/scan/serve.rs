@@ -1,5 +1,7 @@
 //! The replica side of cluster-wide scans and counts. An answer is sent once the data that it shows is durable.
 
+use annulus_model::quorum::ConsistencyLevel;
+
 use crate::coordinator::member_service::MemberService;
 use crate::coordinator::refusals::{refusal_for, refusal_message};
 use crate::coordinator::scan::peer_page_order;
@@ -12,7 +14,7 @@ impl MemberService {
     /// Returns a page of local keys.
     pub(in crate::coordinator) async fn serve_page(&self, ask: &KeyPageRequest<'_>) -> PeerMessage {
         let order = peer_page_order(ask, self.coordinator().replica().clock().hlc_now().wall_ms());
-        match self.coordinator().local_page(order).await {
+        match self.coordinator().local_page(order, ConsistencyLevel::Quorum).await {
             Ok(page) => {
                 let keys = page.keys.iter().zip(&page.hashes).map(|(key, mark)| (*mark, key.of(&page.bytes)));
                 self.reply_when_durable(KeyPageResponse::message(page.cursor, page.examined as u64, keys)).await
@@ -23,8 +25,7 @@ impl MemberService {
 
     /// Returns the number of local keys in the requested slots.
     pub(in crate::coordinator) async fn serve_count(&self, ask: &KeyCountRequest) -> PeerMessage {
-        let blockers = self.coordinator().replica().locks().all();
-        if let Err(failure) = self.coordinator().roles().txns.await_key_locks(blockers).await {
+        if let Err(failure) = self.coordinator().await_local_locks(ConsistencyLevel::Quorum).await {
             return failure_message(&failure);
         }
         let replica = self.coordinator().replica();
