@@ -204,6 +204,16 @@ fn both_are_refused_until_the_upgrade_is_finished() {
 }
 
 #[test]
+fn modules_are_listed_only_once_their_commands_work() {
+    let held = Server::with(&["--upgrade-hold", "yes"]);
+    let mut client = held.connect();
+    let commands = ["MODULE LIST", "HELLO 2", "INFO modules"];
+    assert_eq!(commands.map(|command| client.line(command).contains("ReJSON")), [false; 3]);
+    expect(&mut client, &[("RING FINALIZE", "+OK")]);
+    assert_eq!(commands.map(|command| client.line(command).contains("ReJSON")), [true; 3]);
+}
+
+#[test]
 fn documents_are_evicted() {
     let server = Server::with(&["--max-data-bytes", "1MB", "--maxmemory-policy", "allkeys-random"]);
     let mut client = server.connect();

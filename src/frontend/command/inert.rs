@@ -42,7 +42,7 @@ fn finish_lolwut(finishing: &mut FinishContext<'_>) -> FinishResult {
 }
 
 fn finish_modules(finishing: &mut FinishContext<'_>) -> FinishResult {
-    reply_modules(&mut finishing.reply);
+    reply_modules(&mut finishing.reply, finishing.services.admin.protocol_level());
     FinishResult::Done
 }
 

@@ -7,7 +7,7 @@ use annulus_resp::Reply;
 use crate::command::context::Services;
 use crate::command::error::{CommandError, Result};
 use crate::command::table::CommandGroup;
-use crate::status::MODULES;
+use crate::status::{MODULES, modules_at};
 
 const NEEDS_UPGRADE: CommandError = CommandError::new(
     ErrorKind::Limit,
@@ -26,9 +26,10 @@ pub(super) fn group_of(name: &[u8]) -> Option<CommandGroup> {
 }
 
 /// Writes the list of MODULE LIST and HELLO.
-pub(crate) fn reply_modules(reply: &mut Reply<'_>) {
-    reply.array(MODULES.len());
-    for module in MODULES {
+pub(crate) fn reply_modules(reply: &mut Reply<'_>, level: ProtocolLevel) {
+    let modules = modules_at(level);
+    reply.array(modules.len());
+    for module in modules {
         reply.map(4);
         reply.bulk(b"name");
         reply.bulk(module.name.as_bytes());

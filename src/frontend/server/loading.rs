@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use annulus_base::types::Args;
 use annulus_env::Listener;
+use annulus_model::membership::ProtocolLevel;
 use annulus_resp::{AuthState, Protocol, Reply, RequestLimits, Scanned, Scanner};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio_util::sync::CancellationToken;
@@ -291,7 +292,8 @@ impl LoadingConnection {
         reply.bulk(b"proto");
         reply.integer(if protocol == Protocol::Resp3 { 3 } else { 2 });
         reply.bulk(b"modules");
-        reply_modules(&mut reply);
+        // The level is not known yet, and is lower only during an upgrade.
+        reply_modules(&mut reply, ProtocolLevel::LATEST);
     }
 
     fn info(&self) -> String {

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use annulus_base::types::{NodeId, NodeNumber};
+use annulus_model::membership::ProtocolLevel;
 
 /// The Redis version reported to clients, whose command set is implemented.
 pub(crate) const REDIS_VERSION: &str = "7.4.0";
@@ -17,6 +18,11 @@ pub(crate) struct Module {
 /// JSON and Bloom filters.
 pub(crate) const MODULES: &[Module] =
     &[Module { name: "ReJSON", version: 20800 }, Module { name: "bf", version: 20800 }];
+
+/// Returns the modules whose commands work at `level`. A program that finds one listed will use it.
+pub(crate) fn modules_at(level: ProtocolLevel) -> &'static [Module] {
+    if level >= ProtocolLevel::JSON_AND_BLOOM { MODULES } else { &[] }
+}
 
 /// Names and addresses of this node.
 #[derive(Clone, Debug)]

@@ -14,7 +14,7 @@ use annulus_model::membership::ProtocolLevel;
 use annulus_model::ring::Topology;
 
 use crate::session::{DenialReason, PauseMode, SubscriptionKind};
-use crate::status::{ClusterStatus, HintsStatus, MODULES, Module, REDIS_VERSION, StatsPeriod, StatusReport};
+use crate::status::{ClusterStatus, HintsStatus, Module, REDIS_VERSION, StatsPeriod, StatusReport, modules_at};
 
 /// One section of INFO.
 pub(crate) struct InfoSection {
@@ -74,8 +74,8 @@ impl Lines {
     }
 }
 
-fn modules(_: &StatusReport<'_>, lines: &mut Lines) {
-    for Module { name, version } in MODULES {
+fn modules(report: &StatusReport<'_>, lines: &mut Lines) {
+    for Module { name, version } in modules_at(ProtocolLevel(report.status.upgrade.level)) {
         lines.line("module", format_args!("name={name},ver={version},api=1,filters=0,usedby=[],using=[],options=[]"));
     }
 }

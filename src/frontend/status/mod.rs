@@ -31,7 +31,7 @@ pub use family::CommandFamily;
 pub use hot_keys::HotKeys;
 pub(crate) use hot_keys::{KeyRates, SampledKey};
 pub use identity::NodeIdentity;
-pub(crate) use identity::{MODULES, Module, REDIS_VERSION};
+pub(crate) use identity::{MODULES, Module, REDIS_VERSION, modules_at};
 pub(crate) use info::{INFO_SECTIONS, InfoSection};
 pub(crate) use last_backup::{last_step_ms, record_backup, record_step};
 pub use node::{

@@ -241,7 +241,7 @@ fn reply_hello(finishing: &mut FinishContext<'_>, protocol: Option<u8>, with_ids
         reply.bulk(value.as_bytes());
     }
     reply.bulk(b"modules");
-    reply_modules(reply);
+    reply_modules(reply, finishing.services.admin.protocol_level());
     if with_ids {
         reply.bulk(b"cluster-id");
         reply.bulk(finishing.services.topology.topology().cluster().to_string().as_bytes());
