@@ -92,7 +92,7 @@ impl BootstrapInputs<'_> {
             1 => (vec![own], ProtocolLevel::LATEST),
             _ => LocalSet::new().run_until(self.wait_for_founders(own, wanted)).await,
         };
-        // The other founders learn the level from this node before they serve clients.
+        // The other founders learn the level when this node accepts them.
         let level = if upgrade::is_held(self.settings) { ProtocolLevel::OLDEST } else { level };
         Ok(candidacy.become_member(self.found(id, founders, level)?)?)
     }
@@ -224,8 +224,12 @@ impl BootstrapInputs<'_> {
         if topology.cluster() != welcome.cluster {
             return Err(topology::Error::Mismatch("from another cluster").into());
         }
-        // Without a level, the node asks the members for theirs before it serves.
-        let formats = if has_old_seed.load(Ordering::Relaxed) { 0 } else { ProtocolLevel::OLDEST.formats() };
+        let formats = match welcome.formats {
+            Some(formats) => ProtocolLevel::from_formats(formats).formats(),
+            // Without a level, the node asks the members for theirs before it serves.
+            None if has_old_seed.load(Ordering::Relaxed) => 0,
+            None => ProtocolLevel::OLDEST.formats(),
+        };
         membership_in(id, Secret(welcome.secret), &topology, formats)
     }
 }

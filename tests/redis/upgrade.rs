@@ -32,7 +32,7 @@ use sha2::{Digest as _, Sha256};
 use tokio::task::LocalSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::bootstrap::{all_are_connected, cluster_info, wait_at_most, wait_until};
+use crate::bootstrap::{all_are_connected, cluster_info, start_cluster, wait_at_most, wait_until};
 use crate::command_line::annulus;
 use crate::server::{Connection, Server, bulks};
 
@@ -381,6 +381,15 @@ fn standalone_node_rises_at_its_first_start_unless_it_is_held() {
     assert_eq!((level(&held).as_str(), ledger_version(&held)), ("3", 9));
     held.connect().check(&[("RING FINALIZE", OK)]);
     assert_eq!((level(&held).as_str(), ledger_version(&held)), (LEVEL, LEDGER_VERSION));
+}
+
+#[test]
+fn nodes_of_a_new_cluster_are_never_below_its_level() {
+    for node in &start_cluster(&[]) {
+        node.wait_until_it_logs("using the stored protocol level");
+        assert_eq!(level(node), LEVEL);
+        assert!(!node.log().contains("the protocol level has risen"), "{}", node.log());
+    }
 }
 
 /// Returns the contents of all files under `dir`.

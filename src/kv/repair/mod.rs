@@ -71,7 +71,7 @@ pub trait RepairTransport: Send + Sync {
     /// Whether this node has received the gossip state of `node` since it started. Comparisons and purge rounds
     /// wait for that, because gossip also brings the cluster time and the progress of moves.
     fn has_gossip_from(&self, node: NodeNumber) -> bool;
-    /// Whether this node is about to follow another member to a higher protocol level, as it is after it has joined.
+    /// Whether this node is about to follow another member to a higher protocol level.
     fn is_level_rising(&self) -> bool {
         false
     }

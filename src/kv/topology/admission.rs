@@ -18,6 +18,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use annulus_model::membership::ProtocolLevel;
 use annulus_model::ring::{Candidate, Member, Topology, TopologyChange};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -121,11 +122,18 @@ impl Agreement {
     }
 
     fn accepted(&self) -> JoinResponse {
-        JoinResponse::Accepted(JoinGrant {
+        let facts = self.ledger.facts();
+        let grant = JoinGrant {
             cluster: self.current.topology().cluster(),
-            secret: self.ledger.facts().secret.0,
+            secret: facts.secret.0,
             topology: self.current.decided(),
-        })
+            formats: None,
+        };
+        if facts.level() >= ProtocolLevel::JOINS_AT_LEVEL {
+            JoinResponse::AcceptedAtLevel(grant, facts.formats)
+        } else {
+            JoinResponse::Accepted(grant)
+        }
     }
 
     async fn admit(&self, change: &TopologyChange, candidate: &Candidate) -> JoinResponse {

@@ -132,6 +132,9 @@ async fn try_join(peer: &Peer, request: JoinRequest, is_dc_given: bool) -> Resul
     let Ok(frame) = call.await else { return Ok(Attempt::NoAnswer) };
     match TopologyResponse::decode(&frame) {
         Some(TopologyResponse::Join(JoinResponse::Accepted(welcome))) => Ok(Attempt::Accepted(welcome)),
+        Some(TopologyResponse::Join(JoinResponse::AcceptedAtLevel(welcome, formats))) => {
+            Ok(Attempt::Accepted(JoinGrant { formats: Some(formats), ..welcome }))
+        }
         Some(TopologyResponse::Join(JoinResponse::Waiting { present, wanted })) => {
             Ok(Attempt::Wait(JoinState::Waiting { present, wanted }))
         }

@@ -71,6 +71,8 @@ pub enum JoinResponse {
     Refused(String),
     /// The node can join later. The text says what it is waiting for.
     Later(String),
+    /// Like `Accepted`, with [`JoinGrant::formats`]. It needs protocol level 4.
+    AcceptedAtLevel(JoinGrant, u64),
 }
 
 /// Everything that a node needs to act as a member.
@@ -82,6 +84,9 @@ pub struct JoinGrant {
     pub secret: [u8; 32],
     /// The topology in which the node is a member.
     pub topology: Decided,
+    /// The cluster's protocol level as the ledger stores it, if the response has it.
+    #[serde(skip)]
+    pub formats: Option<u64>,
 }
 
 impl TopologyRequest {

@@ -72,6 +72,9 @@ impl ProtocolLevel {
     /// Members tell how long a key or a consumer has been idle, and whether XREADGROUP could claim an entry.
     pub const IDLE_TIMES: ProtocolLevel = ProtocolLevel(4);
 
+    /// A member tells a joining node the cluster's level, so that the node never serves below it.
+    pub const JOINS_AT_LEVEL: ProtocolLevel = ProtocolLevel(4);
+
     /// The level as gossip and the ledger store it.
     #[must_use]
     pub fn formats(self) -> u64 {
