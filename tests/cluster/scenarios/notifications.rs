@@ -3,9 +3,11 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use annulus_kv::thresholds::Threshold;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 
-use crate::sim::faults::NAMES;
+use crate::oracle::thresholds::SmallThresholds;
+use crate::sim::faults::{NAMES, Rng};
 use crate::sim::net::ip;
 use crate::sim::trio::{PORT, Trio};
 use crate::sim::world::Host;
@@ -34,7 +36,10 @@ pub(crate) fn start(seed: u64, requests: &'static str) -> Trio {
 }
 
 fn start_nodes(nodes: usize, seed: u64, requests: &'static str) -> Trio {
-    let mut trio = Trio::with_nodes(nodes, seed, &[("notify-keyspace-events", "KA")]);
+    with_listener(Trio::with_nodes(nodes, seed, &[("notify-keyspace-events", "KA")]), requests)
+}
+
+fn with_listener(mut trio: Trio, requests: &'static str) -> Trio {
     trio.world.advance(2 * SECOND);
     trio.world.add_host("listener", move |host| listen(host, requests));
     trio.world.advance_until(5 * SECOND, |events| events.count("listener", "listens") == 1);
@@ -96,6 +101,31 @@ fn replica_that_missed_persist_publishes_no_expiry() {
         trio.world.advance(20 * SECOND);
         assert_eq!(heard(&trio), ["set", "expire", "set", "expire", "persist", "expired"]);
     }
+}
+
+/// The new replicas install images with old TTLs, and the former ones keep theirs until they drop the partitions.
+#[test]
+fn moving_keys_with_sliding_ttls_publish_no_expiry() {
+    const KEYS: usize = 40;
+    let _thresholds = SmallThresholds::of(&[(Threshold::MinImageBytes, 16), (Threshold::ImagePieceBytes, 32 << 10)]);
+    let cluster = Trio::with_nodes(3, 10, &[("notify-keyspace-events", "Kx"), ("move-bandwidth", "64KB")]);
+    let mut cluster = with_listener(cluster, "PSUBSCRIBE __keyspace@0__:*\r\n");
+    let mut rng = Rng(10);
+    for key in 0..KEYS {
+        let value = String::from_iter((0..40_000).map(|_| char::from(b'0' + rng.below(43) as u8)));
+        cluster.expect_ok(0, &format!("SET k{key} {value}"));
+    }
+    let renewals = Vec::from_iter((0..KEYS).map(|key| format!("EXPIRE beat{key} 4"))).join("\n");
+    (0..KEYS).for_each(|key| cluster.expect_ok(0, &format!("SET beat{key} 1 EX 60")));
+    let joined = [(); 3].map(|()| cluster.join(0));
+    for _ in 0..90 {
+        assert_eq!(cluster.ask(0, &renewals), ":1\r\n".repeat(KEYS));
+        cluster.world.advance(SECOND);
+    }
+    assert!(joined.iter().all(|node| !cluster.ask(*node, "INFO").contains("move_ingested_bytes:0\r")));
+    assert!(heard(&cluster).is_empty());
+    cluster.world.advance(10 * SECOND);
+    assert_eq!(heard(&cluster), ["expired"; KEYS]);
 }
 
 #[test]

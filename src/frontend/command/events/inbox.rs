@@ -317,8 +317,7 @@ impl Services {
                     if let Some(change) = self.key_change(&item, from) {
                         self.tracking.invalidate(&change, now, self.push_limits());
                     }
-                    let majority = self.replicas(&item).len() / 2 + 1;
-                    (at_ms, is_emptied, wants_events && state.expiries.add(&item, (from, majority), now))
+                    (at_ms, is_emptied, wants_events && state.expiries.add(&item, from, &self.replicas(&item), now))
                 }
                 Reported::ExpiredAndReplaced { at_ms, is_emptied } => {
                     let age_ms = self.coordinator.replica().clock().hlc_now().wall_ms().saturating_sub(at_ms);

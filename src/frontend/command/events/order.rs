@@ -79,13 +79,23 @@ struct Reporters {
 }
 
 impl ExpiryReports {
-    /// Counts the report of the replica `node`. Returns whether it completes the `majority`.
-    pub(super) fn add(&mut self, item: &FeedItem<'_>, (node, majority): (NodeNumber, usize), now: Duration) -> bool {
+    /// Records the report of `node`. Returns whether a majority of the preference list `replicas` is first found to have reported.
+    ///
+    /// Incoming and outgoing replicas may all have missed an extension. Their reports are kept, because the list may change before a
+    /// majority is reached.
+    pub(super) fn add(
+        &mut self,
+        item: &FeedItem<'_>,
+        node: NodeNumber,
+        replicas: &[NodeNumber],
+        now: Duration,
+    ) -> bool {
         let reporters = self.reporters(item, now);
         if !reporters.nodes.contains(&node) {
             reporters.nodes.push(node);
         }
-        reporters.nodes.len() >= majority && !std::mem::replace(&mut reporters.is_published, true)
+        let listed = reporters.nodes.iter().filter(|node| replicas.contains(node)).count();
+        2 * listed > replicas.len() && !std::mem::replace(&mut reporters.is_published, true)
     }
 
     /// Records that a write has replaced a value that had expired `age_ms` before. Returns whether that is news.
@@ -125,22 +135,37 @@ mod tests {
         assert_eq!((queue.pop(Time(8), MAX_DELAY), queue.bytes), (Some(event("del")), 0));
     }
 
-    #[test]
-    fn expiry_is_published_once_by_a_majority() {
-        let item = |time| FeedItem {
+    fn item(time: u64) -> FeedItem<'static> {
+        FeedItem {
             reported: Reported::Expired { at_ms: 1, is_emptied: false },
             database: Database(0),
             key: b"k",
             dot: Dot { time: Time(time), ..Dot::default() },
-        };
+        }
+    }
+
+    #[test]
+    fn expiry_is_published_once_by_a_majority() {
+        let replicas = [1, 2, 3].map(NodeNumber);
         let mut reports = ExpiryReports::default();
-        let mut add = |time, node, now| reports.add(&item(time), (NodeNumber(node), 2), now);
+        let mut add = |time, node, now| reports.add(&item(time), NodeNumber(node), &replicas, now);
         let now = Duration::ZERO;
         assert!(!add(1, 1, now) && !add(1, 1, now), "the same replica twice");
         assert!(!add(2, 2, now), "another version");
         assert!(add(1, 2, GENERATION) && !add(1, 3, GENERATION));
         assert!(!reports.add_replaced(&item(1), 0, GENERATION) && reports.add_replaced(&item(2), 0, GENERATION));
-        assert!(!reports.add(&item(2), (NodeNumber(3), 2), GENERATION));
+        assert!(!reports.add(&item(2), NodeNumber(3), &replicas, GENERATION));
         assert!(!reports.add_replaced(&item(3), RECENT_MS, GENERATION));
+    }
+
+    #[test]
+    fn only_listed_replicas_make_a_majority() {
+        let [old, new] = [[1, 2, 3], [4, 5, 6]].map(|list| list.map(NodeNumber));
+        let mut reports = ExpiryReports::default();
+        let mut add =
+            |time, node, list: &[NodeNumber]| reports.add(&item(time), NodeNumber(node), list, Duration::ZERO);
+        assert!([4, 5, 6, 1].into_iter().all(|node| !add(1, node, &old)), "incoming replicas");
+        assert!([1, 2, 3, 4].into_iter().all(|node| !add(2, node, &new)), "outgoing replicas");
+        assert!(!add(3, 4, &old) && !add(3, 5, &old) && add(3, 1, &new), "the move ends between the reports");
     }
 }
