@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::coordinator::in_flight_work::InFlightWork;
 use crate::coordinator::{CommitQueue, cold_reads};
-use crate::replica::{Failure, Replica, SparedSet};
+use crate::replica::{Failure, Replica, SparedSet, is_chunk_key};
 use crate::wire::Blob;
 
 /// How long a stalled write waits for flushes and compaction to make progress before it fails.
@@ -85,7 +85,8 @@ impl ReplicaIo {
         }
     }
 
-    /// Fetches the first key of `cold`, and as many of the others as fit the size limit.
+    /// Fetches the first key of `cold`, and as many of the others as fit the size limit. If there are chunks among them,
+    /// one operation needs them all.
     pub(super) async fn fetch_first(&self, mut cold: Vec<Vec<u8>>) -> Result<Vec<Fetched>, Failure> {
         if !self.replica.large_store().has_list_scan_for(&cold)
             && let Some(fetched) = cold_reads::fetch_soon(self.replica.engine(), &cold).await
@@ -93,7 +94,8 @@ impl ReplicaIo {
             return Ok(fetched);
         }
         let fetched = self.fetch_some(cold.clone()).await;
-        if fetched.is_ok() || cold.len() == 1 {
+        // With only a part of its cells, that operation would stay cold and fetch them again for ever.
+        if fetched.is_ok() || cold.len() == 1 || cold.iter().any(|cell| is_chunk_key(cell)) {
             return fetched;
         }
         // The corruption may affect another key, whose own operation will report it.

@@ -65,7 +65,7 @@ pub(super) fn skip_chunks(next: Vec<u8>) -> Vec<u8> {
 
 #[inline]
 #[must_use]
-pub(super) fn is_chunk_key(cell: &[u8]) -> bool {
+pub(crate) fn is_chunk_key(cell: &[u8]) -> bool {
     cell.get(2).is_some_and(|database| *database >= CHUNK_DATABASE_OFFSET)
 }
 

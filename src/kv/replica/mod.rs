@@ -88,7 +88,7 @@ pub(crate) use images::{
     ImageSource, Installation, InstalledImage, MAX_PIECES_IN_FLIGHT, MovingRange, ReceivedImage, to_failure,
 };
 pub use key::{CellKey, decode_key};
-pub(crate) use key::{cursor_for_key, encode_key, is_valid_key};
+pub(crate) use key::{cursor_for_key, encode_key, is_chunk_key, is_valid_key};
 pub use large::MAX_FULL_SCAN;
 pub(crate) use large::audit::{AUDIT_STEP_BYTES, AuditGoal, AuditResult, AuditedDot, AuditedVersion, CollectionAudit};
 pub use large::build::Recipe;
@@ -506,7 +506,7 @@ impl Replica {
     pub(crate) fn fetch_batch(&self, keys: &[Vec<u8>]) -> Result<Vec<Fetched>, Failure> {
         self.large().run_list_scans(keys);
         // An operation needs all of its chunks at once, and has its own size limit.
-        let are_elements = keys.iter().any(|key| key::is_chunk_key(key));
+        let are_elements = keys.iter().any(|key| is_chunk_key(key));
         let max_bytes = if are_elements { 2 * (MAX_TXN_BYTES + self.options.max_pair_bytes) } else { FETCH_BYTES };
         self.fetch_within(keys, max_bytes)
     }

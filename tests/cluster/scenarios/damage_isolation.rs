@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use annulus_base::types::Database;
-use annulus_env::sim::SimDisk;
+use annulus_env::sim::{Cached, SimDisk};
 use annulus_env::{Disk as _, OpenMode};
 
 use crate::scenarios::damaged_tables::{ONE_REACTOR, SETTINGS, damage_element, element};
@@ -71,6 +71,30 @@ fn lock_holder_that_cannot_merge_a_record_goes_on_with_other_keys() {
     assert_eq!(trio.ask(executor, "DEL hash other"), ":1\r\n");
     trio.world.advance(SECOND);
     assert_eq!(trio.lock_holders_on(damaged), 0);
+}
+
+/// Only a blocking read finds the damage, as with an unreadable sector or on a filesystem without non-blocking reads.
+#[test]
+fn lock_holder_whose_damaged_chunk_is_always_cold_goes_on_with_other_keys() {
+    let mut trio = Cluster::with_nodes(3, 9250, SETTINGS);
+    let [executor, damaged, stopped] = preference_list(&mut trio, KEY_IN_FIRST_SLOT);
+    trio.damage_hash("hash", damaged, stopped);
+    trio.world.machine(node_name(damaged)).disk().set_cached(Cached::Never);
+    assert_eq!(trio.ask(executor, &change_hash("hash")), CHANGED_HASH);
+    trio.expect_transactions(&[executor, damaged], &mut unused_keys());
+    assert_eq!(trio.get(damaged, "changes").as_deref(), Some("1"));
+}
+
+#[test]
+fn read_of_a_damaged_chunk_that_is_always_cold_fails() {
+    let mut single = Cluster::with_nodes(1, 9259, SETTINGS);
+    single.write_flushed_hash("hash", 0);
+    damage_element(&single.stop_for_damage(0), ".table", "hash", 0);
+    single.inject(Fault::Start(0));
+    single.wait_for_all();
+    single.world.machine(node_name(0)).disk().set_cached(Cached::Never);
+    let reply = single.ask(0, "HMGET hash f100 f0");
+    assert!(reply.starts_with("-MISCONF") && reply.contains("is damaged"), "{reply}");
 }
 
 /// An executor that is no replica reads the chunks from the leader.
