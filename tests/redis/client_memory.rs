@@ -3,6 +3,7 @@
 use rustix::process::Signal;
 
 use crate::bootstrap::{start_cluster, wait_until};
+use crate::everywhere::connected_cluster;
 use crate::server::{Connection, Server};
 
 const SMALL_BUFFERS: [&str; 6] =
@@ -293,4 +294,20 @@ fn script_that_publishes_too_much_is_refused_without_effect() {
         assert_eq!(String::from_utf8_lossy(&reply), "-ERR the messages of this transaction exceed 64 MB\r\n");
         client.check(&[("EXISTS key", ":0\r\n")]);
     }
+}
+
+#[test]
+fn long_reads_do_not_wait_for_the_memory_of_their_first_attempts() {
+    let nodes = connected_cluster(&[&SMALL_BUFFERS[..], &["--request-timeout", "20s"]].concat());
+    let document = format!(r#"JSON.SET text $ ["{}"]"#, "x".repeat(200_000));
+    let mut writer = nodes[0].connect();
+    writer.check(&[("CONSISTENCY WRITE ALL", OK)]);
+    assert_eq!(writer.line(&document), OK);
+    let mut readers = Vec::from_iter((0..32).map(|_| nodes[0].connect()));
+    readers.iter_mut().for_each(|reader| reader.check(&[("CONSISTENCY READ ONE", OK)]));
+    readers.iter_mut().for_each(|reader| reader.send(&[b"JSON.GET", b"text", b"$[?(@=~'a{100}b')]"]));
+    for reader in &mut readers {
+        assert_eq!(String::from_utf8_lossy(&reader.reply()), "$2\r\n[]\r\n");
+    }
+    assert_eq!(metric(&nodes[0], "annulus_long_commands_total"), 32);
 }

@@ -130,6 +130,8 @@ impl Connection {
         let replica = reactor.services.coordinator.replica();
         batch.clear(replica.clock().now_at(reactor.clock.monotonic()));
         batch.set_commit_queue(&reactor.commit);
+        // A batch releases only its own reservations before it waits for more.
+        batch.set_memory(work.batch.take_memory());
         if has_receipt && let Some(receipt) = work.batch.receipt() {
             batch.set_receipt(0, Arc::clone(receipt));
         }
@@ -153,6 +155,7 @@ impl Connection {
         };
         self.session.select(last_database);
         self.session.levels = last_levels;
+        work.batch.set_memory(batch.take_memory());
         if !has_replied {
             return false;
         }
