@@ -23,6 +23,7 @@ fn run_cases(nodes: &[Server]) {
         }
     }
     insertions_write_only_their_chunks(nodes);
+    many_short_commands_leave_the_reactor(nodes);
 }
 
 #[test]
@@ -188,4 +189,29 @@ fn insertions_write_only_their_chunks(nodes: &[Server]) {
     for node in nodes {
         expect(&mut node.connect(), &[("BF.MEXISTS large item199 second third", "*3 :1 :1 :0")]);
     }
+}
+
+/// Each command touches most of the filter's 700 chunks.
+fn many_short_commands_leave_the_reactor(nodes: &[Server]) {
+    let long_commands = || nodes.iter().map(|node| metric(node, "annulus_long_commands_total")).sum::<u64>();
+    let line = |name: &str, turn: usize| format!("{name} busy{}", items(200 * turn..200 * (turn + 1)));
+    let all_ones = format!("*200\r\n{}", ":1\r\n".repeat(200));
+    let mut client = nodes[0].connect();
+    let before = long_commands();
+    expect(&mut client, &[("BF.RESERVE busy 0.01 2000000", "+OK")]);
+    assert_eq!(client.line(&line("BF.MADD", 0)), all_ones);
+    assert_eq!(long_commands(), before);
+    for (name, turns) in [("BF.MADD", 1..41), ("BF.MEXISTS", 0..40)] {
+        let before = long_commands();
+        expect(&mut client, &[("MULTI", "+OK")]);
+        turns.for_each(|turn| expect(&mut client, &[(&line(name, turn), "+QUEUED")]));
+        assert_eq!(client.line("EXEC"), format!("*40\r\n{}", all_ones.repeat(40)));
+        assert!(long_commands() > before, "{name}");
+    }
+    // In a pipeline, none may be lost or repeated when it is long.
+    client.send_bytes(String::from_iter((41..61).map(|turn| line("BF.MADD", turn) + "\r\n")).as_bytes());
+    for _ in 41..61 {
+        assert_eq!(client.reply(), all_ones.as_bytes());
+    }
+    expect(&mut client, &[("BF.CARD busy", ":12200")]);
 }

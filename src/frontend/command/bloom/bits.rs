@@ -14,6 +14,9 @@ const SEED: u64 = 0xc6a4_a793_5bd1_e995;
 /// What it costs to look at a bit, and to change one.
 const PROBE_STEPS: usize = 16;
 const CHANGE_STEPS: usize = 128;
+/// What it costs to read a chunk, and to write it, unless the string is stored whole.
+const CHUNK_READ_STEPS: usize = 1024;
+const CHUNK_WRITE_STEPS: usize = 2048;
 /// A chunk with more changed bytes is written, and replicated, as one range.
 const MAX_SINGLE_BYTES: usize = 16;
 
@@ -90,6 +93,7 @@ impl<'a> OpenFilter<'a> {
             let stored = start..self.stored_end.min(start + CHUNK_BYTES);
             let bytes = if stored.is_empty() { Cow::default() } else { self.string.slice(stored.clone()) };
             self.is_incomplete |= bytes.len() < stored.len();
+            spend_on_chunk(self.inputs, CHUNK_READ_STEPS);
             Chunk { bytes, changed: Vec::new() }
         })
     }
@@ -99,12 +103,16 @@ impl<'a> OpenFilter<'a> {
     }
 
     fn set(&mut self, offset: usize, mask: u8) {
+        let inputs = self.inputs;
         let chunk = self.chunk(offset);
         let bytes = chunk.bytes.to_mut();
         let at = offset % CHUNK_BYTES;
         bytes.resize(bytes.len().max(at + 1), 0);
         if bytes[at] & mask == 0 {
             bytes[at] |= mask;
+            if chunk.changed.is_empty() {
+                spend_on_chunk(inputs, CHUNK_WRITE_STEPS);
+            }
             chunk.changed.push(at);
         }
     }
@@ -175,5 +183,11 @@ impl<'a> OpenFilter<'a> {
                 _ => changed.into_iter().for_each(|at| draft.overwrite(string, start + at, &bytes[at..=at])),
             }
         }
+    }
+}
+
+fn spend_on_chunk(inputs: &Inputs<'_>, steps: usize) {
+    if inputs.string_chunks.is_some() {
+        inputs.spend_steps(steps);
     }
 }

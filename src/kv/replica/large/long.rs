@@ -86,13 +86,18 @@ impl WorkLimit {
     #[inline]
     pub(in crate::replica) fn metered<T>(&mut self, run: impl FnOnce(&WorkMeter) -> T) -> T {
         let meter = self.meter();
-        let before = meter.left();
         let result = run(&meter);
+        self.add_steps(&meter);
+        result
+    }
+
+    /// Adds what an operation has spent of the latest [`WorkLimit::meter`] to the steps of the batch.
+    #[inline]
+    pub(super) fn add_steps(&mut self, meter: &WorkMeter) {
         if self.is_enabled {
-            self.steps += before - meter.left();
+            self.steps += self.meter().left() - meter.left();
             self.is_exceeded |= meter.left() == 0;
         }
-        result
     }
 
     /// Fails if the earlier operations of the transaction have used up its limit.

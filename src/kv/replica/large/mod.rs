@@ -542,6 +542,7 @@ impl LargeOps<'_> {
             Action::Examine(examine, _) => {
                 let existed = if state.current.is_some() { Existed::Yes } else { Existed::No };
                 let answer = self.large_store.examine_large(state, examine, &request, arena, &mut store)?;
+                scratch.work_limit.add_steps(&meter);
                 if let (Reach::Bytes, Answer::Bytes(span)) = (params.reach, answer) {
                     scratch.work_limit.add_to_total(&operation.action, span.len as usize);
                 }
@@ -568,6 +569,7 @@ impl LargeOps<'_> {
                     self.large_store.update_large(update, large, arena, &mut store)
                 };
                 let mut new = scratch.work_limit.check_changes(&operation.action, result?)?;
+                scratch.work_limit.add_steps(&meter);
                 access.write_ahead(key, &mut new.value, &mut new.chunks);
                 scratch.delta = self.take_delta(&mut new);
                 let op = CellOp::new(self.replica, access, key, now).with_replication(replication).with_leader(leader);
