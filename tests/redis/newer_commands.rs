@@ -211,6 +211,28 @@ fn lowering_the_limit_of_tracked_keys_invalidates_the_excess() {
 }
 
 #[test]
+fn trim_takes_a_new_entry_that_all_groups_have_passed() {
+    let server = Server::start();
+    let mut client = server.connect();
+    for count in [1, 3000] {
+        let fill = format!(
+            "for id = 1, {count} do redis.call('XADD', 's', id, 'f', 'v') end
+            redis.call('XGROUP', 'CREATE', 's', 'g', 0)
+            redis.call('XREADGROUP', 'GROUP', 'g', 'c', 'STREAMS', 's', '>')
+            redis.call('XGROUP', 'SETID', 's', 'g', 5000)"
+        );
+        client.call(&[b"EVAL", fill.as_bytes(), b"1", b"s"]);
+        for (arguments, kept) in
+            [("MAXLEN 0 4000", 0), ("MINID 4001 4001", 1), ("MINID 4500 4002", 0), ("MAXLEN 0 5001", 1)]
+        {
+            assert!(client.line(&format!("XADD s ACKED {arguments} f v")).starts_with('$'));
+            assert_eq!(client.number("XLEN s"), count + kept, "{arguments}");
+        }
+        check(&mut client, &[("DEL s", ":1")]);
+    }
+}
+
+#[test]
 fn trims_pass_long_runs_of_pending_entries() {
     let server = Server::start();
     let mut client = server.connect();

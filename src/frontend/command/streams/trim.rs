@@ -60,7 +60,7 @@ impl TrimOptions {
         let search = Search { stream, groups: &groups, end, is_approximate: self.approximate_limit.is_some() };
         // Earlier trims may have left pending entries before the first entry.
         let start = first_kept.max(stream.totals()?.first);
-        changes.removed = search.acknowledged(start, excess - changes.trimmed)?;
+        changes.removed = search.acknowledged(start, new, excess - changes.trimmed)?;
         Ok(changes.trimmed + changes.removed.len())
     }
 }
@@ -105,8 +105,8 @@ struct Search<'a> {
 }
 
 impl Search<'_> {
-    /// Returns the IDs of the first `count` entries from `start` on that no group has pending.
-    fn acknowledged(&self, start: StreamId, count: usize) -> Result<Vec<StreamId>> {
+    /// Returns the IDs of the first `count` entries from `start` on that no group has pending, including a `new` one.
+    fn acknowledged(&self, start: StreamId, new: Option<StreamId>, count: usize) -> Result<Vec<StreamId>> {
         let mut found = Vec::new();
         let mut next = Some(start);
         let mut page_size = FIRST_PAGE;
@@ -130,8 +130,24 @@ impl Search<'_> {
             next = last.next();
             page_size = page_size.saturating_mul(2);
         }
+        // Groups whose last ID is ahead of the stream will never read it.
+        if let Some(new) = new
+            && (start..=self.end).contains(&new)
+            && !self.is_pending(new)?
+        {
+            found.push(new);
+        }
         found.truncate(count);
         Ok(found)
+    }
+
+    fn is_pending(&self, id: StreamId) -> Result<bool> {
+        for group in self.groups {
+            if !self.stream.pending_ranks(PendingOwner::Group(group.tag()), (id, id))?.is_empty() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Returns an ID up to which one group has all entries from `from` on pending, if that spares reading a page.
