@@ -19,7 +19,7 @@ use crate::replica::key::chunk_set_prefix;
 use crate::replica::large::chunk_store::ChunkStore;
 use crate::replica::large::snapshot::CollectionSnapshot;
 use crate::replica::large::{CellAccess, InitialState, LargeError, LargeOps, UpdateResult};
-use crate::replica::operation::{Action, Inputs, Operation, Params, Reach};
+use crate::replica::operation::{Action, Answer, Inputs, Operation, Params, Reach};
 use crate::replica::read::OwnedValue;
 use crate::replica::{Failure, LargeStore, Retry};
 use crate::thresholds::Threshold;
@@ -118,6 +118,14 @@ impl WorkLimit {
         };
         if bytes >= MIN_COUNTED_BYTES {
             *total += bytes;
+        }
+    }
+
+    /// Counts the bytes that `action` has copied from a chunked string into its `answer`.
+    #[inline]
+    pub(super) fn add_answer(&mut self, action: &Action, answer: Answer) {
+        if let (Reach::Bytes, Answer::Bytes(span)) = (action.params().reach, answer) {
+            self.add_to_total(action, span.len as usize);
         }
     }
 

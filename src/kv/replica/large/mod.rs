@@ -543,9 +543,7 @@ impl LargeOps<'_> {
                 let existed = if state.current.is_some() { Existed::Yes } else { Existed::No };
                 let answer = self.large_store.examine_large(state, examine, &request, arena, &mut store)?;
                 scratch.work_limit.add_steps(&meter);
-                if let (Reach::Bytes, Answer::Bytes(span)) = (params.reach, answer) {
-                    scratch.work_limit.add_to_total(&operation.action, span.len as usize);
-                }
+                scratch.work_limit.add_answer(&operation.action, answer);
                 Outcome::Examined(answer, existed)
             }
             Action::Read | Action::ReadAny => read_whole(state, &request, &mut store, arena)?,
