@@ -8,12 +8,14 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use annulus_base::types::{ClusterId, NodeId, PartitionLayout};
+use annulus_base::types::{ClusterId, Epoch, NodeId, PartitionLayout};
 use annulus_config::Settings;
 use annulus_env::Env;
 use annulus_frontend::server::Lifecycle;
+use annulus_kv::coordinator::StoredLogs;
 use annulus_kv::ledger::{Candidacy, Cause, Claim, Ledger, Membership, Secret, TopologyValue};
 use annulus_kv::peer::{LocalIdentity, Options, PeerAcceptor, PeerEvent, PeerParts};
+use annulus_kv::replica::Replica;
 use annulus_kv::topology::{self, JoinRequest, JoinState, PendingBootstrap};
 use annulus_model::membership::ProtocolLevel;
 use annulus_model::ring::{Candidate, Topology};
@@ -24,7 +26,7 @@ use crate::data_dir::{self, StartMode};
 use crate::error::Error;
 use crate::identity::{self, BoundAddresses};
 use crate::peer_listener::PeerListener;
-use crate::{old_data, upgrade};
+use crate::{old_data, standalone, upgrade};
 
 /// The inputs of the bootstrap.
 pub(super) struct BootstrapInputs<'a> {
@@ -122,13 +124,26 @@ impl BootstrapInputs<'_> {
             });
         }
         self.refuse_old_hold(&facts)?;
-        if facts.topology.is_none() {
-            // The directory was created by a version that supported only standalone nodes.
-            let own = vec![self.candidate(facts.node_id)];
-            let topology = self.first_topology(facts.cluster_id, own, facts.layout)?;
-            ledger.update(|facts| facts.adopt(encode_topology(&topology)))?;
-        }
         Ok(ledger)
+    }
+
+    /// Makes this node a cluster of one, if its ledger has no topology: the ledger was replaced, or is from a version that
+    /// supported only standalone nodes.
+    ///
+    /// The epoch is above those of all ballots in the data. *Breaks otherwise:* no leader can update those keys.
+    pub(super) fn ensure_topology(&self, replica: &Replica) -> Result<(), Error> {
+        let facts = replica.ledger().facts();
+        if facts.topology.is_some() {
+            return Ok(());
+        }
+        self.progress.set_waiting_for("reading all data for a new ledger");
+        let latest = StoredLogs::read(replica).and_then(|logs| logs.latest_ballot_epoch(replica));
+        let latest = latest.map_err(|failure| standalone::unreadable_store(&failure, self.dir))?;
+        let topology = self.first_topology(facts.cluster_id, vec![self.candidate(facts.node_id)], facts.layout)?;
+        let topology = topology.starting_at(Epoch(latest.unwrap_or_default().0 + 1));
+        identity::check_levels(self.settings, &topology)?;
+        replica.ledger().update(|facts| facts.adopt(encode_topology(&topology)))?;
+        Ok(())
     }
 
     fn first_topology(

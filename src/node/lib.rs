@@ -36,6 +36,7 @@ mod readiness;
 mod rejoin;
 mod security;
 pub mod signal;
+mod standalone;
 mod start;
 mod status;
 mod thread_counts;

@@ -39,7 +39,7 @@ use crate::peer_listener::PeerListener;
 use crate::ports::Ports;
 use crate::preflight::joiner;
 use crate::wiring::peers::{PeerWiring, PeerWiringParts};
-use crate::{Node, engine_options, fd_budget, housekeeping, rejoin, users};
+use crate::{Node, engine_options, fd_budget, housekeeping, rejoin, standalone, users};
 
 /// How long a node may take to resolve its own address.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -126,6 +126,7 @@ impl Node {
         store.open_tables = fd_budget.open_tables(settings);
         let tokens = TokenSigner::new(&incarnation.ledger.facts().secret);
         let replica = Arc::new(open_replica(env, settings, &store, incarnation)?);
+        inputs.ensure_topology(&replica)?;
         let registry = Arc::new(ClientRegistry::new(client_limit(settings, fd_budget.clients)));
         let Resources { mut env, reactors, log, .. } = resources;
         let parts = PeerWiringParts { ledger, hlc, addresses, replica: Arc::clone(&replica), previous, was_unclean };
@@ -135,6 +136,7 @@ impl Node {
             // From here on, only gossip reads the machine's own wall clock.
             env.clock = Arc::<TimeSource>::clone(replica.clock().time_source());
         }
+        Box::pin(standalone::complete_transactions(&env, dir, &replica, &wiring.agreement)).await?;
         let parts = AdminParts {
             env: env.clone(),
             reactors: Arc::clone(&reactors),
@@ -155,8 +157,7 @@ impl Node {
         let services = services(&admin, settings, (tokens, wiring.cluster(&admin, settings)?))?;
         let peers_ready = wiring.wait_for_peers(&services);
         let residents = wiring.into_tasks(peers, candidate, &services, &admin);
-        let options = server_options(settings, &admin);
-        let server = Server::start(&env, reactors, Arc::clone(&services), residents, &options);
+        let server = Server::start(&env, reactors, Arc::clone(&services), residents, &server_options(settings, &admin));
         let listeners = loading.stop().await;
         peers_ready.await;
         // Publish the state first, because a client may query it as soon as it has been served.

@@ -65,7 +65,7 @@ pub(crate) use leader::health::UnfitNodes;
 pub use local::ScriptView;
 pub use locking::{
     AcceptedAttempt, AttemptId, AttemptOutcome, ForwardedAttempt, LockError, LockingTxn, LogRole, SpreadTxn,
-    Transactions, TurnEnd, TurnResult, TxnLabel, TxnTurn,
+    StoredLogs, Transactions, TurnEnd, TurnResult, TxnLabel, TxnTurn,
 };
 pub use txn_view::TxnView;
 

@@ -49,6 +49,14 @@ impl Topology {
         Topology::first(cluster, layout, replicas, candidates, Some(Groups::new()))
     }
 
+    /// Returns this first topology with a later `epoch`, so that its ballots exceed those of all earlier epochs.
+    #[must_use]
+    pub fn starting_at(mut self, epoch: Epoch) -> Topology {
+        self.epoch = epoch;
+        self.partitions.iter_mut().for_each(|partition| partition.changed = epoch);
+        self
+    }
+
     fn first(
         cluster: ClusterId,
         layout: PartitionLayout,

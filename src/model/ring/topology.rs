@@ -59,7 +59,7 @@ impl Topology {
         self.cluster
     }
 
-    /// The topology's sequence number. The first has 1, and each later one has its predecessor's plus one.
+    /// The topology's sequence number. The first usually has 1, and each later one has its predecessor's plus one.
     #[must_use]
     pub fn epoch(&self) -> Epoch {
         self.epoch

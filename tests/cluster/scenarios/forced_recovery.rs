@@ -1,13 +1,15 @@
-//! Tests of `annulus recover` on clusters that have permanently lost their majority.
+//! Tests of `annulus recover` and `annulus salvage --new-ledger` on clusters that have permanently lost their majority.
 
 use std::path::Path;
 use std::time::Duration;
 
-use annulus::node::{SalvageMode, recover};
+use annulus::cli::{LostLedger, SalvageMode, recover, salvage};
 
+use crate::scenarios::early_commits::GROUPS;
 use crate::sim::cluster::Cluster;
-use crate::sim::faults::{Fault, node_name};
+use crate::sim::faults::{Fault, node_name, others};
 use crate::sim::machine::CrashKind;
+use crate::sim::trio::preference_list;
 
 const SECOND: Duration = Duration::from_secs(1);
 /// How long it may take until every key has all its replicas.
@@ -22,6 +24,25 @@ impl Cluster {
         let done = recover(&env, Path::new("/data"), &lost, SalvageMode::Write).unwrap();
         self.world.log(&done.text());
         self.inject(Fault::Start(survivor));
+    }
+
+    /// Replaces the ledger of a stopped node, and starts it.
+    fn replace_ledger(&mut self, node: usize) {
+        let env = self.world.machine(node_name(node)).start().env;
+        for path in ["/data/ledger", "/data/ledger.copy"] {
+            env.disk.remove(Path::new(path)).unwrap();
+        }
+        let done = salvage(&env, Path::new("/data"), (SalvageMode::Write, LostLedger::Replace)).unwrap();
+        self.world.log(&done.text());
+        self.inject(Fault::Start(node));
+    }
+
+    /// Gives a standalone node with this number of `keys` two peers.
+    fn add_two_peers(&mut self, node: usize, keys: usize) {
+        let new = [self.join(node), self.join(node)];
+        self.restart_as_member(node);
+        self.wait_for_key_count(&[node, new[0], new[1]], keys);
+        self.world.advance(20 * SECOND);
     }
 
     /// Waits until a node exits because it is no longer standalone, and restarts it.
@@ -108,4 +129,68 @@ fn all_survivors_adopt_one_nodes_recovery() {
     for key in 0..KEYS {
         assert_eq!(cluster.get(key % 3, &format!("k{key}")), Some(key.to_string()), "k{key}");
     }
+}
+
+/// Kills three nodes after a transaction on `x` and `y` is acknowledged, and before its release arrives. Then lets one of them
+/// continue alone, by way of `restart`.
+fn check_logged_transaction(seed: u64, [x, y]: [&str; 2], restart: impl FnOnce(&mut Cluster, usize)) {
+    let mut cluster = Cluster::with_nodes(3, seed, GROUPS);
+    cluster.world.advance(5 * SECOND);
+    let incr_both = format!("MULTI\nINCR {x}\nINCR {y}\nEXEC");
+    assert!(cluster.ask(0, &incr_both).ends_with(":1\r\n:1\r\n"));
+    cluster.world.advance(SECOND);
+    let executor = preference_list(&mut cluster, x)[0];
+    let survivor = others(executor)[0];
+    cluster.inject(Fault::Delay(executor, survivor, 60));
+    cluster.inject(Fault::Die(others(executor)[1], CrashKind::Kill));
+    assert!(cluster.ask(executor, &incr_both).ends_with(":2\r\n:2\r\n"));
+    assert_eq!(cluster.local_get(survivor, x).as_deref(), Some("1"), "the release has arrived");
+    for node in [survivor, executor] {
+        cluster.inject(Fault::Die(node, CrashKind::Kill));
+    }
+    cluster.inject(Fault::Heal);
+    restart(&mut cluster, survivor);
+    cluster.world.advance_until(20 * SECOND, |events| events.count(node_name(survivor), "serves") == 2);
+    assert_eq!([x, y].map(|key| cluster.get(survivor, key).unwrap()), ["2", "2"]);
+    assert_eq!(cluster.ask(survivor, &format!("INCRBY {x} 1000")), ":1002\r\n");
+    cluster.add_two_peers(survivor, 2);
+    assert!(cluster.ask(survivor, &incr_both).ends_with(":1003\r\n:3\r\n"));
+}
+
+#[test]
+fn sole_survivor_applies_its_logs_before_it_serves() {
+    for keys in [["x", "y"], ["{a}x", "{a}y"]] {
+        check_logged_transaction(972, keys, |cluster, survivor| cluster.recover(survivor, &others(survivor)));
+    }
+}
+
+#[test]
+fn node_with_a_new_ledger_applies_its_logs_before_it_serves() {
+    for keys in [["x", "y"], ["{a}x", "{a}y"]] {
+        check_logged_transaction(973, keys, Cluster::replace_ledger);
+    }
+}
+
+#[test]
+fn ballots_after_a_new_ledger_exceed_those_in_the_data() {
+    let mut cluster = filled(2, 974);
+    // Each flush takes an epoch, so the join changes all replica lists in a late one.
+    for _ in 0..40 {
+        assert_eq!(cluster.ask(0, "SELECT 5\nFLUSHDB"), "+OK\r\n+OK\r\n");
+    }
+    let third = cluster.join(0);
+    cluster.wait_for_key_count(&[third], KEYS);
+    cluster.world.advance(20 * SECOND);
+    let updates = "INCR k1\nMULTI\nINCR k2\nINCR k3\nEXEC";
+    let replies =
+        |first: u64| format!(":{first}\r\n+OK\r\n+QUEUED\r\n+QUEUED\r\n*2\r\n:{}\r\n:{}\r\n", first + 1, first + 2);
+    assert_eq!(cluster.ask(0, updates), replies(2));
+    cluster.world.advance(SECOND);
+    for node in 0..3 {
+        cluster.inject(Fault::Die(node, CrashKind::Kill));
+    }
+    cluster.replace_ledger(0);
+    cluster.world.advance_until(20 * SECOND, |events| events.count("one", "serves") == 2);
+    cluster.add_two_peers(0, KEYS);
+    assert_eq!(cluster.ask(0, updates), replies(3));
 }

@@ -20,6 +20,7 @@
 //! `own_copy.rs` lets a quarantined node be an executor, and `unreadable.rs` steers executors away from damaged chunks.
 //! `lagging.rs` has collections repaired that cannot be locked. `staging.rs` moves large sources and results.
 //! `origin.rs` and `completions.rs` let a forwarded transaction run exactly once. `holder.rs` decides what follows a timeout.
+//! `stored.rs` completes the logs of a node that has no peers left.
 //!
 //! Invariant: a replica never has to learn whether a batch has committed. Any later message of the log carries the
 //! records that it needs, and releases it.
@@ -51,6 +52,7 @@ mod snapshot;
 mod spread;
 mod staging;
 mod store;
+mod stored;
 mod term;
 #[cfg(test)]
 mod tests;
@@ -70,6 +72,7 @@ pub(super) use message::{is_partition_lock_request, txn_request_class};
 pub use origin::{AcceptedAttempt, AttemptOutcome, ForwardedAttempt};
 pub use spread::SpreadTxn;
 pub(super) use store::is_lock_log;
+pub use stored::StoredLogs;
 pub use turn::TxnTurn;
 pub use txn::{LockError, LockingTxn, TurnEnd, TurnResult};
 pub(super) use writer::TxnLogWriter;

@@ -207,7 +207,7 @@ impl LargeOps<'_> {
     ///
     /// # Errors
     /// Fails if one was dropped.
-    pub(in crate::replica) fn check_restored_versions(&self) -> Result<(), Failure> {
+    pub(crate) fn check_restored_versions(&self) -> Result<(), Failure> {
         let staged = &self.large_store.staged;
         let mut result = Ok(());
         for version in staged.matching(|_| true) {

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::coordinator::StallTimer;
 use crate::coordinator::locking::store::message::{Entry, PartId};
-use crate::coordinator::locking::store::{LogAccess, PART_BYTES};
+use crate::coordinator::locking::store::{Cells, LogAccess, LogImage, PART_BYTES, piece_from};
 use crate::replica::{Failure, voter_log_index};
 use crate::wire::Blob;
 
@@ -66,7 +66,7 @@ impl StoredCells {
         })? {
             range.from = next;
         }
-        if is_valid { Ok(cells) } else { Err(Failure::Storage("the global transaction log cannot be decoded".into())) }
+        if is_valid { Ok(cells) } else { Err(undecodable()) }
     }
 
     fn insert(&mut self, key: &[u8], value: &[u8]) -> Option<()> {
@@ -78,6 +78,22 @@ impl StoredCells {
         }
         Some(())
     }
+}
+
+/// Returns the entry of `log` that an acceptor with these `cells` has accepted.
+pub(in crate::coordinator::locking) fn voter_log_image(log: PartitionId, cells: &Cells) -> Result<LogImage, Failure> {
+    let value = |cell: Cell| cells.get(&cell.key(log))?.strip_prefix(VALUE_PREFIX);
+    let Some(bytes) = value(Cell::Entry) else { return Ok(LogImage::default()) };
+    let entry: Entry = postcard::from_bytes(bytes).map_err(|_| undecodable())?;
+    let mut image = LogImage { head: entry.head.0.to_vec(), ..LogImage::default() };
+    for (id, info) in entry.pieces {
+        image.pieces.insert(id, piece_from(info.part_ids(id).map(|part| value(Cell::Part(part)))));
+    }
+    Ok(image)
+}
+
+fn undecodable() -> Failure {
+    Failure::Storage("the global transaction log cannot be decoded".into())
 }
 
 impl LogAccess<'_> {

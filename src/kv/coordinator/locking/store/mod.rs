@@ -23,10 +23,12 @@ mod round;
 mod tests;
 mod votes;
 
+pub(super) use cells::voter_log_image;
 pub(super) use early::EarlyEntry;
 pub(super) use leaders::{rotated_logs, voter_log_candidates};
 pub(super) use message::StoreRequest;
 pub(in crate::coordinator) use partition::is_lock_log;
+pub(super) use partition::partition_log_images;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -57,6 +59,18 @@ pub(super) struct LogImage {
     pub head: Vec<u8>,
     /// Stored once. An id names the same bytes throughout a term. A piece that was lost with its replicas is recovered empty.
     pub pieces: BTreeMap<u64, Blob>,
+}
+
+/// Values by engine key.
+pub(super) type Cells = BTreeMap<Vec<u8>, Vec<u8>>;
+
+/// Joins the parts of a piece, which is empty if one of them is missing.
+fn piece_from<'a>(parts: impl Iterator<Item = Option<&'a [u8]>>) -> Blob {
+    let parts: Option<Vec<_>> = parts.collect();
+    if parts.is_none() {
+        tracing::error!("a piece of a transaction log was lost with its replicas");
+    }
+    Blob(parts.unwrap_or_default().concat().into())
 }
 
 /// Why a log was not written.

@@ -12,8 +12,8 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
-use annulus_base::types::{Database, PartitionId, PartitionLayout, slot_of};
-use annulus_model::causality::{Ballot, Context};
+use annulus_base::types::{Database, PartitionId, PartitionLayout, SLOTS, slot_of};
+use annulus_model::causality::{Ballot, Context, RecordView};
 use annulus_model::ring::PreferenceList;
 use futures_util::future::{BoxFuture, try_join_all};
 use serde::{Deserialize, Serialize};
@@ -24,10 +24,12 @@ use crate::coordinator::large_copy::yield_after_copy;
 use crate::coordinator::locking::TxnLogWriter;
 use crate::coordinator::locking::store::message::StoreResponse;
 use crate::coordinator::locking::store::votes::{NodeList, Quorum};
-use crate::coordinator::locking::store::{LogAccess, LogImage, PARALLEL_PARTS, PART_BYTES, WriteError};
+use crate::coordinator::locking::store::{
+    Cells, LogAccess, LogImage, PARALLEL_PARTS, PART_BYTES, WriteError, piece_from,
+};
 use crate::coordinator::replicated::LeaderRead;
 use crate::planted::Bug;
-use crate::replica::{Failure, LeaderContext, Replica};
+use crate::replica::{Failure, LeaderContext, Replica, decode_key, unreadable_record};
 use crate::wire::Blob;
 
 const HEAD_KEY_BYTES: usize = 3;
@@ -89,9 +91,36 @@ pub(super) struct PartCells {
     written: BTreeSet<u32>,
 }
 
-fn value_of(found: &LeaderRead) -> &[u8] {
-    let version = found.record.view().greatest().filter(|version| !version.is_delete_marker());
+fn payload_of<'a>(record: &RecordView<'a>) -> &'a [u8] {
+    let version = record.greatest().filter(|version| !version.is_delete_marker());
     version.map(|version| version.payload).unwrap_or_default()
+}
+
+fn value_of(found: &LeaderRead) -> &[u8] {
+    payload_of(&found.record.view())
+}
+
+/// Returns the copies of partitions' logs among `cells`. It does without the layout, which a new ledger may have guessed.
+pub(in crate::coordinator::locking) fn partition_log_images(cells: &Cells) -> Result<Vec<LogImage>, Failure> {
+    let mut heads = Vec::new();
+    let mut parts_by_checksum = BTreeMap::new();
+    for (cell, bytes) in cells {
+        let Some(cell) = decode_key(cell).filter(|it| it.slot.0 < SLOTS && is_lock_log(it.database, it.key)) else {
+            continue;
+        };
+        let value = payload_of(&RecordView::decode(bytes).map_err(unreadable_record)?);
+        if cell.key.len() == HEAD_KEY_BYTES {
+            heads.push(Index::split(value)?);
+        } else {
+            parts_by_checksum.insert(xxh3_64(value), value);
+        }
+    }
+    let piece = |parts: &[StoredPart]| piece_from(parts.iter().map(|it| parts_by_checksum.get(&it.checksum).copied()));
+    let image = |(index, head): (Index, &[u8])| LogImage {
+        head: head.to_vec(),
+        pieces: index.pieces.iter().map(|(id, parts)| (*id, piece(parts))).collect(),
+    };
+    Ok(heads.into_iter().map(image).collect())
 }
 
 impl<'a> LogAccess<'a> {
