@@ -10,6 +10,7 @@ use annulus_model::quorum::{ConsistencyLevel, MemberSet, QuorumOp, QuorumUnavail
 use annulus_model::ring::PartitionPlacement;
 
 use crate::coordinator::cluster::coordinates;
+use crate::coordinator::scan::await_local_locks;
 use crate::coordinator::scan::round::ScanRound;
 use crate::coordinator::{Batch, Cluster, ClusterView, Coordinator};
 use crate::replica::{Failure, Outcome};
@@ -53,7 +54,7 @@ impl Coordinator {
             let is_all_here = shares.is_empty() && range == (0..SLOTS);
             let asks = shares.into_iter().map(|(node, slots)| (node, KeyCountRequest { database, slots }.message()));
             let pending = round.send(&view, asks.collect())?;
-            self.await_local_locks(level).await?;
+            await_local_locks(self, level).await?;
             let count = |slots: SlotSet| slots.iter().map(|slot| self.replica.live_count_in(slot, database)).sum();
             let own = if is_all_here { self.replica.live_count(database) } else { own.map_or(0, count) };
             let read = &mut |_, answer: PeerResponse<'_>| match answer {

@@ -151,18 +151,18 @@ impl Coordinator {
     }
 }
 
-impl Coordinator {
-    /// Waits for the transactions that have locked keys here. Their release needs a majority, which a weak `level` must not depend on.
-    async fn await_local_locks(&self, level: ConsistencyLevel) -> Result<(), Failure> {
-        if !level.has_query() && self.cluster().is_some_and(|cluster| cluster.is_cut_off()) {
-            return Ok(());
-        }
-        self.roles().txns.await_key_locks(self.replica.locks().all()).await
+/// Waits for the transactions that have locked keys here. Their release needs a majority, which a weak `level` must not depend on.
+async fn await_local_locks(coordinator: &Coordinator, level: ConsistencyLevel) -> Result<(), Failure> {
+    if !level.has_query() && coordinator.cluster().is_some_and(|cluster| cluster.is_cut_off()) {
+        return Ok(());
     }
+    coordinator.roles().txns.await_key_locks(coordinator.replica.locks().all()).await
+}
 
+impl Coordinator {
     /// A page of this node's keys, for a read at `level`.
     async fn local_page(&self, order: PageQuery, level: ConsistencyLevel) -> Result<Page, Failure> {
-        self.await_local_locks(level).await?;
+        await_local_locks(self, level).await?;
         let replica = Arc::clone(&self.replica);
         self.io.on_pool(move || replica.page(&order)).await
     }

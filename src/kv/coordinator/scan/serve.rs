@@ -4,7 +4,7 @@ use annulus_model::quorum::ConsistencyLevel;
 
 use crate::coordinator::member_service::MemberService;
 use crate::coordinator::refusals::{refusal_for, refusal_message};
-use crate::coordinator::scan::peer_page_order;
+use crate::coordinator::scan::{await_local_locks, peer_page_order};
 use crate::replica::Failure;
 use crate::wire::{
     KeyCountRequest, KeyPageRequest, KeyPageResponse, PeerMessage, Refusal, RefusalReason, count_answer,
@@ -25,7 +25,7 @@ impl MemberService {
 
     /// Returns the number of local keys in the requested slots.
     pub(in crate::coordinator) async fn serve_count(&self, ask: &KeyCountRequest) -> PeerMessage {
-        if let Err(failure) = self.coordinator().await_local_locks(ConsistencyLevel::Quorum).await {
+        if let Err(failure) = await_local_locks(self.coordinator(), ConsistencyLevel::Quorum).await {
             return failure_message(&failure);
         }
         let replica = self.coordinator().replica();
