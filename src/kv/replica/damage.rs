@@ -105,10 +105,15 @@ impl Replica {
         affected_partitions(self.layout(), &records).into_iter().all(is_old)
     }
 
+    /// Whether a response to a sync may be partial.
+    pub(crate) fn has_partial_syncs(&self) -> bool {
+        self.ledger.facts().level() >= ProtocolLevel::PARTIAL_SYNCS
+    }
+
     /// Splits `range` at the first bound of a known lost range. Returns the part before that, and the corrupt tables that
     /// have lost it. Returns `None` if a sync cannot go on over damage in `range`.
     pub(crate) fn first_part_of_damaged(&self, range: &ScanRange) -> Option<(ScanRange, Vec<TableDamage>)> {
-        if self.ledger.facts().level() < ProtocolLevel::PARTIAL_SYNCS {
+        if !self.has_partial_syncs() {
             return None;
         }
         let mut tables = self.quarantine.lock().corrupt_tables.clone();

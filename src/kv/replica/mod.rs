@@ -118,7 +118,9 @@ pub(crate) use large::{LargeOps, LargeStore};
 pub(crate) use leader::{BaseRule, LeaderContext, Leadership, MajorityRead, Repropose, has_unconfirmed_expiry};
 pub(crate) use locked::LockResult;
 pub use locked::{KeySet, LockedKeys, MAX_TXN_BYTES, WatchState, WatchedKey};
-pub(crate) use locks::{Acquired, BatchLocks, Blockers, DatabaseSet, LockHolder, LockWaiter, Mark, Sequence, Unmerged};
+pub(crate) use locks::{
+    Acquired, BatchLocks, Blockers, DatabaseSet, LockHolder, LockWaiter, Mark, Sequence, Unmerged, UnmergedRecords,
+};
 pub use locks::{GLOBAL_LOG, KeyLocks};
 pub(crate) use locks::{
     LEVEL_1_GLOBAL_LOG, VOTER_LOGS, is_global_log, is_voter_log, log_index, voter_log_index, voter_logs,

@@ -48,6 +48,18 @@ impl Cluster {
         info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).unwrap().parse().unwrap()
     }
 
+    /// Waits until no partition moves and `damaged` is repaired, and checks that every node has the result of [`change_hash`].
+    fn expect_changed_hash_after_move(&mut self, damaged: usize) {
+        self.wait_for_all();
+        self.wait_until_repaired(damaged);
+        assert!(self.ask(damaged, "RING").contains("moving-arcs\r\n:0\r\n"));
+        self.world.advance(30 * SECOND);
+        for node in 0..3 {
+            assert_eq!(self.ask_at(node, "ONE", "HMGET hash f100 added"), "*2\r\n$3\r\nnew\r\n$1\r\n1\r\n");
+        }
+        assert_eq!(self.lock_holders_on(damaged), 0);
+    }
+
     fn lock_holders_on(&mut self, node: usize) -> usize {
         self.world.with_coordinator(node_name(node), |it| async move { it.replica().locks().holders() })
     }
@@ -71,6 +83,36 @@ fn lock_holder_that_cannot_merge_a_record_goes_on_with_other_keys() {
     assert_eq!(trio.ask(executor, "DEL hash other"), ":1\r\n");
     trio.world.advance(SECOND);
     assert_eq!(trio.lock_holders_on(damaged), 0);
+}
+
+/// The salvage waits for the replacement, and only the salvage unlocks the key.
+#[test]
+fn replacement_ends_although_a_survivor_cannot_merge_a_record() {
+    let mut trio = Cluster::with_nodes(3, 9250, SETTINGS);
+    let [executor, damaged, lost] = preference_list(&mut trio, KEY_IN_FIRST_SLOT);
+    trio.damage_hash("hash", damaged, lost);
+    assert_eq!(trio.ask(executor, &change_hash("hash")), CHANGED_HASH);
+    trio.world.advance(SECOND);
+    assert!(trio.lock_holders_on(damaged) > 0);
+
+    drop(trio.lose_disk(lost, executor));
+    trio.inject(Fault::Start(lost));
+    trio.expect_changed_hash_after_move(damaged);
+}
+
+/// The third replica has missed the transaction, so only the log still has its record.
+#[test]
+fn replacement_of_the_other_lock_holder_keeps_an_unmerged_record() {
+    let mut trio = Cluster::with_nodes(3, 9250, SETTINGS);
+    let [lost, damaged, stopped] = preference_list(&mut trio, KEY_IN_FIRST_SLOT);
+    trio.damage_hash("hash", damaged, stopped);
+    assert_eq!(trio.ask(lost, &change_hash("hash")), CHANGED_HASH);
+    trio.world.advance(SECOND);
+    assert!(trio.lock_holders_on(damaged) > 0);
+
+    drop(trio.lose_disk(lost, damaged));
+    [stopped, lost].into_iter().for_each(|node| trio.inject(Fault::Start(node)));
+    trio.expect_changed_hash_after_move(damaged);
 }
 
 /// Only a blocking read finds the damage, as with an unreadable sector or on a filesystem without non-blocking reads.

@@ -116,7 +116,11 @@ impl Transactions {
                 append(out, &KeyResponse::Granted(Grant::uncounted(&[])));
                 continue;
             }
-            let failure = if *is_granted { unmerged.get(cell).cloned() } else { replica.locks().unmerged(cell) };
+            let failure = if *is_granted {
+                unmerged.get(cell).map(|it| it.failure.clone())
+            } else {
+                replica.locks().unmerged(cell)
+            };
             if let Some(failure) = failure {
                 append(out, &KeyResponse::Failed(&failure.to_string()));
                 continue;

@@ -23,7 +23,7 @@ use crate::coordinator::refusals::{refusal_for, refusal_message};
 use crate::coordinator::{CommitQueue, FETCH_KEYS, SnapshotKind, StallTimer, Transactions, encode};
 use crate::replica::{
     Acquired, Committed, Failure, LOOK_AHEAD, Mark, MergeResult, OmittedString, RecordOrigin, Sequence, Unmerged,
-    is_global_log, is_valid_key,
+    UnmergedRecords, is_global_log, is_valid_key,
 };
 use crate::wire::{Blob, PeerMessage, RefusalReason, append, topic};
 
@@ -276,12 +276,12 @@ impl Transactions {
         let mut pacer = CopyPacer::default();
         // Only the log's own requests change its locks, and they are applied one at a time.
         let are_locked = self.replica.locks().are_locked_by(request.log, request.records.iter().map(|it| it.cell));
-        for (index, &KeyRecord { cell, record }) in request.records.iter().enumerate() {
+        for (index, &KeyRecord { cell, record: bytes }) in request.records.iter().enumerate() {
             if index.is_multiple_of(LOOK_AHEAD) {
                 self.replica.prefetch_cells(request.records[index..].iter().map(|it| it.cell));
             }
-            pacer.after_record(record.len() + OmittedString::bytes_in(record)).await;
-            let record = RecordView::decode(record).map_err(|error| Failure::Refused(error.to_string().into()))?;
+            pacer.after_record(bytes.len() + OmittedString::bytes_in(bytes)).await;
+            let record = RecordView::decode(bytes).map_err(|error| Failure::Refused(error.to_string().into()))?;
             let is_locked = are_locked[index];
             // A lock has kept tombstone collection away from the key, however old the record is.
             let origin = RecordOrigin {
@@ -299,7 +299,8 @@ impl Transactions {
                 }
                 // A staged version is kept only with the locks of its own batch.
                 Err(failure @ Failure::Storage(_)) if is_locked && !self.replica.has_staged(request.log, cell) => {
-                    unmerged.insert(cell.into(), failure);
+                    let first = UnmergedRecords { failure, records: Vec::new() };
+                    unmerged.entry(cell.into()).or_insert(first).records.push(bytes.into());
                 }
                 Err(failure) if is_locked => return Err(failure),
                 // A replica without the lock is repaired like one that has missed any other write.

@@ -50,6 +50,16 @@ struct ResponseLimits {
     response_bytes: usize,
 }
 
+/// What one diff response covers.
+struct ResponsePart {
+    range: ScanRange,
+    /// The tables that have lost the range.
+    corrupt: Vec<TableDamage>,
+    /// If the range is a single key, the committed records that this replica cannot merge into it. *Breaks without
+    /// them:* the other lock holder is replaced, and a move ends with a majority that lacks the transaction.
+    unmerged: Vec<Arc<[u8]>>,
+}
+
 impl AntiEntropyService {
     /// Creates the service for `replica`, which is read on threads of `pool`. `hints` is this node's hint store.
     #[must_use]
@@ -105,7 +115,7 @@ impl AntiEntropyService {
             Some(RepairRequest::Compare(request)) if request.partition.0 < partitions => request,
             _ => return refused(RefusalReason::Malformed, "invalid anti-entropy request"),
         };
-        for locks in self.replica.partition_blockers(request.partition) {
+        for locks in self.replica.blockers_except_unmerged(request.partition) {
             if timeout(LOCK_TIMEOUT, locks.released.cancelled()).await.is_err() {
                 return refused(RefusalReason::Busy, "a transaction has locked keys of the partition");
             }
@@ -181,25 +191,42 @@ fn respond_despite_damage(
     request: &message::DiffRequest,
     limits: ResponseLimits,
 ) -> Result<(Vec<u8>, u8), Failure> {
-    let failure = match diff_response(replica, request, &request.range, &[], limits) {
-        Ok(answer) => return Ok((answer, 0)),
-        Err(failure) => failure,
-    };
-    match replica.first_part_of_damaged(&request.range) {
-        Some((part, corrupt)) if request.wants_quarantine => {
-            let flags = if corrupt.is_empty() { 0 } else { message::PARTIAL };
-            Ok((diff_response(replica, request, &part, &corrupt, limits)?, flags))
+    let mut part = first_part(replica, request)?;
+    let answer = match diff_response(replica, request, &part, limits) {
+        Ok(answer) => answer,
+        Err(failure) => {
+            let damaged = replica.first_part_of_damaged(&part.range).filter(|_| request.wants_quarantine);
+            (part.range, part.corrupt) = damaged.ok_or(failure)?;
+            diff_response(replica, request, &part, limits)?
         }
-        _ => Err(failure),
-    }
+    };
+    let is_whole = part.corrupt.is_empty() && part.unmerged.is_empty();
+    Ok((answer, if is_whole { 0 } else { message::PARTIAL }))
 }
 
-/// Builds the response for the first `part` of a request's range, which the `corrupt` tables have lost. Blocks on disk IO.
+/// Splits the request's range so that a key with unmerged records has a response of its own. Only the salvage unlocks
+/// that key, and it may be waiting for this sync.
+fn first_part(replica: &Replica, request: &message::DiffRequest) -> Result<ResponsePart, Failure> {
+    let mut part = ResponsePart { range: request.range.clone(), corrupt: Vec::new(), unmerged: Vec::new() };
+    match replica.locks().first_unmerged(&request.range) {
+        None => {}
+        Some((_, unmerged)) if !request.wants_quarantine || !replica.has_partial_syncs() => {
+            return Err(unmerged.failure);
+        }
+        Some((cell, _)) if cell > part.range.from => part.range.to = cell,
+        Some((cell, unmerged)) => {
+            part.range.to = [&cell[..], &[0]].concat();
+            part.unmerged = unmerged.records;
+        }
+    }
+    Ok(part)
+}
+
+/// Builds the response for the first `part` of a request's range. Blocks on disk IO.
 fn diff_response(
     replica: &Replica,
     request: &message::DiffRequest,
-    part: &ScanRange,
-    corrupt: &[TableDamage],
+    part: &ResponsePart,
     limits: ResponseLimits,
 ) -> Result<Vec<u8>, Failure> {
     let ResponseLimits { page_bytes, response_bytes } = limits;
@@ -208,7 +235,7 @@ fn diff_response(
     let fence = replica.advertised_fence(partition);
     let mut matcher = HashMatcher::new(&request.hashes);
     let mut reply = DiffResponseBuilder::new();
-    let ScanRange { from, to } = part;
+    let ScanRange { from, to } = &part.range;
     if from >= to {
         replica.sync_to_disk()?;
     }
@@ -240,9 +267,11 @@ fn diff_response(
                 reply.push(DiffRecord { database: cell.database, key: cell.key, record: &bytes });
             }
         };
-        let hashed = match corrupt {
+        let hashed = match &part.corrupt[..] {
             [] => replica.scan_hashed(&range, page, request.common, request.is_incremental, visit)?,
-            _ => replica.scan_hashed_lost(corrupt, &range, page, request.common, request.is_incremental, visit)?,
+            corrupt => {
+                replica.scan_hashed_lost(corrupt, &range, page, request.common, request.is_incremental, visit)?
+            }
         };
         scanned += page_bytes;
         // A last, short page is not worth another seek in every SSTable.
@@ -252,6 +281,13 @@ fn diff_response(
             next => break next,
         }
     };
+    if let Some(cell) = decode_key(from).filter(|_| !part.unmerged.is_empty()) {
+        for record in &part.unmerged {
+            reply.push(DiffRecord { database: cell.database, key: cell.key, record });
+        }
+        // The requester must not send its own record, which could not be merged either.
+        matcher.unknown.fill(false);
+    }
     let next = next.or_else(|| (*to < request.range.to).then(|| to.clone()));
     Ok(reply.finish(floor, fence, next.as_deref(), &matcher.unknown))
 }

@@ -20,6 +20,7 @@ use std::time::Duration;
 use annulus_base::codec::{Reader, put_bytes};
 use annulus_base::types::{Database, PartitionId, ScriptKind};
 use annulus_model::causality::Ballot;
+use annulus_storage::ScanRange;
 use foldhash::fast::RandomState;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -110,8 +111,17 @@ pub(crate) struct LockHolder {
     pub overdue: Option<ScriptKind>,
 }
 
-/// The locked engine keys whose committed records this replica cannot merge, each with the reason.
-pub(crate) type Unmerged = BTreeMap<Box<[u8]>, Failure>;
+/// The locked engine keys whose committed records this replica cannot merge.
+pub(crate) type Unmerged = BTreeMap<Box<[u8]>, UnmergedRecords>;
+
+/// The committed records of one key that this replica cannot merge.
+#[derive(Clone)]
+pub(crate) struct UnmergedRecords {
+    /// Why the first of them has failed.
+    pub failure: Failure,
+    /// In commit order. Syncs pass them on.
+    pub records: Vec<Arc<[u8]>>,
+}
 
 /// The locks of one batch on this replica, as seen by those who wait for them.
 pub(crate) struct BatchLocks {
@@ -330,7 +340,15 @@ impl KeyLocks {
 
     /// Why `cell` stays locked until it is repaired, if it does.
     pub(crate) fn unmerged(&self, cell: &[u8]) -> Option<Failure> {
-        self.blockers(cell, true)?.iter().find_map(|locks| locks.unmerged.get(cell).cloned())
+        self.blockers(cell, true)?.iter().find_map(|locks| Some(locks.unmerged.get(cell)?.failure.clone()))
+    }
+
+    /// The first engine key in `range` that stays locked until it is repaired.
+    pub(crate) fn first_unmerged(&self, range: &ScanRange) -> Option<(Vec<u8>, UnmergedRecords)> {
+        let all = self.all();
+        let unmerged = all.iter().flat_map(|locks| &locks.unmerged);
+        let in_range = unmerged.filter(|(cell, _)| range.from[..] <= cell[..] && cell[..] < range.to[..]);
+        in_range.min_by_key(|(cell, _)| *cell).map(|(cell, records)| (cell.to_vec(), records.clone()))
     }
 
     /// All batches that hold locks here.
@@ -487,6 +505,15 @@ impl Replica {
     /// *Breaks otherwise:* the partition moves, and its new replicas have neither the locks nor the records; or tombstone
     /// collection fences off one half of a transaction.
     pub(crate) fn partition_blockers(&self, partition: PartitionId) -> Blockers {
+        self.blockers_among(partition, |_, _| true)
+    }
+
+    /// Like [`Replica::partition_blockers`], without the locks that only a repair can end. The caller has to pass on their records.
+    pub(crate) fn blockers_except_unmerged(&self, partition: PartitionId) -> Blockers {
+        self.blockers_among(partition, |locks, cell| !locks.unmerged.contains_key(cell))
+    }
+
+    fn blockers_among(&self, partition: PartitionId, is_awaited: impl Fn(&BatchLocks, &[u8]) -> bool) -> Blockers {
         if self.locks.holders() == 0 {
             return Blockers::new();
         }
@@ -494,7 +521,7 @@ impl Replica {
         let has_keys = |held: &&Held| {
             !held.databases.is_empty()
                 || table.restored_marks.get(&held.locks.log).is_some_and(|mark| mark.partitions.contains(&partition))
-                || held.cells().any(|cell| self.partition_of_cell(cell) == partition)
+                || held.cells().any(|cell| self.partition_of_cell(cell) == partition && is_awaited(&held.locks, cell))
         };
         table.held.values().filter(has_keys).map(|held| Arc::clone(&held.locks)).collect()
     }
