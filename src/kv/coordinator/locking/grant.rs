@@ -116,11 +116,8 @@ impl Transactions {
                 append(out, &KeyResponse::Granted(Grant::uncounted(&[])));
                 continue;
             }
-            let failure = if *is_granted {
-                unmerged.get(cell).map(|it| it.failure.clone())
-            } else {
-                replica.locks().unmerged(cell)
-            };
+            let own_failure = || unmerged.get(cell).map(|it| it.failure.clone());
+            let failure = if *is_granted { own_failure() } else { replica.locks().unmerged(cell) };
             if let Some(failure) = failure {
                 append(out, &KeyResponse::Failed(&failure.to_string()));
                 continue;

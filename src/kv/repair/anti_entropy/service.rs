@@ -194,9 +194,9 @@ fn respond_despite_damage(
     let mut part = first_part(replica, request)?;
     let answer = match diff_response(replica, request, &part, limits) {
         Ok(answer) => answer,
+        Err(failure) if !request.wants_quarantine => return Err(failure),
         Err(failure) => {
-            let damaged = replica.first_part_of_damaged(&part.range).filter(|_| request.wants_quarantine);
-            (part.range, part.corrupt) = damaged.ok_or(failure)?;
+            (part.range, part.corrupt) = replica.first_part_of_damaged(&part.range).ok_or(failure)?;
             diff_response(replica, request, &part, limits)?
         }
     };
@@ -281,7 +281,9 @@ fn diff_response(
             next => break next,
         }
     };
-    if let Some(cell) = decode_key(from).filter(|_| !part.unmerged.is_empty()) {
+    if !part.unmerged.is_empty()
+        && let Some(cell) = decode_key(from)
+    {
         for record in &part.unmerged {
             reply.push(DiffRecord { database: cell.database, key: cell.key, record });
         }
