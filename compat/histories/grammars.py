@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from random import Random
 
-from sequences import commands, generate, newer
+from sequences import commands, generate, newer, sorted_sets
 
 Command = tuple[bytes, ...]
 Grammar = Callable[[Random], list[Command]]
@@ -15,6 +15,9 @@ REDIS_7_COMMANDS = {
 }
 WEIGHTS = [weight for weight, _ in REDIS_7_COMMANDS.values()]
 MAKERS = [make for _, make in REDIS_7_COMMANDS.values()]
+# Redis leaves a lexical range unspecified unless all scores are equal, so such commands get a key of their own.
+LEXICAL_WORDS = {b"ZLEXCOUNT", b"ZRANGEBYLEX", b"ZREVRANGEBYLEX", b"ZREMRANGEBYLEX", b"BYLEX", b"bylex"}
+LEXICAL_KEY = b"lexical"
 
 LARGE_WORDS = {
     "string": "s1|s2|s3", "list": "l1|l2", "hash": "h1|h2", "set": "e1|e2", "zset": "z1|z2", "key": "string|list|hash|set|zset",
@@ -56,6 +59,10 @@ def of_redis_7(random: Random) -> list[Command]:
     if random.random() < 0.02:
         return [tuple(random.choice(generate.LONG)(random))]
     words = random.choices(MAKERS, WEIGHTS)[0](random)
+    if not LEXICAL_WORDS.isdisjoint(words):
+        name = 3 if words[0].startswith((b"EVAL", b"FCALL")) else 0
+        words[name + (2 if words[name] == b"ZRANGESTORE" else 1)] = LEXICAL_KEY
+        return [(b"ZADD", LEXICAL_KEY, *(word for member in sorted_sets.members(random) for word in (b"0", member))), tuple(words)]
     return [tuple(command) for command in (*generate.before(words), words)]
 
 
