@@ -97,7 +97,7 @@ class Client:
         self.reference = Connection(reference.port, REPLY_SECONDS)
         self.admin = Connection(reference.port, REPLY_SECONDS)
         self.read_only = {entry[0].upper() for entry in plain(self.admin.call("COMMAND")) if b"readonly" in entry[2]}
-        load_scripts(self.admin)
+        load_library(self.admin)
         self.selected = database
         self.undecided: list[Request] = []
         self.counts: collections.Counter[str] = collections.Counter()
@@ -125,6 +125,9 @@ class Client:
             for side in (connection, self.reference):
                 plain(side.call("HELLO", protocol))
                 plain(side.call("SELECT", self.selected))
+                # As in Redis, a restart empties the script cache.
+                for script in commands.SCRIPTS:
+                    plain(side.call("SCRIPT", "LOAD", script))
             self.recent.append(f"database {self.selected} on {node.directory.name}, RESP{protocol}")
             yield connection
 
@@ -242,10 +245,8 @@ class Client:
         return found
 
 
-def load_scripts(connection: Connection) -> None:
-    """Loads the scripts and functions that the grammars call."""
-    for script in commands.SCRIPTS:
-        plain(connection.call("SCRIPT", "LOAD", script))
+def load_library(connection: Connection) -> None:
+    """Loads the functions that the grammars call."""
     plain(connection.call("FUNCTION", "LOAD", "REPLACE", commands.LIBRARY))
 
 
