@@ -68,7 +68,7 @@ class Request:
         """`done`, `refused` or `unknown`."""
         if len(self.replies) < len(self.commands) or has_error(self.replies[-1][1], UNKNOWN):
             return "unknown"
-        is_watch_aborted = self.commands[0][0] == b"WATCH" and self.replies[-1][1][1] is None
+        is_watch_aborted = self.commands[0][0] == b"WATCH" and (self.replies[-1][1][1] is None or has_error(self.replies[0][1], UNKNOWN))
         return "refused" if is_watch_aborted or any(has_error(reply, REFUSED) for _, reply in self.replies) else "done"
 
 
