@@ -55,7 +55,7 @@ impl StepListing {
     fn backup_before(&self, header: &StepHeader) -> Option<&str> {
         let (earlier, later) = self.backups.split_at(self.backups.partition_point(|it| it.step.number < header.number));
         let is_repeated = later.iter().any(|backup| backup.time_ms <= header.previous_time_ms);
-        earlier.last().filter(|_| is_repeated).map(|backup| &backup.id[..])
+        if is_repeated { Some(&earlier.last()?.id) } else { None }
     }
 
     pub(super) fn text(&self) -> String {

@@ -100,7 +100,7 @@ impl StepVerifier<'_> {
         {
             chain.check_link(&previous, &step)?;
         }
-        let mut versions = versions.filter(|_| !step.header.starts_chain());
+        let mut versions = if step.header.starts_chain() { None } else { versions };
         match &mut versions {
             Some(versions) => StepReader::verify_edits(chain, &step, versions).await?,
             None => StepReader::verify(chain, &step).await?,
