@@ -2,7 +2,7 @@
 name: annulus
 
 x-node: &node
-  image: localhost/annulus:0.4.0
+  image: localhost/annulus:0.5.0
   pull_policy: never
   entrypoint: [annulus-start]
   environment:
