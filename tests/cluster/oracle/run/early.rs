@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::oracle::clients::Round;
 use crate::oracle::history::{Form, Request};
 use crate::oracle::run::{RECOVERY_LIMIT, Run};
+use crate::oracle::workload::Pipeline;
 use crate::sim::faults::{Fault, node_name};
 use crate::sim::machine::CrashKind;
 
@@ -27,28 +28,62 @@ impl Run {
         let commands = self.rng.pick(&TRANSACTIONS).replace('X', &keys[0]).replace(" Y", &format!(" {}", keys[1]));
         let transaction = vec![Request::parse(Form::Multi, &commands)];
         let roles = self.draw_roles(&keys[0]);
-        let Roles { executor, near, far } = roles;
         self.draw_latencies(&[0]);
-        self.spawn(Rc::clone(&round).send_all(node_name(executor), vec![transaction.clone(); 3]));
+        self.spawn(Rc::clone(&round).send_all(node_name(roles.executor), vec![transaction.clone(); 3]));
         self.await_clients(&round, self.now() + RECOVERY_LIMIT);
 
+        if self.rng.one_in(5) {
+            self.lose_unsynced_set(&round, &keys, transaction, roles);
+        } else {
+            self.race_with_set(&round, &keys, transaction, roles);
+        }
+        self.cluster.inject(Fault::Heal);
+        self.cluster.world.slow_down(node_name(roles.executor), Duration::from_millis(1));
+        self.end_round(&round, &self.cluster.nodes());
+    }
+
+    fn race_with_set(&mut self, round: &Rc<Round>, keys: &[String], transaction: Pipeline, roles: Roles) {
+        let Roles { executor, near, far } = roles;
         self.weaken_links(roles);
         let disk_ms = self.rng.pick(&[1, 30]);
         self.cluster.world.slow_down(node_name(executor), Duration::from_millis(disk_ms));
         let set = round.workload.borrow_mut().lone_sets(&keys[..1]);
         let writer = self.rng.pick(&[executor, near, far]);
-        self.spawn(Rc::clone(&round).send_all(node_name(writer), set));
+        self.spawn(Rc::clone(round).send_all(node_name(writer), set));
         self.advance_up_to(12);
-        self.spawn(Rc::clone(&round).send_all(node_name(executor), vec![transaction]));
+        self.spawn(Rc::clone(round).send_all(node_name(executor), vec![transaction]));
         self.advance(2);
         let longest_ms = self.rng.pick(&[4, 12, 80]);
         self.advance_up_to(longest_ms);
 
         self.interrupt_commit(roles);
-        self.read_without_one(&round, &keys, roles);
-        self.cluster.inject(Fault::Heal);
+        if self.rng.one_in(2) {
+            let read = Request::parse(Form::Plain, &format!("GET {}", keys[1]));
+            self.spawn(Rc::clone(round).retry_all(node_name(near), vec![read]));
+            self.advance_up_to(1500);
+        }
+        let absent = self.rng.pick(&[Some(near), Some(near), Some(executor), None]);
+        self.read_without(absent, round, keys, roles);
+    }
+
+    /// The executor loses power with a SET that the transaction has read, and that only the near replica has on disk. Independent
+    /// draws would meet all of that once in thousands of rounds.
+    fn lose_unsynced_set(&mut self, round: &Rc<Round>, keys: &[String], transaction: Pipeline, roles: Roles) {
+        let Roles { executor, near, far } = roles;
+        self.cluster.inject(Fault::Hold(executor, far));
+        self.cluster.world.slow_down(node_name(executor), Duration::from_millis(100));
+        let set = round.workload.borrow_mut().lone_sets(&keys[..1]);
+        self.spawn(Rc::clone(round).send_all(node_name(executor), set));
+        self.advance(8);
+        self.spawn(Rc::clone(round).send_all(node_name(executor), vec![transaction]));
+        self.advance(20);
+
+        self.cluster.inject(Fault::Die(executor, CrashKind::Power));
+        self.cluster.inject(Fault::Cut(executor, far));
         self.cluster.world.slow_down(node_name(executor), Duration::from_millis(1));
-        self.end_round(&round, &self.cluster.nodes());
+        self.advance_up_to(1500);
+        self.cluster.inject(Fault::Start(executor));
+        self.read_without(Some(near), round, keys, roles);
     }
 
     fn draw_roles(&mut self, key: &str) -> Roles {
@@ -97,15 +132,11 @@ impl Run {
         self.cluster.inject(Fault::Start(executor));
     }
 
-    /// Reads the written key, and then both mostly through a majority that lacks one of the replicas.
-    fn read_without_one(&mut self, round: &Rc<Round>, keys: &[String], Roles { executor, near, far }: Roles) {
+    /// Reads the written key and then the other one, through a majority that lacks the replica `absent`.
+    fn read_without(&mut self, absent: Option<usize>, round: &Rc<Round>, keys: &[String], roles: Roles) {
+        let Roles { executor, near, far } = roles;
         let reads = [1, 0].map(|key| Request::parse(Form::Plain, &format!("GET {}", keys[key])));
-        if self.rng.one_in(2) {
-            self.spawn(Rc::clone(round).retry_all(node_name(near), reads[..1].to_vec()));
-            self.advance_up_to(1500);
-        }
         self.cluster.inject(Fault::Heal);
-        let absent = self.rng.pick(&[Some(near), Some(near), Some(executor), None]);
         absent.into_iter().for_each(|node| self.cluster.isolate(node));
         for _ in 0..20 {
             let node = self.rng.pick(&if absent == Some(near) { [executor, far] } else { [near, far] });
