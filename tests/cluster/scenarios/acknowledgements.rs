@@ -61,8 +61,8 @@ fn count_copies(cluster: &mut Cluster, key: &str, replicas: &[usize]) -> usize {
 
 /// Waits for the end of the quarantines that follow a power loss.
 fn await_repair(cluster: &mut Cluster) {
-    // Two nodes compare one partition after another, each in a round trip.
-    let round_trips = Duration::from_millis(2 * DELAYS_MS[2]) * PartitionLayout::default().partitions().into();
+    // Two nodes compare one partition after another, each in a round trip, and again if the third is found quarantined meanwhile.
+    let round_trips = 2 * Duration::from_millis(2 * DELAYS_MS[2]) * PartitionLayout::default().partitions().into();
     let deadline = cluster.world.elapsed() + round_trips + Duration::from_secs(20);
     for node in cluster.nodes() {
         while !cluster.ask(node, "INFO persistence").contains("data_setback:none") {
