@@ -24,6 +24,9 @@ use crate::session::{Channels, Client, ClientRegistry, DEFAULT_USER, User};
 const USER_PREFIX: &[u8] = b"user/";
 /// A metadata key that exists once users have been stored, even after all of them are deleted.
 const STORED_KEY: &[u8] = b"users";
+/// Categories, and the names under which they are stored. Release 0.4.0 drops their rules from a user that it edits, which
+/// would lift a denial. It takes the stored names for commands of a module, and keeps those.
+const STORED_CATEGORIES: [(&str, &str); 2] = [("@json", "category.json"), ("@bloom", "category.bloom")];
 
 /// The default user, while no other is stored.
 pub const BUILT_IN_DEFAULT: &[u8] = b"on requirepass ~* &* +@all";
@@ -33,15 +36,34 @@ pub(super) type Descriptions = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// Returns the users in `metadata`, or `None` if none were ever stored.
 pub(super) fn stored_users(metadata: &Metadata) -> Option<Descriptions> {
-    let user = |(key, rules): (&Vec<u8>, &Vec<u8>)| Some((key.strip_prefix(USER_PREFIX)?.to_vec(), rules.clone()));
+    let renames = STORED_CATEGORIES.map(|(category, stored)| (stored, category));
+    let user = |(key, rules): (&Vec<u8>, &Vec<u8>)| {
+        Some((key.strip_prefix(USER_PREFIX)?.to_vec(), rename_targets(rules, &renames)))
+    };
     metadata.contains_key(STORED_KEY).then(|| metadata.iter().filter_map(user).collect())
 }
 
 /// Replaces the users in `metadata`.
 pub(super) fn store_users(metadata: &mut Metadata, users: Descriptions) {
     metadata.retain(|key, _| !key.starts_with(USER_PREFIX));
-    metadata.extend(users.into_iter().map(|(name, rules)| ([USER_PREFIX, &name].concat(), rules)));
+    for (name, rules) in users {
+        metadata.insert([USER_PREFIX, &name].concat(), rename_targets(&rules, &STORED_CATEGORIES));
+    }
     metadata.insert(STORED_KEY.to_vec(), b"1".to_vec());
+}
+
+/// Returns `description` with the rules for the first name of each pair turned into rules for the second.
+fn rename_targets(description: &[u8], renames: &[(&str, &str)]) -> Vec<u8> {
+    let rename = |word: &[u8]| {
+        let [sign @ (b'+' | b'-'), rest @ ..] = word else { return word.to_vec() };
+        // The last rule of a selector ends with its parenthesis.
+        let target = rest.strip_suffix(b")").unwrap_or(rest);
+        match renames.iter().find(|(from, _)| from.as_bytes() == target) {
+            Some((_, to)) => [&[*sign][..], to.as_bytes(), &rest[target.len()..]].concat(),
+            None => word.to_vec(),
+        }
+    };
+    description.split(|byte| *byte == b' ').map(rename).collect::<Vec<_>>().join(&b' ')
 }
 
 /// The settings that concern users.
@@ -282,7 +304,7 @@ impl Users {
 
 #[cfg(test)]
 mod tests {
-    use super::{DEFAULT_USER, Descriptions, UserSettings, UserTable};
+    use super::{DEFAULT_USER, Descriptions, Metadata, UserSettings, UserTable, store_users, stored_users};
 
     fn table(settings: UserSettings, default: &str) -> UserTable {
         let mut table = UserTable { settings, ..UserTable::default() };
@@ -300,6 +322,15 @@ mod tests {
                 assert_eq!((user.needs_no_password, user.passwords.len()), (false, passwords), "{default}");
             }
         }
+    }
+
+    #[test]
+    fn new_categories_are_stored_as_commands_of_a_module() {
+        let users = Descriptions::from([("app".into(), "on ~-@json +@all -@json +json.get (-@all +@bloom)".into())]);
+        let mut metadata = Metadata::new();
+        store_users(&mut metadata, users.clone());
+        assert_eq!(metadata[&b"user/app"[..]], b"on ~-@json +@all -category.json +json.get (-@all +category.bloom)");
+        assert_eq!(stored_users(&metadata), Some(users));
     }
 
     #[test]
