@@ -117,7 +117,7 @@ impl Recovery {
         lines.extend(copies.get(&0).map(|count| {
             format!("gone: all keys of {count} of {partitions} partitions, which had replicas only on the lost nodes")
         }));
-        lines.push("gone: writes that reached only the lost nodes".to_owned());
+        lines.push("gone: writes that reached only the lost nodes; a transaction may remain in part".to_owned());
         lines.extend(
             data_loss.map(|describe| format!("warning: the data of {survivor} {describe}; consider another survivor")),
         );
@@ -200,6 +200,7 @@ mod tests {
             "kept: 2 replicas of",
             "kept: 1 replica of",
             "gone: all keys",
+            "a transaction may remain in part",
         ] {
             assert!(text.contains(line), "{text}");
         }

@@ -267,6 +267,7 @@ impl Salvage {
                 "lost: the ledger: the data becomes a new single-node cluster; an unfinished FLUSHALL is not resumed"
                     .to_owned(),
             );
+            lines.push("lost: writes that only other members had; a transaction may remain in part".to_owned());
         }
         if self.lost_store {
             lines.push(

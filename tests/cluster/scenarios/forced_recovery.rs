@@ -33,6 +33,7 @@ impl Cluster {
             env.disk.remove(Path::new(path)).unwrap();
         }
         let done = salvage(&env, Path::new("/data"), (SalvageMode::Write, LostLedger::Replace)).unwrap();
+        assert!(done.text().contains("a transaction may remain in part"), "{}", done.text());
         self.world.log(&done.text());
         self.inject(Fault::Start(node));
     }
