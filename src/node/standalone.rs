@@ -40,15 +40,17 @@ pub(super) async fn complete_transactions(
     for (database, time) in logs.flushes() {
         agreement.propose(&TopologyChange::Flush(*database, time.0), Instant::now() + PROPOSAL_TIMEOUT).await?;
     }
-    logs.complete(replica, Arc::clone(&env.pool)).await.map_err(|failure| Error::Machine {
-        tried: "cannot apply the transaction logs",
-        source: io::Error::other(failure),
-    })
+    logs.complete(replica, Arc::clone(&env.pool))
+        .await
+        .map_err(|failure| with_salvage_hint("cannot apply the transaction logs", &failure, dir))
 }
 
 pub(super) fn unreadable_store(failure: &Failure, dir: &Path) -> Error {
-    let source = io::Error::other(format!("{failure}; {}", salvage_hint(dir)));
-    Error::Machine { tried: "cannot read the store", source }
+    with_salvage_hint("cannot read the store", failure, dir)
+}
+
+fn with_salvage_hint(tried: &'static str, failure: &Failure, dir: &Path) -> Error {
+    Error::Machine { tried, source: io::Error::other(format!("{failure}; {}", salvage_hint(dir))) }
 }
 
 /// Hints for former members would go to the next nodes that join, and some are old copies of a log.

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use annulus::cli::{LostLedger, SalvageMode, salvage};
 use annulus_base::codec::crc64;
 use annulus_env::{Disk as _, OpenMode};
 
@@ -33,8 +34,8 @@ fn damage_locks(cluster: &mut Cluster, node: usize) {
     }
 }
 
-#[test]
-fn node_that_cannot_load_its_locks_is_quarantined() {
+/// Returns three nodes whose locks are in tables, and whose key `recent` is not.
+fn cluster_with_flushed_locks() -> Cluster {
     let mut cluster = Cluster::with_nodes(3, 6791, &[("reactors", "4")]);
     cluster.world.advance(2 * SECOND);
     assert_eq!(cluster.ask(0, &incr_both("a", "b")), ":1\r\n");
@@ -44,7 +45,12 @@ fn node_that_cannot_load_its_locks_is_quarantined() {
     }
     cluster.expect_ok(0, "SET recent 1");
     cluster.world.advance(5 * SECOND);
+    cluster
+}
 
+#[test]
+fn node_that_cannot_load_its_locks_is_quarantined() {
+    let mut cluster = cluster_with_flushed_locks();
     // While a member is down, no table is repaired.
     [1, 2].into_iter().for_each(|node| cluster.inject(Fault::Die(node, CrashKind::Kill)));
     damage_locks(&mut cluster, 1);
@@ -68,4 +74,19 @@ fn node_that_cannot_load_its_locks_is_quarantined() {
     cluster.world.advance(5 * SECOND);
     assert_eq!(cluster.get(1, "recent").as_deref(), Some("1"));
     assert_eq!(cluster.ask(1, &incr_both("a", "b")), ":2\r\n");
+}
+
+#[test]
+fn last_member_that_cannot_read_its_locks_serves_after_a_salvage() {
+    let mut cluster = cluster_with_flushed_locks();
+    (0..3).for_each(|node| cluster.inject(Fault::Die(node, CrashKind::Kill)));
+    damage_locks(&mut cluster, 1);
+    cluster.recover(1, &[0, 2]);
+    cluster.world.advance_until(20 * SECOND, |events| events.count(node_name(1), "annulus salvage --data") == 1);
+    cluster.inject(Fault::Die(1, CrashKind::Kill));
+    let env = cluster.world.machine(node_name(1)).start().env;
+    assert!(salvage(&env, Path::new("/data"), (SalvageMode::Write, LostLedger::Refuse)).unwrap().is_sound());
+    cluster.inject(Fault::Start(1));
+    cluster.world.advance_until(20 * SECOND, |events| events.count(node_name(1), "serves") == 2);
+    assert_eq!(cluster.get(1, "recent").as_deref(), Some("1"));
 }

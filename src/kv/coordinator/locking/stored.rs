@@ -115,8 +115,8 @@ impl StoredLogs {
             return Ok(());
         }
         let io = ReplicaIo::new(Arc::clone(replica), pool);
-        if let Err(failure) = replica.large().check_restored_versions() {
-            tracing::warn!(%failure, "a large result of a transaction is lost");
+        if !replica.large().check_restored_versions()? {
+            tracing::warn!("a large result of a transaction is lost");
         }
         for (cell, record) in &self.records {
             if merge(&io, cell, record).await? == MergeResult::MissingBase {

@@ -203,36 +203,34 @@ impl LargeOps<'_> {
         self.large_store.staged.get_or_add(&id, spare).end.get_or_init(|| end);
     }
 
-    /// Checks that the restored versions have all their chunks, and drops those that have not. Blocks on disk.
+    /// Returns whether the restored versions have all their chunks, and drops those that have not. Blocks on disk.
     ///
     /// # Errors
-    /// Fails if one was dropped.
-    pub(crate) fn check_restored_versions(&self) -> Result<(), Failure> {
+    /// Fails if one cannot be read. It is dropped too.
+    pub(crate) fn check_restored_versions(&self) -> Result<bool, Failure> {
         let staged = &self.large_store.staged;
-        let mut result = Ok(());
+        let mut result = Ok(true);
         for version in staged.matching(|_| true) {
-            if let Err(failure) = self.check_chunks(&version) {
+            let checked = self.has_all_chunks(&version);
+            if !matches!(checked, Ok(true)) {
                 staged.update(|all| all.retain(|other| other.id != version.id));
-                result = Err(failure);
+                result = result.and(checked);
             }
         }
         result
     }
 
-    fn check_chunks(&self, StagedVersion { id, set, end, .. }: &StagedVersion) -> Result<(), Failure> {
+    fn has_all_chunks(&self, StagedVersion { id, set, end, .. }: &StagedVersion) -> Result<bool, Failure> {
         let (record, _) = BlockingCells(&self.replica.engine).get(&id.cell)?;
         let mut chunks = 0;
         // Once it is merged, later versions may change its chunks.
         if self.visible_record(&id.cell, record.as_deref())?.covers(id.dot) {
-            return Ok(());
+            return Ok(true);
         }
         ChunkSource::new(&id.cell, set.id()).for_each(&self.replica.engine, i64::MIN..=i64::MAX, &mut |_, _| {
             chunks += 1;
             Ok(())
         })?;
-        match end.get() {
-            Some(end) if end.chunks == chunks => Ok(()),
-            _ => Err(Failure::Storage("chunks of a transaction's result are missing".into())),
-        }
+        Ok(end.get().is_some_and(|end| end.chunks == chunks))
     }
 }

@@ -105,7 +105,10 @@ impl Replica {
         self.locks.old_answers_until_ms.store((self.clock.monotonic() + timeout).as_millis() as u64, Ordering::Relaxed);
         let restore_mark = |log, bytes: &[u8]| self.locks.restore_mark(log, Mark::decode(bytes, self.layout())?);
         self.for_each_stored(|log, locks| self.restore_locks(log, locks), restore_mark)?;
-        self.large().check_restored_versions()
+        if !self.large().check_restored_versions()? {
+            return Err(Failure::Storage("chunks of a transaction's result are missing".into()));
+        }
+        Ok(())
     }
 
     /// Keeps the chunks of the versions that were staged when the node stopped. Blocks on disk.

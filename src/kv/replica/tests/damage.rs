@@ -4,12 +4,13 @@ use std::path::Path;
 
 use annulus_base::types::Database;
 use annulus_env::worker::Worker as _;
-use annulus_model::causality::Time;
+use annulus_model::causality::{Actor, Ballot, Dot, Time};
 
 use crate::replica::eviction::SampleCursors;
+use crate::replica::large::staged::StoredVersion;
 use crate::replica::tests::expiry_index::{HOUR_MS, after, remove_index, restarted, set_keys};
 use crate::replica::tests::harness::TestReplica;
-use crate::replica::{CacheLimit, EvictionOrder, Replica};
+use crate::replica::{CacheLimit, EvictionOrder, GLOBAL_LOG, Replica, Sequence, StagedEnd};
 
 const KEYS: u64 = 60;
 /// All keys lie in one partition.
@@ -105,4 +106,26 @@ fn view_of_a_backup_reports_damage() {
     assert_eq!(node.replica.engine().damage(), Vec::<String>::new());
     assert!((0..KEYS).any(|index| view.get(&cell(index)).is_err()));
     assert_eq!(node.replica.engine().damage().len(), 1);
+}
+
+#[test]
+fn unreadable_result_of_a_transaction_is_not_taken_for_a_lost_one() {
+    let node = restarted();
+    set_keys(&node, PREFIX, 0..KEYS, None);
+    let node = damage(node);
+    let batch = Sequence { ballot: Ballot::from_words([2, 3]).expect("a ballot"), number: 1 };
+    let dot = Dot::new(Actor::from_bits(1 << 40), Time::from_ms(node.now_ms() + HOUR_MS));
+    let restore = |cell| {
+        let end = StagedEnd { header: Vec::new(), chunks: 1 };
+        node.replica.large().restore_staged(GLOBAL_LOG, batch, StoredVersion { cell, dot, chunk_set: 1, end });
+    };
+    let unreadable = (0..KEYS).map(cell).find(|cell| node.replica.fetch(vec![cell.clone()]).is_err());
+    let without_chunks = Replica::cell(Database(0), b"{tag} z");
+    restore(unreadable.expect("a damaged block"));
+    restore(without_chunks.clone());
+    assert!(node.replica.large().check_restored_versions().is_err());
+    repair(&node);
+    restore(without_chunks);
+    assert!(matches!(node.replica.large().check_restored_versions(), Ok(false)));
+    assert!(matches!(node.replica.large().check_restored_versions(), Ok(true)), "it was dropped");
 }
