@@ -268,6 +268,7 @@ impl Salvage {
                     .to_owned(),
             );
             lines.push("lost: writes that only other members had; a transaction may remain in part".to_owned());
+            lines.push("lost: the times of flushes and deletes; keys in a transaction log may reappear".to_owned());
         }
         if self.lost_store {
             lines.push(

@@ -33,7 +33,9 @@ impl Cluster {
             env.disk.remove(Path::new(path)).unwrap();
         }
         let done = salvage(&env, Path::new("/data"), (SalvageMode::Write, LostLedger::Replace)).unwrap();
-        assert!(done.text().contains("a transaction may remain in part"), "{}", done.text());
+        for warning in ["a transaction may remain in part", "keys in a transaction log may reappear"] {
+            assert!(done.text().contains(warning), "{}", done.text());
+        }
         self.world.log(&done.text());
         self.inject(Fault::Start(node));
     }
