@@ -265,6 +265,30 @@ fn trims_pass_long_runs_of_pending_entries() {
 }
 
 #[test]
+fn exact_trims_find_acknowledged_entries_after_xsetid() {
+    let server = Server::start();
+    let mut client = server.connect();
+    let add = |first: u32| format!("for id = {first}, 80, 2 do redis.call('XADD', 's', id, 'f', 'v') end");
+    let deliver =
+        "redis.call('XGROUP', 'CREATE', 's', 'g', 0) redis.call('XREADGROUP', 'GROUP', 'g', 'c', 'STREAMS', 's', '>')";
+    let fill = format!("{} {deliver}", add(2));
+    client.call(&[b"EVAL", fill.as_bytes(), b"1", b"s"]);
+    let cases = [
+        ("XDEL s 10", ":1"),
+        ("XACK s g 20", ":1"),
+        ("XSETID s 80 MAXDELETEDID 0-1", "+OK"),
+        ("XTRIM s MAXLEN 0 ACKED", ":1"),
+        ("DEL s", ":1"),
+    ];
+    check(&mut client, &cases);
+    // New entries lie between the pending ones that were trimmed.
+    client.call(&[b"EVAL", fill.as_bytes(), b"1", b"s"]);
+    check(&mut client, &[("XTRIM s MAXLEN 0", ":40"), ("XSETID s 0-1", "+OK")]);
+    client.call(&[b"EVAL", add(1).as_bytes(), b"1", b"s"]);
+    check(&mut client, &[("XTRIM s MAXLEN 0 ACKED", ":40")]);
+}
+
+#[test]
 fn trims_of_a_large_stream_respect_references() {
     for nodes in [vec![Server::start()], connected_cluster(&["--request-timeout", "20s"])] {
         let mut client = nodes[0].connect();
