@@ -293,7 +293,8 @@ impl Coordinator {
 
     /// Prepares a command for running again as a transaction. If it has read large values, its reply may be far larger.
     pub fn reserve_long_read(&self, batch: &mut Batch) {
-        if let Some(read) = &mut batch.memory.read {
+        // In the queue for small values, four such commands would hold up all other reads until they have ended.
+        if let Some(read) = batch.memory.read.as_mut().filter(|read| read.purpose() == MemoryUse::LargeValues) {
             read.grow(self.client_memory.limit(MemoryUse::Buffers) / LONG_READ_DIVISOR);
         }
     }
