@@ -324,3 +324,26 @@ fn long_commands_leave_memory_for_small_values() {
     }
     assert_eq!(metric(&nodes[0], "annulus_memory_waits_total"), 0);
 }
+
+#[test]
+#[cfg(all(target_os = "linux", not(annulus_portable)))]
+fn long_reads_without_locks_share_a_few_threads() {
+    let nodes = connected_cluster(&["--request-timeout", "20s"]);
+    let threads = || -> usize {
+        let status = nodes[0].status();
+        status.lines().find_map(|line| line.strip_prefix("Threads:")?.trim().parse().ok()).expect("Linux lists them")
+    };
+    let mut writer = nodes[0].connect();
+    writer.check(&[("CONSISTENCY WRITE ALL", OK)]);
+    assert_eq!(writer.line(&format!(r#"JSON.SET text $ ["{}"]"#, "x".repeat(20_000))), OK);
+    let mut readers = Vec::from_iter((0..32).map(|_| nodes[0].connect()));
+    readers.iter_mut().for_each(|reader| reader.check(&[("CONSISTENCY READ ONE", OK)]));
+    let before = threads();
+    readers.iter_mut().for_each(|reader| reader.send(&[b"JSON.GET", b"text", b"$[?(@=~'x{20}a{1000}b')]"]));
+    for reader in &mut readers {
+        // The threads of earlier reads may still be exiting.
+        assert!(threads() <= before + 12);
+        assert_eq!(String::from_utf8_lossy(&reader.reply()), "$2\r\n[]\r\n");
+    }
+    assert_eq!(metric(&nodes[0], "annulus_long_commands_total"), 32);
+}

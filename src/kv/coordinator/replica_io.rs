@@ -7,7 +7,7 @@ use annulus_base::types::Lsn;
 use annulus_env::{Pool, Priority};
 use annulus_storage::{Engine, Fetched};
 use parking_lot::Mutex;
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::coordinator::in_flight_work::InFlightWork;
@@ -25,6 +25,8 @@ const STALL_RETRY: Duration = Duration::from_millis(100);
 pub(super) const MAX_PACE_PAUSE: Duration = Duration::from_secs(2);
 /// Jobs of catch-ups that may run at once.
 pub(super) const COPY_THREADS: usize = 8;
+/// Long reads without locks that may run at once. Each has a thread, and builds a reply of unknown size.
+const LONG_READS: usize = 4;
 
 /// Limits the total time that a stalled operation is retried.
 #[derive(Default)]
@@ -72,6 +74,7 @@ pub struct ReplicaIo {
     /// The writes that wait for the store.
     pub(super) stalled_writes: InFlightWork,
     copy_threads: Arc<Semaphore>,
+    long_reads: Arc<Semaphore>,
 }
 
 impl ReplicaIo {
@@ -82,6 +85,7 @@ impl ReplicaIo {
             stall_poller: Default::default(),
             stalled_writes: InFlightWork::default(),
             copy_threads: Arc::new(Semaphore::new(COPY_THREADS)),
+            long_reads: Arc::new(Semaphore::new(LONG_READS)),
         }
     }
 
@@ -171,6 +175,15 @@ impl ReplicaIo {
         let spawned = self.pool.run_apart(name, Priority::Normal, Box::new(job));
         spawned.map_err(|_| Failure::Refused("cannot start a thread".into()))?;
         receiver.await.map_err(|_| Failure::Stopping)
+    }
+
+    /// Waits for the turn of a long read without locks. The caller must have no reservation for values, because the reads
+    /// ahead of it may wait for those.
+    ///
+    /// # Panics
+    /// Never: the semaphore is not closed.
+    pub async fn admit_long_read(&self) -> OwnedSemaphorePermit {
+        Arc::clone(&self.long_reads).acquire_owned().await.expect("the semaphore is never closed")
     }
 
     /// Runs a job of a catch-up. On the pool, the cold reads of clients would queue behind it.

@@ -1,5 +1,6 @@
 //! JSON reads without locks in a cluster. A long one runs on a thread of its own, on copies of its documents.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use annulus_kv::coordinator::ExecMode;
@@ -34,6 +35,10 @@ impl ExecContext<'_> {
             return self.resume(run, command, NO_LIMIT).await;
         };
         let coordinator = &self.services.coordinator;
+        self.batch.shrink();
+        self.batch.release_read_memory();
+        let permit = Arc::new(coordinator.io().admit_long_read().await);
+        self.batch.refresh_time(coordinator.replica());
         self.services.long_commands.fetch_add(1, Ordering::Relaxed);
         while self.batch.done() < operations.end {
             let first = self.batch.done();
@@ -47,7 +52,11 @@ impl ExecContext<'_> {
                 }));
             self.batch.truncate_arena(arena_bytes);
             let read = read.clone();
-            let job = move || read.run(copies, arena_bytes);
+            let permit = Arc::clone(&permit);
+            let job = move || {
+                let _running = permit;
+                read.run(copies, arena_bytes)
+            };
             match coordinator.io().run_on_own_thread("long-command", job).await {
                 Ok(answers) => answers.into_iter().for_each(|answer| answer.put(self.batch)),
                 Err(failure) => {
