@@ -316,11 +316,15 @@ fn long_reads_do_not_wait_for_the_memory_of_their_first_attempts() {
 fn long_commands_leave_memory_for_small_values() {
     let nodes = connected_cluster(&["--request-timeout", "20s"]);
     let document = format!(r#"JSON.SET text $ ["{}"]"#, "x".repeat(40_000));
-    assert_eq!(nodes[0].connect().line(&document), OK);
+    let value = vec![b'x'; 40_000];
+    let mut bystander = nodes[0].connect();
+    assert_eq!(bystander.line(&document), OK);
+    assert_eq!(bystander.call(&[b"SET", b"value", &value]), OK.as_bytes());
     let mut readers = Vec::from_iter((0..32).map(|_| nodes[0].connect()));
     readers.iter_mut().for_each(|reader| reader.send(&[b"JSON.GET", b"text", b"$[?(@=~'a{500}b')]"]));
     for reader in &mut readers {
         assert_eq!(String::from_utf8_lossy(&reader.reply()), "$2\r\n[]\r\n");
+        assert_eq!(bystander.call(&[b"GET", b"value"]), bulk(&value));
     }
     assert_eq!(metric(&nodes[0], "annulus_memory_waits_total"), 0);
 }
