@@ -26,6 +26,8 @@ enum Rule {
     IgnoresMissingPages,
     /// A new replica copies the partition without waiting for locks.
     MoveIgnoresLocks,
+    /// A replica that cannot merge the record passes only the lock to the next batch.
+    PassesOnlyLock,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
@@ -98,6 +100,14 @@ impl State {
         })
     }
 
+    /// The merge of the committed record fails, for now.
+    fn pass_lock_on(self, index: usize) -> State {
+        if self.rule != Rule::PassesOnlyLock {
+            return self;
+        }
+        self.with(index, |it| (it.is_stored, it.progress) = (false, Progress::Nothing))
+    }
+
     /// A quarantined or new replica syncs with both others.
     fn sync(self, index: usize) -> Option<State> {
         let others = || (0..3).filter(|other| *other != index).map(|other| self.replicas[other]);
@@ -133,7 +143,10 @@ impl Model for State {
             next.extend(self.losses(index).into_iter().filter(|_| !self.has_had_loss));
             match self.outcome {
                 None => next.extend(self.stage(index)),
-                Some(is_committed) if replica.is_locked => next.push(self.release(index, is_committed)),
+                Some(is_committed) if replica.is_locked => {
+                    next.push(self.release(index, is_committed));
+                    next.extend(is_committed.then(|| self.pass_lock_on(index)));
+                }
                 Some(_) => {}
             }
         }
@@ -178,4 +191,5 @@ fn each_rule_is_needed() {
     assert_eq!(check(Rule::TrustsRestored), Some(LOST_CHUNKS));
     assert_eq!(check(Rule::IgnoresMissingPages), Some(LOST_CHUNKS));
     assert_eq!(check(Rule::MoveIgnoresLocks), Some(MISSED_COMMIT));
+    assert_eq!(check(Rule::PassesOnlyLock), Some(MISSED_COMMIT));
 }

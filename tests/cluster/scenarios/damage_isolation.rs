@@ -7,7 +7,7 @@ use annulus_base::types::Database;
 use annulus_env::sim::{Cached, SimDisk};
 use annulus_env::{Disk as _, OpenMode};
 
-use crate::scenarios::damaged_tables::{ONE_REACTOR, SETTINGS, damage_element, element};
+use crate::scenarios::damaged_tables::{ONE_REACTOR, SETTINGS, damage_element, damage_texts, element};
 use crate::scenarios::key_locks_cluster::{KEY_IN_FIRST_SLOT, find_key, preference_list, replicas_first};
 use crate::scenarios::quarantined_transactions::unused_keys;
 use crate::sim::cluster::Cluster;
@@ -58,6 +58,10 @@ impl Cluster {
             assert_eq!(self.ask_at(node, "ONE", "HMGET hash f100 added"), "*2\r\n$3\r\nnew\r\n$1\r\n1\r\n");
         }
         assert_eq!(self.lock_holders_on(damaged), 0);
+    }
+
+    fn wal_end(&mut self, node: usize) -> u64 {
+        self.world.with_coordinator(node_name(node), |it| async move { it.replica().engine().appended().0 })
     }
 
     fn lock_holders_on(&mut self, node: usize) -> usize {
@@ -113,6 +117,48 @@ fn replacement_of_the_other_lock_holder_keeps_an_unmerged_record() {
     drop(trio.lose_disk(lost, damaged));
     [stopped, lost].into_iter().for_each(|node| trio.inject(Fault::Start(node)));
     trio.expect_changed_hash_after_move(damaged);
+}
+
+/// The destination's record is readable when it is locked, and damaged before the commit.
+#[test]
+fn replacement_ends_although_a_survivor_cannot_merge_a_staged_version() {
+    const DESTINATION: &str = "Qw7-Zk2_Lp9+Vx4=Hn6";
+    let mut trio = Cluster::with_nodes(3, 9256, SETTINGS);
+    let [executor, damaged, lost] = preference_list(&mut trio, KEY_IN_FIRST_SLOT);
+    for first in (0..4000).step_by(50) {
+        let fields = Vec::from_iter((first..first + 50).map(|number| format!("f{number} {number:0>1000}")));
+        assert_eq!(trio.ask_at(executor, "ALL", &format!("HSET source {}", fields.join(" "))), ":50\r\n");
+    }
+    // The older record of a large collection makes the salvage wait for the replacement.
+    trio.write_flushed_hash(DESTINATION, damaged);
+    trio.stop_for_damage(lost);
+    trio.world.advance(5 * SECOND);
+
+    trio.inject(Fault::Delay(executor, damaged, 10));
+    let before = trio.wal_end(damaged);
+    let copy = trio.send(executor, &format!("MULTI\nCOPY source {DESTINATION} REPLACE\nINCR changes\nEXEC"));
+    while trio.wal_end(damaged) < before + 100_000 {
+        assert!(!copy.is_answered());
+        trio.world.advance(Duration::from_millis(1));
+    }
+    trio.flush_memtable(damaged);
+    damage_texts(&trio.world.machine(node_name(damaged)).disk(), &[DESTINATION.to_owned()], &[0]);
+    // A node keeps its last memtable for reads.
+    trio.flush_memtable(damaged);
+    assert_eq!(trio.await_reply(&copy).as_deref(), Some(CHANGED_HASH));
+    trio.inject(Fault::Heal);
+    trio.world.advance(SECOND);
+    assert!(trio.lock_holders_on(damaged) > 0);
+    assert_eq!(trio.get(executor, "changes").as_deref(), Some("1"));
+
+    drop(trio.lose_disk(lost, executor));
+    trio.inject(Fault::Start(lost));
+    trio.wait_for_all();
+    trio.wait_until_repaired(damaged);
+    assert!(trio.ask(damaged, "RING").contains("moving-arcs\r\n:0\r\n"));
+    trio.world.advance(30 * SECOND);
+    (0..3).for_each(|node| assert_eq!(trio.ask_at(node, "ONE", &format!("HLEN {DESTINATION}")), ":4000\r\n"));
+    assert_eq!(trio.lock_holders_on(damaged), 0);
 }
 
 /// Only a blocking read finds the damage, as with an unreadable sector or on a filesystem without non-blocking reads.

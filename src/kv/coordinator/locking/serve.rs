@@ -297,8 +297,7 @@ impl Transactions {
                 Ok(MergeResult::Busy | MergeResult::Cold | MergeResult::TooFarAhead) => {
                     return Err(Failure::Busy { waited_ms: 0 });
                 }
-                // A staged version is kept only with the locks of its own batch.
-                Err(failure @ Failure::Storage(_)) if is_locked && !self.replica.has_staged(request.log, cell) => {
+                Err(failure @ Failure::Storage(_)) if is_locked => {
                     let first = UnmergedRecords { failure, records: Vec::new() };
                     unmerged.entry(cell.into()).or_insert(first).records.push(bytes.into());
                 }
@@ -321,6 +320,8 @@ impl Transactions {
         let log = request.log;
         let batch = request.batch.map(|number| Sequence { number, ..request.sequence });
         let next = batch.unwrap_or(request.sequence);
+        let staged = &self.replica.large_store().staged;
+        staged.pass_on(log, next, unmerged);
         let released = locks.release(log, next, unmerged);
         if batch.is_some()
             && let Some(released) = released.as_ref()
@@ -332,7 +333,7 @@ impl Transactions {
         if !locks.is_stored(log) || released.is_some() {
             self.store_locks(log, request.sequence).await?;
         }
-        self.replica.large_store().staged.release(log, batch);
+        staged.release(log, Some(next));
         if locks.has_unused_mark(log, |mark| mark.ballot < next.ballot) {
             store_mark(self, log, None).await?;
         }

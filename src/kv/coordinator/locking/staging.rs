@@ -241,6 +241,10 @@ impl Transactions {
         }
         // It keeps the release from passing between the check and the write.
         let applied = locks.applied(id.log).ok_or(Failure::Changed)?.lock().await;
+        // Its lock does not count, and every version would take space until the repair.
+        if locks.unmerged(&id.cell).is_some() {
+            return Err(Failure::Changed);
+        }
         let counts = || self.cluster.counts_for([self.replica.partition_of_cell(&request.cell.0)]);
         let message = match *applied {
             Some(message) if locks.is_locked_by(id.log, id.batch, &id.cell) && counts() => message,

@@ -18,7 +18,7 @@ use crate::replica::gc::chunks::SparedSet;
 use crate::replica::large::LargeOps;
 use crate::replica::large::blocking::BlockingCells;
 use crate::replica::large::build::ChunkSource;
-use crate::replica::{Failure, Sequence};
+use crate::replica::{Failure, Sequence, Unmerged};
 
 /// Names a staged version.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -134,6 +134,15 @@ impl StagedVersions {
             Some(StoredVersion { cell: version.id.cell.clone(), dot: version.id.dot, chunk_set: version.set.id(), end })
         };
         self.matching(|id| id.log == log && id.batch == batch).iter().filter_map(to_stored).collect()
+    }
+
+    /// Gives the batch `next` the complete versions of the `unmerged` keys, whose locks it inherits.
+    pub(crate) fn pass_on(&self, log: PartitionId, next: Sequence, unmerged: &Unmerged) {
+        for version in self.matching(|id| id.log == log && unmerged.contains_key(&id.cell[..])) {
+            let Some(end) = version.end.get() else { continue };
+            let id = StagedId { batch: next, ..version.id.clone() };
+            self.get_or_add(&id, || Arc::clone(&version.set)).end.get_or_init(|| end.clone());
+        }
     }
 
     /// Drops those of `log` unless they belong to the batch `keep`. Call it once their locks are released in the WAL.

@@ -526,12 +526,6 @@ impl Replica {
         table.held.values().filter(has_keys).map(|held| Arc::clone(&held.locks)).collect()
     }
 
-    /// Whether the batch of `log` that holds locks here has staged a version of `cell`.
-    pub(crate) fn has_staged(&self, log: PartitionId, cell: &[u8]) -> bool {
-        let batch = self.locks.table.lock().held.get(&log).map(|held| held.locks.batch);
-        batch.is_some_and(|batch| self.large_store.staged.stored(log, batch).iter().any(|version| version.cell == cell))
-    }
-
     /// Whether an executor may still count a lock that this node granted before it lost data. A sync that is to end its
     /// quarantine must not begin until then, because the other replicas may get their locks only later.
     pub(crate) fn may_have_lost_locks(&self) -> bool {
