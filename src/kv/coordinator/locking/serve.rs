@@ -293,13 +293,17 @@ impl Transactions {
                 commit: Some(Committed { is_locked }),
             };
             let upcoming = || request.records[index + 1..].iter().take(FETCH_KEYS).map(|it| it.cell.to_vec()).collect();
+            // A later delta of an unmerged key only lacks its base, but syncs have to pass it on too.
+            if let Some(earlier) = unmerged.get_mut(cell) {
+                earlier.records.push(bytes.into());
+            }
             match loader.merge(cell, &upcoming, &record, origin).await {
                 Ok(MergeResult::Busy | MergeResult::Cold | MergeResult::TooFarAhead) => {
                     return Err(Failure::Busy { waited_ms: 0 });
                 }
                 Err(failure @ Failure::Storage(_)) if is_locked => {
-                    let first = UnmergedRecords { failure, records: Vec::new() };
-                    unmerged.entry(cell.into()).or_insert(first).records.push(bytes.into());
+                    let first = || UnmergedRecords { failure, records: vec![bytes.into()] };
+                    unmerged.entry(cell.into()).or_insert_with(first);
                 }
                 Err(failure) if is_locked => return Err(failure),
                 // A replica without the lock is repaired like one that has missed any other write.
