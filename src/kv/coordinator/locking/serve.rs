@@ -293,14 +293,17 @@ impl Transactions {
                 commit: Some(Committed { is_locked }),
             };
             let upcoming = || request.records[index + 1..].iter().take(FETCH_KEYS).map(|it| it.cell.to_vec()).collect();
+            // A later delta of an unmerged key only lacks its base, but syncs have to pass it on too.
+            if let Some(earlier) = unmerged.get_mut(cell) {
+                earlier.records.push(bytes.into());
+            }
             match loader.merge(cell, &upcoming, &record, origin).await {
                 Ok(MergeResult::Busy | MergeResult::Cold | MergeResult::TooFarAhead) => {
                     return Err(Failure::Busy { waited_ms: 0 });
                 }
-                // A staged version is kept only with the locks of its own batch.
-                Err(failure @ Failure::Storage(_)) if is_locked && !self.replica.has_staged(request.log, cell) => {
-                    let first = UnmergedRecords { failure, records: Vec::new() };
-                    unmerged.entry(cell.into()).or_insert(first).records.push(bytes.into());
+                Err(failure @ Failure::Storage(_)) if is_locked => {
+                    let first = || UnmergedRecords { failure, records: vec![bytes.into()] };
+                    unmerged.entry(cell.into()).or_insert_with(first);
                 }
                 Err(failure) if is_locked => return Err(failure),
                 // A replica without the lock is repaired like one that has missed any other write.
@@ -321,6 +324,8 @@ impl Transactions {
         let log = request.log;
         let batch = request.batch.map(|number| Sequence { number, ..request.sequence });
         let next = batch.unwrap_or(request.sequence);
+        let staged = &self.replica.large_store().staged;
+        staged.pass_on(log, next, unmerged);
         let released = locks.release(log, next, unmerged);
         if batch.is_some()
             && let Some(released) = released.as_ref()
@@ -332,7 +337,7 @@ impl Transactions {
         if !locks.is_stored(log) || released.is_some() {
             self.store_locks(log, request.sequence).await?;
         }
-        self.replica.large_store().staged.release(log, batch);
+        staged.release(log, Some(next));
         if locks.has_unused_mark(log, |mark| mark.ballot < next.ballot) {
             store_mark(self, log, None).await?;
         }
