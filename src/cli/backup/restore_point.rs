@@ -1,16 +1,18 @@
 //! What a restore writes: a backup, and the steps from there to a time.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::StreamExt as _;
+use tokio::time::timeout;
 
 use crate::backup::chain::{Chain, ChainBackup, RestorableRange};
 use crate::backup::error::{BackupError, Result};
 use crate::backup::manifest::Manifest;
 use crate::backup::overlay::{Overlay, OverlayBuilder};
-use crate::backup::progress::{Progress, warn};
+use crate::backup::progress::{Progress, print, warn};
 use crate::backup::step::StepRecord;
-use crate::backup::time::{WantedTime, format_time};
+use crate::backup::time::{WantedTime, format_time, now_ms};
 use crate::backup::value_versions::VersionMap;
 
 /// A longer time without steps means that `annulus backup --follow` was not running.
@@ -54,6 +56,9 @@ impl TimeSearch {
     /// Starts from the backup `wanted`, or else from the last one before `time`.
     pub(super) async fn new(chain: Chain, time: WantedTime, wanted: Option<&str>) -> Result<TimeSearch> {
         let backups = chain.backups().await?;
+        if let WantedTime::At(time_ms) = time {
+            wait_for_step(&chain, &backups, time_ms).await?;
+        }
         let is_usable = |backup: &&ChainBackup| {
             wanted.is_none_or(|id| backup.id == id) && time.as_ms().is_none_or(|time_ms| backup.time_ms <= time_ms)
         };
@@ -113,6 +118,32 @@ impl TimeSearch {
         progress.clear();
         Ok(RestorePoint { manifest, overlay: Arc::new(overlay.finish()?), step: Some(reached.number) })
     }
+}
+
+/// Waits for the step that covers a time which has just passed, unless the last step is too old for a running follower.
+async fn wait_for_step(chain: &Chain, backups: &[ChainBackup], wanted_ms: u64) -> Result<()> {
+    let Some(number) = chain.last_number(backups).await? else { return Ok(()) };
+    // The restore reports an unreadable step if it needs it.
+    let Ok(mut last) = chain.load(number).await else { return Ok(()) };
+    let now_ms = now_ms();
+    let left = Duration::from_millis(USUAL_STEP_MS.saturating_sub(now_ms.saturating_sub(last.header.time_ms)));
+    if wanted_ms <= last.header.time_ms || wanted_ms > now_ms || left.is_zero() {
+        return Ok(());
+    }
+    print(&format!(
+        "waiting up to {} s for the next step; --time latest restores that of {} at once",
+        left.as_millis().div_ceil(1000),
+        format_time(last.header.time_ms)
+    ));
+    let covered = async {
+        while last.header.time_ms < wanted_ms
+            && let Ok(next) = chain.wait_after(last.header.number).await
+        {
+            last = next;
+        }
+    };
+    timeout(left, covered).await.unwrap_or_default();
+    Ok(())
 }
 
 fn with_advice(error: BackupError, reached_ms: u64) -> BackupError {

@@ -29,7 +29,7 @@ use crate::backup::step_listing::StepListing;
 use crate::backup::step_reader::StepReader;
 use crate::backup::step_writer::StepWriter;
 use crate::backup::tests::{Data, Fixture};
-use crate::backup::time::WantedTime;
+use crate::backup::time::{WantedTime, now_ms};
 use crate::backup::value_requests::{DecodedValue, edited_filter_request, words_of};
 use crate::backup::value_versions::{StoredVersions, VersionMap};
 use crate::backup::verify::verify_steps;
@@ -141,6 +141,12 @@ impl Followed {
     async fn step(&mut self) {
         let flushed = self.flushed.drain(..).collect();
         self.store(StepHeader { flushed, ..StepHeader::following(self.last.as_ref().unwrap()) }).await;
+    }
+
+    /// Stores an empty step with any time.
+    async fn step_at(&mut self, time_ms: u64) {
+        let header = StepHeader { time_ms, ..StepHeader::following(self.last.as_ref().unwrap()) };
+        self.last = StepWriter::new(&self.chain, header).finish().await.unwrap();
     }
 
     async fn store(&mut self, header: StepHeader) {
@@ -321,6 +327,23 @@ async fn a_time_outside_the_steps_is_refused_with_their_range() {
     let (lines, result) = cluster.changes(1).await;
     assert_eq!(lines.len(), 1);
     assert!(result.unwrap_err().to_string().starts_with("step 3 starts a new chain"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_waits_for_the_step_after_a_recent_time() {
+    let mut cluster = Followed::new(Fixture::new(1)).await;
+    let chain = cluster.chain.clone();
+    let wanted_ms = now_ms();
+    cluster.step_at(wanted_ms - 2).await;
+    assert!(cluster.refusal(wanted_ms + 3_600_000).await.starts_with("cannot restore"));
+    let (search, ()) = tokio::join!(TimeSearch::new(chain, WantedTime::At(wanted_ms), None), async {
+        for time_ms in [wanted_ms - 1, wanted_ms + 1] {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            cluster.step_at(time_ms).await;
+        }
+    });
+    let point = search.unwrap().finish(cluster.fixture.latest.clone().unwrap(), |_| true).await.unwrap();
+    assert_eq!(point.step, Some(3));
 }
 
 #[tokio::test(flavor = "multi_thread")]
