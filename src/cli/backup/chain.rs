@@ -14,7 +14,7 @@ use crate::backup::error::{BackupError, Result};
 use crate::backup::location::{Location, STEP_PARTS, STEPS};
 use crate::backup::manifest::Manifest;
 use crate::backup::progress::warn;
-use crate::backup::step::{Step, StepId, StepPart, step_name, step_number};
+use crate::backup::step::{Step, StepHeader, StepId, StepPart, step_name, step_number};
 use crate::backup::time::format_time;
 
 /// Steps that are fetched at a time.
@@ -188,6 +188,20 @@ impl Chain {
             end = header.base - 1;
         }
         Ok(ranges)
+    }
+
+    /// Returns the steps of `ranges` before which the clock was set back, latest first.
+    pub(super) async fn setbacks(&self, ranges: &[RestorableRange]) -> Result<Vec<StepHeader>> {
+        let mut setbacks = Vec::new();
+        for RestorableRange { steps, .. } in ranges.iter().rev() {
+            let mut next = self.load(*steps.end()).await?.header.latest_setback();
+            while let Some(number) = next.filter(|number| number > steps.start()) {
+                let header = self.load(number).await?.header;
+                next = header.last_setback;
+                setbacks.push(header);
+            }
+        }
+        Ok(setbacks)
     }
 
     pub(super) fn damaged(&self, number: u64, what: impl Into<String>) -> BackupError {

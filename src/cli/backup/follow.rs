@@ -209,7 +209,7 @@ impl Follower {
         let Some(step) = stored else { return Ok(None) };
         self.versions.end_step(&step.header);
         self.advance(step.clone());
-        // A restore goes from a backup to the first step after its time, so it cannot pass a clock that was set back.
+        // With a backup of its own, `--backup` can select each occurrence of a time.
         let repeats_times = step.header.time_ms < step.header.previous_time_ms && is_readable;
         if repeats_times {
             self.backup_ms = self.backup_ms.map(|_| 0);

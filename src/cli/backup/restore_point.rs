@@ -49,11 +49,14 @@ pub(super) struct TimeSearch {
     chain: Chain,
     backups: Vec<ChainBackup>,
     start: ChainBackup,
+    /// The restore reaches at least this step, even past later times.
+    min_step: u64,
     time: WantedTime,
 }
 
 impl TimeSearch {
-    /// Starts from the backup `wanted`, or else from the last one before `time`.
+    /// Starts from the backup `wanted`, or else from the last one before `time`. If the clock was set back, that selects
+    /// the first occurrence of `time` after `wanted`, or else the last occurrence.
     pub(super) async fn new(chain: Chain, time: WantedTime, wanted: Option<&str>) -> Result<TimeSearch> {
         let backups = chain.backups().await?;
         if let WantedTime::At(time_ms) = time {
@@ -62,11 +65,17 @@ impl TimeSearch {
         let is_usable = |backup: &&ChainBackup| {
             wanted.is_none_or(|id| backup.id == id) && time.as_ms().is_none_or(|time_ms| backup.time_ms <= time_ms)
         };
-        match (backups.iter().rfind(is_usable).cloned(), wanted) {
-            (Some(start), _) => Ok(TimeSearch { chain, backups, start, time }),
-            (None, Some(id)) => Err(BackupError::Refused(format!("no steps lead from backup {id} to that time"))),
-            (None, None) => Err(unreachable(&chain, &backups, time).await),
-        }
+        let Some(start) = backups.iter().rfind(is_usable).cloned() else {
+            return Err(match wanted {
+                Some(id) => BackupError::Refused(format!("no steps lead from backup {id} to that time")),
+                None => unreachable(&chain, &backups, time).await,
+            });
+        };
+        let min_step = match (time, wanted) {
+            (WantedTime::At(time_ms), None) => last_occurrence(&chain, &backups, &start, time_ms).await?,
+            _ => start.step.number,
+        };
+        Ok(TimeSearch { chain, backups, start, min_step, time })
     }
 
     pub(super) fn backup(&self) -> &str {
@@ -86,7 +95,7 @@ impl TimeSearch {
         let mut overlay = OverlayBuilder::new(VersionMap::load(chain, &reached, self.start.versions.as_ref()).await?);
         let progress = Progress::new("reading steps", 0);
         let wanted_ms = self.time.as_ms().unwrap_or(u64::MAX);
-        while manifest.time_ms < wanted_ms {
+        while manifest.time_ms < wanted_ms || reached.number < self.min_step {
             let step = steps.next().await.transpose().map_err(|error| with_advice(error, manifest.time_ms))?;
             let Some(step) = step.filter(|step| !step.header.starts_chain()) else {
                 if self.time == WantedTime::Latest {
@@ -99,7 +108,7 @@ impl TimeSearch {
                 return Err(unreachable(chain, &self.backups, self.time).await);
             };
             chain.check_link(&reached, &step).map_err(|error| with_advice(error, manifest.time_ms))?;
-            if step.header.time_ms > wanted_ms {
+            if step.header.time_ms > wanted_ms && step.header.number > self.min_step {
                 if wanted_ms - manifest.time_ms > USUAL_STEP_MS {
                     let [from, to] = [manifest.time_ms, step.header.time_ms].map(format_time);
                     progress.clear();
@@ -144,6 +153,18 @@ async fn wait_for_step(chain: &Chain, backups: &[ChainBackup], wanted_ms: u64) -
     };
     timeout(left, covered).await.unwrap_or_default();
     Ok(())
+}
+
+/// Returns the step from which the clock has run up to a time for the last time. That is `start`, unless it was set back.
+async fn last_occurrence(chain: &Chain, backups: &[ChainBackup], start: &ChainBackup, wanted_ms: u64) -> Result<u64> {
+    let first = backups.partition_point(|backup| backup.step.number < start.step.number);
+    let ranges = chain.restorable(&backups[first..]).await?;
+    let setbacks = chain.setbacks(&ranges).await.map_err(|error| {
+        let BackupError::Damaged { object, what } = error else { return error };
+        let what = format!("{what}; the clock was set back there, so for a time before it add --backup {}", start.id);
+        BackupError::Damaged { object, what }
+    })?;
+    Ok(setbacks.iter().find(|header| header.time_ms <= wanted_ms).map_or(start.step.number, |header| header.number))
 }
 
 fn with_advice(error: BackupError, reached_ms: u64) -> BackupError {

@@ -19,6 +19,7 @@ pub(super) struct StepListing {
     ranges: Vec<RestorableRange>,
     /// Latest first.
     removals: Vec<StepHeader>,
+    setbacks: Vec<StepHeader>,
     /// Why the listing is incomplete.
     error: Option<String>,
 }
@@ -36,6 +37,11 @@ impl StepListing {
     async fn fill(&mut self, chain: &Chain) -> Result<()> {
         self.backups = chain.backups().await?;
         self.ranges = chain.restorable(&self.backups).await?;
+        // A restore refuses the times that a damaged one makes ambiguous, and says what to do.
+        self.setbacks = match chain.setbacks(&self.ranges).await {
+            Err(BackupError::Damaged { .. }) => Vec::new(),
+            setbacks => setbacks?,
+        };
         for RestorableRange { steps, .. } in self.ranges.iter().rev() {
             let mut next = chain.load(*steps.end()).await?.header.latest_removal();
             while let Some(number) = next.filter(|number| number > steps.start()) {
@@ -54,7 +60,8 @@ impl StepListing {
     /// Returns the backup that a restore of the step before `header` must name, because its time has occurred again.
     fn backup_before(&self, header: &StepHeader) -> Option<&str> {
         let (earlier, later) = self.backups.split_at(self.backups.partition_point(|it| it.step.number < header.number));
-        let is_repeated = later.iter().any(|backup| backup.time_ms <= header.previous_time_ms);
+        let is_repeated = later.iter().any(|backup| backup.time_ms <= header.previous_time_ms)
+            || self.setbacks.iter().any(|it| it.number >= header.number && it.time_ms <= header.previous_time_ms);
         if is_repeated { Some(&earlier.last()?.id) } else { None }
     }
 

@@ -543,6 +543,16 @@ async fn the_listing_has_flushes_and_unusual_deletes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_listing_names_the_backup_if_a_time_has_occurred_twice() {
+    restore_repeated_times(true).await;
+}
+
+/// As if the follower was killed before that backup was complete.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_repeated_time_is_found_without_a_backup_after_the_clock_was_set_back() {
+    restore_repeated_times(false).await;
+}
+
+async fn restore_repeated_times(has_second_backup: bool) {
     let mut cluster = Followed::new(Fixture::new(1)).await;
     let first = cluster.fixture.latest.clone().unwrap().id;
     for number in 2..=6 {
@@ -551,7 +561,7 @@ async fn the_listing_names_the_backup_if_a_time_has_occurred_twice() {
         }
         cluster.behind_ms = if number < 4 { 0 } else { 2500 };
         cluster.step().await;
-        if number == 4 {
+        if number == 4 && has_second_backup {
             cluster.back_up().await;
         }
     }
@@ -561,7 +571,9 @@ async fn the_listing_names_the_backup_if_a_time_has_occurred_twice() {
   step 6 flushes database 1; before it: --time 1970-01-01T00:00:02.500Z"
     );
     assert!(text.ends_with(&expected), "{text}");
-    assert_eq!(cluster.restore(WantedTime::At(2500)).await.unwrap().step, Some(5));
+    for (time_ms, step) in [(1200, 1), (2000, 4), (2500, 5)] {
+        assert_eq!(cluster.restore(WantedTime::At(time_ms)).await.unwrap().step, Some(step));
+    }
     let search = TimeSearch::new(cluster.chain.clone(), WantedTime::At(2000), Some(&first)).await.unwrap();
     let manifest = Manifest::load(&cluster.chain.location, &first).await.unwrap();
     assert_eq!(search.finish(manifest, |_| true).await.unwrap().step, Some(2));
