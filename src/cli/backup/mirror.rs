@@ -20,7 +20,7 @@ use crate::backup::key_filter::KeyFilter;
 use crate::backup::key_reader::{KeyReader, StoredKey};
 use crate::backup::manifest::{Base64, Manifest};
 use crate::backup::mirror_target::{
-    FAILURE_KEY, MirrorPosition, MirrorTarget, POSITION_KEY, Phase, VERSIONS_KEY, position_changed,
+    FAILURE_KEY, MirrorPosition, MirrorTarget, POSITION_CHANGED, POSITION_KEY, Phase, VERSIONS_KEY, position_changed,
 };
 use crate::backup::progress::{Progress, print, warn};
 use crate::backup::spool::{Blob, Spool};
@@ -68,7 +68,8 @@ pub(super) async fn mirror(chain: Chain, target: MirrorTarget, options: MirrorOp
         loop {
             match mirror.resume(final_step, &reached).await {
                 Err(BackupError::Failed(why)) => {
-                    if failure.as_ref() != Some(&why) {
+                    // After a takeover, the next attempt either goes on or says why it stops.
+                    if why != POSITION_CHANGED && failure.as_ref() != Some(&why) {
                         warn(&format!("{why}; trying again"));
                     }
                     failure = Some(why);

@@ -33,6 +33,8 @@ pub(super) const POSITION_KEY: &[u8] = b"annulus:mirror";
 pub(super) const VERSIONS_KEY: &[u8] = b"annulus:mirror:versions";
 /// Exists in a database if a command has failed there, and says why.
 pub(super) const FAILURE_KEY: &[u8] = b"annulus:mirror:failure";
+/// Why a transaction fails while one process takes over from another.
+pub(super) const POSITION_CHANGED: &str = "another client has changed the mirror's position";
 
 const CHECKED_SCRIPT: &[u8] = b"\
 local reply = redis.pcall(unpack(ARGV))
@@ -385,7 +387,7 @@ impl MirrorTarget {
 }
 
 pub(super) fn position_changed() -> BackupError {
-    BackupError::Failed("another client has changed the mirror's position".to_owned())
+    BackupError::Failed(POSITION_CHANGED.to_owned())
 }
 
 fn into_optional(reply: OwnedFrame) -> Option<Vec<u8>> {
