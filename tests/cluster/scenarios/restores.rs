@@ -351,3 +351,17 @@ fn too_short(cluster: &mut Cluster) {
 fn overlapping_restores_keep_the_values_that_the_third_replica_has() {
     assert_eq!(restore_two(1122, false, too_short), (0, 0));
 }
+
+#[test]
+fn a_snapshot_takes_no_locks_while_quarantines_leave_no_majority() {
+    let mut cluster = Cluster::with_nodes(4, 1123, &[]);
+    cluster.world.advance(5 * SECOND);
+    let disks = [2, 3].map(|node| (node, snapshot(&mut cluster, node)));
+    // So that the quarantines last for some seconds.
+    (0..4).for_each(|one| (0..one).for_each(|other| cluster.inject(Fault::Delay(one, other, 20))));
+    disks.into_iter().for_each(|(node, disk)| restart_on(&mut cluster, node, disk));
+    cluster.wait_for_all();
+    wait(&mut cluster, (0, "BACKUP START"), |reply| reply.contains("too few replicas are left while the data on"));
+    cluster.inject(Fault::Heal);
+    wait(&mut cluster, (0, "BACKUP START"), |reply| reply.contains("token"));
+}

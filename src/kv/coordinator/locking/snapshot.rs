@@ -122,6 +122,7 @@ impl Transactions {
         coordinator.roles().hooks.views.check_room()?;
         // Clients would otherwise wait behind the lock until a frozen member is noticed.
         ping_all(cluster, cluster.responsive_peers().into_iter()).await;
+        check_quarantines(cluster)?;
         let id = self.replica.next_random();
         let batch = Batch::default();
         let mut txn = LockingTxn::new(self, GLOBAL_LOG, ConsistencyLevel::Quorum, []);
@@ -216,6 +217,22 @@ impl Transactions {
         let still_valid = check().and_then(|_| if is_locked() { Ok(keys) } else { Err(later("the lock has ended")) });
         still_valid.inspect_err(|_| views.close(&self.io, request.id))
     }
+}
+
+/// Fails if a quarantine leaves too few members to open views. The attempt would hold its locks until it times out, which
+/// delays both the clients and the syncs that end the quarantine.
+fn check_quarantines(cluster: &Cluster) -> Result<(), SnapshotError> {
+    let Some(quarantine) = cluster.quarantine.if_active() else { return Ok(()) };
+    let view = cluster.view();
+    let is_quarantined = |node| view.topology.partitions().iter().any(|placement| quarantine.contains(node, placement));
+    let members = view.topology.members().iter().map(|member| member.number);
+    let (quarantined, mut intact): (Vec<_>, Vec<_>) = members.partition(|node| is_quarantined(*node));
+    intact.retain(|node| cluster.is_reachable(*node));
+    if quarantined.is_empty() || shortfall(&view, &intact).is_none() {
+        return Ok(());
+    }
+    let names = Vec::from_iter(quarantined.into_iter().map(|node| cluster.node_name(node))).join(", ");
+    Err(later(&format!("too few replicas are left while the data on {names} is quarantined")))
 }
 
 fn all_databases() -> DatabaseSet {
