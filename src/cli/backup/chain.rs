@@ -191,17 +191,17 @@ impl Chain {
     }
 
     /// Returns the steps of `ranges` before which the clock was set back, latest first.
-    pub(super) async fn setbacks(&self, ranges: &[RestorableRange]) -> Result<Vec<StepHeader>> {
-        let mut setbacks = Vec::new();
+    pub(super) async fn clock_reversals(&self, ranges: &[RestorableRange]) -> Result<Vec<StepHeader>> {
+        let mut clock_reversals = Vec::new();
         for RestorableRange { steps, .. } in ranges.iter().rev() {
-            let mut next = self.load(*steps.end()).await?.header.latest_setback();
+            let mut next = self.load(*steps.end()).await?.header.latest_clock_reversal();
             while let Some(number) = next.filter(|number| number > steps.start()) {
                 let header = self.load(number).await?.header;
-                next = header.last_setback;
-                setbacks.push(header);
+                next = header.last_clock_reversal;
+                clock_reversals.push(header);
             }
         }
-        Ok(setbacks)
+        Ok(clock_reversals)
     }
 
     pub(super) fn damaged(&self, number: u64, what: impl Into<String>) -> BackupError {

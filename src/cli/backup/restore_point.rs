@@ -159,12 +159,15 @@ async fn wait_for_step(chain: &Chain, backups: &[ChainBackup], wanted_ms: u64) -
 async fn last_occurrence(chain: &Chain, backups: &[ChainBackup], start: &ChainBackup, wanted_ms: u64) -> Result<u64> {
     let first = backups.partition_point(|backup| backup.step.number < start.step.number);
     let ranges = chain.restorable(&backups[first..]).await?;
-    let setbacks = chain.setbacks(&ranges).await.map_err(|error| {
+    let clock_reversals = chain.clock_reversals(&ranges).await.map_err(|error| {
         let BackupError::Damaged { object, what } = error else { return error };
         let what = format!("{what}; the clock was set back there, so for a time before it add --backup {}", start.id);
         BackupError::Damaged { object, what }
     })?;
-    Ok(setbacks.iter().find(|header| header.time_ms <= wanted_ms).map_or(start.step.number, |header| header.number))
+    Ok(clock_reversals
+        .iter()
+        .find(|header| header.time_ms <= wanted_ms)
+        .map_or(start.step.number, |header| header.number))
 }
 
 fn with_advice(error: BackupError, reached_ms: u64) -> BackupError {

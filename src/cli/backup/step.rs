@@ -69,7 +69,7 @@ pub(super) struct StepHeader {
     pub(super) last_removal: Option<u64>,
     /// The latest earlier step before which the clock was set back, so that a restore finds the times that occur again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) last_setback: Option<u64>,
+    pub(super) last_clock_reversal: Option<u64>,
     /// Present if it differs from that of the step before.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) metadata: Option<Metadata>,
@@ -126,7 +126,7 @@ impl StepHeader {
             previous_time_ms: header.time_ms,
             usually_deleted: header.usually_deleted.saturating_mul(15).saturating_add(header.deleted) / 16,
             last_removal: header.latest_removal(),
-            last_setback: header.latest_setback(),
+            last_clock_reversal: header.latest_clock_reversal(),
             ..StepHeader::default()
         }
     }
@@ -146,8 +146,8 @@ impl StepHeader {
     }
 
     /// Returns the latest step up to this one whose time is before that of the previous step.
-    pub(super) fn latest_setback(&self) -> Option<u64> {
-        if self.time_ms < self.previous_time_ms { Some(self.number) } else { self.last_setback }
+    pub(super) fn latest_clock_reversal(&self) -> Option<u64> {
+        if self.time_ms < self.previous_time_ms { Some(self.number) } else { self.last_clock_reversal }
     }
 
     pub(super) fn keys(&self) -> u64 {
@@ -172,7 +172,7 @@ impl StepHeader {
         (1..=self.number).contains(&self.base)
             && self.number <= MAX_NUMBER
             && self.last_removal.is_none_or(|number| number < self.number)
-            && self.last_setback.is_none_or(|number| number < self.number)
+            && self.last_clock_reversal.is_none_or(|number| number < self.number)
             && self.flushed.iter().all(|database| *database < u64::from(DATABASES))
     }
 }

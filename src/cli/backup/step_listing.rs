@@ -19,7 +19,7 @@ pub(super) struct StepListing {
     ranges: Vec<RestorableRange>,
     /// Latest first.
     removals: Vec<StepHeader>,
-    setbacks: Vec<StepHeader>,
+    clock_reversals: Vec<StepHeader>,
     /// Why the listing is incomplete.
     error: Option<String>,
 }
@@ -38,9 +38,9 @@ impl StepListing {
         self.backups = chain.backups().await?;
         self.ranges = chain.restorable(&self.backups).await?;
         // A restore refuses the times that a damaged one makes ambiguous, and says what to do.
-        self.setbacks = match chain.setbacks(&self.ranges).await {
+        self.clock_reversals = match chain.clock_reversals(&self.ranges).await {
             Err(BackupError::Damaged { .. }) => Vec::new(),
-            setbacks => setbacks?,
+            clock_reversals => clock_reversals?,
         };
         for RestorableRange { steps, .. } in self.ranges.iter().rev() {
             let mut next = chain.load(*steps.end()).await?.header.latest_removal();
@@ -61,7 +61,10 @@ impl StepListing {
     fn backup_before(&self, header: &StepHeader) -> Option<&str> {
         let (earlier, later) = self.backups.split_at(self.backups.partition_point(|it| it.step.number < header.number));
         let is_repeated = later.iter().any(|backup| backup.time_ms <= header.previous_time_ms)
-            || self.setbacks.iter().any(|it| it.number >= header.number && it.time_ms <= header.previous_time_ms);
+            || self
+                .clock_reversals
+                .iter()
+                .any(|it| it.number >= header.number && it.time_ms <= header.previous_time_ms);
         if is_repeated { Some(&earlier.last()?.id) } else { None }
     }
 
