@@ -191,7 +191,7 @@ impl Engine {
         let mut sorted: SmallVec<_, INLINE_KEYS> =
             keys.iter().enumerate().map(|(named, key)| (prefix(key), *key, named)).collect();
         sorted.sort_unstable();
-        let (keys, named) = (Vec::with_capacity(keys.len()), smallvec::from_elem(0, keys.len()));
+        let (keys, named) = (Vec::with_capacity(keys.len()), SmallVec::from_elem(0, keys.len()));
         let (shards, staged, companions) = (SmallVec::new(), SmallVec::new(), Companions::default());
         let (next, refusal, share) = (0, None, StagingQuota::default());
         let mut transaction = Transaction {

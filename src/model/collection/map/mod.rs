@@ -182,7 +182,7 @@ impl<'a, F: ElementCodec> MapView<'a, F> {
         &self,
         wanted: &ElementSet<'_>,
     ) -> Result<SmallVec<Option<Element<'a>>, LINEAR_SEARCH_MAX>, Unreadable> {
-        let mut found = smallvec::from_elem(None, wanted.len());
+        let mut found = SmallVec::from_elem(None, wanted.len());
         for Hit { index: wanted, bytes } in self.find(wanted)? {
             let element = F::read(&mut Reader::new(self.elements.get(bytes).unwrap_or_default()))?;
             found.get_mut(wanted).into_iter().for_each(|range| *range = Some(element));
@@ -200,7 +200,7 @@ impl<'a, F: ElementCodec> MapView<'a, F> {
         }
         let hits = self.find(given)?;
         let added = given.len() - hits.len();
-        let mut is_known: SmallVec<bool, LINEAR_SEARCH_MAX> = smallvec::from_elem(false, given.len());
+        let mut is_known: SmallVec<bool, LINEAR_SEARCH_MAX> = SmallVec::from_elem(false, given.len());
         put_header(out, self.count + added, self.has_field_ttls || has_field_ttls(given.elements()));
         self.rewrite(&hits, out, |wanted, out| {
             is_known.get_mut(wanted).into_iter().for_each(|known| *known = true);

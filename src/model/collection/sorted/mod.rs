@@ -101,7 +101,7 @@ impl<'a> SortedSet<'a> {
     /// # Errors
     /// Fails if an element cannot be decoded.
     pub fn find(&self, wanted: &ElementSet<'_>) -> Result<SmallVec<Option<ScoredElement<'a>>, 2>, Unreadable> {
-        let mut found = smallvec::from_elem(None, wanted.len());
+        let mut found = SmallVec::from_elem(None, wanted.len());
         let mut missing = wanted.len();
         let mut elements = self.elements();
         while missing > 0
