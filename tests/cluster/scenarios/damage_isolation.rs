@@ -142,9 +142,11 @@ fn replacement_ends_although_a_survivor_cannot_merge_a_staged_version() {
         trio.world.advance(Duration::from_millis(1));
     }
     trio.flush_memtable(damaged);
+    trio.world.advance(Duration::from_millis(20));
     damage_texts(&trio.world.machine(node_name(damaged)).disk(), &[DESTINATION.to_owned()], &[0]);
     // A node keeps its last memtable for reads.
     trio.flush_memtable(damaged);
+    trio.world.advance(Duration::from_millis(20));
     assert_eq!(trio.await_reply(&copy).as_deref(), Some(CHANGED_HASH));
     trio.inject(Fault::Heal);
     trio.world.advance(SECOND);
