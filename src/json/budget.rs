@@ -12,13 +12,22 @@ pub(crate) const VISIT_STEPS: usize = 16;
 pub struct Budget {
     limit: usize,
     spent: Cell<usize>,
+    /// Whether a command that exceeds `limit` runs again with a higher one, and is not refused.
+    is_short: bool,
 }
 
 impl Budget {
     /// Allows `limit` steps.
     #[must_use]
     pub fn new(limit: usize) -> Budget {
-        Budget { limit, spent: Cell::new(0) }
+        Budget { limit, spent: Cell::new(0), is_short: false }
+    }
+
+    /// The budget of a command whose document and arguments have `bytes` together, and which is long beyond `short_steps`.
+    #[must_use]
+    pub fn for_command(bytes: usize, short_steps: usize) -> Budget {
+        let limit = Budget::limit_for(bytes);
+        Budget { is_short: short_steps < limit, ..Budget::new(limit.min(short_steps)) }
     }
 
     /// The limit for a command whose document and arguments have `bytes` together. It allows a few searches of all values.
@@ -40,6 +49,11 @@ impl Budget {
     /// [`Error::TooManySteps`].
     pub fn charge(&self, steps: usize) -> Result<(), Error> {
         if self.spend(steps) { Ok(()) } else { Err(Error::TooManySteps) }
+    }
+
+    /// Charges `steps` that may make a command long, but never get it refused.
+    pub(crate) fn charge_if_short(&self, steps: usize) -> Result<(), Error> {
+        self.charge(if self.is_short { steps } else { 0 })
     }
 
     /// Fails if the limit has been exceeded. Iterators end early then, so whatever was computed must be discarded.

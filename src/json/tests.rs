@@ -136,6 +136,23 @@ fn an_ordinary_expression_can_search_a_megabyte() {
 }
 
 #[test]
+fn slow_expressions_are_long_but_not_refused() {
+    let document = format!(r#"["{}"]"#, "x".repeat(20_000));
+    let search = |expression: &str, short_steps| {
+        let budget = Budget::for_command(document.len(), short_steps);
+        let path = Path::parse(format!("$[?(@=~'{expression}')]").as_bytes(), &budget)?;
+        path.values(Value::new(document.as_bytes()), &budget).map(|found| found.len())
+    };
+    assert_eq!(search("disk full", 16 << 20), Ok(0));
+    for expression in ["x{60}b", "a{1000}b"] {
+        assert_eq!(search(expression, 16 << 20), Err(Error::TooManySteps), "{expression}");
+        assert_eq!(search(expression, usize::MAX), Ok(0), "{expression}");
+    }
+    let groups = format!("$[?(@=~'{}')]", "()".repeat(1000));
+    assert_eq!(Path::parse(groups.as_bytes(), &Budget::for_command(0, 16 << 20)).err(), Some(Error::TooManySteps));
+}
+
+#[test]
 fn expensive_paths_are_refused() {
     let deep = "[".repeat(100) + &"]".repeat(100);
     let small = Budget::new(1 << 20);

@@ -231,7 +231,8 @@ fn much_work_leaves_the_reactor(nodes: &[Server]) {
     let refusal = "-ERR the path visits too many values for a document of this size; use fewer or simpler paths";
     expect(&mut clients[0], &[(&text, "+OK")]);
     assert_eq!(long_commands(nodes), 0);
-    for (line, reply) in [(&large, "+OK"), (&endless, refusal)] {
+    let slow = "JSON.GET text $[?(@=~'a{9}b')]".to_owned();
+    for (line, reply) in [(&large, "+OK"), (&endless, refusal), (&slow, "[]")] {
         let before = long_commands(nodes);
         expect(&mut clients[0], &[(line, reply)]);
         assert_eq!(long_commands(nodes), before + 1);

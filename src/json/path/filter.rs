@@ -14,6 +14,8 @@ use crate::value::{Kind, Value};
 const PATTERN_BYTES: [usize; 9] = [512, 1 << 10, 2 << 10, 4 << 10, 8 << 10, 16 << 10, 32 << 10, 64 << 10, 128 << 10];
 /// The size of a state of a compiled expression. Matching may visit each state for each character.
 const STATE_BYTES: usize = 16;
+/// What such a visit costs. Few expressions make that many, so it counts as one step towards the limit that refuses a command.
+const STATE_STEPS: usize = 16;
 
 #[derive(Debug)]
 pub(super) enum Filter {
@@ -52,7 +54,8 @@ pub(super) enum Comparison {
 #[derive(Debug)]
 pub(super) struct Pattern {
     regex: Regex,
-    steps_per_byte: usize,
+    /// The one of [`PATTERN_BYTES`] that has sufficed.
+    bytes: usize,
 }
 
 impl Pattern {
@@ -65,7 +68,11 @@ impl Pattern {
         for bytes in PATTERN_BYTES {
             budget.charge(4 * bytes + 64 * source.len())?;
             match RegexBuilder::new(&source).size_limit(bytes).build() {
-                Ok(regex) => return Ok(Some(Pattern { regex, steps_per_byte: bytes / STATE_BYTES })),
+                Ok(regex) => {
+                    let pattern = Pattern { regex, bytes };
+                    budget.charge_if_short(pattern.table_bytes())?;
+                    return Ok(Some(pattern));
+                }
                 // The library's errors have no kinds.
                 Err(error) if error.to_string().contains("size limit") => {}
                 Err(_) => return Ok(None),
@@ -74,9 +81,16 @@ impl Pattern {
         Err(Error::PathLimit("has a regular expression that is too complex"))
     }
 
+    /// The first match allocates and clears a table with an entry for each state and group.
+    pub(super) fn table_bytes(&self) -> usize {
+        self.bytes * self.regex.captures_len()
+    }
+
     fn is_match(&self, value: Option<Value<'_>>, budget: &Budget) -> Result<bool, Error> {
         let Some(string) = value.and_then(Value::string) else { return Ok(false) };
-        budget.charge((string.len() + 1).saturating_mul(self.steps_per_byte))?;
+        let visits = (string.len() + 1).saturating_mul(self.bytes / STATE_BYTES);
+        budget.charge(visits)?;
+        budget.charge_if_short(visits.saturating_mul(STATE_STEPS - 1))?;
         Ok(self.regex.is_match(&string))
     }
 }

@@ -110,7 +110,7 @@ fn run(
     let [name, key, words @ ..] = &words[..] else { return (Answer::UNREADABLE, Effect::Keep, Vec::new()) };
     let [protocol, pair_bytes, _] = inputs.numbers;
     let bytes = inputs.operand.len() + current.map_or(0, |current| current.value.len());
-    let budget = &Budget::new(Budget::limit_for(bytes).min(inputs.steps_left()));
+    let budget = &Budget::for_command(bytes, inputs.steps_left());
     let start = arena.len();
     let mut call = Call {
         name,
