@@ -153,6 +153,15 @@ fn slow_expressions_are_long_but_not_refused() {
 }
 
 #[test]
+fn many_expressions_with_many_groups_are_refused() {
+    let parse = |count| {
+        let conditions = vec![format!("@=~'{}'", "()".repeat(1000)); count].join("&&");
+        Path::parse(format!("$[?({conditions})]").as_bytes(), &Budget::for_command(0, usize::MAX)).err()
+    };
+    assert_eq!([parse(1), parse(4)], [None, Some(Error::TooManySteps)]);
+}
+
+#[test]
 fn expensive_paths_are_refused() {
     let deep = "[".repeat(100) + &"]".repeat(100);
     let small = Budget::new(1 << 20);
