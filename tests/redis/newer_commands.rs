@@ -1,6 +1,7 @@
 //! Tests of the commands and options that came after Redis 7.0. `compat/differential` compares more with Redis 8.
 
 use crate::bootstrap::{all_are_connected, start_cluster_of, wait_until};
+use crate::client_memory::metric;
 use crate::everywhere::connected_cluster;
 use crate::server::{Connection, Server, bulks};
 
@@ -265,27 +266,19 @@ fn trims_pass_long_runs_of_pending_entries() {
 }
 
 #[test]
-fn exact_trims_find_acknowledged_entries_after_xsetid() {
+fn exact_trims_do_not_read_a_backlog_of_pending_entries() {
     let server = Server::start();
     let mut client = server.connect();
-    let add = |first: u32| format!("for id = {first}, 80, 2 do redis.call('XADD', 's', id, 'f', 'v') end");
-    let deliver =
-        "redis.call('XGROUP', 'CREATE', 's', 'g', 0) redis.call('XREADGROUP', 'GROUP', 'g', 'c', 'STREAMS', 's', '>')";
-    let fill = format!("{} {deliver}", add(2));
+    let fill = "for id = 1, 6000 do redis.call('XADD', 's', id, 'f', string.rep('v', 1000)) end
+        redis.call('XGROUP', 'CREATE', 's', 'g', 0)
+        redis.call('XREADGROUP', 'GROUP', 'g', 'c', 'STREAMS', 's', '>')";
     client.call(&[b"EVAL", fill.as_bytes(), b"1", b"s"]);
-    let cases = [
-        ("XDEL s 10", ":1"),
-        ("XACK s g 20", ":1"),
-        ("XSETID s 80 MAXDELETEDID 0-1", "+OK"),
-        ("XTRIM s MAXLEN 0 ACKED", ":1"),
-        ("DEL s", ":1"),
-    ];
-    check(&mut client, &cases);
-    // New entries lie between the pending ones that were trimmed.
-    client.call(&[b"EVAL", fill.as_bytes(), b"1", b"s"]);
-    check(&mut client, &[("XTRIM s MAXLEN 0", ":40"), ("XSETID s 0-1", "+OK")]);
-    client.call(&[b"EVAL", add(1).as_bytes(), b"1", b"s"]);
-    check(&mut client, &[("XTRIM s MAXLEN 0 ACKED", ":40")]);
+    let before = metric(&server, "annulus_long_commands_total");
+    check(
+        &mut client,
+        &[("XACK s g 5000", ":1"), ("XADD s ACKED MAXLEN 10 6001 f v", "$6 6001-0"), ("XLEN s", ":6000")],
+    );
+    assert_eq!(metric(&server, "annulus_long_commands_total"), before);
 }
 
 #[test]

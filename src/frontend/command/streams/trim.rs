@@ -153,8 +153,8 @@ impl Search<'_> {
     /// Returns an ID up to which one group has all entries from `from` on pending, if that spares reading a page.
     fn end_of_pending_run(&self, from: StreamId) -> Result<Option<StreamId>> {
         // This only compares counts. A pending entry that was deleted can hide an acknowledged one, which `~` may keep.
-        // The greatest deleted ID does not rule that out, because XSETID and RESTORE can set any.
-        if !self.is_approximate {
+        // So may an exact trim after XSETID has lowered an ID: comparing all IDs would make XADD fail behind a large backlog.
+        if !self.is_approximate && from <= self.stream.totals()?.max_deleted {
             return Ok(None);
         }
         let entries_before = self.stream.count_before(from)?;
