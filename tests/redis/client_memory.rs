@@ -330,6 +330,24 @@ fn long_commands_leave_memory_for_small_values() {
 }
 
 #[test]
+fn long_commands_leave_memory_for_large_values() {
+    let nodes = connected_cluster(&["--request-timeout", "20s"]);
+    let value = vec![b'x'; 600_000];
+    let mut bystander = nodes[0].connect();
+    assert_eq!(bystander.line(&format!(r#"JSON.SET text $ ["{}"]"#, "x".repeat(600_000))), OK);
+    assert_eq!(bystander.call(&[b"SET", b"value", &value]), OK.as_bytes());
+    let mut readers = Vec::from_iter((0..12).map(|_| nodes[0].connect()));
+    readers.iter_mut().for_each(|reader| reader.send(&[b"JSON.GET", b"text", b"$[?(@=~'a{20}b')]"]));
+    let long_commands = || nodes.iter().map(|node| metric(node, "annulus_long_commands_total")).sum::<u64>();
+    wait_until("that they take turns", || long_commands() >= 2);
+    assert_eq!(bystander.call(&[b"GET", b"value"]), bulk(&value));
+    for reader in &mut readers {
+        assert_eq!(String::from_utf8_lossy(&reader.reply()), "$2\r\n[]\r\n");
+    }
+    assert_eq!(metric(&nodes[0], "annulus_memory_waits_total"), 0);
+}
+
+#[test]
 #[cfg(all(target_os = "linux", not(annulus_portable)))]
 fn long_reads_without_locks_share_a_few_threads() {
     let nodes = connected_cluster(&["--request-timeout", "20s"]);

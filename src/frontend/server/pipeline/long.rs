@@ -103,6 +103,8 @@ impl Connection {
         resolved: ResolvedCommand,
         levels: ConsistencyLevels,
     ) {
+        // It may wait without a reservation for what its first attempt has read.
+        work.batch.shrink();
         self.rerun(work, index, resolved, levels, RerunReason::Long).await;
         self.time_slice.end();
     }

@@ -46,6 +46,8 @@ impl Reactor {
         } else if is_weak && is_single_key(part.resolved.command, part.args.count()) {
             self.read_on_replica(stage, part).await;
         } else if !is_weak || !stage.try_read_here(part).await {
+            // It may wait for all long commands before it, and the transaction reserves its own memory.
+            stage.batch.release_read_memory();
             self.run_on_executor(stage, cluster, locking).await;
         }
     }
