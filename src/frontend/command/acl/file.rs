@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use annulus_env::{Disk, OpenMode};
 
 use crate::command::acl::rules::{RuleContext, RuleError, RulesError, check_name, words};
-use crate::command::acl::users::Descriptions;
+use crate::command::acl::users::{Descriptions, restore_categories};
 
 const MAX_FILE_BYTES: u64 = 4 << 20;
 const UTF8_BOM: &[u8] = b"\xef\xbb\xbf";
@@ -62,7 +62,8 @@ fn parse(text: &[u8], context: RuleContext) -> Result<Descriptions, (usize, Stri
         };
         check_name(name).map_err(|what| (number, what.to_owned()))?;
         let user = context.apply(context.new_user(name), &rules).map_err(|error| (number, explain(&error, &rules)))?;
-        if users.insert(name.to_vec(), user.description()).is_some() {
+        // Release 0.4.0 saves the stored names.
+        if users.insert(name.to_vec(), restore_categories(&user.description())).is_some() {
             return Err((number, format!("duplicate user '{}'", name.escape_ascii())));
         }
     }
@@ -119,6 +120,12 @@ mod tests {
             b"user a on >x\ruser b (+get ~k)\r",
         ];
         variants.iter().for_each(|text| assert_eq!(parse(text, RuleContext::default()).as_ref(), Ok(&plain)));
+    }
+
+    #[test]
+    fn stored_names_of_categories_are_read_as_categories() {
+        let read = |text: &[u8]| parse(text, RuleContext::default()).expect("a valid file");
+        assert_eq!(read(b"user a +@all -category.json"), read(b"user a +@all -@json"));
     }
 
     #[test]

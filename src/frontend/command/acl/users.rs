@@ -36,10 +36,8 @@ pub(super) type Descriptions = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// Returns the users in `metadata`, or `None` if none were ever stored.
 pub(super) fn stored_users(metadata: &Metadata) -> Option<Descriptions> {
-    let renames = STORED_CATEGORIES.map(|(category, stored)| (stored, category));
-    let user = |(key, rules): (&Vec<u8>, &Vec<u8>)| {
-        Some((key.strip_prefix(USER_PREFIX)?.to_vec(), rename_targets(rules, &renames)))
-    };
+    let user =
+        |(key, rules): (&Vec<u8>, &Vec<u8>)| Some((key.strip_prefix(USER_PREFIX)?.to_vec(), restore_categories(rules)));
     metadata.contains_key(STORED_KEY).then(|| metadata.iter().filter_map(user).collect())
 }
 
@@ -50,6 +48,11 @@ pub(super) fn store_users(metadata: &mut Metadata, users: Descriptions) {
         metadata.insert([USER_PREFIX, &name].concat(), rename_targets(&rules, &STORED_CATEGORIES));
     }
     metadata.insert(STORED_KEY.to_vec(), b"1".to_vec());
+}
+
+/// Returns `description` with the stored names of categories turned back into categories.
+pub(super) fn restore_categories(description: &[u8]) -> Vec<u8> {
+    rename_targets(description, &STORED_CATEGORIES.map(|(category, stored)| (stored, category)))
 }
 
 /// Returns `description` with the rules for the first name of each pair turned into rules for the second.
