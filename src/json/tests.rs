@@ -148,17 +148,18 @@ fn slow_expressions_are_long_but_not_refused() {
         assert_eq!(search(expression, 16 << 20), Err(Error::TooManySteps), "{expression}");
         assert_eq!(search(expression, usize::MAX), Ok(0), "{expression}");
     }
-    let groups = format!("$[?(@=~'{}')]", "()".repeat(1000));
-    assert_eq!(Path::parse(groups.as_bytes(), &Budget::for_command(0, 16 << 20)).err(), Some(Error::TooManySteps));
 }
 
 #[test]
-fn many_expressions_with_many_groups_are_refused() {
-    let parse = |count| {
-        let conditions = vec![format!("@=~'{}'", "()".repeat(1000)); count].join("&&");
-        Path::parse(format!("$[?({conditions})]").as_bytes(), &Budget::for_command(0, usize::MAX)).err()
+fn expression_with_very_many_groups_is_refused() {
+    let parse = |groups| {
+        let path = format!("$[?(@=~'{}')]", "(a)".repeat(groups));
+        Path::parse(path.as_bytes(), &Budget::new(usize::MAX)).err()
     };
-    assert_eq!([parse(1), parse(4)], [None, Some(Error::TooManySteps)]);
+    assert_eq!(
+        [parse(100), parse(1000)],
+        [None, Some(Error::PathLimit("has a regular expression that is too complex"))]
+    );
 }
 
 #[test]

@@ -16,6 +16,8 @@ const PATTERN_BYTES: [usize; 9] = [512, 1 << 10, 2 << 10, 4 << 10, 8 << 10, 16 <
 const STATE_BYTES: usize = 16;
 /// What such a visit costs. Few expressions make that many, so it counts as one step towards the limit that refuses a command.
 const STATE_STEPS: usize = 16;
+/// The first match allocates a table with an entry for each state and group, which the path then keeps.
+const MAX_TABLE_BYTES: usize = 4 << 20;
 
 #[derive(Debug)]
 pub(super) enum Filter {
@@ -69,9 +71,12 @@ impl Pattern {
             budget.charge(4 * bytes + 64 * source.len())?;
             match RegexBuilder::new(&source).size_limit(bytes).build() {
                 Ok(regex) => {
-                    let pattern = Pattern { regex, bytes };
-                    budget.charge_if_short(pattern.table_bytes())?;
-                    return Ok(Some(pattern));
+                    let table_bytes = bytes * regex.captures_len();
+                    if table_bytes > MAX_TABLE_BYTES {
+                        break;
+                    }
+                    budget.charge(table_bytes)?;
+                    return Ok(Some(Pattern { regex, bytes }));
                 }
                 // The library's errors have no kinds.
                 Err(error) if error.to_string().contains("size limit") => {}
@@ -79,11 +84,6 @@ impl Pattern {
             }
         }
         Err(Error::PathLimit("has a regular expression that is too complex"))
-    }
-
-    /// The first match allocates and clears a table with an entry for each state and group.
-    pub(super) fn table_bytes(&self) -> usize {
-        self.bytes * self.regex.captures_len()
     }
 
     fn is_match(&self, value: Option<Value<'_>>, budget: &Budget) -> Result<bool, Error> {

@@ -191,12 +191,7 @@ impl<'a> Parser<'a> {
         let left = self.term()?;
         if self.accept("=~") {
             return Ok(match self.term()? {
-                Term::Literal(source) => {
-                    let pattern = Pattern::compile(Value::new(&source), self.budget)?;
-                    // The path keeps the tables of all its expressions, and each can take 100 MB.
-                    self.budget.charge(pattern.as_ref().map_or(0, Pattern::table_bytes))?;
-                    Filter::Matches(left, pattern)
-                }
+                Term::Literal(source) => Filter::Matches(left, Pattern::compile(Value::new(&source), self.budget)?),
                 source => Filter::MatchesTerm(left, source),
             });
         }
