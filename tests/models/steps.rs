@@ -33,6 +33,8 @@ enum Rule {
     IgnoresImages,
     IgnoresFlushes,
     FlushesLast,
+    /// A step with a backup only lists, although one of its replicas is not trusted.
+    BacksUpUntrusted,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -69,6 +71,7 @@ struct State {
 
 const LOST_WRITE: Option<&str> = Some("a step lacks an acknowledged write");
 const KEPT_WRITE: Option<&str> = Some("a step has a write that none of its replicas has");
+const OTHER_BACKUP: Option<&str> = Some("a backup differs from its step");
 
 fn members(nodes: u8) -> impl Iterator<Item = usize> {
     (0..REPLICAS).filter(move |node| nodes >> node & 1 == 1)
@@ -123,18 +126,19 @@ impl State {
 
     /// Takes a step on `nodes`. A rule that reads only a majority takes `majority`. The node `syncing` ends its sync between
     /// the snapshot and its report.
-    fn step(&mut self, nodes: u8, majority: u8, syncing: Option<usize>) {
+    fn step(&mut self, nodes: u8, majority: u8, syncing: Option<usize>, has_backup: bool) {
         let rule = self.rule;
         let trusted = members(nodes).filter(|node| self.replicas[*node].position == Position::Trusted).count();
         let is_whole = trusted < if rule == Rule::NeedsNoMajority { 1 } else { 2 };
         let is_listed =
             members(nodes).map(|node| self.replicas[node]).any(|it| it.lists && it.position != Position::Missing);
+        let is_compared = has_backup && trusted < members(nodes).count() && rule != Rule::BacksUpUntrusted;
         let has_flush = std::mem::take(&mut self.has_new_flush);
         if has_flush && rule != Rule::IgnoresFlushes {
             self.follower = 0;
         }
         let mut is_relisted = false;
-        if is_whole || is_listed {
+        if is_whole || is_listed || is_compared {
             let reads_majority = rule == if is_whole { Rule::ReadsWholeFromMajority } else { Rule::ReadsMajority };
             let sources = if reads_majority { majority } else { nodes };
             self.follower = self.merged(sources);
@@ -151,6 +155,8 @@ impl State {
             self.violation = LOST_WRITE;
         } else if self.follower > self.merged(nodes) {
             self.violation = KEPT_WRITE;
+        } else if has_backup && self.follower != self.merged(nodes) {
+            self.violation = OTHER_BACKUP;
         }
         syncing.into_iter().for_each(|node| self.sync(node));
         for node in members(nodes) {
@@ -190,8 +196,13 @@ impl Model for State {
         next.extend(unsynced().map(|node| self.changed(|state| state.sync(node))));
         for nodes in MAJORITIES {
             let majorities = MAJORITIES.into_iter().filter(|majority| majority & nodes == *majority);
-            next.extend(majorities.map(|majority| self.changed(|state| state.step(nodes, majority, None))));
-            next.extend(unsynced().map(|node| self.changed(|state| state.step(nodes, nodes, Some(node)))));
+            next.extend(majorities.map(|majority| self.changed(|state| state.step(nodes, majority, None, false))));
+            next.extend(unsynced().map(|node| self.changed(|state| state.step(nodes, nodes, Some(node), false))));
+            // The other rules are to fail for their own reasons.
+            if matches!(self.rule, Rule::Chosen | Rule::BacksUpUntrusted) {
+                let syncing = unsynced().map(Some).chain([None]);
+                next.extend(syncing.map(|node| self.changed(|state| state.step(nodes, nodes, node, true))));
+            }
         }
         if self.events_left > 0 {
             next.extend(self.events());
@@ -245,6 +256,11 @@ fn replica_is_trusted_only_after_its_sync() {
 #[test]
 fn change_without_a_wal_record_ends_a_position() {
     assert_eq!([Rule::SurvivesRestore, Rule::IgnoresImages].map(|rule| check(rule).is_some()), [true; 2]);
+}
+
+#[test]
+fn step_with_a_backup_reads_what_an_untrusted_replica_has() {
+    assert_eq!(check(Rule::BacksUpUntrusted), OTHER_BACKUP);
 }
 
 #[test]

@@ -32,6 +32,8 @@ use crate::backup::value_versions::{BackupVersions, StoredVersions};
 /// The delay after a step has failed, and after a backup has.
 const STEP_RETRY_DELAY: Duration = Duration::from_millis(500);
 const BACKUP_RETRY_DELAY: Duration = Duration::from_secs(10);
+/// The longest time that a backup waits for replicas to become trusted.
+const MAX_BACKUP_DELAY: Duration = Duration::from_secs(600);
 /// How often the cluster hears of the latest step. Each time changes its metadata.
 const RECORD_INTERVAL: Duration = Duration::from_secs(30);
 /// The nodes close a step's snapshot if nobody reads it for three times as long.
@@ -97,6 +99,8 @@ struct Follower {
     backup_step: u64,
     backup: Option<RunningBackup>,
     next_backup_attempt: Instant,
+    /// When the backup that is due was first postponed.
+    backup_postponed_at: Option<Instant>,
     stop_backup: CancellationToken,
     next_record: Instant,
 }
@@ -138,6 +142,7 @@ impl Follower {
             open_snapshot: None,
             backup: None,
             next_backup_attempt: Instant::now(),
+            backup_postponed_at: None,
             stop_backup: CancellationToken::new(),
             next_record: Instant::now(),
         })
@@ -198,9 +203,11 @@ impl Follower {
     async fn store_step(&mut self) -> Result<Option<Step>> {
         let positions = self.last.as_ref().map_or(&[][..], |last| &last.header.positions.0);
         let is_backup_due = self.is_backup_due();
-        let taken = self.source.take(positions, is_backup_due).await?;
+        let mut taken = self.source.take(positions, is_backup_due).await?;
+        let is_for_backup = is_backup_due && self.prepare_backup(&mut taken);
         let snapshot = Arc::clone(&taken.snapshot);
         let is_readable = !taken.unlisted.is_empty();
+        let is_trusted = taken.untrusted.is_empty();
         self.open_snapshot = Some(Arc::clone(&snapshot));
         let stored = tokio::select! {
             stored = Box::pin(self.write_step(taken)) => stored?,
@@ -214,7 +221,7 @@ impl Follower {
         if repeats_times {
             self.backup_ms = self.backup_ms.map(|_| 0);
         }
-        if is_backup_due || (repeats_times && self.backup.is_none()) {
+        if is_for_backup || (repeats_times && is_trusted && self.backup.is_none()) {
             self.open_snapshot = None;
             self.begin_backup(snapshot, step.id());
         }
@@ -256,7 +263,7 @@ impl Follower {
     }
 
     async fn write_step(&mut self, taken: StepSnapshot) -> Result<Option<Step>> {
-        let StepSnapshot { snapshot, positions, flushed, unlisted, cursor } = taken;
+        let StepSnapshot { snapshot, positions, flushed, unlisted, cursor, .. } = taken;
         let mut previous = None;
         if self.last.is_some() && !unlisted.is_empty() {
             previous = self.stored_state(&unlisted).await?;
@@ -324,7 +331,26 @@ impl Follower {
         self.backup.is_none() && self.next_backup_attempt <= Instant::now() && self.backup_ms.is_none_or(is_old)
     }
 
+    /// Makes a step have all that a backup of its snapshot would read, or returns `false` and postpones the backup.
+    ///
+    /// Later steps are compared with that backup, so the consumers of steps would never get a write that only it has.
+    fn prepare_backup(&mut self, taken: &mut StepSnapshot) -> bool {
+        // Consumers start from the first backup.
+        if taken.untrusted.is_empty() || self.backup_ms.is_none() {
+            return true;
+        }
+        // A comparison delays the steps, and replicas are usually trusted soon.
+        let postponed_at = *self.backup_postponed_at.get_or_insert_with(Instant::now);
+        if postponed_at.elapsed() < self.options.backup_interval.min(MAX_BACKUP_DELAY) {
+            self.next_backup_attempt = Instant::now() + BACKUP_RETRY_DELAY;
+            return false;
+        }
+        taken.unlisted.append(&mut taken.untrusted);
+        true
+    }
+
     fn begin_backup(&mut self, snapshot: Arc<Snapshot>, step: StepId) {
+        self.backup_postponed_at = None;
         let number = step.number;
         let versions = Arc::new(self.versions.begin_backup(step, self.backup_ms.is_none()));
         let mut options = self.options.clone();

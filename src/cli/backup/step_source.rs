@@ -33,6 +33,8 @@ pub(super) struct StepSnapshot {
     pub(super) flushed: BTreeSet<u64>,
     /// The ranges of slots whose changes the nodes cannot list.
     pub(super) unlisted: Vec<(u16, u16)>,
+    /// The other ranges in which the snapshot may have writes that the nodes do not list. No majority has those.
+    pub(super) untrusted: Vec<(u16, u16)>,
     /// The first cursor of the changes, or empty if there are none.
     pub(super) cursor: Vec<u8>,
 }
@@ -212,10 +214,12 @@ fn parse_step(reply: OwnedFrame, node: &str, target: &Target) -> Option<StepSnap
         [first, last] if first <= last && last < u64::from(SLOTS) => Some((first as u16, last as u16)),
         _ => None,
     };
+    let ranges = |name: &str| numbers(name)?.chunks(2).map(slots).collect::<Option<_>>();
     Some(StepSnapshot {
         positions: bytes(field(&reply, "positions")?.clone())?,
         flushed: numbers("flushed")?.into_iter().collect(),
-        unlisted: numbers("whole")?.chunks(2).map(slots).collect::<Option<_>>()?,
+        unlisted: ranges("whole")?,
+        untrusted: ranges("untrusted")?,
         cursor: bytes(field(&reply, "cursor")?.clone())?,
         snapshot: Arc::new(Snapshot::parse(reply, node, target)?),
     })

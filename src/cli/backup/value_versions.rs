@@ -121,7 +121,7 @@ pub(super) struct BackupVersions {
     /// The first backup of a chain reads all keys, and adds their versions.
     pub(super) is_first: bool,
     versions: Mutex<VersionMap>,
-    /// The keys of which the steps have another version, as they can after a write that has timed out.
+    /// The keys of which the steps have another version.
     differing: Mutex<Vec<Vec<u8>>>,
 }
 

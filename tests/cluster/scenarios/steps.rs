@@ -272,6 +272,45 @@ fn step_has_a_write_that_a_replica_had_before_its_first_mark() {
 }
 
 #[test]
+fn step_names_the_slots_in_which_a_backup_would_read_more() {
+    let mut followed = Followed::new(3, KEYS, NO_PURGES);
+    let record = followed.late_write();
+    followed.kill(2, CrashKind::Kill);
+    followed.step();
+    assert!(followed.follower.untrusted.is_empty());
+    followed.start(2);
+    followed.deliver(2, &record);
+    assert_eq!(followed.take_step(false), listed(0));
+    assert_eq!(followed.follower.untrusted, [0, ALL_SLOTS - 1]);
+    for seconds in [0, 10, 0] {
+        followed.cluster.world.advance(seconds * SECOND);
+        followed.take_step(false);
+    }
+    assert!(followed.follower.untrusted.is_empty() && followed.has_late_write());
+}
+
+#[test]
+fn backup_of_a_step_has_the_write_of_a_replica_that_the_earlier_backup_has_not_read() {
+    let mut followed = Followed::new(3, KEYS, NO_PURGES);
+    let record = followed.late_write();
+    followed.deliver(2, &record);
+    let cluster = &mut followed.cluster;
+    let start = |cluster: &mut Cluster| {
+        cluster.world.advance(5 * SECOND);
+        cluster.ask(0, "BACKUP START").lines().nth(4).unwrap().to_owned()
+    };
+    cluster.isolate(2);
+    let partial = start(cluster);
+    cluster.inject(Fault::Heal);
+    let complete = start(cluster);
+    // The prefix of a step's token has all its nodes read. Without it, a backup may have read any majority.
+    for (since, is_read) in [(format!("s{partial}"), true), (complete.clone(), true), (format!("s{complete}"), false)] {
+        let page = cluster.ask(0, &format!("BACKUP READ s{complete} 0 16383 \"\" SINCE {since}"));
+        assert_eq!(page.contains("\r\nlate\r\n"), is_read, "since {since}: {page:.200}");
+    }
+}
+
+#[test]
 fn steps_are_refused_until_the_upgrade_is_finished() {
     let mut cluster = Cluster::with_nodes(3, 9602, &[("upgrade-hold", "yes")]);
     for command in ["BACKUP STEP x", "BACKUP STEP x READABLE", "BACKUP EDITS s1-1 0 key 0123456789abcdef"] {

@@ -32,6 +32,8 @@ pub(crate) struct Follower {
     pub(crate) positions: Vec<u8>,
     /// By position.
     pub(crate) entries: BTreeMap<Vec<u8>, Entry>,
+    /// The first and last slot of each range in which the last step may lack a write of its snapshot.
+    pub(crate) untrusted: Vec<i64>,
 }
 
 async fn backup(call: &mut impl Call, words: &[&[u8]]) -> Result<RespValue, String> {
@@ -83,7 +85,9 @@ impl Follower {
 
     async fn apply(&mut self, call: &mut impl Call, token: &[u8], plan: &[RespValue]) -> Result<Step, String> {
         use RespValue::{Array, Bulk};
-        let [Bulk(positions), _, Array(flushed), _, Array(whole), _, Bulk(cursor)] = plan else { panic!("{plan:?}") };
+        let [Bulk(positions), _, Array(flushed), _, Array(whole), _, Bulk(cursor), _, Array(untrusted)] = plan else {
+            panic!("{plan:?}")
+        };
         let mut step = Step { flushed: integers(flushed), ..Step::default() };
         self.entries.retain(|_, entry| !step.flushed.contains(&entry.database));
         for &[first, last] in integers(whole).as_chunks().0 {
@@ -97,6 +101,7 @@ impl Follower {
             step.listed = self.read(call, &[b"CHANGES", token], cursor.clone()).await?;
         }
         self.positions.clone_from(positions);
+        self.untrusted = integers(untrusted);
         Ok(step)
     }
 

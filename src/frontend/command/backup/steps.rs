@@ -1,8 +1,9 @@
 //! BACKUP STEP, CHANGES, VALUE and EDITS: the protocol with which a follower reads the difference between two snapshots.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use annulus_base::types::{Args, DATABASES, Database};
+use annulus_base::types::{Args, DATABASES, Database, Slot};
 use annulus_kv::services::{StepStart, ValueVersion};
 use annulus_resp::{Protocol, Reply};
 
@@ -23,24 +24,30 @@ pub(super) fn plan_step(planning: &mut PlanContext<'_>, args: Args<'_>) -> Resul
     let cluster = planning.services.topology.topology().cluster();
     let start_reply = StartReply::new(planning);
     planning.batch.wait_for_bytes(async move {
-        let StepStart { start, positions, flushed, whole, cursor } =
+        let StepStart { start, positions, flushed, whole, untrusted, cursor } =
             backups.step(cluster, &positions, is_readable).await?;
         let mut out = Vec::new();
         let reply = &mut Reply::new(&mut out, start_reply.protocol);
-        start_reply.put(&start, 4, reply);
+        start_reply.put(&start, 5, reply);
         reply.bulk(b"positions");
         reply.bulk(&positions);
         reply.bulk(b"flushed");
         reply.array(flushed.len());
         flushed.iter().for_each(|database| reply.integer(i64::from(database.0)));
         reply.bulk(b"whole");
-        reply.array(2 * whole.len());
-        whole.iter().flat_map(|slots| [slots.start(), slots.end()]).for_each(|slot| reply.integer(i64::from(slot.0)));
+        put_slots(&whole, reply);
         reply.bulk(b"cursor");
         reply.bulk(cursor.as_deref().unwrap_or_default());
+        reply.bulk(b"untrusted");
+        put_slots(&untrusted, reply);
         Ok(out)
     });
     Ok(())
+}
+
+fn put_slots(ranges: &[RangeInclusive<Slot>], reply: &mut Reply<'_>) {
+    reply.array(2 * ranges.len());
+    ranges.iter().flat_map(|slots| [slots.start(), slots.end()]).for_each(|slot| reply.integer(i64::from(slot.0)));
 }
 
 pub(super) fn plan_changes(planning: &mut PlanContext<'_>, args: Args<'_>) -> Result<()> {

@@ -145,6 +145,8 @@ pub(super) struct StepPlan {
     pub(super) flushed: Vec<Database>,
     /// In ascending order.
     pub(super) whole: Vec<PartitionId>,
+    /// The other partitions in which a replica may have a write that it does not list, in ascending order.
+    pub(super) untrusted: Vec<PartitionId>,
     pub(super) listers: Vec<Lister>,
 }
 
@@ -203,6 +205,11 @@ impl Positions {
             trusted > nodes.len().max(earlier) / 2
         };
         let whole = Vec::from_iter(partitions().filter(|it| is_clock_stepped || !has_trusted_majority(*it)));
+        let has_untrusted = |partition: &PartitionId| {
+            let mut present = replicas_of(*partition).iter().filter(|node| reports.contains_key(node));
+            present.any(|node| trust(*node, *partition) != Some(Trust::Trusted))
+        };
+        let untrusted = partitions().filter(|it| whole.binary_search(it).is_err()).filter(has_untrusted).collect();
 
         let mut positions = Positions::default();
         let mut listed = BTreeMap::<NodeNumber, PartitionSet>::new();
@@ -233,16 +240,22 @@ impl Positions {
             Lister { node, from: BatchStart { place, mark: Some(number) }, partitions }
         };
         let listers = listed.into_iter().map(lister).collect();
-        for (database, time) in reports.values().flat_map(|report| &report.flush_times) {
-            let latest = positions.flush_times.entry(*database).or_default();
-            *latest = (*time).max(*latest);
-        }
+        positions.flush_times = latest_flush_times(reports);
         let is_new = |(database, time): &(&Database, &u64)| {
             !self.nodes.is_empty() && self.flush_times.get(*database).is_none_or(|old| old < *time)
         };
         let flushed = positions.flush_times.iter().filter(is_new).map(|(database, _)| *database).collect();
-        StepPlan { positions, flushed, whole, listers }
+        StepPlan { positions, flushed, whole, untrusted, listers }
     }
+}
+
+fn latest_flush_times(reports: &BTreeMap<NodeNumber, NodeReport>) -> BTreeMap<Database, u64> {
+    let mut times = BTreeMap::new();
+    for (database, time) in reports.values().flat_map(|report| &report.flush_times) {
+        let latest = times.entry(*database).or_default();
+        *latest = (*time).max(*latest);
+    }
+    times
 }
 
 #[cfg(test)]

@@ -23,6 +23,8 @@ pub struct StepStart {
     pub flushed: Vec<Database>,
     /// The slots whose changes cannot be listed, and which need [`Backups::read`].
     pub whole: Vec<RangeInclusive<Slot>>,
+    /// The other slots in which [`Backups::read`] may find a write that the step does not list, because no majority has it.
+    pub untrusted: Vec<RangeInclusive<Slot>>,
     /// The first cursor of [`Backups::read_changes`], unless there is nothing to list.
     pub cursor: Option<Vec<u8>>,
 }
@@ -44,11 +46,13 @@ impl Backups {
             start.token.is_step = true;
             let plan = self.plan_step(&start, &old).await;
             if plan.as_ref().is_ok_and(|plan| plan.whole.is_empty() || kind == SnapshotKind::ReadableStep) {
-                let StepPlan { positions, flushed, whole, listers } = plan?;
+                let StepPlan { positions, flushed, whole, untrusted, listers } = plan?;
                 start.token.has_whole_slots = !whole.is_empty();
                 let positions = positions.encode(cluster);
                 let whole = self.slots_of(&whole);
-                return Ok(StepStart { start, positions, flushed, whole, cursor: first_changes_cursor(listers) });
+                let untrusted = self.slots_of(&untrusted);
+                let cursor = first_changes_cursor(listers);
+                return Ok(StepStart { start, positions, flushed, whole, untrusted, cursor });
             }
             self.end_without_waiting(&start.token);
             plan?;

@@ -398,7 +398,11 @@ impl Reader<'_> {
             return Vec::new();
         }
         let Some(since) = &self.options.since else { return Vec::new() };
-        let mut nodes: Vec<_> = replicas.filter(|node| since.nodes.contains(node)).collect();
+        let (mut nodes, others): (Vec<_>, Vec<_>) = replicas.partition(|node| since.nodes.contains(node));
+        // The backup must equal its step, which may have a write from a replica that the earlier backup has not read.
+        if self.token.is_step && (!since.is_step || others.iter().any(|node| self.token.nodes.contains(node))) {
+            return Vec::new();
+        }
         nodes.sort_unstable();
         let can_report = |node: &NodeNumber| {
             self.token.nodes.contains(node)
