@@ -81,11 +81,14 @@ impl Replica {
         }
         self.add_lost_records(&affected);
         let is_lost = !repair.lost().is_empty();
+        let is_affected = |cell: &[u8]| affected.iter().any(|range| *range.from <= *cell && *cell < *range.to);
         let mut renewed = Ok(());
         // Other replicas may store versions that this node wrote and is losing.
         self.engine.drop_ranges(&mut || {
             renewed = self.renew_actor();
-            self.gc.floors.chunk_gc.abandon(|partition, _| quarantined.contains(&partition));
+            // A staged version may be the last copy of a committed value.
+            let kept = self.large_store.staged.chunk_sets_of(|cell| !is_affected(cell));
+            self.gc.floors.chunk_gc.abandon(|partition, set| quarantined.contains(&partition) && !kept.contains(&set));
             self.expiry.schedule.forget(|_, _| is_lost);
             Vec::new()
         })?;

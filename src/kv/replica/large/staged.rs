@@ -120,6 +120,11 @@ impl StagedVersions {
         !self.matching(|id| is_selected(&id.cell)).is_empty()
     }
 
+    /// The chunk sets of the versions whose engine key `is_selected`.
+    pub(in crate::replica) fn chunk_sets_of(&self, is_selected: impl Fn(&[u8]) -> bool) -> Vec<u64> {
+        self.matching(|id| is_selected(&id.cell)).iter().map(|version| version.set.id()).collect()
+    }
+
     /// The header of the version `dot` of `cell`, if that is staged.
     pub(super) fn header(&self, cell: &[u8], dot: Dot) -> Option<Vec<u8>> {
         let versions = self.matching(|id| id.dot == dot && id.cell == cell);

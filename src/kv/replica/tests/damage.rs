@@ -1,5 +1,6 @@
 //! Tests that background work reports a damaged block, passes it, and does not read it over and over.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use annulus_base::types::Database;
@@ -128,4 +129,27 @@ fn unreadable_result_of_a_transaction_is_not_taken_for_a_lost_one() {
     restore(without_chunks);
     assert!(matches!(node.replica.large().check_restored_versions(), Ok(false)));
     assert!(matches!(node.replica.large().check_restored_versions(), Ok(true)), "it was dropped");
+}
+
+#[test]
+fn salvage_keeps_the_staged_versions_outside_the_damage() {
+    let node = restarted();
+    set_keys(&node, PREFIX, 0..KEYS, None);
+    let node = damage(node);
+    let batch = Sequence { ballot: Ballot::from_words([2, 3]).expect("a ballot"), number: 1 };
+    let dot = Dot::new(Actor::from_bits(1 << 40), Time::from_ms(node.now_ms() + HOUR_MS));
+    let cells = BTreeSet::from_iter((0..KEYS).map(cell));
+    let unreadable = cells.first().expect("a key");
+    let sound = cells.last().expect("a key");
+    assert!(node.replica.fetch(vec![unreadable.clone()]).is_err());
+    for (cell, chunk_set) in [(unreadable, 1), (sound, 2)] {
+        let end = StagedEnd { header: Vec::new(), chunks: 1 };
+        let version = StoredVersion { cell: cell.clone(), dot, chunk_set, end };
+        node.replica.large().restore_staged(GLOBAL_LOG, batch, version);
+    }
+    let found = node.replica.assess_damage().expect("a sound disk");
+    assert!(found.partitions.contains(&node.replica.partition_of_cell(sound)));
+    assert!(node.replica.salvage(&found).expect("a sound disk"));
+    let kept = node.replica.large_store().staged.stored(GLOBAL_LOG, batch);
+    assert_eq!(Vec::from_iter(kept.iter().map(|version| &version.cell)), [sound]);
 }
