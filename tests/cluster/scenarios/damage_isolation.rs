@@ -8,7 +8,7 @@ use annulus_env::sim::{Cached, SimDisk};
 use annulus_env::{Disk as _, OpenMode};
 
 use crate::scenarios::damaged_tables::{ONE_REACTOR, SETTINGS, damage_element, damage_texts, element};
-use crate::scenarios::key_locks_cluster::{KEY_IN_FIRST_SLOT, find_key, preference_list, replicas_first};
+use crate::scenarios::key_locks_cluster::{KEY_IN_FIRST_SLOT, LockCluster, find_key, preference_list, replicas_first};
 use crate::scenarios::quarantined_transactions::unused_keys;
 use crate::sim::cluster::Cluster;
 use crate::sim::faults::{Fault, node_name};
@@ -117,6 +117,37 @@ fn replacement_of_the_other_lock_holder_keeps_an_unmerged_record() {
     drop(trio.lose_disk(lost, damaged));
     [stopped, lost].into_iter().for_each(|node| trio.inject(Fault::Start(node)));
     trio.expect_changed_hash_after_move(damaged);
+}
+
+/// The second delta does not fail on the damaged replica. It only lacks its base.
+#[test]
+fn lock_holder_keeps_both_deltas_of_an_unmerged_key_for_syncs() {
+    let LockCluster { mut cluster, log: [executor, ..], replicas: [_, damaged, stopped], x, .. } =
+        LockCluster::found(ONE_REACTOR);
+    let key = format!("{x}hash");
+    cluster.damage_hash(&key, damaged, stopped);
+
+    // The last two queue behind the first, and share a batch. Their deltas are too large to be merged into one.
+    cluster.inject(Fault::Delay(executor, damaged, 20));
+    let add = |field| format!("HSET {key} f100 new {field} {}", "x".repeat(40_000));
+    let pending = [format!("INCR {key}count"), add("a"), add("b")].map(|command| {
+        cluster.world.advance(Duration::from_millis(5));
+        cluster.send(executor, &format!("MULTI\n{command}\nINCR {KEY_IN_FIRST_SLOT}\nEXEC"))
+    });
+    for pending in pending {
+        let reply = cluster.await_reply(&pending).unwrap();
+        assert!(reply.contains("*2\r\n:1\r\n:"), "{reply}");
+    }
+    cluster.inject(Fault::Heal);
+    cluster.world.advance(SECOND / 5);
+    let count =
+        cluster.world.with_coordinator(node_name(damaged), |it| async move { it.replica().locks().unmerged_records() });
+    assert_eq!(count, 2);
+
+    cluster.inject(Fault::Start(stopped));
+    cluster.wait_for_all();
+    cluster.wait_until_repaired(damaged);
+    assert_eq!(cluster.ask_at(damaged, "ONE", &format!("HLEN {key}")), ":202\r\n");
 }
 
 /// The destination's record is readable when it is locked, and damaged before the commit.

@@ -343,6 +343,12 @@ impl KeyLocks {
         self.blockers(cell, true)?.iter().find_map(|locks| Some(locks.unmerged.get(cell)?.failure.clone()))
     }
 
+    /// The number of committed records that this replica cannot merge, and passes on in syncs.
+    #[must_use]
+    pub fn unmerged_records(&self) -> usize {
+        self.all().iter().flat_map(|locks| locks.unmerged.values()).map(|it| it.records.len()).sum()
+    }
+
     /// The first engine key in `range` that stays locked until it is repaired.
     pub(crate) fn first_unmerged(&self, range: &ScanRange) -> Option<(Vec<u8>, UnmergedRecords)> {
         let all = self.all();
