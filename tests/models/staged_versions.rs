@@ -28,6 +28,8 @@ enum Rule {
     MoveIgnoresLocks,
     /// A replica that cannot merge the record passes only the lock to the next batch.
     PassesOnlyLock,
+    /// A loss stays below the purge floor although it has kept a lock holder from merging the record.
+    IgnoresMissedCommit,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
@@ -48,6 +50,8 @@ struct Replica {
     has_chunks: bool,
     has_record: bool,
     is_quarantined: bool,
+    /// Whether a sync with one other replica ends its quarantine.
+    is_below_floor: bool,
     /// What the executor has seen it answer.
     answered: Progress,
 }
@@ -89,6 +93,7 @@ impl State {
             let is_damaged = it.is_stored && !it.has_chunks && !it.has_record;
             let is_dropped = is_damaged && !matches!(self.rule, Rule::TrustsRestored | Rule::CompactsBeforeRestore);
             it.is_quarantined |= is_dropped;
+            it.is_below_floor = false;
             it.progress = if it.is_stored && !is_dropped { Progress::Complete } else { Progress::Nothing };
         })
     }
@@ -96,6 +101,7 @@ impl State {
     fn release(self, index: usize, is_committed: bool) -> State {
         self.with(index, |it| {
             it.has_record |= is_committed && it.progress == Progress::Complete;
+            it.is_below_floor &= !is_committed || it.has_record || self.rule == Rule::IgnoresMissedCommit;
             (it.is_locked, it.is_stored, it.progress) = (false, false, Progress::Nothing);
         })
     }
@@ -118,7 +124,16 @@ impl State {
         })
     }
 
-    fn losses(self, index: usize) -> [State; 2] {
+    fn sync_with_one(self, index: usize, other: Replica) -> Option<State> {
+        let replica = self.replicas[index];
+        let has_record = replica.has_record || other.has_record;
+        let is_ready = !replica.is_locked && !other.is_locked && !other.is_quarantined;
+        (replica.is_quarantined && replica.is_below_floor && is_ready).then(|| {
+            self.with(index, |it| (it.has_record, it.has_chunks, it.is_quarantined) = (has_record, has_record, false))
+        })
+    }
+
+    fn losses(self, index: usize) -> [State; 3] {
         let after = State { has_had_loss: true, ..self };
         let salvaged = after.with(index, |it| {
             *it = Replica {
@@ -129,7 +144,12 @@ impl State {
             };
         });
         let replaced = after.with(index, |it| *it = Replica { answered: it.answered, ..Replica::default() });
-        [salvaged, replaced].map(|state| state.with(index, |it| it.is_quarantined = true))
+        let lost_old_data = after.with(index, |it| {
+            it.has_chunks = it.has_record;
+            it.progress = Progress::Nothing;
+            it.is_below_floor = true;
+        });
+        [salvaged, replaced, lost_old_data].map(|state| state.with(index, |it| it.is_quarantined = true))
     }
 }
 
@@ -140,6 +160,7 @@ impl Model for State {
             next.push(self.restart(index));
             next.push(self.with(index, |it| it.has_chunks &= it.has_record || it.progress != Progress::Nothing));
             next.extend(self.sync(index));
+            next.extend(self.replicas.into_iter().filter_map(|other| self.sync_with_one(index, other)));
             next.extend(self.losses(index).into_iter().filter(|_| !self.has_had_loss));
             match self.outcome {
                 None => next.extend(self.stage(index)),
@@ -192,4 +213,5 @@ fn each_rule_is_needed() {
     assert_eq!(check(Rule::IgnoresMissingPages), Some(LOST_CHUNKS));
     assert_eq!(check(Rule::MoveIgnoresLocks), Some(MISSED_COMMIT));
     assert_eq!(check(Rule::PassesOnlyLock), Some(MISSED_COMMIT));
+    assert_eq!(check(Rule::IgnoresMissedCommit), Some(MISSED_COMMIT));
 }

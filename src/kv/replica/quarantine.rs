@@ -141,6 +141,19 @@ impl Replica {
         }
     }
 
+    /// Records that this lock holder does not get a committed record of `cell`, because a salvage may have removed its base
+    /// or its staged chunks. *Breaks otherwise:* the quarantine ends without the other lock holder, which alone has it.
+    pub(crate) fn add_missed_commit(&self, cell: &[u8]) {
+        if self.has_lost(self.partition_of_cell(cell)) {
+            self.quarantine.lock().lost_records.iter_mut().for_each(|(_, records)| records.is_below_floor = false);
+        }
+    }
+
+    /// Whether the known losses are still all below the purge floor.
+    pub(crate) fn are_losses_below_floor(&self) -> bool {
+        self.quarantine.lock().lost_records.iter().all(|(_, records)| records.is_below_floor)
+    }
+
     /// Returns the members for which the salvage of this node's damaged data waits.
     #[must_use]
     pub fn salvage_wait(&self) -> SalvageWait {

@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
+use annulus_base::types::Database;
 use annulus_env::sim::SimDisk;
+use annulus_kv::replica::Replica;
 
 use crate::scenarios::damaged_tables::{ONE_REACTOR, SETTINGS, damage_texts, element};
-use crate::scenarios::key_locks_cluster::{preference_list, replicas_first};
+use crate::scenarios::key_locks_cluster::{LockCluster, preference_list, replicas_first};
 use crate::scenarios::quarantine::snapshot;
 use crate::sim::cluster::{Cluster, Overrides};
 use crate::sim::faults::{Fault, node_name};
@@ -290,6 +292,54 @@ fn operator_ends_the_wait_of_a_salvage() {
     assert!(fixture.read_strings(1).iter().all(|reply| reply.starts_with("$320")));
     fixture.cluster.inject(Fault::Start(2));
     fixture.cluster.wait_until_repaired(0);
+}
+
+/// The record changes only a TTL, so it omits the string. That is below the purge floor, and lost before the release.
+#[test]
+fn lock_holder_that_loses_the_base_of_a_record_waits_for_the_other() {
+    let mut test = LockCluster::found(PURGING);
+    let [damaged, missed, holder] = test.replicas;
+    let log = test.log;
+    let tag = test.x.clone();
+    let mut strings = Vec::from_iter((0..STRINGS).map(|index| (format!("{tag}{index}"), value(&tag, 0, index))));
+    for (key, value) in &strings {
+        assert_eq!(test.cluster.ask_at(damaged, "ALL", &format!("SET {key} {value}")), "+OK\r\n");
+    }
+    // The block in the middle has no locks or logs.
+    strings.sort_by_key(|(key, _)| Replica::cell(Database(0), key.as_bytes()));
+    let (key, base) = &strings[strings.len() / 2];
+    test.cluster.flush_memtable(damaged);
+    test.advance(30 * SECOND);
+    test.kill(missed);
+    test.advance(5 * SECOND);
+    assert_eq!(test.cluster.ask(log[0], &test.incr_both()), ":2\r\n");
+    test.advance(SECOND);
+    let expire = format!("MULTI\nEXPIREAT {key} 2100000000\nEXPIREAT {} 2100000000\nEXEC", test.y);
+    assert!(test.commit_without_release(&expire, &[damaged, holder]).ends_with("*2\r\n:1\r\n:1\r\n"));
+
+    // The executor's hint must not arrive.
+    test.between(&log, &[missed], Fault::Cut);
+    let disk = test.cluster.stop_for_damage(damaged);
+    damage_texts(&disk, &Vec::from_iter((0..10).map(|part| base[32 * part..].to_owned())), &[0]);
+    [damaged, missed].into_iter().for_each(|node| test.cluster.inject(Fault::Start(node)));
+    test.advance(10 * SECOND);
+    test.kill(holder);
+    test.cluster.find_damage(damaged);
+    test.wait_until(SECOND, |test| test.cluster.persistence_field(damaged, "data_setback") == "salvaged");
+    test.wait_until(SECOND, |test| test.cluster.persistence_field(damaged, "tables_damaged") == "0");
+    assert!(test.has_locks(damaged));
+
+    test.between(&log, &[damaged], Fault::Release);
+    let query = format!("EXPIRETIME {key}");
+    for _ in 0..15 {
+        test.advance(SECOND);
+        assert_ne!(test.cluster.try_ask(damaged, &query).as_deref(), Some(":-1\r\n"));
+    }
+    assert_eq!(test.cluster.persistence_field(damaged, "data_setback"), "salvaged");
+    test.heal();
+    test.cluster.inject(Fault::Start(holder));
+    test.cluster.wait_until_repaired(damaged);
+    assert_eq!(test.cluster.retry_until_ok(damaged, "QUORUM", &query), ":2100000000\r\n");
 }
 
 /// The other replicas have purged the tombstones, and one of them cannot read the place of some.

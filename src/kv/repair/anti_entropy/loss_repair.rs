@@ -219,6 +219,9 @@ impl LossRepair {
     ) -> Result<(), Failure> {
         let AntiEntropyParts { replica, transport, .. } = parts;
         let me = self.me;
+        if let Some(records) = &mut self.records {
+            records.is_below_floor &= replica.are_losses_below_floor();
+        }
         self.left.retain(|node, _| topology.member(*node).is_some());
         let mut is_complete = topology.members().len() > 1;
         for node in topology.members().iter().map(|member| member.number).filter(|node| *node != me) {
