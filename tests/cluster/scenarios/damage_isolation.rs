@@ -150,6 +150,32 @@ fn lock_holder_keeps_both_deltas_of_an_unmerged_key_for_syncs() {
     assert_eq!(cluster.ask_at(damaged, "ONE", &format!("HLEN {key}")), ":202\r\n");
 }
 
+/// No replica of the key stores the log, so no recovery sends the record again.
+#[test]
+fn replacement_of_a_lock_holder_outside_the_log_ends_with_an_unmerged_record() {
+    let mut cluster = Cluster::with_nodes(7, 9257, ONE_REACTOR);
+    let log = preference_list(&mut cluster, KEY_IN_FIRST_SLOT);
+    let key = find_key(&mut cluster, |list| list.iter().all(|node| !log.contains(node)));
+    let [lost, damaged, stopped] = preference_list(&mut cluster, &key);
+    cluster.damage_hash(&key, damaged, stopped);
+    let change = format!("MULTI\nHSET {key} f100 new added 1\nINCR {KEY_IN_FIRST_SLOT}\nEXEC");
+    assert_eq!(cluster.ask(log[0], &change), CHANGED_HASH);
+    cluster.world.advance(SECOND);
+    assert!(cluster.lock_holders_on(damaged) > 0);
+
+    drop(cluster.lose_disk(lost, damaged));
+    cluster.inject(Fault::Start(lost));
+    cluster.world.advance(10 * SECOND);
+    cluster.inject(Fault::Start(stopped));
+    cluster.wait_for_all();
+    cluster.wait_until_repaired(damaged);
+    cluster.world.advance(30 * SECOND);
+    assert!(cluster.ask(damaged, "RING").contains("moving-arcs\r\n:0\r\n"));
+    for node in [lost, damaged, stopped] {
+        assert_eq!(cluster.ask_at(node, "ONE", &format!("HMGET {key} f100 added")), "*2\r\n$3\r\nnew\r\n$1\r\n1\r\n");
+    }
+}
+
 /// The destination's record is readable when it is locked, and damaged before the commit.
 #[test]
 fn replacement_ends_although_a_survivor_cannot_merge_a_staged_version() {

@@ -294,6 +294,26 @@ impl Deliveries {
         self.on_result(node, message, result);
     }
 
+    /// Addresses the records that `holder` is still due to the `others` of each engine key again, and returns those nodes.
+    pub(super) fn repeat_held(&mut self, holder: NodeNumber, others: impl Fn(&[u8]) -> Nodes) -> BTreeSet<NodeNumber> {
+        let mut nodes = BTreeSet::new();
+        for Delivery { section, recipients } in &mut self.batches {
+            let mut repeated = BTreeMap::new();
+            for &offset in recipients.iter().filter(|it| it.node == holder && it.is_holder).flat_map(|it| &it.records) {
+                let record = section.record(offset);
+                for node in others(record.cell).into_iter().filter(|node| recipients.iter().all(|it| it.node != *node))
+                {
+                    let recipient = repeated.entry(node).or_insert_with(|| Recipient { node, ..Recipient::default() });
+                    recipient.records.push(offset);
+                    recipient.cost += cost_of(record);
+                }
+            }
+            nodes.extend(repeated.keys());
+            recipients.extend(repeated.into_values());
+        }
+        nodes
+    }
+
     fn end_page(&mut self, node: NodeNumber, result: DeliveryResult) {
         for Delivery { section, recipients } in &mut self.batches {
             for recipient in recipients.iter_mut().filter(|it| it.node == node && it.page_end > 0) {
@@ -447,6 +467,20 @@ mod tests {
         assert_eq!(cells(deliveries.take_for(holder, 4)), b"a");
         deliveries.on_partial_result(holder, 4, |_| false);
         assert!(!deliveries.recipients().contains(&holder));
+    }
+
+    #[test]
+    fn held_record_is_repeated_once_for_a_replica_that_was_given_up() {
+        let [holder, other, _] = NODES;
+        let mut deliveries = batches(&["ab"], b"r", &[holder]);
+        deliveries.give_up(|_| true, |_, _| ());
+        deliveries.take_for(holder, 1);
+        deliveries.on_partial_result(holder, 1, |cell| cell == b"b");
+        assert_eq!(deliveries.repeat_held(holder, |_| NODES[..2].into()), [other].into());
+        assert_eq!(deliveries.repeat_held(holder, |_| NODES[..2].into()), [].into());
+        assert_eq!(cells(deliveries.take_for(other, 2)), b"b");
+        deliveries.on_result(other, 2, Stored);
+        assert_eq!(deliveries.recipients(), [holder].into());
     }
 
     #[test]

@@ -535,6 +535,13 @@ impl ExecutorTask {
                     quarantined.contains(&self.txns.replica.partition_of_cell(cell))
                         || unmerged.contains(&Blob::from(cell))
                 });
+                // Once a move has raised the ballot, the other replicas take such a record only from the log.
+                let view = self.cluster.view();
+                self.state.dirty.extend(term.log.deliveries.repeat_held(node, |cell| {
+                    let placement = view.placement(self.txns.replica.partition_of_cell(cell));
+                    let is_needed = placement.is_moving() && unmerged.contains(&Blob::from(cell));
+                    placement.nodes().filter(|other| is_needed && self.cluster.is_responsive(*other)).collect()
+                }));
             }
             None => term.log.deliveries.on_result(node, answer.message, result),
         }
