@@ -306,7 +306,8 @@ impl Transactions {
                     unmerged.entry(cell.into()).or_insert_with(first);
                 }
                 Err(failure) if is_locked => return Err(failure),
-                Ok(MergeResult::MissingBase) if is_locked => self.replica.add_missed_commit(cell),
+                // A committed record passes any ballot, so the loader refuses it only for a missing base.
+                Ok(MergeResult::Deposed) if is_locked => self.replica.add_missed_commit(cell),
                 // A replica without the lock is repaired like one that has missed any other write.
                 // A lock holder rejects only what is superseded: a repeated record whose key has since been purged, or a delta
                 // whose base a later write has replaced.
