@@ -27,8 +27,8 @@ STOP_SECONDS = 30
 SPLITTING = ("--collection-inline-max", "64")
 # Production machines have more cores than most test machines, where the default is one reactor.
 REACTORS = ("--reactors", "4")
-# Linux gives outgoing connections ports up to 60999.
-PORTS = itertools.cycle(random.sample(range(61_000, 65_536), 4_536))
+# Linux gives outgoing connections ports up to 60999. The Rust tests may run meanwhile, and take the next ones without a claim.
+PORTS = itertools.cycle(random.sample(range(63_500, 65_536), 2_036))
 CLAIMS: dict[int, socket.socket] = {}
 
 

@@ -287,6 +287,7 @@ fn copy(from: &Path, to: &Path) {
 
 /// Returns ports that were free a moment ago and that no other test in this process has received. Outgoing connections
 /// cannot take them, because Linux's ephemeral ports end at 60,999, and those of macOS start at 49,152.
+/// The suites of `compat` use those from 63,500.
 pub(crate) fn free_ports() -> [u16; 3] {
     const FIRST: u16 = if cfg!(target_os = "linux") { 61_000 } else { 44_000 };
     static GIVEN: AtomicU32 = AtomicU32::new(0);
@@ -294,7 +295,7 @@ pub(crate) fn free_ports() -> [u16; 3] {
     [(); 3].map(|()| {
         loop {
             let index = start.wrapping_add(GIVEN.fetch_add(1, Ordering::Relaxed));
-            let port = FIRST + (index % 4_500) as u16;
+            let port = FIRST + (index % 2_500) as u16;
             if TcpListener::bind(("127.0.0.1", port)).is_ok() {
                 return port;
             }
