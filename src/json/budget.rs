@@ -14,13 +14,15 @@ pub struct Budget {
     spent: Cell<usize>,
     /// Whether a command that exceeds `limit` runs again with a higher one, and is not refused.
     is_short: bool,
+    /// The size of the tables that the regular expressions in the command's paths keep.
+    table_bytes: Cell<usize>,
 }
 
 impl Budget {
     /// Allows `limit` steps.
     #[must_use]
     pub fn new(limit: usize) -> Budget {
-        Budget { limit, spent: Cell::new(0), is_short: false }
+        Budget { limit, spent: Cell::new(0), is_short: false, table_bytes: Cell::new(0) }
     }
 
     /// The budget of a command whose document and arguments have `bytes` together, and which is long beyond `short_steps`.
@@ -54,6 +56,12 @@ impl Budget {
     /// Charges `steps` that may make a command long, but never get it refused.
     pub(crate) fn charge_if_short(&self, steps: usize) -> Result<(), Error> {
         self.charge(if self.is_short { steps } else { 0 })
+    }
+
+    /// Counts the table of a regular expression that lasts as long as the command, and returns the size of all.
+    pub(crate) fn add_table(&self, bytes: usize) -> usize {
+        self.table_bytes.update(|total| total + bytes);
+        self.table_bytes.get()
     }
 
     /// Fails if the limit has been exceeded. Iterators end early then, so whatever was computed must be discarded.

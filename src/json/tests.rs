@@ -163,6 +163,16 @@ fn expression_with_very_many_groups_is_refused() {
 }
 
 #[test]
+fn paths_of_a_command_share_the_limit_on_expressions() {
+    let budget = Budget::new(usize::MAX);
+    let path = format!("$[?(@=~'{}')]", "(a)".repeat(100));
+    let refusal = (0..10).find_map(|_| Path::parse(path.as_bytes(), &budget).err());
+    assert_eq!(refusal, Some(Error::PathLimit("has too many complex regular expressions")));
+    let budget = Budget::new(usize::MAX);
+    assert!((0..1000).all(|_| Path::parse(b"$[?(@=~'^(disk|link) full$')]", &budget).is_ok()));
+}
+
+#[test]
 fn expensive_paths_are_refused() {
     let deep = "[".repeat(100) + &"]".repeat(100);
     let small = Budget::new(1 << 20);

@@ -16,7 +16,8 @@ const PATTERN_BYTES: [usize; 9] = [512, 1 << 10, 2 << 10, 4 << 10, 8 << 10, 16 <
 const STATE_BYTES: usize = 16;
 /// What such a visit costs. Few expressions make that many, so it counts as one step towards the limit that refuses a command.
 const STATE_STEPS: usize = 16;
-/// The first match allocates a table with an entry for each state and group, which the path then keeps.
+/// The first match allocates a table with an entry for each state and group, which the path then keeps. This limits each table, and their
+/// sum in one command.
 const MAX_TABLE_BYTES: usize = 4 << 20;
 
 #[derive(Debug)]
@@ -84,6 +85,15 @@ impl Pattern {
             }
         }
         Err(Error::PathLimit("has a regular expression that is too complex"))
+    }
+
+    /// Like [`Pattern::compile`], for an expression that a path keeps.
+    pub(super) fn compile_literal(source: Value<'_>, budget: &Budget) -> Result<Option<Pattern>, Error> {
+        let Some(pattern) = Pattern::compile(source, budget)? else { return Ok(None) };
+        if budget.add_table(pattern.bytes * pattern.regex.captures_len()) > MAX_TABLE_BYTES {
+            return Err(Error::PathLimit("has too many complex regular expressions"));
+        }
+        Ok(Some(pattern))
     }
 
     fn is_match(&self, value: Option<Value<'_>>, budget: &Budget) -> Result<bool, Error> {

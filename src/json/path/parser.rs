@@ -191,7 +191,9 @@ impl<'a> Parser<'a> {
         let left = self.term()?;
         if self.accept("=~") {
             return Ok(match self.term()? {
-                Term::Literal(source) => Filter::Matches(left, Pattern::compile(Value::new(&source), self.budget)?),
+                Term::Literal(source) => {
+                    Filter::Matches(left, Pattern::compile_literal(Value::new(&source), self.budget)?)
+                }
                 source => Filter::MatchesTerm(left, source),
             });
         }
