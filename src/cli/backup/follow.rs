@@ -204,16 +204,25 @@ impl Follower {
         let positions = self.last.as_ref().map_or(&[][..], |last| &last.header.positions.0);
         let is_backup_due = self.is_backup_due();
         let mut taken = self.source.take(positions, is_backup_due).await?;
+        let is_listed = taken.unlisted.is_empty();
         let is_for_backup = is_backup_due && self.prepare_backup(&mut taken);
         let snapshot = Arc::clone(&taken.snapshot);
         let is_readable = !taken.unlisted.is_empty();
         let is_trusted = taken.untrusted.is_empty();
         self.open_snapshot = Some(Arc::clone(&snapshot));
         let stored = tokio::select! {
-            stored = Box::pin(self.write_step(taken)) => stored?,
+            stored = Box::pin(self.write_step(taken)) => stored,
             never = snapshot.keep_open(KEEP_INTERVAL) => match never {},
         };
-        let Some(step) = stored else { return Ok(None) };
+        // Only the backup has needed the stored state, and a backup is what repairs that.
+        if is_listed
+            && is_readable
+            && let Err(error @ BackupError::Damaged { .. }) = &stored
+        {
+            self.forget_backups();
+            return Err(BackupError::Failed(format!("{error}; a backup of all keys follows now")));
+        }
+        let Some(step) = stored? else { return Ok(None) };
         self.versions.end_step(&step.header);
         self.advance(step.clone());
         // With a backup of its own, `--backup` can select each occurrence of a time.
@@ -251,9 +260,14 @@ impl Follower {
         if has_earlier {
             self.backup_ms = Some(0);
         } else {
-            self.backup_ms = None;
-            self.versions = StoredVersions::default();
+            self.forget_backups();
         }
+    }
+
+    /// Makes the next backup like the first of a chain.
+    fn forget_backups(&mut self) {
+        self.backup_ms = None;
+        self.versions = StoredVersions::default();
     }
 
     fn advance(&mut self, step: Step) {
