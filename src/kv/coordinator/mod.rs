@@ -167,6 +167,8 @@ impl Coordinator {
         if let Err(failure) = replica.load_locks(MAX_REQUEST_TIMEOUT) {
             tracing::error!(%failure, "cannot restore the locks of transactions; this node is quarantined");
             replica.begin_salvage(&Damage::unknown(replica.layout()))?;
+            // There may be no corrupt table, and so no salvage that would start the repair.
+            replica.end_salvage()?;
         }
         Ok(Coordinator::from_parts(replica, pool, Some((cluster, hooks))))
     }

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use annulus::cli::{LostLedger, SalvageMode, salvage};
 use annulus_base::codec::crc64;
+use annulus_base::types::{Database, SLOTS};
 use annulus_env::{Disk as _, OpenMode};
 
 use crate::scenarios::key_locks_cluster::{SECOND, incr_both};
@@ -46,6 +47,25 @@ fn cluster_with_flushed_locks() -> Cluster {
     cluster.expect_ok(0, "SET recent 1");
     cluster.world.advance(5 * SECOND);
     cluster
+}
+
+#[test]
+fn quarantine_for_lost_locks_ends_without_a_corrupt_table() {
+    let mut cluster = Cluster::with_nodes(3, 6792, &[("reactors", "4")]);
+    cluster.world.advance(2 * SECOND);
+    cluster.world.with_coordinator(node_name(1), |it| async move {
+        let lock_cell = [&SLOTS.to_be_bytes()[..], &[Database::TXN_LOGS.0, 0, 7]].concat();
+        it.replica().engine().overwrite(&lock_cell, &[&b"no locks"[..]]).is_ok()
+    });
+    assert_eq!(cluster.ask_at(1, "ALL", "SET recent 1"), "+OK\r\n");
+    cluster.inject(Fault::Die(1, CrashKind::Kill));
+    cluster.inject(Fault::Start(1));
+    cluster.wait_for_all();
+    assert_eq!(cluster.persistence_field(1, "data_setback"), "salvaged");
+    cluster.wait_until_repaired(1);
+    cluster.inject(Fault::Die(0, CrashKind::Kill));
+    cluster.world.advance(5 * SECOND);
+    assert_eq!(cluster.get(1, "recent").as_deref(), Some("1"));
 }
 
 #[test]
