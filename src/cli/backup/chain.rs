@@ -17,6 +17,8 @@ use crate::backup::progress::warn;
 use crate::backup::step::{Step, StepHeader, StepId, StepPart, step_name, step_number};
 use crate::backup::time::format_time;
 
+/// For each cluster, an empty object with the name of each last step that was deleted.
+const DELETED_STEPS: &str = "deleted-steps";
 /// Steps that are fetched at a time.
 const PARALLEL_READS: usize = 8;
 /// How often a reader asks for a step that does not exist yet.
@@ -105,6 +107,18 @@ impl Chain {
     pub(super) async fn last_number(&self, backups: &[ChainBackup]) -> Result<Option<u64>> {
         let known = backups.last().map(|backup| backup.step.number);
         Ok(self.numbers_after(known.unwrap_or(0)).await?.pop().or(known))
+    }
+
+    /// Keeps the numbers of the steps from being used again, because consumers know a step only by its number.
+    pub(super) async fn retire_numbers(&self) -> Result<()> {
+        let Some(last) = self.last_number(&[]).await? else { return Ok(()) };
+        self.location.put(&format!("{DELETED_STEPS}/{}", self.cluster), &step_name(last), Vec::new()).await
+    }
+
+    /// Returns the last number that was retired, or 0.
+    pub(super) async fn last_deleted_number(&self) -> Result<u64> {
+        let names = self.location.names_after(&format!("{DELETED_STEPS}/{}", self.cluster), &step_name(0)).await?;
+        Ok(names.iter().filter_map(|name| step_number(name)).max().unwrap_or(0))
     }
 
     /// Returns the step with this number, if it exists.

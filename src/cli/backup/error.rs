@@ -28,6 +28,6 @@ impl BackupError {
 
 impl From<std::io::Error> for BackupError {
     fn from(error: std::io::Error) -> BackupError {
-        BackupError::Failed(error.to_string())
+        error.downcast().unwrap_or_else(|error| BackupError::Failed(error.to_string()))
     }
 }

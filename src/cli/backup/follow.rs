@@ -22,7 +22,7 @@ use crate::backup::record::slot_of;
 use crate::backup::restore_point::{RestorePoint, TimeSearch};
 use crate::backup::retention::{count_needed, prune};
 use crate::backup::snapshot::Snapshot;
-use crate::backup::step::{Step, StepHeader, StepId, StepRecord, step_name};
+use crate::backup::step::{Step, StepHeader, StepRecord, step_name};
 use crate::backup::step_builder::StepBuilder;
 use crate::backup::step_source::{StepSnapshot, StepSource};
 use crate::backup::step_writer::StepWriter;
@@ -124,10 +124,15 @@ impl Follower {
                     warn(&format!(
                         "{why}; a backup follows now, and the next change of each large value stores all of it"
                     ));
-                    backup_ms = Some(0);
+                    // No backup leads to the steps after a damaged one.
+                    backup_ms = (!matches!(why, BackupError::Damaged { .. })).then_some(0);
                 }
             }
         }
+        let last_used = match last_number {
+            Some(number) => number,
+            None => chain.last_deleted_number().await?,
+        };
         Ok(Follower {
             backup_ms,
             backup_id: backup.map(|backup| backup.id.clone()).unwrap_or_default(),
@@ -136,7 +141,7 @@ impl Follower {
             source,
             options,
             last,
-            next_number: last_number.unwrap_or(0) + 1,
+            next_number: last_used + 1,
             checked_ms,
             versions,
             open_snapshot: None,
@@ -204,7 +209,6 @@ impl Follower {
         let positions = self.last.as_ref().map_or(&[][..], |last| &last.header.positions.0);
         let is_backup_due = self.is_backup_due();
         let mut taken = self.source.take(positions, is_backup_due).await?;
-        let is_listed = taken.unlisted.is_empty();
         let is_for_backup = is_backup_due && self.prepare_backup(&mut taken);
         let snapshot = Arc::clone(&taken.snapshot);
         let is_readable = !taken.unlisted.is_empty();
@@ -214,12 +218,13 @@ impl Follower {
             stored = Box::pin(self.write_step(taken)) => stored,
             never = snapshot.keep_open(KEEP_INTERVAL) => match never {},
         };
-        // Only the backup has needed the stored state, and a backup is what repairs that.
-        if is_listed
-            && is_readable
+        // The comparison has read the stored state. An incremental backup could keep its damage.
+        if is_readable
+            && self.backup_ms.is_some()
             && let Err(error @ BackupError::Damaged { .. }) = &stored
         {
             self.forget_backups();
+            self.options.backup.is_full = true;
             return Err(BackupError::Failed(format!("{error}; a backup of all keys follows now")));
         }
         let Some(step) = stored? else { return Ok(None) };
@@ -232,7 +237,7 @@ impl Follower {
         }
         if is_for_backup || (repeats_times && is_trusted && self.backup.is_none()) {
             self.open_snapshot = None;
-            self.begin_backup(snapshot, step.id());
+            self.begin_backup(snapshot, &step);
         }
         self.check_backup().await;
         if self.backup_ms.is_some() && self.next_record <= Instant::now() {
@@ -264,7 +269,6 @@ impl Follower {
         }
     }
 
-    /// Makes the next backup like the first of a chain.
     fn forget_backups(&mut self) {
         self.backup_ms = None;
         self.versions = StoredVersions::default();
@@ -314,6 +318,9 @@ impl Follower {
     async fn stored_state(&mut self, slots: &[(u16, u16)]) -> Result<Option<RestorePoint>> {
         // Its deletion of old backups must not overlap the reading either.
         self.collect_backup().await;
+        if latest_of_chain(&self.chain.backups().await?, self.last.as_ref()).is_none() {
+            self.forget_backups();
+        }
         if self.backup_ms.is_none() {
             warn(
                 "the nodes cannot list the changes since the last step, and no backup precedes it; starting a new chain",
@@ -349,13 +356,12 @@ impl Follower {
     ///
     /// Later steps are compared with that backup, so the consumers of steps would never get a write that only it has.
     fn prepare_backup(&mut self, taken: &mut StepSnapshot) -> bool {
-        // Consumers start from the first backup.
-        if taken.untrusted.is_empty() || self.backup_ms.is_none() {
+        if taken.untrusted.is_empty() {
             return true;
         }
-        // A comparison delays the steps, and replicas are usually trusted soon.
+        // A comparison delays the steps, and replicas are usually trusted soon. Without a backup, the step starts a new chain.
         let postponed_at = *self.backup_postponed_at.get_or_insert_with(Instant::now);
-        if postponed_at.elapsed() < self.options.backup_interval.min(MAX_BACKUP_DELAY) {
+        if self.backup_ms.is_some() && postponed_at.elapsed() < self.options.backup_interval.min(MAX_BACKUP_DELAY) {
             self.next_backup_attempt = Instant::now() + BACKUP_RETRY_DELAY;
             return false;
         }
@@ -363,10 +369,11 @@ impl Follower {
         true
     }
 
-    fn begin_backup(&mut self, snapshot: Arc<Snapshot>, step: StepId) {
+    fn begin_backup(&mut self, snapshot: Arc<Snapshot>, step: &Step) {
         self.backup_postponed_at = None;
-        let number = step.number;
-        let versions = Arc::new(self.versions.begin_backup(step, self.backup_ms.is_none()));
+        let number = step.header.number;
+        // Within a chain, a mirror may have come from an earlier backup, and knows only the versions in the steps.
+        let versions = Arc::new(self.versions.begin_backup(step.id(), step.header.starts_chain()));
         let mut options = self.options.clone();
         options.backup.versions = Some(Arc::clone(&versions));
         let chain = self.chain.clone();

@@ -51,7 +51,7 @@ impl RestoreOptions {
         let flag = |name: &'static str, help: &'static str| Arg::new(name).long(name).help(help);
         let [database, pattern, name] = KeyFilter::flags();
         [
-            flag("time", "Restore the last step up to 2030-01-31T14:05:00Z, '2030-01-31 15:05 Europe/Berlin', '10m ago' or latest")
+            flag("time", "Restore the last step up to 2030-01-31T14:05:00Z, '2030-01-31 15:05 Europe/Berlin', '10m ago' or latest; waits for a step that is due")
                 .value_name("TIME")
                 .value_parser(WantedTime::parse),
             flag("existing", "Restore into a cluster that is in use, and keep or replace what exists there")

@@ -91,6 +91,9 @@ pub(super) async fn free_space(location: &Location, chain: Option<&Chain>) -> Re
 async fn delete_steps(chain: &Chain) -> Result<usize> {
     let location = &chain.location;
     let oldest = chain.backups().await?.first().map_or(u64::MAX, |backup| backup.step.number);
+    if oldest == u64::MAX {
+        chain.retire_numbers().await?;
+    }
     let is_old = |name: &str| name.split('-').next().and_then(step_number).is_some_and(|number| number < oldest);
     let mut count = 0;
     for folder in [chain.parts_folder(), chain.steps_folder()] {

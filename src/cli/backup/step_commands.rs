@@ -58,8 +58,11 @@ pub(super) fn follow_flags() -> [Arg; 4] {
     [
         switch("follow", "Back up continuously, in steps, until SIGTERM or SIGINT").conflicts_with("keep"),
         duration("interval", "Time between two steps").default_value("10s"),
-        duration("backup-interval", "Time between two backups; a restore reads all steps since one")
-            .default_value("1h"),
+        duration(
+            "backup-interval",
+            "Time between two backups, longer after a node's restart; a restore reads all steps since one",
+        )
+        .default_value("1h"),
         duration(
             "keep-for",
             "Delete the backups and steps that only earlier times need, such as 7d [default: keep all]",
