@@ -64,6 +64,11 @@ impl Budget {
         self.table_bytes.get()
     }
 
+    /// Stops counting the memory of the paths so far, which have been dropped.
+    pub fn forget_paths(&self) {
+        self.table_bytes.set(0);
+    }
+
     /// Fails if the limit has been exceeded. Iterators end early then, so whatever was computed must be discarded.
     ///
     /// # Errors

@@ -163,6 +163,18 @@ fn expression_with_very_many_groups_is_refused() {
 }
 
 #[test]
+fn nested_filters_share_the_limit_on_matches() {
+    let million = format!("[{}0]", "0,".repeat(999)).repeat(2);
+    let nested = |levels| (0..levels).fold("$".to_owned(), |inner, _| format!("${million}[?({inner})]"));
+    let select = |levels| {
+        let budget = Budget::new(usize::MAX);
+        Path::parse(nested(levels).as_bytes(), &budget)?.select(Value::new(b"[[[1]]]"), &budget).map(|all| all.len())
+    };
+    assert_eq!(select(1), Ok(1_000_000));
+    assert_eq!(select(3), Err(Error::PathLimit("has too many matches in nested filters")));
+}
+
+#[test]
 fn paths_of_a_command_share_the_limit_on_expressions() {
     let budget = Budget::new(usize::MAX);
     let path = format!("$[?(@=~'{}')]", "(a)".repeat(100));

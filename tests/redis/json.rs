@@ -191,6 +191,10 @@ fn limits_leave_the_key_unchanged(client: &mut Connection) {
                 &format!("JSON.DEL k $[?{}@]", "(".repeat(1000)),
                 "-ERR the path nests filters and parentheses more than 32 levels deep",
             ),
+            (
+                &format!("JSON.GET k{}", format!(" $.{}", "a".repeat(60_000)).repeat(5)),
+                "-ERR the paths are longer than 256 KB in total",
+            ),
             // Redis would not fail, so the transaction is rolled back.
             ("MULTI", "+OK"),
             ("JSON.SET k $.n 9", "+QUEUED"),
@@ -198,7 +202,8 @@ fn limits_leave_the_key_unchanged(client: &mut Connection) {
         ],
     );
     assert_eq!(client.line("EXEC").matches("nested more than 128 levels").count(), 2);
-    expect(client, &[("JSON.GET k", DOCUMENT)]);
+    let unchanged = format!(" k $.a[?(@==1||@=~'{}')] 1", "(x)".repeat(100));
+    expect(client, &[(&format!("JSON.MSET{}", unchanged.repeat(20)), "+OK"), ("JSON.GET k", DOCUMENT)]);
 }
 
 #[test]

@@ -18,6 +18,8 @@ pub(super) struct Search<'a, 'b> {
     pub(super) budget: &'b Budget,
     /// What the paths from `$` within filters have selected, by the address of their segments.
     absolute: &'b RefCell<BTreeMap<usize, Selected>>,
+    /// The matches that the searches around a filter keep meanwhile.
+    outer_matches: usize,
 }
 
 #[derive(Clone, Copy)]
@@ -33,7 +35,7 @@ enum Selected {
 
 /// Returns what `segments` select in `document`.
 pub(super) fn search<'a>(segments: &[Segment], document: Value<'a>, budget: &Budget) -> Result<Vec<Match<'a>>, Error> {
-    Search { document, budget, absolute: &RefCell::default() }.select(segments, document)
+    Search { document, budget, absolute: &RefCell::default(), outer_matches: 0 }.select(segments, document)
 }
 
 impl<'a> Search<'a, '_> {
@@ -65,18 +67,26 @@ impl<'a> Search<'a, '_> {
 
     /// Returns what `segments` select, beginning at `start`.
     pub(super) fn select(self, segments: &[Segment], start: Value<'a>) -> Result<Vec<Match<'a>>, Error> {
+        if self.outer_matches > 2 * MAX_MATCHES {
+            return Err(Error::PathLimit("has too many matches in nested filters"));
+        }
         let mut matches = vec![Match { value: start, parent: start, position: 0 }];
         for segment in segments {
             self.budget.charge(VISIT_STEPS)?;
+            let search = self.keeping(&matches);
             for found in std::mem::take(&mut matches) {
                 if segment.is_recursive {
-                    self.descend(segment, found, &mut matches)?;
+                    search.descend(segment, found, &mut matches)?;
                 } else {
-                    self.apply(segment, found, &mut matches)?;
+                    search.apply(segment, found, &mut matches)?;
                 }
             }
         }
         self.budget.check().map(|()| matches)
+    }
+
+    fn keeping(self, matches: &[Match<'a>]) -> Self {
+        Search { outer_matches: self.outer_matches + matches.len(), ..self }
     }
 
     /// Applies `segment` to `start` and to all arrays and objects within it, each before its children.
@@ -117,12 +127,12 @@ impl<'a> Search<'a, '_> {
                 (Selector::Wildcard, _) => add(self.children(parent), out)?,
                 (Selector::Filter(filter), Kind::Array | Kind::Object) => {
                     for child in self.children(parent) {
-                        add(filter.accepts(child.value, self)?.then_some(child), out)?;
+                        add(filter.accepts(child.value, self.keeping(out))?.then_some(child), out)?;
                     }
                 }
                 // RedisJSON tests a value without children itself. The root is left out, because it cannot be deleted like others.
                 (Selector::Filter(filter), _) if parent.text().len() < self.document.text().len() => {
-                    add(filter.accepts(parent, self)?.then_some(found), out)?;
+                    add(filter.accepts(parent, self.keeping(out))?.then_some(found), out)?;
                 }
                 _ => {}
             }

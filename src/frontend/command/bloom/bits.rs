@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use annulus_kv::replica::{Draft, Inputs, StringView};
+use annulus_kv::replica::{Draft, Inputs, MAX_TXN_BYTES, StringView};
 use annulus_model::collection::string::CHUNK_BYTES;
 
 use crate::command::bloom::layout::{Filter, Layer};
@@ -71,6 +71,7 @@ pub(super) struct OpenFilter<'a> {
     /// Where the stored bits end. Those of new layers are zero.
     stored_end: usize,
     chunks: BTreeMap<usize, Chunk<'a>>,
+    changed_chunks: usize,
     /// Whether a chunk could not be read. The command then runs again, so it goes on only to ask for all that it needs.
     is_incomplete: bool,
 }
@@ -84,7 +85,15 @@ impl<'a> OpenFilter<'a> {
     /// Opens `filter`, which is stored in `string` unless that is empty.
     pub(super) fn new(filter: Filter, string: StringView<'a>, inputs: &'a Inputs<'a>) -> OpenFilter<'a> {
         let stored_end = filter.end_of_bits().min(string.len);
-        OpenFilter { filter, string, inputs, stored_end, chunks: BTreeMap::new(), is_incomplete: false }
+        OpenFilter {
+            filter,
+            string,
+            inputs,
+            stored_end,
+            chunks: BTreeMap::new(),
+            changed_chunks: 0,
+            is_incomplete: false,
+        }
     }
 
     fn chunk(&mut self, offset: usize) -> &mut Chunk<'a> {
@@ -94,6 +103,8 @@ impl<'a> OpenFilter<'a> {
             let bytes = if stored.is_empty() { Cow::default() } else { self.string.slice(stored.clone()) };
             self.is_incomplete |= bytes.len() < stored.len();
             spend_on_chunk(self.inputs, CHUNK_READ_STEPS);
+            // No limit on reads counts the chunks that were never written.
+            let bytes = if bytes.iter().all(|byte| *byte == 0) { Cow::default() } else { bytes };
             Chunk { bytes, changed: Vec::new() }
         })
     }
@@ -103,17 +114,17 @@ impl<'a> OpenFilter<'a> {
     }
 
     fn set(&mut self, offset: usize, mask: u8) {
-        let inputs = self.inputs;
         let chunk = self.chunk(offset);
         let bytes = chunk.bytes.to_mut();
         let at = offset % CHUNK_BYTES;
         bytes.resize(bytes.len().max(at + 1), 0);
         if bytes[at] & mask == 0 {
             bytes[at] |= mask;
-            if chunk.changed.is_empty() {
-                spend_on_chunk(inputs, CHUNK_WRITE_STEPS);
-            }
             chunk.changed.push(at);
+            if chunk.changed.len() == 1 {
+                self.changed_chunks += 1;
+                spend_on_chunk(self.inputs, CHUNK_WRITE_STEPS);
+            }
         }
     }
 
@@ -161,6 +172,11 @@ impl<'a> OpenFilter<'a> {
         self.inputs.spend_steps(layer.hashes as usize * CHANGE_STEPS);
         hash.bits(layer, end - layer.bytes as usize).for_each(|(offset, mask)| self.set(offset, mask));
         Insertion::Added
+    }
+
+    /// Whether the changed chunks are more than a command can store.
+    pub(super) fn has_too_many_changes(&self) -> bool {
+        self.changed_chunks > MAX_TXN_BYTES / CHUNK_BYTES
     }
 
     /// Writes what has changed. Bits that are still zero are left out, so a new filter takes no space for them.

@@ -29,6 +29,10 @@ const NOT_FOUND: CommandError = CommandError::text("ERR not found");
 const FULL: &str = "ERR non scaling filter is full";
 const TOO_LARGE: CommandError =
     CommandError::new(ErrorKind::Limit, "ERR the filter would exceed the maximum size of a string (max-string-bytes)");
+const TOO_MANY_CHANGES: CommandError = CommandError::new(
+    ErrorKind::Limit,
+    "ERR the items would change more than 64 MB of the filter; add fewer at a time",
+);
 
 /// This family's entries in the command table.
 pub(super) static COMMANDS: &[Command] = &[
@@ -236,6 +240,7 @@ fn add_items(
     for item in items {
         match open.insert(item, call.max_bytes) {
             Insertion::TooLarge => return Err(TOO_LARGE),
+            _ if open.has_too_many_changes() => return Err(TOO_MANY_CHANGES),
             insertion => insertions.push(insertion),
         }
         if insertions.ends_with(&[Insertion::Full]) {

@@ -3,12 +3,18 @@
 use std::collections::BTreeSet;
 
 use annulus_json::{Budget, Error, Indentation, Kind, MAX_DEPTH, Value, put_array, quote};
+use annulus_kv::wire::ErrorKind;
 use annulus_resp::{Protocol, Reply};
 
 use crate::command::arguments::is_word;
 use crate::command::error::{CommandError, Result};
 use crate::command::json::call::{Call, PathArgument, reply_number};
 use crate::command::limits::{MAX_REPLY_BYTES, REPLY_TOO_LARGE};
+
+/// All paths of a JSON.GET are parsed first, and then take up to 80 times their size.
+const MAX_PATHS_BYTES: usize = 256 << 10;
+const PATHS_TOO_LONG: CommandError =
+    CommandError::new(ErrorKind::Limit, "ERR the paths are longer than 256 KB in total");
 
 const NOT_AN_OBJECT: &str = " or not an object";
 
@@ -60,6 +66,9 @@ fn put_matches(call: &Call<'_>, at: &PathArgument<'_>, is_single: bool, out: &mu
 
 /// Appends an object with a member for each path. One path in JSONPath makes all of them arrays.
 fn put_by_path<'a>(call: &Call<'a>, paths: &[&'a [u8]], max_bytes: usize, out: &mut Vec<u8>) -> Result<()> {
+    if paths.iter().map(|text| text.len()).sum::<usize>() > MAX_PATHS_BYTES {
+        return Err(PATHS_TOO_LONG);
+    }
     let mut seen = BTreeSet::new();
     let distinct = paths.iter().filter(|text| seen.insert(**text));
     let paths = distinct.map(|text| call.parse_path(text)).collect::<Result<Vec<_>>>()?;

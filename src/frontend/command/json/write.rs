@@ -31,6 +31,7 @@ pub(super) fn set_all(call: &mut Call<'_>) -> Result<()> {
     let mut edited: Option<Vec<u8>> = None;
     let mut has_new_root = false;
     for (index, path) in call.words.iter().enumerate().step_by(2) {
+        call.budget.forget_paths();
         let at = call.parse_path(path)?;
         has_new_root |= at.path.is_root();
         let document = edited.as_deref().map(Value::new).or(call.document);
