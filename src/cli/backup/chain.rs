@@ -109,10 +109,12 @@ impl Chain {
         Ok(self.numbers_after(known.unwrap_or(0)).await?.pop().or(known))
     }
 
-    /// Keeps the numbers of the steps from being used again, because consumers know a step only by its number.
-    pub(super) async fn retire_numbers(&self) -> Result<()> {
-        let Some(last) = self.last_number(&[]).await? else { return Ok(()) };
-        self.location.put(&format!("{DELETED_STEPS}/{}", self.cluster), &step_name(last), Vec::new()).await
+    /// Keeps the numbers of the steps from being used again, because consumers know a step only by its number. Returns the last.
+    pub(super) async fn retire_numbers(&self) -> Result<u64> {
+        if let Some(last) = self.last_number(&[]).await? {
+            self.location.put(&format!("{DELETED_STEPS}/{}", self.cluster), &step_name(last), Vec::new()).await?;
+        }
+        self.last_deleted_number().await
     }
 
     /// Returns the last number that was retired, or 0.

@@ -109,7 +109,9 @@ impl Follower {
     async fn open(chain: Chain, source: StepSource, options: FollowOptions) -> Result<Follower> {
         let checked_ms = now_ms();
         let backups = chain.backups().await?;
-        let last_number = chain.last_number(&backups).await?;
+        let deleted = chain.last_deleted_number().await?;
+        // An interrupted deletion can leave earlier steps.
+        let last_number = chain.last_number(&backups).await?.filter(|number| *number >= deleted);
         let last = match last_number {
             Some(number) if !options.backup.is_full => Some(chain.load(number).await.map_err(needs_new_chain)?),
             _ => None,
@@ -129,10 +131,6 @@ impl Follower {
                 }
             }
         }
-        let last_used = match last_number {
-            Some(number) => number,
-            None => chain.last_deleted_number().await?,
-        };
         Ok(Follower {
             backup_ms,
             backup_id: backup.map(|backup| backup.id.clone()).unwrap_or_default(),
@@ -141,7 +139,7 @@ impl Follower {
             source,
             options,
             last,
-            next_number: last_used + 1,
+            next_number: last_number.unwrap_or(deleted) + 1,
             checked_ms,
             versions,
             open_snapshot: None,
@@ -376,6 +374,8 @@ impl Follower {
         let versions = Arc::new(self.versions.begin_backup(step.id(), step.header.starts_chain()));
         let mut options = self.options.clone();
         options.backup.versions = Some(Arc::clone(&versions));
+        // An earlier process may have started the chain because the backups before it are damaged.
+        options.backup.is_full |= self.backup_ms.is_none() && step.header.base > 1;
         let chain = self.chain.clone();
         let stop = self.stop_backup.clone();
         let time_ms = snapshot.time_ms;

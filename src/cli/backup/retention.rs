@@ -90,13 +90,14 @@ pub(super) async fn free_space(location: &Location, chain: Option<&Chain>) -> Re
 /// Deletes the steps before the chain's oldest backup, or all if it has none. Returns their number.
 async fn delete_steps(chain: &Chain) -> Result<usize> {
     let location = &chain.location;
-    let oldest = chain.backups().await?.first().map_or(u64::MAX, |backup| backup.step.number);
-    if oldest == u64::MAX {
-        chain.retire_numbers().await?;
-    }
-    let is_old = |name: &str| name.split('-').next().and_then(step_number).is_some_and(|number| number < oldest);
+    // A killed follower may have left parts after the last step.
+    let (oldest_part, oldest_step) = match chain.backups().await?.first() {
+        Some(backup) => (backup.step.number, backup.step.number),
+        None => (u64::MAX, chain.retire_numbers().await? + 1),
+    };
     let mut count = 0;
-    for folder in [chain.parts_folder(), chain.steps_folder()] {
+    for (folder, oldest) in [(chain.parts_folder(), oldest_part), (chain.steps_folder(), oldest_step)] {
+        let is_old = |name: &str| name.split('-').next().and_then(step_number).is_some_and(|number| number < oldest);
         let mut names = location.names_after(&folder, &step_name(0)).await?;
         names.retain(|name| is_old(name));
         let deletes = stream::iter(&names).map(|name| location.delete(&folder, name));
