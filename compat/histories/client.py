@@ -23,7 +23,8 @@ from sequences.compare import Rules
 from sequences.play import Judge, whole_value
 
 REPLY_SECONDS = 60
-REFUSED = (b"UNAVAILABLE", b"LOADING", b"BUSY ")
+# Damage while another replica is down gives MISCONF.
+REFUSED = (b"UNAVAILABLE", b"LOADING", b"BUSY ", b"MISCONF")
 UNKNOWN = b"TIMEOUT"
 # The reference gets a command up to this much later than the cluster, so relative expiries differ.
 MAX_DELAY_MS = 3_600_000

@@ -330,7 +330,13 @@ impl<'a> ClusterScan<'a> {
         let asks = window.nodes.iter().map(|node| (*node, ask.message())).collect();
         let pending = self.round.send(&view, asks)?;
         let own = if window.nodes.contains(&self.cluster.me()) {
-            let page = self.coordinator.local_page(peer_page_order(&ask, self.now_ms), self.level).await?;
+            let page = match self.coordinator.local_page(peer_page_order(&ask, self.now_ms), self.level).await {
+                Err(failure @ Failure::Storage(_)) => {
+                    self.round.fail_locally(failure);
+                    return Ok(None);
+                }
+                page => page?,
+            };
             self.position = self.position.max(self.coordinator.replica.visible_lsn());
             Some(MemberPage::from_local(self.cluster.me(), page))
         } else {

@@ -59,18 +59,32 @@ pub(super) struct ScanRound<'a> {
     cluster: &'a Cluster,
     begun: Instant,
     failed: Vec<NodeNumber>,
+    own_failure: Option<Failure>,
     /// Whether any member answered from another topology.
     has_epoch_mismatch: bool,
 }
 
 impl<'a> ScanRound<'a> {
     pub(super) fn new(coordinator: &'a Coordinator, cluster: &'a Cluster) -> Self {
-        ScanRound { coordinator, cluster, begun: Instant::now(), failed: Vec::new(), has_epoch_mismatch: false }
+        ScanRound {
+            coordinator,
+            cluster,
+            begun: Instant::now(),
+            failed: Vec::new(),
+            own_failure: None,
+            has_epoch_mismatch: false,
+        }
     }
 
     /// Restarts the timeout.
     pub(super) fn restart_timer(&mut self) {
         self.begun = Instant::now();
+    }
+
+    /// Stops using this node's replica, which cannot be read.
+    pub(super) fn fail_locally(&mut self, failure: Failure) {
+        self.failed.push(self.cluster.me());
+        self.own_failure = Some(failure);
     }
 
     /// Returns a function that lists the usable replicas of a partition, this node first.
@@ -188,8 +202,11 @@ impl<'a> ScanRound<'a> {
         None
     }
 
-    /// The error when too few members remain: a timeout if some were silent, otherwise unavailability.
+    /// The error when too few members remain: this node's own failure, a timeout if some were silent, or else unavailability.
     pub(super) fn shortfall_error(&self, view: &ClusterView, short: &QuorumUnavailable) -> Failure {
+        if let Some(failure) = &self.own_failure {
+            return failure.clone();
+        }
         if self.failed.iter().any(|node| self.cluster.is_reachable(*node)) {
             return self.timeout_error();
         }
