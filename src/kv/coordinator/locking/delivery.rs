@@ -301,8 +301,9 @@ impl Deliveries {
             let mut repeated = BTreeMap::new();
             for &offset in recipients.iter().filter(|it| it.node == holder && it.is_holder).flat_map(|it| &it.records) {
                 let record = section.record(offset);
-                for node in others(record.cell).into_iter().filter(|node| recipients.iter().all(|it| it.node != *node))
-                {
+                let is_due =
+                    |node| recipients.iter().any(|it| it.node == node && it.records.binary_search(&offset).is_ok());
+                for node in others(record.cell).into_iter().filter(|node| !is_due(*node)) {
                     let recipient = repeated.entry(node).or_insert_with(|| Recipient { node, ..Recipient::default() });
                     recipient.records.push(offset);
                     recipient.cost += cost_of(record);
@@ -481,6 +482,19 @@ mod tests {
         assert_eq!(cells(deliveries.take_for(other, 2)), b"b");
         deliveries.on_result(other, 2, Stored);
         assert_eq!(deliveries.recipients(), [holder].into());
+    }
+
+    #[test]
+    fn lock_holders_with_different_unmerged_keys_both_have_them_repeated() {
+        let [first, second, other] = NODES;
+        let mut deliveries = batches(&["ab"], b"r", &[first, second]);
+        deliveries.give_up(|_| true, |_, _| ());
+        for (holder, unmerged) in [(first, b"a"), (second, b"b")] {
+            deliveries.take_for(holder, 1);
+            deliveries.on_partial_result(holder, 1, |cell| cell == unmerged);
+            deliveries.repeat_held(holder, |_| [holder, other][..].into());
+        }
+        assert_eq!(cells(deliveries.take_for(other, 2)), b"ab");
     }
 
     #[test]
