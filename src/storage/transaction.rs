@@ -191,22 +191,19 @@ impl Engine {
         let mut sorted: SmallVec<_, INLINE_KEYS> =
             keys.iter().enumerate().map(|(named, key)| (prefix(key), *key, named)).collect();
         sorted.sort_unstable();
-        let (keys, named) = (Vec::with_capacity(keys.len()), SmallVec::from_elem(0, keys.len()));
-        let (shards, staged, companions) = (SmallVec::new(), SmallVec::new(), Companions::default());
-        let (next, refusal, share) = (0, None, StagingQuota::default());
         let mut transaction = Transaction {
             shared,
             access,
             read_budget: room,
-            shards,
-            keys,
-            caller_order: named,
-            next,
-            staged,
-            companions,
-            quota: share,
+            shards: SmallVec::new(),
+            keys: Vec::with_capacity(keys.len()),
+            caller_order: SmallVec::from_elem(0, keys.len()),
+            next: 0,
+            staged: SmallVec::new(),
+            companions: Companions::default(),
+            quota: StagingQuota::default(),
             admits_all: is_open,
-            error: refusal,
+            error: None,
         };
         let mut last = None;
         for (prefix, key, named) in sorted {
