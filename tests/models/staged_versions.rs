@@ -2,7 +2,8 @@
 //!
 //! A key has three replicas. The first two hold its lock, and the third has it too but does not count. The executor sends
 //! them pages and the end, and then commits or dies. Its own copy may vanish at any time, and so does the source at the commit.
-//! Replicas crash, compact and release at any moment, and one loses data or is replaced. A read, a backup or a purge round
+//! Replicas crash, compact and release at any moment, and one loses data or is replaced. One may also salvage a table from
+//! before the staging. A read, a backup or a purge round
 //! takes any majority that is neither locked nor quarantined, and must then find a committed version.
 
 use crate::search::{Model, find_violation};
@@ -30,6 +31,8 @@ enum Rule {
     PassesOnlyLock,
     /// A loss stays below the purge floor although it has kept a lock holder from merging the record.
     IgnoresMissedCommit,
+    /// The salvage of an older table drops a staged version whose key lies in the lost range.
+    DropsNewerVersion,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
@@ -63,6 +66,7 @@ struct State {
     /// Whether the batch has committed, once that is decided.
     outcome: Option<bool>,
     has_had_loss: bool,
+    has_salvaged_old_table: bool,
 }
 
 impl State {
@@ -116,11 +120,13 @@ impl State {
 
     /// A quarantined or new replica syncs with both others.
     fn sync(self, index: usize) -> Option<State> {
-        let others = || (0..3).filter(|other| *other != index).map(|other| self.replicas[other]);
         let is_ready = self.rule == Rule::MoveIgnoresLocks || self.replicas.iter().all(|it| !it.is_locked);
-        let has_record = others().any(|it| it.has_record);
+        let has_record = self.replicas.iter().any(|it| it.has_record);
         (self.replicas[index].is_quarantined && is_ready).then(|| {
-            self.with(index, |it| (it.has_record, it.has_chunks, it.is_quarantined) = (has_record, has_record, false))
+            self.with(index, |it| {
+                it.has_chunks |= has_record;
+                (it.has_record, it.is_quarantined) = (has_record, false);
+            })
         })
     }
 
@@ -130,6 +136,19 @@ impl State {
         let is_ready = !replica.is_locked && !other.is_locked && !other.is_quarantined;
         (replica.is_quarantined && replica.is_below_floor && is_ready).then(|| {
             self.with(index, |it| (it.has_record, it.has_chunks, it.is_quarantined) = (has_record, has_record, false))
+        })
+    }
+
+    /// A merged version is an ordinary collection, whose salvage `salvage.rs` checks.
+    fn salvage_old_table(self, index: usize) -> Option<State> {
+        let is_possible = !self.has_salvaged_old_table && !self.replicas[index].has_record;
+        is_possible.then(|| {
+            State { has_salvaged_old_table: true, ..self }.with(index, |it| {
+                it.is_quarantined = true;
+                if self.rule == Rule::DropsNewerVersion {
+                    (it.has_chunks, it.progress) = (false, Progress::Nothing);
+                }
+            })
         })
     }
 
@@ -160,6 +179,7 @@ impl Model for State {
             next.push(self.restart(index));
             next.push(self.with(index, |it| it.has_chunks &= it.has_record || it.progress != Progress::Nothing));
             next.extend(self.sync(index));
+            next.extend(self.salvage_old_table(index));
             next.extend(self.replicas.into_iter().filter_map(|other| self.sync_with_one(index, other)));
             next.extend(self.losses(index).into_iter().filter(|_| !self.has_had_loss));
             match self.outcome {
@@ -195,7 +215,13 @@ impl Model for State {
 fn check(rule: Rule) -> Option<&'static str> {
     let locked = Replica { is_locked: true, ..Replica::default() };
     let third_replicas = [locked, Replica::default()];
-    let start = |third| State { rule, replicas: [locked, locked, third], outcome: None, has_had_loss: false };
+    let start = |third| State {
+        rule,
+        replicas: [locked, locked, third],
+        outcome: None,
+        has_had_loss: false,
+        has_salvaged_old_table: false,
+    };
     third_replicas.into_iter().find_map(|third| find_violation(start(third)))
 }
 
@@ -214,4 +240,5 @@ fn each_rule_is_needed() {
     assert_eq!(check(Rule::MoveIgnoresLocks), Some(MISSED_COMMIT));
     assert_eq!(check(Rule::PassesOnlyLock), Some(MISSED_COMMIT));
     assert_eq!(check(Rule::IgnoresMissedCommit), Some(MISSED_COMMIT));
+    assert_eq!(check(Rule::DropsNewerVersion), Some(MISSED_COMMIT));
 }

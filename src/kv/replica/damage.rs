@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use annulus_base::types::{PartitionId, PartitionLayout, SLOTS};
+use annulus_base::types::{Lsn, PartitionId, PartitionLayout, SLOTS};
 use annulus_model::membership::ProtocolLevel;
 use annulus_storage::{ScanLimit, ScanRange, TableDamage};
 
@@ -19,7 +19,7 @@ pub struct Damage {
     pub partitions: BTreeSet<PartitionId>,
     /// `None` if it may also remove locks or the voters' logs.
     pub records: Option<LostRecords>,
-    /// Whether it may forget a large collection, of which all or a part is still readable.
+    /// Whether it may forget a large collection or a staged version, of which all or a part is still readable.
     pub has_collections: bool,
     /// Whether the syncs of other members fail on it, so that their repair cannot end first.
     pub blocks_syncs: bool,
@@ -68,6 +68,8 @@ impl Replica {
         let mut has_collections = !lost.is_empty();
         lost.extend(tables.iter().flat_map(|table| table.lost.iter().cloned()));
         let ranges: Vec<ScanRange> = lost.iter().flat_map(records_affected_by).collect();
+        let max_lsn = tables.iter().map(|table| table.max_lsn).max().unwrap_or(Lsn(0));
+        has_collections |= self.large_store.staged.after_loss(&ranges, max_lsn).loses_any;
         for range in ranges.iter().filter(|range| range.from < range.to) {
             has_collections = has_collections
                 || collections.range(range.from.clone()..range.to.clone()).next().is_some()

@@ -76,18 +76,18 @@ impl Replica {
             return Ok(false);
         }
         let affected: Vec<ScanRange> = repair.lost().iter().flat_map(records_affected_by).collect();
-        if !assessed.has_collections && has_collections(&repair, &affected)? {
+        let staged = || self.large_store.staged.after_loss(&affected, repair.max_lsn());
+        if !assessed.has_collections && (staged().loses_any || has_collections(&repair, &affected)?) {
             return Ok(false);
         }
         self.add_lost_records(&affected);
         let is_lost = !repair.lost().is_empty();
-        let is_affected = |cell: &[u8]| affected.iter().any(|range| *range.from <= *cell && *cell < *range.to);
         let mut renewed = Ok(());
         // Other replicas may store versions that this node wrote and is losing.
         self.engine.drop_ranges(&mut || {
             renewed = self.renew_actor();
             // A staged version may be the last copy of a committed value.
-            let kept = self.large_store.staged.chunk_sets_of(|cell| !is_affected(cell));
+            let kept = staged().kept;
             self.gc.floors.chunk_gc.abandon(|partition, set| quarantined.contains(&partition) && !kept.contains(&set));
             self.expiry.schedule.forget(|_, _| is_lost);
             Vec::new()

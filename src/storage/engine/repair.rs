@@ -12,7 +12,7 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use annulus_base::types::{PartitionId, SLOTS};
+use annulus_base::types::{Lsn, PartitionId, SLOTS};
 use parking_lot::FairMutexGuard;
 
 use crate::count_delta::CountDelta;
@@ -77,6 +77,12 @@ impl TableRepair<'_> {
     #[must_use]
     pub fn lost(&self) -> &[ScanRange] {
         &self.lost
+    }
+
+    /// An upper bound on the LSNs of the corrupt tables' entries.
+    #[must_use]
+    pub fn max_lsn(&self) -> Lsn {
+        self.tables.max_lsn()
     }
 
     /// Treats `range` like a lost one, although its entries are readable.

@@ -3,6 +3,8 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use annulus_base::types::Lsn;
+
 use crate::error::Error;
 use crate::manifest::{ManifestEdit, PlacedTable};
 use crate::table::{Compression, Table, TableFile, table_path, verify};
@@ -47,6 +49,10 @@ impl RewrittenTables {
         self.edit.removed.push(old.info.number);
         self.corrupt.push(old);
         Ok(lost)
+    }
+
+    pub(crate) fn max_lsn(&self) -> Lsn {
+        self.corrupt.iter().map(|table| table.info.max_lsn).max().unwrap_or(Lsn(0))
     }
 
     /// Replaces the corrupt tables. Returns `false` and changes nothing if compaction has moved, trimmed or removed one.

@@ -7,10 +7,10 @@
 //! garbage.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
-use annulus_base::types::PartitionId;
+use annulus_base::types::{Lsn, PartitionId};
 use annulus_model::causality::{RecordView, Version};
 use annulus_model::collection::{chunk_set_id, large_count};
 use annulus_storage as storage;
@@ -52,11 +52,22 @@ struct SparedSets {
 pub(crate) struct SparedSet {
     all: Arc<Mutex<SparedSets>>,
     id: u64,
+    /// All its chunks were written after this LSN. It is 0 if that is unknown, or if a record may refer to the set.
+    written_after: AtomicU64,
 }
 
 impl SparedSet {
     pub(in crate::replica) fn id(&self) -> u64 {
         self.id
+    }
+
+    pub(in crate::replica) fn set_written_after(&self, position: Lsn) {
+        self.written_after.store(position.0, Ordering::Release);
+    }
+
+    /// Whether the set is known to have no chunk in a table whose LSNs end at `max_lsn`.
+    pub(in crate::replica) fn is_newer_than(&self, max_lsn: Lsn) -> bool {
+        self.written_after.load(Ordering::Acquire) >= max_lsn.0.max(1)
     }
 
     /// Whether the set still has all chunks that were written to it.
@@ -95,7 +106,7 @@ impl ChunkGc {
     /// Spares the new chunk set `id` of a key in `partition`.
     pub(in crate::replica) fn spare(&self, partition: PartitionId, id: u64) -> SparedSet {
         self.spared.lock().partitions.insert(id, partition);
-        SparedSet { all: Arc::clone(&self.spared), id }
+        SparedSet { all: Arc::clone(&self.spared), id, written_after: AtomicU64::new(0) }
     }
 
     pub(in crate::replica) fn spares_any(&self) -> bool {

@@ -227,7 +227,7 @@ impl LargeStore {
             // The merge drops this version.
             return Ok(Some(EMPTY_VALUE.to_vec()));
         }
-        if let Some(header) = self.staged.header(key, version.dot) {
+        if let Some(header) = self.staged.use_header(key, version.dot) {
             return Ok(Some(header));
         }
         if let Some(header) = self.put_prepared(&mut *access, key, version, delta, mine) {

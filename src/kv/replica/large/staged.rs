@@ -12,6 +12,7 @@ use annulus_base::codec::{DecodeError, Reader, put_bytes, put_u64, put_varint};
 use annulus_base::types::{Lsn, PartitionId, ValueKind};
 use annulus_model::causality::{Actor, Dot, Time};
 use annulus_model::collection::set_chunk_set_id;
+use annulus_storage::ScanRange;
 use parking_lot::Mutex;
 
 use crate::replica::gc::chunks::SparedSet;
@@ -80,6 +81,14 @@ impl StoredVersion {
     }
 }
 
+/// What a salvage leaves of the staged versions.
+#[derive(Default)]
+pub(in crate::replica) struct StagedAfterLoss {
+    /// The chunk sets that stay whole.
+    pub kept: Vec<u64>,
+    pub loses_any: bool,
+}
+
 /// The staged versions of this replica.
 #[derive(Default)]
 pub(crate) struct StagedVersions {
@@ -120,15 +129,27 @@ impl StagedVersions {
         !self.matching(|id| is_selected(&id.cell)).is_empty()
     }
 
-    /// The chunk sets of the versions whose engine key `is_selected`.
-    pub(in crate::replica) fn chunk_sets_of(&self, is_selected: impl Fn(&[u8]) -> bool) -> Vec<u64> {
-        self.matching(|id| is_selected(&id.cell)).iter().map(|version| version.set.id()).collect()
+    /// Sorts the chunk sets by whether they survive the loss of the `affected` records in tables whose LSNs end at `max_lsn`.
+    pub(in crate::replica) fn after_loss(&self, affected: &[ScanRange], max_lsn: Lsn) -> StagedAfterLoss {
+        let mut result = StagedAfterLoss::default();
+        for version in self.matching(|_| true).iter().filter(|version| version.set.is_intact()) {
+            let is_affected = affected.iter().any(|range| (&range.from..&range.to).contains(&&version.id.cell));
+            if is_affected && !version.set.is_newer_than(max_lsn) {
+                result.loses_any = true;
+            } else {
+                result.kept.push(version.set.id());
+            }
+        }
+        result
     }
 
-    /// The header of the version `dot` of `cell`, if that is staged.
-    pub(super) fn header(&self, cell: &[u8], dot: Dot) -> Option<Vec<u8>> {
+    /// Returns the header of the version `dot` of `cell` for a merge, if that is staged.
+    pub(super) fn use_header(&self, cell: &[u8], dot: Dot) -> Option<Vec<u8>> {
         let versions = self.matching(|id| id.dot == dot && id.cell == cell);
-        versions.iter().filter(|version| version.set.is_intact()).find_map(|it| Some(it.end.get()?.header.clone()))
+        let version = versions.iter().find(|version| version.set.is_intact() && version.end.get().is_some())?;
+        // Later versions may edit the chunks, so a salvage that forgets the record must not keep them.
+        version.set.set_written_after(Lsn(0));
+        Some(version.end.get()?.header.clone())
     }
 
     /// The complete versions of a batch.

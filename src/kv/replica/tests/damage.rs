@@ -109,16 +109,23 @@ fn view_of_a_backup_reports_damage() {
     assert_eq!(node.replica.engine().damage().len(), 1);
 }
 
-#[test]
-fn unreadable_result_of_a_transaction_is_not_taken_for_a_lost_one() {
+const END: StagedEnd = StagedEnd { header: Vec::new(), chunks: 1 };
+
+/// Returns a replica that cannot read its first keys, and a batch and a dot for staged versions.
+fn damaged_lock_holder() -> (TestReplica, Sequence, Dot) {
     let node = restarted();
     set_keys(&node, PREFIX, 0..KEYS, None);
     let node = damage(node);
     let batch = Sequence { ballot: Ballot::from_words([2, 3]).expect("a ballot"), number: 1 };
     let dot = Dot::new(Actor::from_bits(1 << 40), Time::from_ms(node.now_ms() + HOUR_MS));
+    (node, batch, dot)
+}
+
+#[test]
+fn unreadable_result_of_a_transaction_is_not_taken_for_a_lost_one() {
+    let (node, batch, dot) = damaged_lock_holder();
     let restore = |cell| {
-        let end = StagedEnd { header: Vec::new(), chunks: 1 };
-        node.replica.large().restore_staged(GLOBAL_LOG, batch, StoredVersion { cell, dot, chunk_set: 1, end });
+        node.replica.large().restore_staged(GLOBAL_LOG, batch, StoredVersion { cell, dot, chunk_set: 1, end: END });
     };
     let unreadable = (0..KEYS).map(cell).find(|cell| node.replica.fetch(vec![cell.clone()]).is_err());
     let without_chunks = Replica::cell(Database(0), b"{tag} z");
@@ -132,23 +139,23 @@ fn unreadable_result_of_a_transaction_is_not_taken_for_a_lost_one() {
 }
 
 #[test]
-fn salvage_keeps_the_staged_versions_outside_the_damage() {
-    let node = restarted();
-    set_keys(&node, PREFIX, 0..KEYS, None);
-    let node = damage(node);
-    let batch = Sequence { ballot: Ballot::from_words([2, 3]).expect("a ballot"), number: 1 };
-    let dot = Dot::new(Actor::from_bits(1 << 40), Time::from_ms(node.now_ms() + HOUR_MS));
+fn salvage_drops_only_the_staged_versions_that_may_be_damaged_and_waits_for_them() {
+    let (node, batch, dot) = damaged_lock_holder();
     let cells = BTreeSet::from_iter((0..KEYS).map(cell));
     let unreadable = cells.first().expect("a key");
     let sound = cells.last().expect("a key");
     assert!(node.replica.fetch(vec![unreadable.clone()]).is_err());
-    for (cell, chunk_set) in [(unreadable, 1), (sound, 2)] {
-        let end = StagedEnd { header: Vec::new(), chunks: 1 };
-        let version = StoredVersion { cell: cell.clone(), dot, chunk_set, end };
+    let restore = |cell: &[u8], chunk_set| {
+        let version = StoredVersion { cell: cell.to_vec(), dot, chunk_set, end: END };
         node.replica.large().restore_staged(GLOBAL_LOG, batch, version);
-    }
+    };
+    restore(sound, 2);
+    let before = node.replica.assess_damage().expect("a sound disk");
+    assert!(!before.has_collections && before.partitions.contains(&node.replica.partition_of_cell(sound)));
+    restore(unreadable, 1);
+    assert!(!node.replica.salvage(&before).expect("a sound disk"));
     let found = node.replica.assess_damage().expect("a sound disk");
-    assert!(found.partitions.contains(&node.replica.partition_of_cell(sound)));
+    assert!(found.has_collections);
     assert!(node.replica.salvage(&found).expect("a sound disk"));
     let kept = node.replica.large_store().staged.stored(GLOBAL_LOG, batch);
     assert_eq!(Vec::from_iter(kept.iter().map(|version| &version.cell)), [sound]);

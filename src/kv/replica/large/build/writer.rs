@@ -60,7 +60,9 @@ impl LargeOps<'_> {
     pub(crate) fn new_chunk_set(&self, key: &[u8], newest: Time) -> SparedSet {
         let hlc = &self.large_store.hlc;
         let id = hlc.next(self.replica.clock.now().own_ms(), hlc.last().max(newest)).0;
-        self.replica.gc.floors.chunk_gc.spare(self.replica.partition_of_cell(key), id)
+        let set = self.replica.gc.floors.chunk_gc.spare(self.replica.partition_of_cell(key), id);
+        set.set_written_after(self.replica.engine.appended());
+        set
     }
 
     /// Adds `chunks` to a new chunk set of `key`, in one WAL frame. Returns `None` during a write stall.
