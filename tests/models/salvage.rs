@@ -30,6 +30,12 @@ enum Rule {
     TakesNoTurns,
     /// The earlier syncs still count when another replica turns out to be quarantined.
     KeepsEarlierSyncs,
+    /// A salvaged replica never counts before its repair ends.
+    WaitsForReproposal,
+    /// It counts as soon as another replica is replaced.
+    CountsAtOnce,
+    /// It refuses the replacement's old ballots once it has taken those of the other replica.
+    KeepsBootstrapSource,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -70,6 +76,8 @@ struct Replica {
     found_quarantined: [bool; 3],
     /// Whether one of them was with a complete replica, and not partial.
     has_complete_source: bool,
+    /// Whether it counts towards quorums while another replica is being replaced, although it is not repaired.
+    counts_early: bool,
 }
 
 impl Replica {
@@ -83,6 +91,7 @@ impl Replica {
             synced: [false; 3],
             found_quarantined: [false; 3],
             has_complete_source: false,
+            counts_early: false,
         }
     }
 
@@ -97,6 +106,8 @@ struct State {
     replicas: [Replica; 3],
     is_delete: bool,
     is_collection: bool,
+    /// Whether the later write has a ballot. After a replacement, the old replicas take it only from a leader.
+    is_update: bool,
     is_below_floor: bool,
     faults: u8,
     max_faults: u8,
@@ -113,6 +124,37 @@ impl State {
         let mut next = self.clone();
         next.replicas[node] = replica;
         next
+    }
+
+    fn is_replacing(&self) -> bool {
+        self.replicas.iter().any(|replica| replica.role == Role::Pending)
+    }
+
+    fn counts(&self, replica: Replica) -> bool {
+        replica.role == Role::Complete || replica.counts_early && self.is_replacing()
+    }
+
+    /// Whether a sync of `node` with `peer` needs a reproposal, for which there is no majority.
+    fn needs_leader(&self, node: usize, peer: usize) -> bool {
+        let [mine, theirs] = [self.replicas[node], self.replicas[peer]];
+        let has_no_majority = self.replicas.iter().any(|it| it.role == Role::Salvaged && !it.counts_early);
+        let is_refused =
+            mine.record == Record::Latest && theirs.record < Record::Latest && theirs.role == Role::Complete;
+        let has_other_source = self.rule == Rule::KeepsBootstrapSource && mine.has_complete_source;
+        let refuses = has_other_source && theirs.role == Role::Pending && mine.record < theirs.record;
+        self.is_update && self.is_replacing() && has_no_majority && (is_refused || refuses)
+    }
+
+    fn count_early(&self, node: usize) -> Option<State> {
+        let is_stalled = others(node).into_iter().any(|peer| self.needs_leader(node, peer))
+            && others(node).into_iter().all(|peer| self.sync(node, peer).is_none_or(|next| next == *self));
+        let is_due = match self.rule {
+            Rule::WaitsForReproposal => false,
+            Rule::CountsAtOnce => self.is_replacing(),
+            _ => is_stalled,
+        };
+        (is_due && self.replicas[node].role == Role::Salvaged)
+            .then(|| self.with(node, Replica { counts_early: true, ..self.replicas[node] }))
     }
 
     fn is_sound(&self, replica: Replica) -> bool {
@@ -137,7 +179,7 @@ impl State {
         if replica.damage == Damage::None {
             faulty.push(Replica { damage: Damage::Nearby, ..replica });
         }
-        if self.replicas.iter().all(|replica| replica.role != Role::Pending) {
+        if !self.is_replacing() {
             faulty.push(Replica::new(Record::Absent, Role::Pending, false));
         }
         faulty.push(Replica::new(Record::Old, Role::Restored, false));
@@ -194,7 +236,7 @@ impl State {
         let is_partial = theirs.damage != Damage::None;
         let fails = mine.damage != Damage::None || is_partial && self.rule == Rule::SyncFails;
         let is_asked = theirs.role != Role::Pending || mine.role == Role::Salvaged;
-        if mine.role == Role::Complete || !is_asked || !theirs.is_up || fails {
+        if mine.role == Role::Complete || !is_asked || !theirs.is_up || fails || self.needs_leader(node, peer) {
             return None;
         }
         let is_hidden = theirs.damage == Damage::Unreadable || is_partial && self.rule == Rule::SkipsReadableKeys;
@@ -253,6 +295,7 @@ impl State {
             next.extend(self.salvages(node));
             next.extend(others(node).into_iter().filter_map(|peer| self.sync(node, peer)));
             next.extend(self.end_repair(node));
+            next.extend(self.count_early(node));
         }
         next
     }
@@ -275,7 +318,7 @@ impl Model for State {
     }
 
     fn violation(&self) -> Option<&'static str> {
-        let answers = |replica: &Replica| replica.role == Role::Complete && replica.damage != Damage::Unreadable;
+        let answers = |replica: &Replica| self.counts(*replica) && replica.damage != Damage::Unreadable;
         for quorum in NODES.map(|node| others(node).map(|other| self.replicas[other])) {
             let read = quorum[0].record.max(quorum[1].record);
             let is_right = read == Record::Latest || self.is_delete && read == Record::Absent;
@@ -302,13 +345,14 @@ fn violations(rule: Rule, max_faults: u8) -> Vec<&'static str> {
     ];
     let mut found = Vec::new();
     for (is_delete, is_below_floor, records) in histories {
-        for is_collection in [false, true] {
+        for (is_collection, is_update) in [(false, false), (false, true), (true, true)] {
             let replicas = records.map(|record| Replica::new(record, Role::Complete, is_below_floor));
             let start = State {
                 rule,
                 replicas,
                 is_delete,
                 is_collection,
+                is_update: is_update && !is_below_floor,
                 is_below_floor,
                 faults: 0,
                 max_faults,
@@ -327,16 +371,21 @@ fn repair_ends_after_two_faults_and_loses_nothing_after_three() {
 
 #[test]
 fn longer_waits_never_end() {
-    for rule in [Rule::SyncFails, Rule::WaitsForOldData] {
+    for rule in [Rule::SyncFails, Rule::WaitsForOldData, Rule::WaitsForReproposal] {
         assert!(violations(rule, 2).contains(&"the repair never ends"), "{}", rule as u8);
     }
 }
 
 #[test]
 fn shorter_waits_lose_writes() {
-    for rule in
-        [Rule::IgnoresStoppedReplica, Rule::ForgetsDuringReplacement, Rule::IgnoresReplacement, Rule::TakesNoTurns]
-    {
+    for rule in [
+        Rule::IgnoresStoppedReplica,
+        Rule::ForgetsDuringReplacement,
+        Rule::IgnoresReplacement,
+        Rule::TakesNoTurns,
+        Rule::CountsAtOnce,
+        Rule::KeepsBootstrapSource,
+    ] {
         assert!(violations(rule, 2).contains(&"a write is lost"), "{}", rule as u8);
     }
 }

@@ -6,14 +6,18 @@ use std::time::Duration;
 use annulus_base::types::Database;
 use annulus_env::sim::{Cached, SimDisk};
 use annulus_env::{Disk as _, OpenMode};
+use annulus_kv::replica::Replica;
 
 use crate::scenarios::damaged_tables::{ONE_REACTOR, SETTINGS, damage_element, damage_texts, element};
 use crate::scenarios::key_locks_cluster::{KEY_IN_FIRST_SLOT, LockCluster, find_key, preference_list, replicas_first};
 use crate::scenarios::quarantined_transactions::unused_keys;
+use crate::sim::client::PendingReply;
 use crate::sim::cluster::Cluster;
 use crate::sim::faults::{Fault, node_name};
 
 const SECOND: Duration = Duration::from_secs(1);
+/// Its partition has a transaction log.
+const TAG: &str = "{t2724}";
 const CHANGED_HASH: &str = "+OK\r\n+QUEUED\r\n+QUEUED\r\n*2\r\n:1\r\n:1\r\n";
 
 /// It changes the chunk that [`damage_element`] damages, adds a field, and writes a key of another partition.
@@ -32,6 +36,37 @@ impl Cluster {
         assert_eq!(self.ask_at(0, "ALL", &format!("HSET {key} {}", fields.join(" "))), ":200\r\n");
         self.flush_memtable(flushed);
         assert_eq!(self.ask_at(0, "ALL", &format!("EXPIREAT {key} 2100000000")), ":1\r\n");
+    }
+
+    /// Writes 120 strings to one slot. Returns a key whose block has nothing else, and the parts of its value.
+    fn write_strings(&mut self) -> (String, Vec<String>) {
+        let parts = |index: u64| Vec::from_iter((0..10).map(|part| element("string", 0, 10 * index + part)));
+        let mut strings = Vec::from_iter((0..120).map(|index| (format!("{TAG}{index}"), parts(index))));
+        for (key, parts) in &strings {
+            assert_eq!(self.ask_at(0, "ALL", &format!("SET {key} {}", parts.concat())), "+OK\r\n");
+        }
+        strings.sort_by_key(|(key, _)| Replica::cell(Database(0), key.as_bytes()));
+        strings.swap_remove(60)
+    }
+
+    /// Writes a hash whose copy is staged.
+    fn write_large_source(&mut self, node: usize) {
+        for first in (0..4000).step_by(50) {
+            let fields = Vec::from_iter((first..first + 50).map(|number| format!("f{number} {number:0>1000}")));
+            assert_eq!(self.ask_at(node, "ALL", &format!("HSET source {}", fields.join(" "))), ":50\r\n");
+        }
+    }
+
+    /// Starts a transaction that copies that hash, and returns once `holder` has staged a part of it.
+    fn begin_copy_of_source(&mut self, destination: &str, executor: usize, holder: usize) -> PendingReply {
+        self.inject(Fault::Delay(executor, holder, 10));
+        let before = self.wal_end(holder);
+        let copy = self.send(executor, &format!("MULTI\nCOPY source {destination} REPLACE\nINCR changes\nEXEC"));
+        while self.wal_end(holder) < before + 100_000 {
+            assert!(!copy.is_answered());
+            self.world.advance(Duration::from_millis(1));
+        }
+        copy
     }
 
     /// Writes a hash of 200 fields, of which `damaged` cannot read one chunk, and stops another node.
@@ -182,22 +217,13 @@ fn replacement_ends_although_a_survivor_cannot_merge_a_staged_version() {
     const DESTINATION: &str = "Qw7-Zk2_Lp9+Vx4=Hn6";
     let mut trio = Cluster::with_nodes(3, 9256, SETTINGS);
     let [executor, damaged, lost] = preference_list(&mut trio, KEY_IN_FIRST_SLOT);
-    for first in (0..4000).step_by(50) {
-        let fields = Vec::from_iter((first..first + 50).map(|number| format!("f{number} {number:0>1000}")));
-        assert_eq!(trio.ask_at(executor, "ALL", &format!("HSET source {}", fields.join(" "))), ":50\r\n");
-    }
+    trio.write_large_source(executor);
     // The older record of a large collection makes the salvage wait for the replacement.
     trio.write_flushed_hash(DESTINATION, damaged);
     trio.stop_for_damage(lost);
     trio.world.advance(5 * SECOND);
 
-    trio.inject(Fault::Delay(executor, damaged, 10));
-    let before = trio.wal_end(damaged);
-    let copy = trio.send(executor, &format!("MULTI\nCOPY source {DESTINATION} REPLACE\nINCR changes\nEXEC"));
-    while trio.wal_end(damaged) < before + 100_000 {
-        assert!(!copy.is_answered());
-        trio.world.advance(Duration::from_millis(1));
-    }
+    let copy = trio.begin_copy_of_source(DESTINATION, executor, damaged);
     trio.flush_memtable(damaged);
     trio.world.advance(Duration::from_millis(20));
     damage_texts(&trio.world.machine(node_name(damaged)).disk(), &[DESTINATION.to_owned()], &[0]);
@@ -218,6 +244,90 @@ fn replacement_ends_although_a_survivor_cannot_merge_a_staged_version() {
     trio.world.advance(30 * SECOND);
     (0..3).for_each(|node| assert_eq!(trio.ask_at(node, "ONE", &format!("HLEN {DESTINATION}")), ":4000\r\n"));
     assert_eq!(trio.lock_holders_on(damaged), 0);
+}
+
+/// The staged version is newer than the damaged table, and no other replica has it.
+#[test]
+fn salvage_keeps_the_last_copy_of_a_staged_version() {
+    let mut trio = Cluster::with_nodes(3, 9258, SETTINGS);
+    let [lost, damaged, missed] = preference_list(&mut trio, KEY_IN_FIRST_SLOT);
+    trio.write_large_source(lost);
+    let (key, texts) = trio.write_strings();
+    trio.stop_for_damage(missed);
+    trio.world.advance(5 * SECOND);
+    // The node reads the key from its last memtable until the next flush.
+    trio.flush_memtable(damaged);
+    trio.world.advance(Duration::from_millis(100));
+    damage_texts(&trio.world.machine(node_name(damaged)).disk(), &texts, &[0]);
+
+    let copy = trio.begin_copy_of_source(&key, lost, damaged);
+    trio.flush_memtable(damaged);
+    assert_eq!(trio.await_reply(&copy).as_deref(), Some(CHANGED_HASH));
+    trio.inject(Fault::Heal);
+    trio.world.advance(SECOND);
+    assert!(trio.lock_holders_on(damaged) > 0);
+
+    drop(trio.lose_disk(lost, damaged));
+    [missed, lost].into_iter().for_each(|node| trio.inject(Fault::Start(node)));
+    // The version has an old ballot, and its reproposal needs the quarantined node.
+    trio.world.advance(90 * SECOND);
+    assert_eq!(trio.persistence_field(damaged, "data_setback"), "none");
+    assert!(trio.ask(damaged, "RING").contains("moving-arcs\r\n:0\r\n"));
+    (0..3).for_each(|node| assert_eq!(trio.ask_at(node, "ONE", &format!("HLEN {key}")), ":4000\r\n"));
+    assert_eq!(trio.get(missed, "changes").as_deref(), Some("1"));
+}
+
+/// The syncs of the salvaged node wait for a lock, and the recovery of the log needs that node.
+#[test]
+fn repair_ends_although_a_replaced_executor_has_left_a_lock() {
+    let mut trio = Cluster::with_nodes(3, 9261, SETTINGS);
+    let [lost, damaged, sound] = preference_list(&mut trio, TAG);
+    let (_, texts) = trio.write_strings();
+    trio.flush_memtable(damaged);
+    trio.world.advance(SECOND);
+    damage_texts(&trio.stop_for_damage(damaged), &texts, &[0]);
+    trio.inject(Fault::Start(damaged));
+    trio.wait_for_all();
+    trio.find_damage(damaged);
+    // The lock precedes the first sync.
+    trio.inject(Fault::Delay(damaged, sound, 200));
+    while trio.persistence_field(damaged, "tables_damaged") != "0" {
+        trio.world.advance(SECOND / 100);
+    }
+
+    trio.inject(Fault::Delay(lost, sound, 20));
+    drop(trio.send(lost, &format!("MULTI\nINCR {TAG}x\nINCR {TAG}y\nEXEC")));
+    trio.world.advance(Duration::from_millis(1));
+    while trio.lock_holders_on(sound) == 0 {
+        trio.world.advance(Duration::from_millis(1));
+    }
+    drop(trio.lose_disk(lost, sound));
+    trio.inject(Fault::Heal);
+    trio.world.advance(12 * SECOND);
+    assert!(trio.lock_holders_on(sound) > 0);
+    trio.inject(Fault::Start(lost));
+    trio.world.advance(90 * SECOND);
+    assert_eq!(trio.persistence_field(damaged, "data_setback"), "none");
+    assert!(trio.ask(damaged, "RING").contains("moving-arcs\r\n:0\r\n"));
+    assert_eq!(trio.ask(sound, &format!("MGET {TAG}x {TAG}y")), "*2\r\n$-1\r\n$-1\r\n");
+}
+
+#[test]
+fn keys_are_listed_by_the_other_replicas_if_the_own_one_is_damaged() {
+    let mut trio = Cluster::with_nodes(3, 9260, SETTINGS);
+    let (_, texts) = trio.write_strings();
+    trio.flush_memtable(0);
+    trio.world.advance(SECOND);
+    damage_texts(&trio.stop_for_damage(0), &texts, &[0]);
+    trio.inject(Fault::Start(0));
+    trio.wait_for_all();
+    for listing in ["KEYS *", "SCAN 0 COUNT 1000", "MULTI\nKEYS *\nEXEC"] {
+        let reply = trio.ask(0, listing);
+        assert_eq!(reply.matches(TAG).count(), 120, "{listing}: {reply}");
+    }
+    assert_eq!(trio.persistence_field(0, "tables_damaged"), "1");
+    let reply = trio.ask_at(0, "ALL", "KEYS *");
+    assert!(reply.starts_with("-MISCONF "), "{reply}");
 }
 
 /// Only a blocking read finds the damage, as with an unreadable sector or on a filesystem without non-blocking reads.

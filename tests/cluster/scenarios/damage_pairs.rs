@@ -74,6 +74,17 @@ impl Fixture {
         }
     }
 
+    /// Updates the strings of the first partition.
+    fn append_to_strings(&mut self, node: usize, letter: &str) {
+        for index in 0..STRINGS {
+            let reply = self.cluster.ask(node, &format!("APPEND {{p}}{index} {letter}"));
+            assert!(reply.starts_with(':'), "{reply}");
+            let query = format!("GET {{p}}{index}");
+            let (_, old) = self.expected.iter().find(|(other, _)| *other == query).unwrap();
+            self.expect(query, bulk(&(old.lines().nth(1).unwrap().to_owned() + letter)));
+        }
+    }
+
     /// Flips a bit in the strings with these `ranks` in key order. The node has yet to notice.
     fn damage(&mut self, node: usize, tag: &str, ranks: &[usize]) {
         self.damage_generation(node, tag, 0, ranks);
@@ -201,6 +212,50 @@ fn replacement_keeps_the_writes_that_only_the_damaged_node_has() {
     fixture.damage(0, TAGS[0], &[10, 50, 90]);
     fixture.replace(2, 1);
     [0, 1].into_iter().for_each(|node| fixture.cluster.inject(Fault::Start(node)));
+    fixture.check_all();
+}
+
+/// The other survivor refuses the result for its old ballot, and a reproposal needs the quarantined node.
+#[test]
+fn replacement_ends_although_only_the_salvaged_node_has_an_update() {
+    let mut fixture = Fixture::new(5, 9217, ONE_REACTOR, Data::Strings);
+    let [lost, damaged, missed] = preference_list(&mut fixture.cluster, TAGS[0]);
+    fixture.kill(missed);
+    fixture.cluster.world.advance(5 * SECOND);
+    assert_eq!(fixture.cluster.ask(lost, "INCR {p}counter"), ":1\r\n");
+    fixture.expect("GET {p}counter".to_owned(), bulk("1"));
+    fixture.damage(damaged, TAGS[0], &[50]);
+    fixture.restart(damaged);
+    fixture.find_damage(damaged);
+    fixture.replace(lost, damaged);
+    fixture.cluster.world.advance(10 * SECOND);
+    fixture.cluster.inject(Fault::Start(missed));
+    fixture.check_all();
+}
+
+/// The salvaged node gets older results from the other survivor first, which makes that its bootstrap source.
+#[test]
+fn salvaged_node_takes_the_updates_that_only_the_replacement_has() {
+    let mut fixture = Fixture::new(5, 9218, ONE_REACTOR, Data::Strings);
+    let [lost, damaged, missed] = preference_list(&mut fixture.cluster, TAGS[0]);
+    fixture.append_to_strings(lost, "a");
+    fixture.kill(missed);
+    fixture.cluster.world.advance(5 * SECOND);
+    fixture.append_to_strings(lost, "b");
+    fixture.cluster.flush_memtable(damaged);
+    fixture.replace(lost, damaged);
+    fixture.cluster.world.advance(5 * SECOND);
+    // The replacement is admitted only while both survivors are up.
+    fixture.cluster.inject(Fault::Start(missed));
+    while fixture.cluster.ask(damaged, "RING").contains("moving-arcs\r\n:0\r\n") {
+        fixture.cluster.world.advance(SECOND / 200);
+    }
+    fixture.kill(missed);
+    fixture.cluster.world.advance(30 * SECOND);
+    fixture.damage(damaged, TAGS[0], &[50]);
+    fixture.restart(damaged);
+    fixture.find_damage(damaged);
+    fixture.cluster.inject(Fault::Start(missed));
     fixture.check_all();
 }
 

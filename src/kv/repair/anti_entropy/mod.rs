@@ -488,10 +488,15 @@ impl AntiEntropy {
         let is_move = matches!(reason, SyncReason::Move);
         let adds_to_backlog = self.adds_to_backlog(job);
         let context = self.parts.sync_context(node, topology, &self.waker, &self.stats);
-        let progress = job.work(&context).unwrap_or_else(|failure| {
+        let mut progress = job.work(&context).unwrap_or_else(|failure| {
             tracing::debug!(%failure, arc = job.partition.0, "cannot run anti-entropy for a partition now");
             SyncProgress::Failed
         });
+        // The release of a lock may need this node's vote, and so the syncs that are queued behind this one.
+        if self.loss_repair.is_some() && matches!(progress, SyncProgress::Later(_)) && job.is_blocked_for_long(now) {
+            tracing::debug!(partition = job.partition.0, "a sync has waited too long for locks");
+            progress = SyncProgress::Refused;
+        }
         self.record_outcome(job, &progress);
         match progress {
             SyncProgress::Busy(bytes) => {
@@ -505,8 +510,11 @@ impl AntiEntropy {
             SyncProgress::Done if !self.parts.replica.finish_comparison(job.partition, node) => queue.repeat(reason),
             SyncProgress::Done => self.complete_job(node, queue, job, reason, topology, now),
             SyncProgress::Refused => {
-                if let (SyncReason::DataLoss, Some(repair)) = (reason, &mut self.loss_repair) {
-                    repair.count_failure();
+                if let Some(repair) = &mut self.loss_repair {
+                    repair.add_refused(&self.parts.replica, node, job, topology);
+                    if matches!(reason, SyncReason::DataLoss) {
+                        repair.count_failure();
+                    }
                 }
                 queue.postpone(job.partition, reason, now);
             }

@@ -38,6 +38,7 @@ use annulus_storage::{Fetched, ScanLimit, ScanRange};
 use crate::grace::GRACE_MS;
 use crate::peer::CallContext;
 use crate::repair::anti_entropy::coverage::PeerCopy;
+use crate::repair::anti_entropy::loss_repair::STALL_TIME;
 use crate::repair::anti_entropy::message::{self, DiffRecord, RepairRequest};
 use crate::repair::anti_entropy::missing_collections::{MissingCollection, MissingCollections};
 use crate::repair::anti_entropy::range_diff::RangeDiff;
@@ -63,7 +64,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Delay between two checks whether transactions have released their locks.
 const LOCK_POLL: Duration = Duration::from_millis(2);
-
 /// The peer and the resources that a job step uses.
 pub(crate) struct SyncContext<'a> {
     pub(crate) node: NodeNumber,
@@ -120,6 +120,8 @@ pub(crate) struct SyncJob {
     /// The time up to which an image has filled those gaps.
     copied_until: Time,
     has_refused: bool,
+    /// Whether the local replica has refused a record for its ballot or its missing base.
+    has_refused_locally: bool,
     /// Whether the member could not store a record.
     has_peer_failed: bool,
     missing: MissingCollections,
@@ -132,6 +134,7 @@ pub(crate) struct SyncJob {
     accepts_partial: bool,
     /// The transactions to wait for before the first scan. `None` until they have been looked up.
     blockers: Option<Blockers>,
+    blocked_since: Option<Duration>,
 }
 
 enum SyncStep {
@@ -208,6 +211,7 @@ impl SyncJob {
             move_floor: None,
             copied_until: Time::ZERO,
             has_refused: false,
+            has_refused_locally: false,
             has_peer_failed: false,
             missing: MissingCollections::default(),
             was_fenced: false,
@@ -215,12 +219,22 @@ impl SyncJob {
             peer: PeerCopy::default(),
             accepts_partial: false,
             blockers: None,
+            blocked_since: None,
         }
     }
 
     /// Whether either side's fence has rejected a record, so that the two may still differ.
     pub(crate) fn was_fenced(&self) -> bool {
         self.was_fenced
+    }
+
+    pub(crate) fn has_refused_locally(&self) -> bool {
+        self.has_refused_locally
+    }
+
+    /// Whether the job, which has just had to pause, has been unable to begin for [`STALL_TIME`]. The locks of either side do that.
+    pub(crate) fn is_blocked_for_long(&mut self, now: Duration) -> bool {
+        !self.peer.has_responded && now >= *self.blocked_since.get_or_insert(now) + STALL_TIME
     }
 
     /// Restricts the job to a range within the partition.
@@ -523,9 +537,11 @@ impl SyncJob {
                 }
                 context.replica.leadership().queue_reproposal(cell);
                 self.has_refused = true;
+                self.has_refused_locally = true;
             }
             MergeResult::Deposed | MergeResult::TooFarAhead | MergeResult::Cold | MergeResult::Busy => {
                 self.has_refused = true;
+                self.has_refused_locally |= merged == MergeResult::Deposed;
             }
         }
         if let Ok(index) = sending.keys.binary_search_by(|(key, _)| key[..].cmp(cell)) {

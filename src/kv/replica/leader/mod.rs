@@ -317,6 +317,13 @@ impl Replica {
         }
     }
 
+    /// Makes `node` the bootstrap source. All comparisons of the partition must then be repeated.
+    pub(crate) fn set_bootstrap_source(&self, partition: PartitionId, node: NodeNumber) {
+        if let Some(state) = self.partition_state(partition) {
+            state.bootstrap_source.store(u64::from(node.0) + 1, Ordering::Release);
+        }
+    }
+
     fn is_bootstrap_source(&self, partition: PartitionId, node: NodeNumber) -> bool {
         let Some(state) = self.partition_state(partition) else { return false };
         if !self.has_gaps(partition) {
