@@ -24,9 +24,15 @@ def elements(random: Random) -> list[bytes]:
     return [value(random)] if count == 1 else [b"%d" % number for number in range(start, start + count)]
 
 
+def count(random: Random) -> list[bytes]:
+    """A PFCOUNT. Redis writes the count only for one key, so a key that other commands read is named twice."""
+    keys = [log(random), *logs(random)]
+    return [b"PFCOUNT", *keys * (2 if len(keys) == 1 and keys[0] not in KEYS else 1)]
+
+
 COMMANDS = {
     "PFADD": (4, lambda r: [b"PFADD", log(r), *elements(r)]),
-    "PFCOUNT": (2, lambda r: [b"PFCOUNT", log(r), *logs(r)]),
+    "PFCOUNT": (2, count),
     "PFMERGE": (1, lambda r: [b"PFMERGE", log(r), *logs(r)]),
     "PF registers": (2, lambda r: [b"GETRANGE", r.choice(KEYS), b"16", b"-1"]),
 }
