@@ -146,12 +146,20 @@ impl State {
     }
 
     fn count_early(&self, node: usize) -> Option<State> {
-        let is_stalled = others(node).into_iter().any(|peer| self.needs_leader(node, peer))
-            && others(node).into_iter().all(|peer| self.sync(node, peer).is_none_or(|next| next == *self));
+        let is_fetched = |peer: usize| {
+            let theirs = self.replicas[peer];
+            let is_sound = theirs.is_up && !theirs.is_quarantined() && theirs.damage == Damage::None;
+            is_sound
+                && self.sync(node, peer).is_none_or(|next| next.replicas[node].record == self.replicas[node].record)
+        };
         let is_due = match self.rule {
             Rule::WaitsForReproposal => false,
             Rule::CountsAtOnce => self.is_replacing(),
-            _ => is_stalled,
+            _ => {
+                self.is_replacing()
+                    && self.replicas[node].damage == Damage::None
+                    && others(node).into_iter().all(is_fetched)
+            }
         };
         (is_due && self.replicas[node].role == Role::Salvaged)
             .then(|| self.with(node, Replica { counts_early: true, ..self.replicas[node] }))

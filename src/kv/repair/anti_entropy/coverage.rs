@@ -8,7 +8,6 @@ use crate::repair::anti_entropy::range_diff::RangeDiff;
 /// What the member of one sync has reported about its copy.
 #[derive(Default)]
 pub(crate) struct PeerCopy {
-    pub(crate) has_responded: bool,
     /// Whether it was quarantined.
     pub(crate) is_quarantined: bool,
     /// Whether its fence was below the purge floor, so that it may lack old records.
@@ -20,7 +19,6 @@ pub(crate) struct PeerCopy {
 impl PeerCopy {
     /// Notes a response to the current request of `diff`.
     pub(crate) fn add_response(&mut self, diff: &RangeDiff, answer: &DiffResponse<'_>) {
-        self.has_responded = true;
         self.is_quarantined |= answer.is_quarantined;
         self.is_below_floor |= answer.fence < diff.common().floor;
         if answer.is_partial {

@@ -7,7 +7,8 @@
 //! replaced. The replacement is then asked in its place, because it may have copied them before the damage.
 //!
 //! A sync may need a leader, to repropose a key or to release a lock. If a replica has been replaced, the leader may need
-//! this node for its majority. The node then counts again before its repair ends, because every quorum has all survivors.
+//! this node for its majority. The node then makes a *first pass*, which needs no leader: it fetches what the survivors and the
+//! replacement have. After that it counts again, because every quorum has all survivors.
 //!
 //! Invariant: only syncs that began after the loss count, so the worker replaces this state and its jobs at each loss.
 
@@ -28,7 +29,7 @@ use crate::replica::{Failure, LostRecords, Replica};
 const STORE_INTERVAL: Duration = Duration::from_secs(1);
 /// The repair is stalled after this many failed syncs in a row, and this long without one that counts.
 const STALL_FAILURES: u32 = 3;
-pub(super) const STALL_TIME: Duration = Duration::from_secs(15);
+const STALL_TIME: Duration = Duration::from_secs(15);
 
 /// The repair of one loss.
 pub(super) struct LossRepair {
@@ -50,10 +51,8 @@ pub(super) struct LossRepair {
     /// When the last sync counted, or the repair began, and how many have failed since.
     progressed_at: Duration,
     failures: u32,
-    /// The partitions whose bootstrap source a replacement has become. Two replacements would otherwise take turns for ever.
-    changed_sources: BTreeSet<PartitionId>,
-    /// The syncs, by member and partition, that need a leader.
-    refused: BTreeSet<(NodeNumber, PartitionId)>,
+    /// The syncs of the first pass that have ended, by member and partition.
+    fetched: BTreeSet<(NodeNumber, PartitionId)>,
     /// What was lost, if that is known.
     records: Option<LostRecords>,
     /// What no complete replica has been able to read so far.
@@ -78,8 +77,7 @@ impl LossRepair {
             rate: None,
             progressed_at: now,
             failures: 0,
-            changed_sources: BTreeSet::new(),
-            refused: BTreeSet::new(),
+            fetched: BTreeSet::new(),
             records: replica.lost_records(loss),
             missing: BTreeMap::new(),
             restored_to_floor: BTreeSet::new(),
@@ -125,7 +123,7 @@ impl LossRepair {
         let partition = job.partition;
         let placement = topology.partition(partition);
         let peer = job.peer();
-        let mut lost = self.records.as_ref().map(|it| MissingKeys::within(it.ranges.clone())).unwrap_or_default();
+        let mut lost = self.lost_keys();
         let missing = self.missing.entry(partition).or_insert_with(|| lost.clone());
         lost.remove_covered(peer);
         if !peer.is_quarantined && !placement.is_pending(node) {
@@ -160,49 +158,94 @@ impl LossRepair {
         self.failures = 0;
         self.left.entry(node).and_modify(|left| left.retain(|other| *other != partition));
         self.synced.insert(partition);
-        self.refused.remove(&(node, partition));
         self.rate = Some(self.rate.map_or((now, 0), |(since, count)| (since, count + 1)));
         true
     }
 
     fn ask_all_again(&mut self, partition: PartitionId) {
-        self.refused.retain(|(_, other)| *other != partition);
         for left in self.left.values_mut().filter(|left| !left.contains(&partition)) {
             left.push_back(partition);
         }
     }
 
-    /// Records a sync, for any reason, that has ended with refused records or has waited too long for locks.
-    pub(super) fn add_refused(&mut self, replica: &Replica, node: NodeNumber, job: &SyncJob, topology: &Topology) {
+    /// Whether replacements have left the other replicas of a partition no majority without this node.
+    fn needs_own_vote(&self, placement: &PartitionPlacement, topology: &Topology) -> bool {
+        let others = || placement.replicas.iter().map(|replica| replica.node).filter(|node| *node != self.me);
+        self.records.is_some()
+            && others().any(|node| is_replaced(topology, node) && is_shared(placement, self.me, node))
+            && 2 * others().filter(|node| !is_replaced(topology, *node)).count() <= placement.replicas.len()
+    }
+
+    /// The partitions that the first pass has yet to fetch from `node`.
+    pub(super) fn left_to_fetch<'a>(
+        &'a self,
+        replica: &'a Replica,
+        node: NodeNumber,
+        topology: &'a Topology,
+    ) -> impl Iterator<Item = PartitionId> + 'a {
+        let lost = if self.records.is_some() { &self.lost[..] } else { &[] };
+        lost.iter().copied().filter(move |partition| {
+            let placement = topology.partition(*partition);
+            self.needs_own_vote(placement, topology)
+                && placement.includes(node)
+                && !self.is_fetched(node, *partition, topology)
+                && replica.is_quarantined(*partition)
+        })
+    }
+
+    fn is_fetched(&self, node: NodeNumber, partition: PartitionId, topology: &Topology) -> bool {
+        node == self.me || is_replaced(topology, node) || self.fetched.contains(&(node, partition))
+    }
+
+    /// Records a sync of the first pass, and returns whether it counts.
+    pub(super) fn add_fetch(
+        &mut self,
+        replica: &Replica,
+        node: NodeNumber,
+        job: &SyncJob,
+        topology: &Topology,
+    ) -> bool {
         let partition = job.partition;
         // A reproposal would overwrite a write that only the replacement has.
-        let has_more = job.has_refused_locally() && self.is_stand_in(node, topology.partition(partition), topology);
-        if has_more && self.changed_sources.insert(partition) {
+        if job.has_refused_locally() && topology.partition(partition).is_pending(node) {
             tracing::debug!(partition = partition.0, "a replacement becomes the bootstrap source");
             replica.set_bootstrap_source(partition, node);
             self.ask_all_again(partition);
-        } else if !job.peer().is_quarantined && !job.peer().is_partial() {
-            self.refused.insert((node, partition));
+            return false;
         }
+        let mut lost = self.lost_keys();
+        lost.remove_covered(job.peer());
+        let counts = !job.peer().is_quarantined && lost.is_empty();
+        if counts {
+            self.fetched.insert((node, partition));
+        } else {
+            self.count_failure();
+        }
+        counts
     }
 
-    /// Whether all that is left needs a leader, which has no majority without this node because `node` has been replaced.
-    fn needs_own_vote(&self, node: NodeNumber, transport: &dyn RepairTransport, topology: &Topology) -> bool {
-        let is_survivor = |other: &NodeNumber| *other != self.me && !is_replaced(topology, *other);
-        let is_stuck = |placement: &PartitionPlacement| {
-            let is_tried = |other: NodeNumber| {
-                self.refused.contains(&(other, placement.id))
-                    || self.left.get(&other).is_some_and(|left| !left.contains(&placement.id))
-            };
-            let survivors = placement.replicas.iter().map(|replica| replica.node).filter(is_survivor);
-            2 * survivors.count() <= placement.replicas.len()
-                && placement.nodes().filter(is_survivor).all(|other| transport.is_reachable(other) && is_tried(other))
+    fn lost_keys(&self) -> MissingKeys {
+        self.records.as_ref().map(|it| MissingKeys::within(it.ranges.clone())).unwrap_or_default()
+    }
+
+    /// Lets this node count in the partitions of the replaced `node`, if the first pass has ended for all of them.
+    fn count_without(&self, replica: &Replica, node: NodeNumber, topology: &Topology) {
+        let placements = self.lost.iter().map(|partition| topology.partition(*partition));
+        let mut shared = placements.filter(|it| is_shared(it, self.me, node) && replica.has_lost(it.id)).peekable();
+        let is_ready = |placement: &PartitionPlacement| {
+            self.needs_own_vote(placement, topology)
+                && placement.nodes().all(|other| self.is_fetched(other, placement.id, topology))
         };
-        let is_affected = |placement: &&PartitionPlacement| is_shared(placement, self.me, node);
-        self.records.is_some()
-            && is_replaced(topology, node)
-            && self.refused.iter().any(|(_, partition)| is_affected(&topology.partition(*partition)))
-            && self.lost.iter().map(|partition| topology.partition(*partition)).filter(is_affected).all(is_stuck)
+        if shared.peek().is_some() && shared.all(is_ready) {
+            replica.update_repair_progress(self.loss, |progress| {
+                if progress.skipped.insert(node) {
+                    tracing::info!(
+                        member = topology.member(node).map(|member| member.name.as_str()),
+                        "this node counts towards quorums before its repair ends, because a replaced node leaves no other majority"
+                    );
+                }
+            });
+        }
     }
 
     pub(super) fn count_failure(&mut self) {
@@ -273,15 +316,8 @@ impl LossRepair {
             if transport.is_down(node) && self.can_do_without(node, topology) {
                 self.stop_waiting_for(node, topology);
             }
-            if self.needs_own_vote(node, &**transport, topology) {
-                replica.update_repair_progress(self.loss, |progress| {
-                    if progress.skipped.insert(node) {
-                        tracing::warn!(
-                            member = topology.member(node).map(|member| member.name.as_str()),
-                            "this node counts towards quorums before its repair ends, because a replaced node leaves no other majority"
-                        );
-                    }
-                });
+            if is_replaced(topology, node) {
+                self.count_without(replica, node, topology);
             }
             let is_synced = self.left_with(node, topology).next().is_none();
             if is_synced && transport.is_reachable(node) && transport.has_gossip_from(node) {

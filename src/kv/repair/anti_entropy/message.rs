@@ -8,6 +8,7 @@
 //!                                                         from protocol level 4 on, bit 1 if the response is partial
 //! request   6 u8 | diff request                           like 5, for the records with a dot above the purge floor; if the
 //!                                                         response's fence is below that floor, it contains no records
+//! request   7 u8 | diff request                           like 5, without waiting for locks; from protocol level 4 on
 //! request   3 and 4 u8                                    range hashes: see `repair/range_hash/message.rs`
 //! diff request   partition u16 | purge floor u64 | reaped until u64 | from, prefixed | to, prefixed | count, varint | count x hash u64
 //! diff response  purge floor u64 | fence u64 | next, prefixed; empty at the end of the range
@@ -42,6 +43,8 @@ pub(crate) struct DiffRequest {
     pub(crate) wants_quarantine: bool,
     /// Whether both sides leave out the records without a dot above the purge floor. Implies `wants_quarantine`.
     pub(crate) is_incremental: bool,
+    /// Whether the member answers without waiting for transactions. Implies `wants_quarantine`, and excludes `is_incremental`.
+    pub(crate) ignores_locks: bool,
     pub(crate) partition: PartitionId,
     pub(crate) common: HashBounds,
     pub(crate) range: ScanRange,
@@ -75,9 +78,10 @@ pub(crate) struct DiffRecord<'a> {
 
 impl DiffRequest {
     fn encode(&self) -> Vec<u8> {
-        let DiffRequest { wants_quarantine, is_incremental, partition, common, range, hashes } = self;
+        let DiffRequest { wants_quarantine, is_incremental, ignores_locks, partition, common, range, hashes } = self;
         let mut bytes = Vec::with_capacity(64 + range.from.len() + range.to.len() + 8 * hashes.len());
         bytes.push(match (is_incremental, wants_quarantine) {
+            _ if *ignores_locks => 7,
             (true, _) => 6,
             (false, true) => 5,
             (false, false) => 1,
@@ -96,7 +100,7 @@ impl DiffRequest {
         let mut reader = Reader::new(bytes);
         let question = DiffRequest::read(&mut reader).ok()??;
         reader.end().ok()?;
-        Some(DiffRequest { wants_quarantine: tag != 1, is_incremental: tag == 6, ..question })
+        Some(DiffRequest { wants_quarantine: tag != 1, is_incremental: tag == 6, ignores_locks: tag == 7, ..question })
     }
 
     fn read(reader: &mut Reader<'_>) -> Result<Option<DiffRequest>, DecodeError> {
@@ -108,7 +112,15 @@ impl DiffRequest {
             return Ok(None);
         }
         let hashes = (0..count).map(|_| reader.u64()).collect::<Result<_, _>>()?;
-        Ok(Some(DiffRequest { wants_quarantine: false, is_incremental: false, partition, common, range, hashes }))
+        Ok(Some(DiffRequest {
+            wants_quarantine: false,
+            is_incremental: false,
+            ignores_locks: false,
+            partition,
+            common,
+            range,
+            hashes,
+        }))
     }
 }
 
@@ -174,7 +186,7 @@ impl RepairRequest {
             (0, incarnation) => {
                 Some(RepairRequest::Incarnation(Incarnation(u64::from_le_bytes(incarnation.try_into().ok()?))))
             }
-            (tag @ (1 | 5 | 6), question) => DiffRequest::decode(question, *tag).map(RepairRequest::Compare),
+            (tag @ (1 | 5..=7), question) => DiffRequest::decode(question, *tag).map(RepairRequest::Compare),
             (2, purge) => PurgeRequest::decode(purge).map(RepairRequest::Purge),
             (&(range_hash::PARTITIONS_TAG | range_hash::LEAVES_TAG), _) => {
                 range_hash::HashRequest::decode(bytes).map(RepairRequest::Hashes)
@@ -296,6 +308,7 @@ mod tests {
         RepairRequest::Compare(DiffRequest {
             wants_quarantine: false,
             is_incremental: false,
+            ignores_locks: false,
             partition: PartitionId(0x0102),
             common: HashBounds { floor: Time(3), reaped_until_ms: 4 },
             range: ScanRange { from: b"from".into(), to: b"to".into() },
@@ -309,7 +322,10 @@ mod tests {
         let asks_more = |is_incremental| {
             RepairRequest::Compare(DiffRequest { wants_quarantine: true, is_incremental, ..plain.clone() })
         };
-        for request in [sample_request(), asks_more(false), asks_more(true), RepairRequest::Incarnation(Incarnation(7))]
+        let unlocked =
+            RepairRequest::Compare(DiffRequest { wants_quarantine: true, ignores_locks: true, ..plain.clone() });
+        for request in
+            [sample_request(), unlocked, asks_more(false), asks_more(true), RepairRequest::Incarnation(Incarnation(7))]
         {
             assert_eq!(RepairRequest::decode(&request.encode()), Some(request));
         }

@@ -309,6 +309,14 @@ impl AntiEntropy {
         if let Some(partition) = rebalancer {
             return Some((partition, SyncReason::Move));
         }
+        // A partition always has the same queue, which knows its backoff.
+        let queues = if topology.in_same_dc(self.parts.me, node) { 1 } else { locality::CROSS_DC_QUEUES };
+        let index = queue.index;
+        let is_own = |partition: &PartitionId| partition.0 % u16::from(queues) == u16::from(index);
+        if self.first_pass(node, topology).next().is_some() {
+            let partition = self.first_pass(node, topology).filter(is_own).find(|it| !queue.is_postponed(*it, now))?;
+            return Some((partition, SyncReason::FirstPass));
+        }
         self.drop_marks(node, |partition| {
             !topology.partition(partition).is_moving() && !self.is_shared(topology.partition(partition), node)
         });
@@ -333,9 +341,6 @@ impl AntiEntropy {
         if let Some(part) = &queue.range {
             return Some((part.partition, SyncReason::HashMismatch));
         }
-        // A partition always has the same queue, which knows its backoff.
-        let queues = if topology.in_same_dc(self.parts.me, node) { 1 } else { locality::CROSS_DC_QUEUES };
-        let is_own = |partition: &PartitionId| partition.0 % u16::from(queues) == u16::from(queue.index);
         if let Some(repair) = self.loss_repair.as_ref()
             && let Some(partition) =
                 repair.left_with(node, topology).filter(is_own).find(|it| self.is_ready(*it, node, queue, now))
@@ -348,6 +353,11 @@ impl AntiEntropy {
         }
         let position = self.next_in_round(node, queue, topology, now)?;
         Some((queue.partition_at(position, topology.layout().partitions()), SyncReason::Round(position)))
+    }
+
+    /// The partitions that this node has to fetch from `node` before it counts towards their quorums.
+    fn first_pass<'a>(&'a self, node: NodeNumber, topology: &'a Topology) -> impl Iterator<Item = PartitionId> + 'a {
+        self.loss_repair.iter().flat_map(move |repair| repair.left_to_fetch(&self.parts.replica, node, topology))
     }
 
     /// Chooses the next position of the round with `node`, which it starts or ends if that is due.
@@ -409,6 +419,10 @@ impl AntiEntropy {
             return POLL_INTERVAL;
         }
         queue.cancel_outdated(topology);
+        if self.first_pass(node, topology).next().is_some() {
+            // Another sync could wait for a lock that is released only after that pass.
+            queue.cancel(|_, reason| !matches!(reason, SyncReason::FirstPass | SyncReason::Move));
+        }
         let ending_pause = self.step_ending(node, queue, topology, now);
         ending_pause.min(self.step_current(node, queue, topology, now))
     }
@@ -488,14 +502,15 @@ impl AntiEntropy {
         let is_move = matches!(reason, SyncReason::Move);
         let adds_to_backlog = self.adds_to_backlog(job);
         let context = self.parts.sync_context(node, topology, &self.waker, &self.stats);
-        let mut progress = job.work(&context).unwrap_or_else(|failure| {
+        let progress = job.work(&context).unwrap_or_else(|failure| {
             tracing::debug!(%failure, arc = job.partition.0, "cannot run anti-entropy for a partition now");
             SyncProgress::Failed
         });
-        // The release of a lock may need this node's vote, and so the syncs that are queued behind this one.
-        if self.loss_repair.is_some() && matches!(progress, SyncProgress::Later(_)) && job.is_blocked_for_long(now) {
-            tracing::debug!(partition = job.partition.0, "a sync has waited too long for locks");
-            progress = SyncProgress::Refused;
+        if let (SyncReason::FirstPass, SyncProgress::Refused, Some(repair)) = (reason, &progress, &mut self.loss_repair)
+            && repair.add_fetch(&self.parts.replica, node, job, topology)
+        {
+            queue.repeat(reason);
+            return progress;
         }
         self.record_outcome(job, &progress);
         match progress {
@@ -510,11 +525,8 @@ impl AntiEntropy {
             SyncProgress::Done if !self.parts.replica.finish_comparison(job.partition, node) => queue.repeat(reason),
             SyncProgress::Done => self.complete_job(node, queue, job, reason, topology, now),
             SyncProgress::Refused => {
-                if let Some(repair) = &mut self.loss_repair {
-                    repair.add_refused(&self.parts.replica, node, job, topology);
-                    if matches!(reason, SyncReason::DataLoss) {
-                        repair.count_failure();
-                    }
+                if let (SyncReason::DataLoss, Some(repair)) = (reason, &mut self.loss_repair) {
+                    repair.count_failure();
                 }
                 queue.postpone(job.partition, reason, now);
             }
@@ -572,7 +584,7 @@ impl AntiEntropy {
             SyncReason::DroppedHints(number) => {
                 self.parts.hints.clear_mark(DirtyMark { node, partition: job.partition }, number)
             }
-            SyncReason::DataLoss => {}
+            SyncReason::FirstPass | SyncReason::DataLoss => {}
             SyncReason::Requested(number) => self.parts.replica.sync_requests.complete(node, job.partition, number),
             SyncReason::Round(position) => queue.advance_round(position),
             // The replicas still differ, so the range is found again until their fences are equal.
@@ -601,15 +613,17 @@ impl AntiEntropy {
                     let floor = self.rebalancer.unstored_floor(partition, changed);
                     job.for_move(&self.parts.replica, self.images.copied_until(partition), floor)
                 }
-                (SyncReason::DataLoss, _) if topology.partition(partition).is_pending(node) => {
+                (SyncReason::DataLoss | SyncReason::FirstPass, _) if topology.partition(partition).is_pending(node) => {
                     job.accepting_partial().pulling_only()
                 }
-                (SyncReason::DataLoss, _) => job.accepting_partial(),
+                (SyncReason::DataLoss | SyncReason::FirstPass, _) => job.accepting_partial(),
                 (SyncReason::HashMismatch, Some(part)) => job.within(part.range.clone()),
                 (SyncReason::DroppedHints(_) | SyncReason::Requested(_), _) => job.incremental(&self.parts.replica),
                 (SyncReason::Round(_), _) if !queue.is_full_round() => job.incremental(&self.parts.replica),
                 _ => job,
             };
+            let job =
+                if matches!(reason, SyncReason::FirstPass) { job.ignoring_locks(&self.parts.replica) } else { job };
             queue.job = Some((job, reason));
         } else if queue.job.is_none() && queue.index > 0 {
             queue.not_before = now + POLL_INTERVAL;

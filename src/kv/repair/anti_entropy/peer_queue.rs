@@ -75,6 +75,8 @@ pub(crate) enum SyncReason {
     HashMismatch,
     /// This node may have lost some of its writes.
     DataLoss,
+    /// This node has lost data, and has to count towards quorums before that is repaired.
+    FirstPass,
     /// A step waits for it. Contains the number of the request.
     Requested(u64),
     /// It is at this position in a round.
@@ -156,7 +158,7 @@ impl PeerQueue {
         let pause = match reason {
             SyncReason::Move => MOVE_BACKOFF,
             SyncReason::DroppedHints(_) | SyncReason::HashMismatch | SyncReason::Requested(_) => MAX_BACKOFF,
-            SyncReason::DataLoss | SyncReason::Round(_) => Duration::ZERO,
+            SyncReason::DataLoss | SyncReason::FirstPass | SyncReason::Round(_) => Duration::ZERO,
         };
         self.backed_off.insert(partition, now + pause);
         self.requeue(reason);

@@ -32,6 +32,7 @@ pub(crate) struct RangeDiff {
     common: HashBounds,
     /// Whether the records up to the floor are left out.
     is_incremental: bool,
+    pub(crate) ignores_locks: bool,
     /// The start of the range, and how far the local records have been scanned.
     range: ScanRange,
     /// The end of the partition.
@@ -62,6 +63,7 @@ impl RangeDiff {
             partition,
             common,
             is_incremental: false,
+            ignores_locks: false,
             range,
             end,
             hashes: Vec::new(),
@@ -110,8 +112,8 @@ impl RangeDiff {
     pub(crate) fn request(&self) -> DiffRequest {
         let range = self.range.clone();
         let hashes = self.hashes.clone();
-        let RangeDiff { partition, common, is_incremental, .. } = *self;
-        DiffRequest { wants_quarantine: true, is_incremental, partition, common, range, hashes }
+        let RangeDiff { partition, common, is_incremental, ignores_locks, .. } = *self;
+        DiffRequest { wants_quarantine: true, is_incremental, ignores_locks, partition, common, range, hashes }
     }
 
     /// Returns the number of hashes in the request.

@@ -115,7 +115,8 @@ impl AntiEntropyService {
             Some(RepairRequest::Compare(request)) if request.partition.0 < partitions => request,
             _ => return refused(RefusalReason::Malformed, "invalid anti-entropy request"),
         };
-        for locks in self.replica.blockers_except_unmerged(request.partition) {
+        let blockers = (!request.ignores_locks).then(|| self.replica.blockers_except_unmerged(request.partition));
+        for locks in blockers.into_iter().flatten() {
             if timeout(LOCK_TIMEOUT, locks.released.cancelled()).await.is_err() {
                 return refused(RefusalReason::Busy, "a transaction has locked keys of the partition");
             }

@@ -38,7 +38,6 @@ use annulus_storage::{Fetched, ScanLimit, ScanRange};
 use crate::grace::GRACE_MS;
 use crate::peer::CallContext;
 use crate::repair::anti_entropy::coverage::PeerCopy;
-use crate::repair::anti_entropy::loss_repair::STALL_TIME;
 use crate::repair::anti_entropy::message::{self, DiffRecord, RepairRequest};
 use crate::repair::anti_entropy::missing_collections::{MissingCollection, MissingCollections};
 use crate::repair::anti_entropy::range_diff::RangeDiff;
@@ -134,7 +133,6 @@ pub(crate) struct SyncJob {
     accepts_partial: bool,
     /// The transactions to wait for before the first scan. `None` until they have been looked up.
     blockers: Option<Blockers>,
-    blocked_since: Option<Duration>,
 }
 
 enum SyncStep {
@@ -219,7 +217,6 @@ impl SyncJob {
             peer: PeerCopy::default(),
             accepts_partial: false,
             blockers: None,
-            blocked_since: None,
         }
     }
 
@@ -232,9 +229,10 @@ impl SyncJob {
         self.has_refused_locally
     }
 
-    /// Whether the job, which has just had to pause, has been unable to begin for [`STALL_TIME`]. The locks of either side do that.
-    pub(crate) fn is_blocked_for_long(&mut self, now: Duration) -> bool {
-        !self.peer.has_responded && now >= *self.blocked_since.get_or_insert(now) + STALL_TIME
+    /// Waits for no transaction, and so may miss a committed one. The job never succeeds, and ends as refused at best.
+    pub(crate) fn ignoring_locks(mut self, replica: &Replica) -> Self {
+        self.diff.ignores_locks = replica.has_partial_syncs();
+        SyncJob { blockers: Some(Blockers::default()), has_refused: true, ..self }
     }
 
     /// Restricts the job to a range within the partition.
@@ -507,10 +505,16 @@ impl SyncJob {
         if self.push_only {
             return Ok(MergeResult::Stored(Lsn(0)));
         }
-        if self.has_gaps && *fence > Time::ZERO {
+        if self.has_gaps && (*fence > Time::ZERO || self.is_fenced_without_floor(context.replica)) {
             return context.replica.defer_to(cell, context.node, record, *fence, fetched);
         }
         context.replica.merge_record(cell, record, RecordOrigin::of_sync(context.node, *fence), fetched)
+    }
+
+    /// Whether the partition's first purge round has stopped after fencing this replica. The others may have no fence, and no
+    /// further round runs while this one has gaps. *Breaks otherwise:* it rejects the records that it has lost, for ever.
+    fn is_fenced_without_floor(&self, replica: &Replica) -> bool {
+        !self.is_move() && self.diff.common().floor == Time::ZERO && replica.gc().fence(self.partition) > Time::ZERO
     }
 
     /// Handles the result of merging a record, and notes whether the member needs the local one.

@@ -88,6 +88,20 @@ fn retried_sync_fsyncs_what_was_received_before() {
     assert_retry_fsyncs_the_copy(1);
 }
 
+/// The first purge round has stopped after fencing only the member that then loses its data.
+#[test]
+fn own_fence_without_a_floor_does_not_reject_lost_records() {
+    let topology = Topology::uniform(2, 2);
+    let members = [1, 2].map(|number| TestMember::new(number, &topology));
+    members[1].put(KEY, 5);
+    let replica = &members[0].replica;
+    let partition = replica.partition_of(Database(0), KEY.as_bytes());
+    replica.fence_before_deferring(partition, Time::from_ms(10));
+    replica.mark_restored().unwrap();
+    run_job(&members, &topology, || false);
+    assert!(members[0].has(KEY));
+}
+
 /// The first member has a record below its floor, which the second does not have. Only a loss of data can cause that.
 #[test]
 fn sync_skips_records_below_the_floor_only_if_both_sides_have_fenced_and_lost_nothing() {
