@@ -233,12 +233,18 @@ fn replacement_ends_although_only_the_salvaged_node_has_an_update() {
     fixture.check_all();
 }
 
-/// The salvaged node gets older results from the other survivor first, which makes that its bootstrap source.
+/// The salvaged node gets older results from the other survivor first, which makes that its bootstrap source. Its fence
+/// would reject the replacement's records for their old siblings, if those came first.
 #[test]
 fn salvaged_node_takes_the_updates_that_only_the_replacement_has() {
-    let mut fixture = Fixture::new(5, 9218, ONE_REACTOR, Data::Strings);
+    let mut fixture = Fixture::new(5, 9218, PURGING, Data::Strings);
     let [lost, damaged, missed] = preference_list(&mut fixture.cluster, TAGS[0]);
+    for index in 0..STRINGS {
+        let sibling = format!("VSET {{p}}{index} '' {}", value(TAGS[0], 0, index));
+        assert!(fixture.cluster.ask(lost, &sibling).ends_with(":2\r\n"));
+    }
     fixture.append_to_strings(lost, "a");
+    fixture.await_purge();
     fixture.kill(missed);
     fixture.cluster.world.advance(5 * SECOND);
     fixture.append_to_strings(lost, "b");
@@ -255,6 +261,7 @@ fn salvaged_node_takes_the_updates_that_only_the_replacement_has() {
     fixture.damage(damaged, TAGS[0], &[50]);
     fixture.restart(damaged);
     fixture.find_damage(damaged);
+    fixture.cluster.inject(Fault::Delay(damaged, missed, 20));
     fixture.cluster.inject(Fault::Start(missed));
     fixture.check_all();
 }

@@ -193,6 +193,13 @@ impl LossRepair {
         })
     }
 
+    /// Whether the first pass may ask `node` now. The survivors come first. *Breaks otherwise:* the fence rejects a record of the
+    /// replacement for an old sibling that this node has lost, and with it a write that only the replacement has.
+    pub(super) fn may_fetch(&self, node: NodeNumber, partition: PartitionId, topology: &Topology) -> bool {
+        let placement = topology.partition(partition);
+        !placement.is_pending(node) || placement.replicas.iter().all(|it| self.is_fetched(it.node, partition, topology))
+    }
+
     fn is_fetched(&self, node: NodeNumber, partition: PartitionId, topology: &Topology) -> bool {
         node == self.me || is_replaced(topology, node) || self.fetched.contains(&(node, partition))
     }
@@ -207,7 +214,8 @@ impl LossRepair {
     ) -> bool {
         let partition = job.partition;
         // A reproposal would overwrite a write that only the replacement has.
-        if job.has_refused_locally() && topology.partition(partition).is_pending(node) {
+        let is_pending = topology.partition(partition).is_pending(node);
+        if job.has_refused_locally() && is_pending {
             tracing::debug!(partition = partition.0, "a replacement becomes the bootstrap source");
             replica.set_bootstrap_source(partition, node);
             self.ask_all_again(partition);
@@ -215,7 +223,7 @@ impl LossRepair {
         }
         let mut lost = self.lost_keys();
         lost.remove_covered(job.peer());
-        let counts = !job.peer().is_quarantined && lost.is_empty();
+        let counts = is_pending || !job.peer().is_quarantined && lost.is_empty();
         if counts {
             self.fetched.insert((node, partition));
         } else {

@@ -313,8 +313,11 @@ impl AntiEntropy {
         let queues = if topology.in_same_dc(self.parts.me, node) { 1 } else { locality::CROSS_DC_QUEUES };
         let index = queue.index;
         let is_own = |partition: &PartitionId| partition.0 % u16::from(queues) == u16::from(index);
-        if self.first_pass(node, topology).next().is_some() {
-            let partition = self.first_pass(node, topology).filter(is_own).find(|it| !queue.is_postponed(*it, now))?;
+        if let Some(repair) = &self.loss_repair
+            && self.first_pass(node, topology).next().is_some()
+        {
+            let is_due = |it: &PartitionId| !queue.is_postponed(*it, now) && repair.may_fetch(node, *it, topology);
+            let partition = self.first_pass(node, topology).filter(is_own).find(is_due)?;
             return Some((partition, SyncReason::FirstPass));
         }
         self.drop_marks(node, |partition| {

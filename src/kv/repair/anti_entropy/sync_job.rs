@@ -514,7 +514,8 @@ impl SyncJob {
     /// Whether the partition's first purge round has stopped after fencing this replica. The others may have no fence, and no
     /// further round runs while this one has gaps. *Breaks otherwise:* it rejects the records that it has lost, for ever.
     fn is_fenced_without_floor(&self, replica: &Replica) -> bool {
-        !self.is_move() && self.diff.common().floor == Time::ZERO && replica.gc().fence(self.partition) > Time::ZERO
+        let floor = self.diff.common().floor.max(replica.gc().floor(self.partition));
+        !self.is_move() && floor == Time::ZERO && replica.gc().fence(self.partition) > Time::ZERO
     }
 
     /// Handles the result of merging a record, and notes whether the member needs the local one.
