@@ -178,7 +178,7 @@ fn insertions_write_only_their_chunks(nodes: &[Server]) {
     let mut client = nodes[0].connect();
     expect(&mut client, &[("BF.RESERVE large 0.01 80000000", "+OK")]);
     assert!(client.number("STRLEN large") > 100 << 20);
-    let refusal = "-ERR the items would change more than 64 MB of the filter; add fewer at a time";
+    let refusal = "-ERR the items would change too much of the filter; add fewer at a time";
     expect(&mut client, &[(&format!("BF.MADD large{}", items(0..5000)), refusal), ("BF.CARD large", ":0")]);
     client.line(&format!("BF.MADD large{}", items(0..200)));
     let logged = || Vec::from_iter(nodes.iter().map(|node| metric(node, "annulus_log_bytes_total")));

@@ -29,10 +29,8 @@ const NOT_FOUND: CommandError = CommandError::text("ERR not found");
 const FULL: &str = "ERR non scaling filter is full";
 const TOO_LARGE: CommandError =
     CommandError::new(ErrorKind::Limit, "ERR the filter would exceed the maximum size of a string (max-string-bytes)");
-const TOO_MANY_CHANGES: CommandError = CommandError::new(
-    ErrorKind::Limit,
-    "ERR the items would change more than 64 MB of the filter; add fewer at a time",
-);
+const TOO_MANY_CHANGES: CommandError =
+    CommandError::new(ErrorKind::Limit, "ERR the items would change too much of the filter; add fewer at a time");
 
 /// This family's entries in the command table.
 pub(super) static COMMANDS: &[Command] = &[
