@@ -220,13 +220,19 @@ impl PageBuilder<'_> {
     /// Reads from `place` up to the slot `end`. Returns the position to resume from if the page fills up first.
     fn fill(&mut self, mut position: ScanPosition, end: u16) -> Result<Option<ScanPosition>, Failure> {
         let slots_per_range = self.replica.slots_per_range(self.query.database, self.query.consumer);
-        let first = position.0.0;
+        let start = position;
         while position.0.0 < end {
-            if self.is_full() || self.query.consumer == PageConsumer::Txn && position.0.0 - first >= MAX_SEEKS {
+            if self.is_full() || self.query.consumer == PageConsumer::Txn && position.0.0 - start.0.0 >= MAX_SEEKS {
                 return Ok(Some(position));
             }
             let range_end = end.min(position.0.0.saturating_add(slots_per_range));
-            if let Some(next) = self.read(position, range_end)? {
+            let next = self.read(position, range_end).or_else(|failure| {
+                // The coordinator asks other replicas for the damaged range, and needs this one where theirs is damaged.
+                let reached = self.last.map_or(position, |last| last.max(position));
+                let may_end = self.query.consumer != PageConsumer::Client && reached > start;
+                if may_end { Ok(Some(reached)) } else { Err(failure) }
+            });
+            if let Some(next) = next? {
                 return Ok(Some(next).filter(|(slot, _)| slot.0 < end));
             }
             position = (Slot(range_end), 0);

@@ -304,7 +304,7 @@ impl ExecContext<'_> {
     }
 
     /// Like [`ExecContext::run`], for a read in a cluster. Returns `false`, without a reply, if it needs the chunks of a collection
-    /// that this node does not store.
+    /// that this node does not store, or cannot read.
     pub(crate) async fn try_read_here(&mut self, command: &ParsedCommand<'_>) -> bool {
         let first = self.batch.len();
         let levels = self.session.levels;
@@ -312,7 +312,8 @@ impl ExecContext<'_> {
         let services = self.services;
         loop {
             services.coordinator.execute(ExecMode::Each, self.batch, command.args.buffer(), run.operations.end).await;
-            if matches!(self.batch.failure(run.operations.start, run.operations.end), Some(Failure::NotFirst)) {
+            let failure = self.batch.failure(run.operations.start, run.operations.end);
+            if matches!(failure, Some(Failure::NotFirst | Failure::Storage(_))) {
                 self.output.truncate(run.reply_start);
                 self.batch.discard_from(first);
                 self.session.levels = levels;

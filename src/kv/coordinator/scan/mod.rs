@@ -287,7 +287,7 @@ impl<'a> ClusterScan<'a> {
         // A transaction holds up its database, and its batch runs one listing at a time.
         let reservation =
             if self.unverified.is_none() { Some(memory.reserve(MemoryUse::Scans, bytes).await) } else { None };
-        self.round.restart_timer();
+        self.round.begin_part();
         let union = loop {
             if let Some(union) = self.query_window(range.clone(), from, examine).await? {
                 break union;

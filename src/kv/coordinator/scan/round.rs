@@ -1,5 +1,5 @@
 //! One scatter-gather round of a scan or count: sends a message to each member and collects the answers. A member that
-//! fails is not asked again.
+//! is silent is not asked again. One that refuses is asked for the next part of a scan, because damage ends somewhere.
 
 use annulus_base::types::{Epoch, NodeNumber, Span};
 use annulus_model::quorum::QuorumUnavailable;
@@ -59,6 +59,8 @@ pub(super) struct ScanRound<'a> {
     cluster: &'a Cluster,
     begun: Instant,
     failed: Vec<NodeNumber>,
+    /// Those of them that have failed only the current part.
+    refused: Vec<NodeNumber>,
     own_failure: Option<Failure>,
     /// Whether any member answered from another topology.
     has_epoch_mismatch: bool,
@@ -71,19 +73,24 @@ impl<'a> ScanRound<'a> {
             cluster,
             begun: Instant::now(),
             failed: Vec::new(),
+            refused: Vec::new(),
             own_failure: None,
             has_epoch_mismatch: false,
         }
     }
 
-    /// Restarts the timeout.
-    pub(super) fn restart_timer(&mut self) {
+    /// Restarts the timeout for the next part of a scan.
+    pub(super) fn begin_part(&mut self) {
         self.begun = Instant::now();
+        self.failed.retain(|node| !self.refused.contains(node));
+        self.refused.clear();
+        self.own_failure = None;
     }
 
-    /// Stops using this node's replica, which cannot be read.
+    /// Does without this node's replica for the current part, which it cannot read.
     pub(super) fn fail_locally(&mut self, failure: Failure) {
         self.failed.push(self.cluster.me());
+        self.refused.push(self.cluster.me());
         self.own_failure = Some(failure);
     }
 
@@ -193,7 +200,10 @@ impl<'a> ScanRound<'a> {
         let answer = PeerResponse::decode(frame).ok()?;
         let help = match &answer {
             PeerResponse::Refused(refused) if refused.refusal.reason == RefusalReason::OtherEpoch => refused.payload,
-            PeerResponse::Refused(_) => return None,
+            PeerResponse::Refused(refused) => {
+                self.refused.extend((refused.refusal.reason == RefusalReason::Failed).then_some(node));
+                return None;
+            }
             _ if frame.header.epoch == epoch => return Some(answer),
             _ => &[],
         };
