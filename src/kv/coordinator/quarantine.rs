@@ -40,8 +40,9 @@ impl Quarantine {
         self.suspects.get(&node).is_some_and(|progress| placement.includes(node) && !progress.covers(node, placement))
     }
 
-    /// Whether `node` is quarantined for the partition, or would be if no operator had ended that.
-    fn may_have_gaps(&self, node: NodeNumber, placement: &PartitionPlacement) -> bool {
+    /// Whether `node` is quarantined for the partition, or counts towards its quorums before its repair has ended.
+    #[must_use]
+    pub fn may_have_gaps(&self, node: NodeNumber, placement: &PartitionPlacement) -> bool {
         let is_overridden = |progress: &RepairProgress| {
             !progress.intact.contains(&placement.id) && placement.nodes().any(|other| progress.skipped.contains(&other))
         };

@@ -105,6 +105,16 @@ impl Fixture {
         assert_eq!(self.cluster.persistence_field(node, "tables_damaged"), "1");
     }
 
+    /// Finds damage that the block cache hides.
+    fn scrub(&mut self, node: usize) {
+        self.cluster.world.with_coordinator(node_name(node), |coordinator| async move {
+            let engine = coordinator.replica().engine();
+            for mut scrub in engine.table_numbers().into_iter().filter_map(|number| engine.scrub_table(number)) {
+                while scrub.step(engine, 1 << 20).is_some() {}
+            }
+        });
+    }
+
     /// Empties the block cache of `node`, which would hide damage.
     fn restart(&mut self, node: usize) {
         self.kill(node);
@@ -235,8 +245,7 @@ fn replacement_ends_although_only_the_salvaged_node_has_an_update() {
 
 /// The salvaged node gets older results from the other survivor first, which makes that its bootstrap source. Its fence
 /// would reject the replacement's records for their old siblings, if those came first.
-#[test]
-fn salvaged_node_takes_the_updates_that_only_the_replacement_has() {
+fn damage_updates_that_the_replacement_has_copied() -> (Fixture, usize) {
     let mut fixture = Fixture::new(5, 9218, PURGING, Data::Strings);
     let [lost, damaged, missed] = preference_list(&mut fixture.cluster, TAGS[0]);
     for index in 0..STRINGS {
@@ -263,6 +272,60 @@ fn salvaged_node_takes_the_updates_that_only_the_replacement_has() {
     fixture.find_damage(damaged);
     fixture.cluster.inject(Fault::Delay(damaged, missed, 20));
     fixture.cluster.inject(Fault::Start(missed));
+    (fixture, damaged)
+}
+
+#[test]
+fn salvaged_node_takes_the_updates_that_only_the_replacement_has() {
+    damage_updates_that_the_replacement_has_copied().0.check_all();
+}
+
+#[test]
+fn override_after_a_restart_keeps_the_updates_that_only_the_replacement_has() {
+    let (mut fixture, damaged) = damage_updates_that_the_replacement_has_copied();
+    while fixture.cluster.persistence_field(damaged, "tables_damaged") != "0" {
+        fixture.cluster.world.advance(SECOND / 200);
+    }
+    fixture.restart(damaged);
+    fixture.cluster.world.advance(30 * SECOND);
+    fixture.assert_quarantined(damaged);
+    fixture.cluster.expect_ok(damaged, "RING UNQUARANTINE");
+    fixture.check_all();
+}
+
+/// Returns the replicas. The first is down, and the third has missed an update whose ballot has ended.
+fn miss_update_of_stopped_node(seed: u64) -> (Fixture, [usize; 3]) {
+    let mut fixture = Fixture::new(3, seed, PURGING, Data::Strings);
+    let [stopped, updated, missed] = preference_list(&mut fixture.cluster, TAGS[0]);
+    fixture.await_purge();
+    fixture.cut_only(&[(stopped, missed), (updated, missed)]);
+    assert_eq!(fixture.cluster.ask(stopped, "INCR {p}counter"), ":1\r\n");
+    fixture.expect("GET {p}counter".to_owned(), bulk("1"));
+    fixture.kill(stopped);
+    fixture.cut_only(&[]);
+    fixture.cluster.world.advance(4 * SECOND);
+    assert_eq!(fixture.cluster.ask(updated, "INCR {p}other"), ":1\r\n");
+    assert_eq!(fixture.cluster.ask_at(missed, "ONE", "GET {p}counter"), "$-1\r\n");
+    (fixture, [stopped, updated, missed])
+}
+
+#[test]
+fn old_data_is_repaired_although_an_update_needs_a_reproposal() {
+    let (mut fixture, [_, damaged, missed]) = miss_update_of_stopped_node(9220);
+    fixture.damage(damaged, TAGS[0], &[50]);
+    fixture.scrub(damaged);
+    fixture.check(&[damaged, missed], "QUORUM");
+}
+
+/// The second salvage has to wait until the first node has no gaps, although that counts towards quorums earlier.
+#[test]
+fn replacement_ends_although_both_survivors_have_damaged_old_data() {
+    let (mut fixture, [lost, first, second]) = miss_update_of_stopped_node(9221);
+    for (node, rank) in [(first, 20), (second, 100)] {
+        fixture.damage(node, TAGS[0], &[rank]);
+        fixture.scrub(node);
+    }
+    fixture.replace(lost, first);
     fixture.check_all();
 }
 
@@ -386,9 +449,10 @@ fn lock_holder_that_loses_the_base_of_a_record_waits_for_the_other() {
     [damaged, missed].into_iter().for_each(|node| test.cluster.inject(Fault::Start(node)));
     test.advance(10 * SECOND);
     test.kill(holder);
+    // The release precedes the first sync.
+    test.cluster.inject(Fault::Delay(damaged, missed, 200));
     test.cluster.find_damage(damaged);
-    test.wait_until(SECOND, |test| test.cluster.persistence_field(damaged, "data_setback") == "salvaged");
-    test.wait_until(SECOND, |test| test.cluster.persistence_field(damaged, "tables_damaged") == "0");
+    test.wait_until(SECOND / 100, |test| test.cluster.persistence_field(damaged, "tables_damaged") == "0");
     assert!(test.has_locks(damaged));
 
     test.between(&log, &[damaged], Fault::Release);

@@ -6,9 +6,9 @@
 //! quarantined have supplied their range, in two cases: the records are below the purge floor, or the member has been
 //! replaced. The replacement is then asked in its place, because it may have copied them before the damage.
 //!
-//! A sync may need a leader, to repropose a key or to release a lock. If a replica has been replaced, the leader may need
+//! A sync may need a leader, to repropose a key or to release a lock. Without that member, the leader may need
 //! this node for its majority. The node then makes a *first pass*, which needs no leader: it fetches what the survivors and the
-//! replacement have. After that it counts again, because every quorum has all survivors.
+//! replacement have. After that it counts again, because it has its lost records back, or every quorum has all survivors.
 //!
 //! Invariant: only syncs that began after the loss count, so the worker replaces this state and its jobs at each loss.
 
@@ -18,7 +18,7 @@ use std::time::Duration;
 use annulus_base::types::{NodeNumber, PartitionId};
 use annulus_model::ring::{PartitionPlacement, Topology};
 
-use crate::ledger::SuspectData;
+use crate::ledger::{Cause, SuspectData};
 use crate::repair::anti_entropy::AntiEntropyParts;
 use crate::repair::anti_entropy::coverage::MissingKeys;
 use crate::repair::anti_entropy::sync_job::SyncJob;
@@ -51,6 +51,8 @@ pub(super) struct LossRepair {
     /// When the last sync counted, or the repair began, and how many have failed since.
     progressed_at: Duration,
     failures: u32,
+    /// The members that the first pass does without.
+    absent: BTreeSet<NodeNumber>,
     /// The syncs of the first pass that have ended, by member and partition.
     fetched: BTreeSet<(NodeNumber, PartitionId)>,
     /// What was lost, if that is known.
@@ -77,6 +79,7 @@ impl LossRepair {
             rate: None,
             progressed_at: now,
             failures: 0,
+            absent: BTreeSet::new(),
             fetched: BTreeSet::new(),
             records: replica.lost_records(loss),
             missing: BTreeMap::new(),
@@ -168,12 +171,11 @@ impl LossRepair {
         }
     }
 
-    /// Whether replacements have left the other replicas of a partition no majority without this node.
-    fn needs_own_vote(&self, placement: &PartitionPlacement, topology: &Topology) -> bool {
+    /// Whether the absent members leave the other replicas of a partition no majority without this node.
+    fn needs_own_vote(&self, placement: &PartitionPlacement) -> bool {
         let others = || placement.replicas.iter().map(|replica| replica.node).filter(|node| *node != self.me);
-        self.records.is_some()
-            && others().any(|node| is_replaced(topology, node) && is_shared(placement, self.me, node))
-            && 2 * others().filter(|node| !is_replaced(topology, *node)).count() <= placement.replicas.len()
+        others().any(|node| self.absent.contains(&node) && is_shared(placement, self.me, node))
+            && 2 * others().filter(|node| !self.absent.contains(node)).count() <= placement.replicas.len()
     }
 
     /// The partitions that the first pass has yet to fetch from `node`.
@@ -183,10 +185,10 @@ impl LossRepair {
         node: NodeNumber,
         topology: &'a Topology,
     ) -> impl Iterator<Item = PartitionId> + 'a {
-        let lost = if self.records.is_some() { &self.lost[..] } else { &[] };
+        let lost = if self.absent.is_empty() { &[] } else { &self.lost[..] };
         lost.iter().copied().filter(move |partition| {
             let placement = topology.partition(*partition);
-            self.needs_own_vote(placement, topology)
+            self.needs_own_vote(placement)
                 && placement.includes(node)
                 && !self.is_fetched(node, *partition, topology)
                 && replica.is_quarantined(*partition)
@@ -223,7 +225,11 @@ impl LossRepair {
         }
         let mut lost = self.lost_keys();
         lost.remove_covered(job.peer());
-        let counts = is_pending || !job.peer().is_quarantined && lost.is_empty();
+        let has_supplied_all = !is_pending && !job.peer().is_quarantined && lost.is_empty();
+        if has_supplied_all && !job.peer().is_below_floor && !job.has_refused_locally() {
+            self.restored_to_floor.insert(partition);
+        }
+        let counts = is_pending || has_supplied_all;
         if counts {
             self.fetched.insert((node, partition));
         } else {
@@ -236,20 +242,24 @@ impl LossRepair {
         self.records.as_ref().map(|it| MissingKeys::within(it.ranges.clone())).unwrap_or_default()
     }
 
-    /// Lets this node count in the partitions of the replaced `node`, if the first pass has ended for all of them.
+    /// Lets this node count in the partitions of the absent `node`, if the first pass has ended for all of them. If the loss is
+    /// unknown, an operator has to accept it, and the pass only saves what the replacement has.
     fn count_without(&self, replica: &Replica, node: NodeNumber, topology: &Topology) {
+        let Some(records) = &self.records else { return };
         let placements = self.lost.iter().map(|partition| topology.partition(*partition));
         let mut shared = placements.filter(|it| is_shared(it, self.me, node) && replica.has_lost(it.id)).peekable();
         let is_ready = |placement: &PartitionPlacement| {
-            self.needs_own_vote(placement, topology)
-                && placement.nodes().all(|other| self.is_fetched(other, placement.id, topology))
+            let is_restored = records.is_below_floor && self.restored_to_floor.contains(&placement.id);
+            let is_fetched = |other| self.is_fetched(other, placement.id, topology);
+            self.needs_own_vote(placement)
+                && (is_restored || is_replaced(topology, node) && placement.nodes().all(is_fetched))
         };
         if shared.peek().is_some() && shared.all(is_ready) {
             replica.update_repair_progress(self.loss, |progress| {
                 if progress.skipped.insert(node) {
                     tracing::info!(
                         member = topology.member(node).map(|member| member.name.as_str()),
-                        "this node counts towards quorums before its repair ends, because a replaced node leaves no other majority"
+                        "this node counts towards quorums before its repair ends, because an absent node leaves no other majority"
                     );
                 }
             });
@@ -318,13 +328,14 @@ impl LossRepair {
             records.is_below_floor &= replica.are_losses_below_floor();
         }
         self.left.retain(|node, _| topology.member(*node).is_some());
+        self.absent = self.absent_members(&**transport, topology);
         let mut is_complete = topology.members().len() > 1;
         for node in topology.members().iter().map(|member| member.number).filter(|node| *node != me) {
             self.left.entry(node).or_insert_with(|| self.lost.iter().copied().collect());
             if transport.is_down(node) && self.can_do_without(node, topology) {
                 self.stop_waiting_for(node, topology);
             }
-            if is_replaced(topology, node) {
+            if self.absent.contains(&node) {
                 self.count_without(replica, node, topology);
             }
             let is_synced = self.left_with(node, topology).next().is_none();
@@ -351,6 +362,15 @@ impl LossRepair {
             }
         }
         Ok(())
+    }
+
+    fn absent_members(&self, transport: &dyn RepairTransport, topology: &Topology) -> BTreeSet<NodeNumber> {
+        let is_below_floor = self.records.as_ref().is_some_and(|records| records.is_below_floor);
+        let is_absent = |node: &NodeNumber| {
+            self.loss.cause == Cause::Salvaged && is_replaced(topology, *node)
+                || is_below_floor && *node != self.me && transport.is_down(*node)
+        };
+        topology.members().iter().map(|member| member.number).filter(is_absent).collect()
     }
 
     fn stop_waiting_for(&mut self, node: NodeNumber, topology: &Topology) {

@@ -310,11 +310,9 @@ impl Replica {
         self.has_stale_ballot(self.partition_of_cell(cell), &RecordView::default(), record.versions(), None)
     }
 
-    /// Lets the partitions that have finished a bootstrap choose a source again, as a restart would, after data was lost.
+    /// Lets all partitions choose a bootstrap source again, as a restart would, after data was lost.
     pub(crate) fn reopen_bootstraps(&self) {
-        for state in &self.ownership {
-            _ = state.bootstrap_source.compare_exchange(BOOTSTRAP_DONE, 0, Ordering::AcqRel, Ordering::Acquire);
-        }
+        self.ownership.iter().for_each(|state| state.bootstrap_source.store(0, Ordering::Release));
     }
 
     /// Makes `node` the bootstrap source. All comparisons of the partition must then be repeated.

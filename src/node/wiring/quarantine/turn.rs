@@ -3,7 +3,7 @@
 //! Invariant: a salvage forgets a large collection only while all other replicas of its partition are reachable and not
 //! quarantined. *Breaks otherwise:* all replicas forget the same collection, or the last readable copy of a write.
 //!
-//! Invariant: any other salvage, which removes only what is unreadable, leaves a replica that is not quarantined if there
+//! Invariant: any other salvage, which removes only what is unreadable, leaves a complete replica if there
 //! was one. *Breaks otherwise:* no replica can tell a lost record from a deleted one that has reappeared.
 
 use std::collections::BTreeSet;
@@ -33,7 +33,8 @@ impl SalvagePlan {
         for placement in self.placements(topology) {
             let (reachable, absent): (Vec<NodeNumber>, Vec<NodeNumber>) =
                 placement.nodes().filter(|node| *node != self.me).partition(|node| members.is_reachable(*node));
-            let is_complete = |node: &NodeNumber| !placement.is_pending(*node) && !others.contains(*node, placement);
+            let is_complete =
+                |node: &NodeNumber| !placement.is_pending(*node) && !others.may_have_gaps(*node, placement);
             let may_hurry = !self.damage.has_collections && reachable.iter().any(is_complete);
             if !(may_hurry && self.damage.blocks_syncs) {
                 wait.quarantined.extend(reachable.iter().filter(|node| others.contains(**node, placement)));
