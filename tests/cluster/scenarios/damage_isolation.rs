@@ -18,6 +18,8 @@ use crate::sim::faults::{Fault, node_name};
 const SECOND: Duration = Duration::from_secs(1);
 /// Its partition has a transaction log.
 const TAG: &str = "{t2724}";
+/// Compression does not hide this name.
+const DESTINATION: &str = "Qw7-Zk2_Lp9+Vx4=Hn6";
 const CHANGED_HASH: &str = "+OK\r\n+QUEUED\r\n+QUEUED\r\n*2\r\n:1\r\n:1\r\n";
 
 /// It changes the chunk that [`damage_element`] damages, adds a field, and writes a key of another partition.
@@ -67,6 +69,45 @@ impl Cluster {
             self.world.advance(Duration::from_millis(1));
         }
         copy
+    }
+
+    /// Commits such a copy while the third replica is down. The second one can read the destination's record when it locks it,
+    /// but not at the commit. Returns the replicas, of which the first is the executor.
+    fn commit_unmerged_copy(&mut self, shares_table_with_copy: bool) -> [usize; 3] {
+        let [executor, damaged, stopped] = preference_list(self, KEY_IN_FIRST_SLOT);
+        self.write_large_source(executor);
+        // The older record of a large collection makes the salvage wait for a replacement.
+        self.write_flushed_hash(DESTINATION, damaged);
+        // Further blocks keep the damage away from the stored locks.
+        for key in 0..100 {
+            assert_eq!(self.ask_at(executor, "ALL", &format!("SET other{key} {}", "x".repeat(1000))), "+OK\r\n");
+        }
+        self.stop_for_damage(stopped);
+        self.world.advance(5 * SECOND);
+        let early_copy = shares_table_with_copy.then(|| self.begin_copy_of_source(DESTINATION, executor, damaged));
+        self.flush_memtable(damaged);
+        self.world.advance(Duration::from_millis(20));
+        damage_texts(&self.world.machine(node_name(damaged)).disk(), &[DESTINATION.to_owned()], &[0]);
+
+        let copy = early_copy.unwrap_or_else(|| self.begin_copy_of_source(DESTINATION, executor, damaged));
+        // A node keeps its last memtable for reads.
+        self.flush_memtable(damaged);
+        self.world.advance(Duration::from_millis(20));
+        assert_eq!(self.await_reply(&copy).as_deref(), Some(CHANGED_HASH));
+        self.inject(Fault::Heal);
+        self.world.advance(SECOND);
+        assert!(self.lock_holders_on(damaged) > 0);
+        assert_eq!(self.get(executor, "changes").as_deref(), Some("1"));
+        [executor, damaged, stopped]
+    }
+
+    fn expect_copy_after_move(&mut self, damaged: usize) {
+        self.wait_for_all();
+        self.wait_until_repaired(damaged);
+        assert!(self.ask(damaged, "RING").contains("moving-arcs\r\n:0\r\n"));
+        self.world.advance(30 * SECOND);
+        (0..3).for_each(|node| assert_eq!(self.ask_at(node, "ONE", &format!("HLEN {DESTINATION}")), ":4000\r\n"));
+        assert_eq!(self.lock_holders_on(damaged), 0);
     }
 
     /// Writes a hash of 200 fields, of which `damaged` cannot read one chunk, and stops another node.
@@ -211,39 +252,28 @@ fn replacement_of_a_lock_holder_outside_the_log_ends_with_an_unmerged_record() {
     }
 }
 
-/// The destination's record is readable when it is locked, and damaged before the commit.
 #[test]
 fn replacement_ends_although_a_survivor_cannot_merge_a_staged_version() {
-    const DESTINATION: &str = "Qw7-Zk2_Lp9+Vx4=Hn6";
     let mut trio = Cluster::with_nodes(3, 9256, SETTINGS);
-    let [executor, damaged, lost] = preference_list(&mut trio, KEY_IN_FIRST_SLOT);
-    trio.write_large_source(executor);
-    // The older record of a large collection makes the salvage wait for the replacement.
-    trio.write_flushed_hash(DESTINATION, damaged);
-    trio.stop_for_damage(lost);
-    trio.world.advance(5 * SECOND);
-
-    let copy = trio.begin_copy_of_source(DESTINATION, executor, damaged);
-    trio.flush_memtable(damaged);
-    trio.world.advance(Duration::from_millis(20));
-    damage_texts(&trio.world.machine(node_name(damaged)).disk(), &[DESTINATION.to_owned()], &[0]);
-    // A node keeps its last memtable for reads.
-    trio.flush_memtable(damaged);
-    trio.world.advance(Duration::from_millis(20));
-    assert_eq!(trio.await_reply(&copy).as_deref(), Some(CHANGED_HASH));
-    trio.inject(Fault::Heal);
-    trio.world.advance(SECOND);
-    assert!(trio.lock_holders_on(damaged) > 0);
-    assert_eq!(trio.get(executor, "changes").as_deref(), Some("1"));
-
+    let [executor, damaged, lost] = trio.commit_unmerged_copy(true);
     drop(trio.lose_disk(lost, executor));
     trio.inject(Fault::Start(lost));
-    trio.wait_for_all();
-    trio.wait_until_repaired(damaged);
-    assert!(trio.ask(damaged, "RING").contains("moving-arcs\r\n:0\r\n"));
-    trio.world.advance(30 * SECOND);
-    (0..3).for_each(|node| assert_eq!(trio.ask_at(node, "ONE", &format!("HLEN {DESTINATION}")), ":4000\r\n"));
-    assert_eq!(trio.lock_holders_on(damaged), 0);
+    trio.expect_copy_after_move(damaged);
+}
+
+#[test]
+fn replacement_copies_a_staged_version_that_only_a_damaged_node_has() {
+    for restarts in [false, true] {
+        let mut trio = Cluster::with_nodes(3, 9256, SETTINGS);
+        let [lost, damaged, missed] = trio.commit_unmerged_copy(false);
+        drop(trio.lose_disk(lost, damaged));
+        if restarts {
+            trio.stop_for_damage(damaged);
+            trio.inject(Fault::Start(damaged));
+        }
+        [missed, lost].into_iter().for_each(|node| trio.inject(Fault::Start(node)));
+        trio.expect_copy_after_move(damaged);
+    }
 }
 
 /// The staged version is newer than the damaged table, and no other replica has it.
@@ -328,6 +358,47 @@ fn keys_are_listed_by_the_other_replicas_if_the_own_one_is_damaged() {
     assert_eq!(trio.persistence_field(0, "tables_damaged"), "1");
     let reply = trio.ask_at(0, "ALL", "KEYS *");
     assert!(reply.starts_with("-MISCONF "), "{reply}");
+}
+
+#[test]
+fn keys_are_listed_if_two_replicas_are_damaged_in_different_places() {
+    let mut trio = Cluster::with_nodes(3, 9262, SETTINGS);
+    trio.write_strings();
+    let texts = Vec::from_iter((0..1200).map(|part| element("string", 0, part)));
+    for (node, rank) in [(0, 200), (1, 1000)] {
+        trio.flush_memtable(node);
+        trio.world.advance(SECOND);
+        damage_texts(&trio.stop_for_damage(node), &texts, &[rank]);
+    }
+    (0..2).for_each(|node| trio.inject(Fault::Start(node)));
+    trio.wait_for_all();
+    for node in 0..3 {
+        for listing in ["KEYS *", "SCAN 0 COUNT 1000", "MULTI\nKEYS *\nEXEC"] {
+            let reply = trio.ask(node, listing);
+            assert_eq!(reply.matches(TAG).count(), 120, "{listing} on {node}: {reply}");
+        }
+    }
+    (0..2).for_each(|node| assert_eq!(trio.persistence_field(node, "tables_damaged"), "1"));
+}
+
+#[test]
+fn combination_of_one_key_does_without_a_damaged_replica() {
+    let mut trio = Cluster::with_nodes(3, 9263, ONE_REACTOR);
+    let [damaged, ..] = preference_list(&mut trio, "set");
+    let members = Vec::from_iter((0..200).map(|index| element("set", 0, index)));
+    assert_eq!(trio.ask_at(0, "ALL", &format!("SADD set {}", members.join(" "))), ":200\r\n");
+    trio.flush_memtable(damaged);
+    assert_eq!(trio.ask_at(0, "ALL", "EXPIREAT set 2100000000"), ":1\r\n");
+    // A node keeps its last memtable for reads.
+    trio.flush_memtable(damaged);
+    damage_element(&trio.world.machine(node_name(damaged)).disk(), ".table", "set", 0);
+    for command in ["SINTERCARD 1", "ZINTERCARD 1", "SINTER", "SUNION", "SDIFF", "ZINTER 1", "ZUNION 1", "ZDIFF 1"] {
+        for level in ["QUORUM", "ONE"] {
+            let reply = trio.ask_at(damaged, level, &format!("{command} set"));
+            assert!(reply[1..].starts_with("200\r\n"), "{command} at {level}: {reply}");
+        }
+    }
+    assert_eq!(trio.persistence_field(damaged, "tables_damaged"), "1");
 }
 
 /// Only a blocking read finds the damage, as with an unreadable sector or on a filesystem without non-blocking reads.

@@ -44,6 +44,7 @@ use crate::replica::{Failure, Replica, SyncCatchUp};
 use crate::thresholds::Threshold;
 
 pub(super) use message::CatchUpRequest;
+pub(super) use refused::fetch_committed;
 pub(super) use task::Goal;
 
 /// Copies that a node receives at a time. Each keeps one page in memory.

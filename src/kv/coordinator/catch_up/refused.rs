@@ -23,7 +23,7 @@ use crate::coordinator::cell_loader::{CellLoader, HOT_KEY_MS};
 use crate::coordinator::cluster::ClusterStats;
 use crate::coordinator::leader::{LeaderRequest, OwnedKey};
 use crate::coordinator::{Cluster, Coordinator};
-use crate::replica::{Failure, Replica, has_delta, is_small, lacks_elements, missing_versions};
+use crate::replica::{Failure, Replica, decode_key, has_delta, is_small, lacks_elements, missing_versions};
 use crate::thresholds::Threshold;
 use crate::wire::WriteItem;
 
@@ -50,6 +50,20 @@ impl Remedies {
         } else {
             self.catch_ups.push(wanted);
         }
+    }
+}
+
+/// Fetches the missing elements of a committed `record` that has an old ballot, for when its log repeats it. A reproposal has no
+/// majority if the only replica with the elements cannot merge the record.
+pub(in crate::coordinator) fn fetch_committed(cluster: &Cluster, cell: &[u8], record: &RecordView<'_>) {
+    let nothing = RecordView::default();
+    if let Some((coordinator, key)) = cluster.coordinator().zip(decode_key(cell))
+        && coordinator.replica.has_old_ballot(cell, record)
+        && let Some(version) = missing_versions(&nothing, record).next()
+    {
+        let key = (key.database, key.key.to_vec());
+        let sources = coordinator.followers(cluster, &key).0;
+        drop(cluster.start_catch_up(&key, Goal::AtLeast(version.dot), sources, None));
     }
 }
 

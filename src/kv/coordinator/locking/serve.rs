@@ -16,6 +16,7 @@ use futures_util::future::join_all;
 use tokio::sync::MutexGuard;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::coordinator::catch_up::fetch_committed;
 use crate::coordinator::cell_loader::CellLoader;
 use crate::coordinator::large_copy::{CopyPacer, pause_after_keys, yield_after_copy};
 use crate::coordinator::locking::message::{Exceptions, KeyRecord, KeyRequest, LockRequest, TxnRequest};
@@ -308,13 +309,11 @@ impl Transactions {
                 Err(failure) if is_locked => return Err(failure),
                 // A committed record passes any ballot, so the loader refuses it only for a missing base.
                 Ok(MergeResult::Deposed) if is_locked => self.replica.add_missed_commit(cell),
+                Ok(MergeResult::Deposed) => fetch_committed(&self.cluster, cell, &record),
                 // A replica without the lock is repaired like one that has missed any other write.
                 // A lock holder rejects only what is superseded: a repeated record whose key has since been purged, or a delta
                 // whose base a later write has replaced.
-                Ok(
-                    MergeResult::Stored(_) | MergeResult::Fenced(_) | MergeResult::Deposed | MergeResult::MissingBase,
-                )
-                | Err(_) => {}
+                Ok(MergeResult::Stored(_) | MergeResult::Fenced(_) | MergeResult::MissingBase) | Err(_) => {}
             }
         }
         Ok(unmerged)

@@ -61,13 +61,17 @@ impl SparedSet {
         self.id
     }
 
+    pub(in crate::replica) fn written_after(&self) -> Lsn {
+        Lsn(self.written_after.load(Ordering::Acquire))
+    }
+
     pub(in crate::replica) fn set_written_after(&self, position: Lsn) {
         self.written_after.store(position.0, Ordering::Release);
     }
 
     /// Whether the set is known to have no chunk in a table whose LSNs end at `max_lsn`.
     pub(in crate::replica) fn is_newer_than(&self, max_lsn: Lsn) -> bool {
-        self.written_after.load(Ordering::Acquire) >= max_lsn.0.max(1)
+        self.written_after() >= max_lsn.max(Lsn(1))
     }
 
     /// Whether the set still has all chunks that were written to it.

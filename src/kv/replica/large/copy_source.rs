@@ -7,6 +7,8 @@
 //! finish   under the key's lock: the last marked chunks and the header
 //! ```
 //!
+//! A replica that cannot merge a [staged](super::staged) version, because the key's record is damaged, sends that version instead.
+//!
 //! Invariant: a chunk that changes after the copy has begun is sent after that change. The pages thus add up to the
 //! version whose header the last one carries.
 //! Invariant: writers are slowed once they mark more than half as many chunks as have been sent. *Breaks otherwise:* the
@@ -28,10 +30,13 @@ use parking_lot::Mutex;
 use crate::replica::cell_op::view;
 use crate::replica::key::{chunk_key, chunk_number, key_head};
 use crate::replica::large::blocking::BlockingCells;
+use crate::replica::large::build::chunk_range;
 use crate::replica::large::delta::is_large;
 use crate::replica::large::edit_log::EditStep;
+use crate::replica::large::staged::StoredVersion;
 use crate::replica::large::write::ChunkCell;
 use crate::replica::large::{CHUNK_TOMBSTONE, LargeOps};
+use crate::replica::salvage::range_of_cell;
 use crate::replica::{Failure, Replica, put_record};
 use crate::thresholds::Threshold;
 
@@ -168,8 +173,7 @@ impl CopySources {
             };
             all.remove(&oldest);
         }
-        let to = [chunk_key(cell, chunk_set, i64::MAX), vec![0]].concat();
-        let unscanned = Some(ScanRange { from: chunk_key(cell, chunk_set, i64::MIN), to });
+        let unscanned = Some(chunk_range(cell, chunk_set, i64::MIN..=i64::MAX));
         let cursor = Some(CopyCursor { unscanned, next_page: 0, previous: Arc::default() });
         let cell = cell.to_vec();
         let marked = BTreeSet::new();
@@ -201,7 +205,10 @@ impl LargeOps<'_> {
     /// # Errors
     /// Fails if the record cannot be read.
     pub(crate) fn edit_page(&self, cell: &[u8], known: &[Dot]) -> Result<(EditPage, Lsn), Failure> {
-        let (bytes, position) = BlockingCells(&self.replica.engine).get(cell)?;
+        let (bytes, position) = match BlockingCells(&self.replica.engine).get(cell) {
+            Ok(found) => found,
+            Err(error) => return Ok((self.staged_page(cell).ok_or(error)?, self.replica.engine.appended())),
+        };
         let record = self.visible_record(cell, bytes.as_deref())?;
         let mut page = EditPage::default();
         let mut size = 0;
@@ -218,6 +225,19 @@ impl LargeOps<'_> {
             }
         }
         Ok((page, position))
+    }
+
+    /// Offers a committed record that this replica cannot merge, if it has staged versions that are newer than the damage.
+    fn staged_page(&self, cell: &[u8]) -> Option<EditPage> {
+        let (_, unmerged) = self.replica.locks().first_unmerged(&range_of_cell(cell))?;
+        let staged = self.large_store.staged.unmerged(cell);
+        let readable = Vec::from_iter(staged.filter(|version| self.record_after(cell, version.written_after).is_ok()));
+        unmerged.records.iter().rev().find_map(|bytes| {
+            let record = RecordView::decode(bytes).ok()?;
+            let staged = readable.iter().filter(|staged| record.versions().any(|version| version.dot == staged.dot));
+            let chunk_sets = Vec::from_iter(staged.map(|version| (version.dot, version.chunk_set)));
+            (!chunk_sets.is_empty()).then(|| EditPage { record: bytes.to_vec(), chunk_sets, ..EditPage::default() })
+        })
     }
 
     /// Returns the page `number` of the copy `id` of a chunk set. Page 0 begins the copy. The previous page may be
@@ -277,12 +297,20 @@ struct PageReader<'a> {
 
 impl PageReader<'_> {
     fn read(mut self, unscanned: &mut Option<ScanRange>) -> Result<ChunkPage, Failure> {
+        if let Some(staged) = self.staged() {
+            *unscanned = unscanned.take().map(|range| self.scan(range, staged.written_after)).transpose()?.flatten();
+            // It may have been merged and edited meanwhile.
+            if unscanned.is_none() && self.staged().is_some() {
+                self.page.end = Some((staged.dot, staged.end.header));
+            }
+            return Ok(self.page);
+        }
         // Gives up early on a collection that was deleted or replaced.
         self.version_in(BlockingCells(&self.replica.engine).get(self.cell)?.0.as_deref())?;
         if self.with_marked(|marked| marked.len())? < RESEND_MARKS
             && let Some(range) = unscanned.take()
         {
-            *unscanned = self.scan(range)?;
+            *unscanned = self.scan(range, Lsn(0))?;
         } else {
             self.resend()?;
         }
@@ -292,12 +320,16 @@ impl PageReader<'_> {
         Ok(self.page)
     }
 
-    /// Adds the first chunks of `range`, and returns the rest of it.
-    fn scan(&mut self, range: ScanRange) -> Result<Option<ScanRange>, Failure> {
+    fn staged(&self) -> Option<StoredVersion> {
+        self.replica.large_store.staged.unmerged(self.cell).find(|version| version.chunk_set == self.chunk_set)
+    }
+
+    /// Adds the first chunks of `range`, which were all `written_after` an LSN, and returns the rest of it.
+    fn scan(&mut self, range: ScanRange, written_after: Lsn) -> Result<Option<ScanRange>, Failure> {
         let page_bytes = Threshold::CatchUpPageBytes.get();
         let limit = ScanLimit { entries: page_bytes / ITEM_BYTES, bytes: page_bytes };
         let mut found = Vec::new();
-        let next = self.replica.engine.scan(&range, limit, &mut |cell, chunk| {
+        let next = self.replica.engine.scan_after(written_after, &range, limit, &mut |cell, chunk| {
             if chunk != CHUNK_TOMBSTONE {
                 found.extend(chunk_number(cell).map(|it| (it, chunk.to_vec())));
             }

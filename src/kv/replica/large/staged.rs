@@ -12,14 +12,16 @@ use annulus_base::codec::{DecodeError, Reader, put_bytes, put_u64, put_varint};
 use annulus_base::types::{Lsn, PartitionId, ValueKind};
 use annulus_model::causality::{Actor, Dot, Time};
 use annulus_model::collection::set_chunk_set_id;
-use annulus_storage::ScanRange;
+use annulus_storage::{ScanLimit, ScanRange};
 use parking_lot::Mutex;
 
 use crate::replica::gc::chunks::SparedSet;
-use crate::replica::large::LargeOps;
-use crate::replica::large::blocking::BlockingCells;
-use crate::replica::large::build::ChunkSource;
+use crate::replica::large::build::chunk_range;
+use crate::replica::large::{CHUNK_TOMBSTONE, LargeOps};
+use crate::replica::salvage::range_of_cell;
 use crate::replica::{Failure, Sequence, Unmerged};
+
+const PAGE: ScanLimit = ScanLimit { entries: 4096, bytes: 256 << 10 };
 
 /// Names a staged version.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -60,13 +62,17 @@ pub(in crate::replica) struct StoredVersion {
     pub cell: Vec<u8>,
     pub dot: Dot,
     pub chunk_set: u64,
+    /// An LSN before all its chunks. It is 0 if that is unknown, or if the version may have been merged.
+    pub written_after: Lsn,
     pub end: StagedEnd,
 }
 
 impl StoredVersion {
     pub(in crate::replica) fn encode(&self, out: &mut Vec<u8>) {
         put_bytes(out, &self.cell);
-        [self.dot.actor.bits(), self.dot.time.0, self.chunk_set].into_iter().for_each(|word| put_u64(out, word));
+        for word in [self.dot.actor.bits(), self.dot.time.0, self.chunk_set, self.written_after.0] {
+            put_u64(out, word);
+        }
         put_varint(out, self.end.chunks);
         put_bytes(out, &self.end.header);
     }
@@ -75,9 +81,19 @@ impl StoredVersion {
         let cell = reader.prefixed()?.to_vec();
         let dot = Dot::new(Actor::from_bits(reader.u64()?), Time(reader.u64()?));
         let chunk_set = reader.u64()?;
+        let written_after = Lsn(reader.u64()?);
         let chunks = reader.varint()?;
         let header = reader.prefixed()?.to_vec();
-        Ok(StoredVersion { cell, dot, chunk_set, end: StagedEnd { header, chunks } })
+        Ok(StoredVersion { cell, dot, chunk_set, written_after, end: StagedEnd { header, chunks } })
+    }
+}
+
+impl StagedVersion {
+    /// Returns `None` unless it is complete.
+    fn to_stored(&self) -> Option<StoredVersion> {
+        let end = self.set.is_intact().then(|| self.end.get())??.clone();
+        let StagedId { cell, dot, .. } = self.id.clone();
+        Some(StoredVersion { cell, dot, chunk_set: self.set.id(), written_after: self.set.written_after(), end })
     }
 }
 
@@ -154,12 +170,13 @@ impl StagedVersions {
 
     /// The complete versions of a batch.
     pub(in crate::replica) fn stored(&self, log: PartitionId, batch: Sequence) -> Vec<StoredVersion> {
-        let to_stored = |version: &Arc<StagedVersion>| {
-            let end = version.end.get()?;
-            let end = version.set.is_intact().then(|| end.clone())?;
-            Some(StoredVersion { cell: version.id.cell.clone(), dot: version.id.dot, chunk_set: version.set.id(), end })
-        };
-        self.matching(|id| id.log == log && id.batch == batch).iter().filter_map(to_stored).collect()
+        self.matching(|id| id.log == log && id.batch == batch).iter().filter_map(|it| it.to_stored()).collect()
+    }
+
+    /// The complete versions of `cell` that are known not to be merged, so that their chunks have not changed.
+    pub(super) fn unmerged(&self, cell: &[u8]) -> impl Iterator<Item = StoredVersion> + use<> {
+        let versions = self.matching(|id| id.cell == cell).into_iter();
+        versions.filter_map(|version| version.to_stored()).filter(|version| version.written_after > Lsn(0))
     }
 
     /// Gives the batch `next` the complete versions of the `unmerged` keys, whose locks it inherits.
@@ -231,11 +248,13 @@ impl LargeOps<'_> {
 
     /// Spares the chunks of a version that was staged when the node stopped.
     pub(in crate::replica) fn restore_staged(&self, log: PartitionId, batch: Sequence, stored: StoredVersion) {
-        let StoredVersion { cell, dot, chunk_set, end } = stored;
+        let StoredVersion { cell, dot, chunk_set, written_after, end } = stored;
         let spare =
             || Arc::new(self.replica.gc.floors.chunk_gc.spare(self.replica.partition_of_cell(&cell), chunk_set));
         let id = StagedId { log, batch, cell: cell.clone(), dot };
-        self.large_store.staged.get_or_add(&id, spare).end.get_or_init(|| end);
+        let version = self.large_store.staged.get_or_add(&id, spare);
+        version.set.set_written_after(written_after);
+        version.end.get_or_init(|| end);
     }
 
     /// Returns whether the restored versions have all their chunks, and drops those that have not. Blocks on disk.
@@ -246,7 +265,14 @@ impl LargeOps<'_> {
         let staged = &self.large_store.staged;
         let mut result = Ok(true);
         for version in staged.matching(|_| true) {
-            let checked = self.has_all_chunks(&version);
+            let checked = self.has_all_chunks(&version).and_then(|has_all| {
+                if has_all {
+                    return Ok(true);
+                }
+                // An offline salvage gives the entries other LSNs.
+                version.set.set_written_after(Lsn(0));
+                self.has_all_chunks(&version)
+            });
             if !matches!(checked, Ok(true)) {
                 staged.update(|all| all.retain(|other| other.id != version.id));
                 result = result.and(checked);
@@ -255,17 +281,29 @@ impl LargeOps<'_> {
         result
     }
 
+    /// Returns the record at `cell` if that was written after `position`, and otherwise perhaps nothing.
+    pub(super) fn record_after(&self, cell: &[u8], position: Lsn) -> Result<Option<Vec<u8>>, Failure> {
+        let mut record = None;
+        self.replica
+            .engine
+            .scan_after(position, &range_of_cell(cell), PAGE, &mut |_, it| record = Some(it.to_vec()))?;
+        Ok(record)
+    }
+
+    /// Reads no table from before the version, because damage there may be why it is not merged.
     fn has_all_chunks(&self, StagedVersion { id, set, end, .. }: &StagedVersion) -> Result<bool, Failure> {
-        let (record, _) = BlockingCells(&self.replica.engine).get(&id.cell)?;
-        let mut chunks = 0;
+        let record = self.record_after(&id.cell, set.written_after())?;
         // Once it is merged, later versions may change its chunks.
         if self.visible_record(&id.cell, record.as_deref())?.covers(id.dot) {
+            set.set_written_after(Lsn(0));
             return Ok(true);
         }
-        ChunkSource::new(&id.cell, set.id()).for_each(&self.replica.engine, i64::MIN..=i64::MAX, &mut |_, _| {
-            chunks += 1;
-            Ok(())
-        })?;
+        let mut range = chunk_range(&id.cell, set.id(), i64::MIN..=i64::MAX);
+        let mut chunks = 0;
+        let mut count = |_: &[u8], chunk: &[u8]| chunks += u64::from(chunk != CHUNK_TOMBSTONE);
+        while let Some(next) = self.replica.engine.scan_after(set.written_after(), &range, PAGE, &mut count)? {
+            range.from = next;
+        }
         Ok(end.get().is_some_and(|end| end.chunks == chunks))
     }
 }

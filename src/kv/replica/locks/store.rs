@@ -7,7 +7,7 @@
 //! value   0x80, which starts no record | version u8: 2 if it has staged versions, else 1
 //!         | unless nothing is locked: ballot, two u64 | message varint | batch varint | databases varint
 //!         | in version 2: varint count of staged versions, each: engine key, prefixed | actor u64 | time u64
-//!           | chunk set u64 | varint count of chunks | header, prefixed
+//!           | chunk set u64 | LSN before its chunks u64 | varint count of chunks | header, prefixed
 //!         | to the end: engine keys, each prefixed
 //! ```
 
@@ -167,6 +167,7 @@ impl Replica {
 
 #[cfg(test)]
 mod tests {
+    use annulus_base::types::Lsn;
     use annulus_model::causality::{Actor, Ballot, Dot, Time};
 
     use super::{DatabaseSet, Sequence, StoredLocks, StoredVersion};
@@ -184,16 +185,17 @@ mod tests {
         assert_eq!(StoredLocks::decode(&bytes[..bytes.len() - 1]), None);
     }
 
-    fn staged(cell: &[u8], [actor, time, chunk_set]: [u64; 3], chunks: u64, header: &[u8]) -> StoredVersion {
+    fn staged(cell: &[u8], [actor, time, chunk_set, lsn]: [u64; 4], chunks: u64, header: &[u8]) -> StoredVersion {
         let dot = Dot::new(Actor::from_bits(actor), Time(time));
         let end = StagedEnd { header: header.to_vec(), chunks };
-        StoredVersion { cell: cell.to_vec(), dot, chunk_set, end }
+        StoredVersion { cell: cell.to_vec(), dot, chunk_set, written_after: Lsn(lsn), end }
     }
 
     #[test]
     fn the_format_with_staged_versions_matches_golden_file() {
         let message = Sequence { ballot: Ballot::from_words([2, 3]).expect("a ballot"), number: 300 };
-        let staged = vec![staged(b"ab", [4, 5, 6], 9, b"one"), staged(b"cde", [260, 261, 262], 20_000, b"other")];
+        let staged =
+            vec![staged(b"ab", [4, 5, 6, 0], 9, b"one"), staged(b"cde", [260, 261, 262, 263], 20_000, b"other")];
         let cells = vec![&b"ab"[..], b"cde"];
         let locks = StoredLocks { message, batch: 7, databases: DatabaseSet(5), staged, cells };
         let bytes = locks.encode();
