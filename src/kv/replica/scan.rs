@@ -117,6 +117,8 @@ struct PageBuilder<'a> {
     skipped_bytes: usize,
     // Position of the last key examined.
     last: Option<ScanPosition>,
+    // Position after the last key of another database.
+    passed: ScanPosition,
     // Position of the first key read after the page was full.
     resume_at: Option<ScanPosition>,
     failure: Option<Failure>,
@@ -152,6 +154,7 @@ impl Replica {
             skipped,
             skipped_bytes,
             last,
+            passed: (Slot(0), 0),
             resume_at: beyond,
             failure,
         };
@@ -228,7 +231,7 @@ impl PageBuilder<'_> {
             let range_end = end.min(position.0.0.saturating_add(slots_per_range));
             let next = self.read(position, range_end).or_else(|failure| {
                 // The coordinator asks other replicas for the damaged range, and needs this one where theirs is damaged.
-                let reached = self.last.map_or(position, |last| last.max(position));
+                let reached = self.last.unwrap_or(position).max(position).max(self.passed);
                 let may_end = self.query.consumer != PageConsumer::Client && reached > start;
                 if may_end { Ok(Some(reached)) } else { Err(failure) }
             });
@@ -320,7 +323,10 @@ impl PageBuilder<'_> {
             return;
         }
         let cell = decode_key(key).filter(|cell| cell.database == self.query.database);
-        let Some(cell) = cell else { return self.skip(key, value) };
+        let Some(cell) = cell else {
+            self.passed = self.position_at(key).0;
+            return self.skip(key, value);
+        };
         let position = (cell.slot, cell.hash);
         if self.is_full() && Some(position) != self.last {
             self.resume_at = Some(position);
