@@ -215,11 +215,11 @@ impl LossRepair {
         topology: &Topology,
     ) -> bool {
         let partition = job.partition;
-        // A reproposal would overwrite a write that only the replacement has.
+        // A reproposal would overwrite a write that only the replacement has, and an absent source supplies nothing more.
         let is_pending = topology.partition(partition).is_pending(node);
-        if job.has_refused_locally() && is_pending {
-            tracing::debug!(partition = partition.0, "a replacement becomes the bootstrap source");
-            replica.set_bootstrap_source(partition, node);
+        let only_of = (!is_pending).then_some(&self.absent);
+        if job.has_refused_locally() && replica.replace_bootstrap_source(partition, node, only_of) {
+            tracing::debug!(partition = partition.0, "another member becomes the bootstrap source");
             self.ask_all_again(partition);
             return false;
         }

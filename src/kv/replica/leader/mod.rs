@@ -315,11 +315,21 @@ impl Replica {
         self.ownership.iter().for_each(|state| state.bootstrap_source.store(0, Ordering::Release));
     }
 
-    /// Makes `node` the bootstrap source. All comparisons of the partition must then be repeated.
-    pub(crate) fn set_bootstrap_source(&self, partition: PartitionId, node: NodeNumber) {
-        if let Some(state) = self.partition_state(partition) {
+    /// Makes `node` the bootstrap source, if `only_of` is `None` or has the current one. Returns whether it did. All
+    /// comparisons of the partition must then be repeated.
+    pub(crate) fn replace_bootstrap_source(
+        &self,
+        partition: PartitionId,
+        node: NodeNumber,
+        only_of: Option<&BTreeSet<NodeNumber>>,
+    ) -> bool {
+        let Some(state) = self.partition_state(partition) else { return false };
+        let source = state.bootstrap_source.load(Ordering::Acquire);
+        let is_replaced = only_of.is_none_or(|nodes| nodes.iter().any(|old| source == u64::from(old.0) + 1));
+        if is_replaced {
             state.bootstrap_source.store(u64::from(node.0) + 1, Ordering::Release);
         }
+        is_replaced
     }
 
     fn is_bootstrap_source(&self, partition: PartitionId, node: NodeNumber) -> bool {
