@@ -22,6 +22,14 @@ const TAG: &str = "{t2724}";
 const DESTINATION: &str = "Qw7-Zk2_Lp9+Vx4=Hn6";
 const CHANGED_HASH: &str = "+OK\r\n+QUEUED\r\n+QUEUED\r\n*2\r\n:1\r\n:1\r\n";
 
+/// Where the damaged record of a key lies, in relation to its staged version.
+#[derive(Clone, Copy, PartialEq)]
+enum DamagedBlock {
+    InOlderTable,
+    BesideChunks,
+    WithChunks,
+}
+
 /// It changes the chunk that [`damage_element`] damages, adds a field, and writes a key of another partition.
 fn change_hash(key: &str) -> String {
     format!("MULTI\nHSET {key} f100 new added 1\nINCR changes\nEXEC")
@@ -73,21 +81,29 @@ impl Cluster {
 
     /// Commits such a copy while the third replica is down. The second one can read the destination's record when it locks it,
     /// but not at the commit. Returns the replicas, of which the first is the executor.
-    fn commit_unmerged_copy(&mut self, shares_table_with_copy: bool) -> [usize; 3] {
+    fn commit_unmerged_copy(&mut self, place: DamagedBlock) -> [usize; 3] {
         let [executor, damaged, stopped] = preference_list(self, KEY_IN_FIRST_SLOT);
         self.write_large_source(executor);
-        // The older record of a large collection makes the salvage wait for a replacement.
-        self.write_flushed_hash(DESTINATION, damaged);
+        let mut texts = vec![DESTINATION.to_owned()];
+        if place == DamagedBlock::BesideChunks {
+            self.flush_memtable(damaged);
+            texts = Vec::from_iter((0..500).map(|part| element("string", 0, part)));
+            assert_eq!(self.ask_at(executor, "ALL", &format!("SET {DESTINATION} {}", texts.concat())), "+OK\r\n");
+        } else {
+            // The older record of a large collection makes the salvage wait for a replacement.
+            self.write_flushed_hash(DESTINATION, damaged);
+        }
         // Further blocks keep the damage away from the stored locks.
         for key in 0..100 {
             assert_eq!(self.ask_at(executor, "ALL", &format!("SET other{key} {}", "x".repeat(1000))), "+OK\r\n");
         }
         self.stop_for_damage(stopped);
         self.world.advance(5 * SECOND);
-        let early_copy = shares_table_with_copy.then(|| self.begin_copy_of_source(DESTINATION, executor, damaged));
+        let shares_table = place != DamagedBlock::InOlderTable;
+        let early_copy = shares_table.then(|| self.begin_copy_of_source(DESTINATION, executor, damaged));
         self.flush_memtable(damaged);
         self.world.advance(Duration::from_millis(20));
-        damage_texts(&self.world.machine(node_name(damaged)).disk(), &[DESTINATION.to_owned()], &[0]);
+        damage_texts(&self.world.machine(node_name(damaged)).disk(), &texts, &[0]);
 
         let copy = early_copy.unwrap_or_else(|| self.begin_copy_of_source(DESTINATION, executor, damaged));
         // A node keeps its last memtable for reads.
@@ -255,7 +271,7 @@ fn replacement_of_a_lock_holder_outside_the_log_ends_with_an_unmerged_record() {
 #[test]
 fn replacement_ends_although_a_survivor_cannot_merge_a_staged_version() {
     let mut trio = Cluster::with_nodes(3, 9256, SETTINGS);
-    let [executor, damaged, lost] = trio.commit_unmerged_copy(true);
+    let [executor, damaged, lost] = trio.commit_unmerged_copy(DamagedBlock::WithChunks);
     drop(trio.lose_disk(lost, executor));
     trio.inject(Fault::Start(lost));
     trio.expect_copy_after_move(damaged);
@@ -263,9 +279,10 @@ fn replacement_ends_although_a_survivor_cannot_merge_a_staged_version() {
 
 #[test]
 fn replacement_copies_a_staged_version_that_only_a_damaged_node_has() {
-    for restarts in [false, true] {
+    use DamagedBlock::{BesideChunks, InOlderTable};
+    for (place, restarts) in [(InOlderTable, false), (InOlderTable, true), (BesideChunks, true)] {
         let mut trio = Cluster::with_nodes(3, 9256, SETTINGS);
-        let [lost, damaged, missed] = trio.commit_unmerged_copy(false);
+        let [lost, damaged, missed] = trio.commit_unmerged_copy(place);
         drop(trio.lose_disk(lost, damaged));
         if restarts {
             trio.stop_for_damage(damaged);
@@ -379,6 +396,23 @@ fn keys_are_listed_if_two_replicas_are_damaged_in_different_places() {
         }
     }
     (0..2).for_each(|node| assert_eq!(trio.persistence_field(node, "tables_damaged"), "1"));
+}
+
+#[test]
+fn empty_database_is_listed_if_two_replicas_are_damaged_in_another() {
+    let mut trio = Cluster::with_nodes(3, 9264, SETTINGS);
+    let texts = Vec::from_iter((0..1200).map(|part| element("string", 0, part)));
+    for (key, parts) in texts.chunks(10).enumerate() {
+        assert_eq!(trio.ask_at(0, "ALL", &format!("SET key{key} {}", parts.concat())), "+OK\r\n");
+    }
+    for (node, rank) in [(0, 200), (1, 900)] {
+        trio.flush_memtable(node);
+        trio.world.advance(SECOND);
+        damage_texts(&trio.stop_for_damage(node), &texts, &[rank]);
+    }
+    (0..2).for_each(|node| trio.inject(Fault::Start(node)));
+    trio.wait_for_all();
+    assert_eq!(trio.ask(2, "SELECT 1\nMULTI\nKEYS *\nEXEC"), "+OK\r\n+OK\r\n+QUEUED\r\n*1\r\n*0\r\n");
 }
 
 #[test]

@@ -227,11 +227,11 @@ impl LargeOps<'_> {
         Ok((page, position))
     }
 
-    /// Offers a committed record that this replica cannot merge, if it has staged versions that are newer than the damage.
+    /// Offers a committed record that this replica cannot merge, if it has staged versions that can be read.
     fn staged_page(&self, cell: &[u8]) -> Option<EditPage> {
         let (_, unmerged) = self.replica.locks().first_unmerged(&range_of_cell(cell))?;
         let staged = self.large_store.staged.unmerged(cell);
-        let readable = Vec::from_iter(staged.filter(|version| self.record_after(cell, version.written_after).is_ok()));
+        let readable = Vec::from_iter(staged.filter(|version| matches!(self.has_all_chunks(version), Ok(true))));
         unmerged.records.iter().rev().find_map(|bytes| {
             let record = RecordView::decode(bytes).ok()?;
             let staged = readable.iter().filter(|staged| record.versions().any(|version| version.dot == staged.dot));

@@ -5,17 +5,18 @@
 //! RENAME commits, all nodes lose power, and both keys are gone.
 //! Invariant: a replica that has lost chunks of one is quarantined. It would otherwise unlock without the committed record.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use annulus_base::codec::{DecodeError, Reader, put_bytes, put_u64, put_varint};
 use annulus_base::types::{Lsn, PartitionId, ValueKind};
 use annulus_model::causality::{Actor, Dot, Time};
 use annulus_model::collection::set_chunk_set_id;
-use annulus_storage::{ScanLimit, ScanRange};
+use annulus_storage::{Engine, ScanLimit, ScanRange};
 use parking_lot::Mutex;
 
 use crate::replica::gc::chunks::SparedSet;
+use crate::replica::large::blocking::BlockingCells;
 use crate::replica::large::build::chunk_range;
 use crate::replica::large::{CHUNK_TOMBSTONE, LargeOps};
 use crate::replica::salvage::range_of_cell;
@@ -39,7 +40,9 @@ struct StagedVersion {
     /// Locked while a page is written.
     received: Mutex<Received>,
     /// Set once it is complete.
-    end: std::sync::OnceLock<StagedEnd>,
+    end: OnceLock<StagedEnd>,
+    /// After a restart, an LSN up to which it was not merged.
+    unmerged_at: OnceLock<Lsn>,
 }
 
 #[derive(Default)]
@@ -64,13 +67,15 @@ pub(in crate::replica) struct StoredVersion {
     pub chunk_set: u64,
     /// An LSN before all its chunks. It is 0 if that is unknown, or if the version may have been merged.
     pub written_after: Lsn,
+    /// An LSN up to which it was not merged, or 0.
+    pub unmerged_at: Lsn,
     pub end: StagedEnd,
 }
 
 impl StoredVersion {
     pub(in crate::replica) fn encode(&self, out: &mut Vec<u8>) {
         put_bytes(out, &self.cell);
-        for word in [self.dot.actor.bits(), self.dot.time.0, self.chunk_set, self.written_after.0] {
+        for word in [self.dot.actor.bits(), self.dot.time.0, self.chunk_set, self.written_after.0, self.unmerged_at.0] {
             put_u64(out, word);
         }
         put_varint(out, self.end.chunks);
@@ -82,18 +87,21 @@ impl StoredVersion {
         let dot = Dot::new(Actor::from_bits(reader.u64()?), Time(reader.u64()?));
         let chunk_set = reader.u64()?;
         let written_after = Lsn(reader.u64()?);
+        let unmerged_at = Lsn(reader.u64()?);
         let chunks = reader.varint()?;
         let header = reader.prefixed()?.to_vec();
-        Ok(StoredVersion { cell, dot, chunk_set, written_after, end: StagedEnd { header, chunks } })
+        Ok(StoredVersion { cell, dot, chunk_set, written_after, unmerged_at, end: StagedEnd { header, chunks } })
     }
 }
 
 impl StagedVersion {
-    /// Returns `None` unless it is complete.
-    fn to_stored(&self) -> Option<StoredVersion> {
+    /// Returns `None` unless it is complete. `position` is an LSN from before the call.
+    fn to_stored(&self, position: Lsn) -> Option<StoredVersion> {
         let end = self.set.is_intact().then(|| self.end.get())??.clone();
         let StagedId { cell, dot, .. } = self.id.clone();
-        Some(StoredVersion { cell, dot, chunk_set: self.set.id(), written_after: self.set.written_after(), end })
+        let written_after = self.set.written_after();
+        let unmerged_at = if written_after > Lsn(0) { position } else { Lsn(0) };
+        Some(StoredVersion { cell, dot, chunk_set: self.set.id(), written_after, unmerged_at, end })
     }
 }
 
@@ -132,8 +140,8 @@ impl StagedVersions {
     fn get_or_add(&self, id: &StagedId, new: impl FnOnce() -> Arc<SparedSet>) -> Arc<StagedVersion> {
         self.update(|all| {
             all.iter().find(|version| version.id == *id).cloned().unwrap_or_else(|| {
-                let (received, end) = Default::default();
-                let version = Arc::new(StagedVersion { id: id.clone(), set: new(), received, end });
+                let (received, end, unmerged_at) = Default::default();
+                let version = Arc::new(StagedVersion { id: id.clone(), set: new(), received, end, unmerged_at });
                 all.push(Arc::clone(&version));
                 version
             })
@@ -169,14 +177,15 @@ impl StagedVersions {
     }
 
     /// The complete versions of a batch.
-    pub(in crate::replica) fn stored(&self, log: PartitionId, batch: Sequence) -> Vec<StoredVersion> {
-        self.matching(|id| id.log == log && id.batch == batch).iter().filter_map(|it| it.to_stored()).collect()
+    pub(in crate::replica) fn stored(&self, log: PartitionId, batch: Sequence, engine: &Engine) -> Vec<StoredVersion> {
+        let versions = self.matching(|id| id.log == log && id.batch == batch);
+        versions.iter().filter_map(|version| version.to_stored(engine.appended())).collect()
     }
 
     /// The complete versions of `cell` that are known not to be merged, so that their chunks have not changed.
     pub(super) fn unmerged(&self, cell: &[u8]) -> impl Iterator<Item = StoredVersion> + use<> {
         let versions = self.matching(|id| id.cell == cell).into_iter();
-        versions.filter_map(|version| version.to_stored()).filter(|version| version.written_after > Lsn(0))
+        versions.filter_map(|version| version.to_stored(Lsn(0))).filter(|version| version.written_after > Lsn(0))
     }
 
     /// Gives the batch `next` the complete versions of the `unmerged` keys, whose locks it inherits.
@@ -248,12 +257,13 @@ impl LargeOps<'_> {
 
     /// Spares the chunks of a version that was staged when the node stopped.
     pub(in crate::replica) fn restore_staged(&self, log: PartitionId, batch: Sequence, stored: StoredVersion) {
-        let StoredVersion { cell, dot, chunk_set, written_after, end } = stored;
+        let StoredVersion { cell, dot, chunk_set, written_after, unmerged_at, end } = stored;
         let spare =
             || Arc::new(self.replica.gc.floors.chunk_gc.spare(self.replica.partition_of_cell(&cell), chunk_set));
         let id = StagedId { log, batch, cell: cell.clone(), dot };
         let version = self.large_store.staged.get_or_add(&id, spare);
         version.set.set_written_after(written_after);
+        version.unmerged_at.get_or_init(|| unmerged_at);
         version.end.get_or_init(|| end);
     }
 
@@ -265,14 +275,7 @@ impl LargeOps<'_> {
         let staged = &self.large_store.staged;
         let mut result = Ok(true);
         for version in staged.matching(|_| true) {
-            let checked = self.has_all_chunks(&version).and_then(|has_all| {
-                if has_all {
-                    return Ok(true);
-                }
-                // An offline salvage gives the entries other LSNs.
-                version.set.set_written_after(Lsn(0));
-                self.has_all_chunks(&version)
-            });
+            let checked = self.check_restored(&version);
             if !matches!(checked, Ok(true)) {
                 staged.update(|all| all.retain(|other| other.id != version.id));
                 result = result.and(checked);
@@ -281,29 +284,39 @@ impl LargeOps<'_> {
         result
     }
 
-    /// Returns the record at `cell` if that was written after `position`, and otherwise perhaps nothing.
-    pub(super) fn record_after(&self, cell: &[u8], position: Lsn) -> Result<Option<Vec<u8>>, Failure> {
-        let mut record = None;
-        self.replica
-            .engine
-            .scan_after(position, &range_of_cell(cell), PAGE, &mut |_, it| record = Some(it.to_vec()))?;
-        Ok(record)
-    }
-
-    /// Reads no table from before the version, because damage there may be why it is not merged.
-    fn has_all_chunks(&self, StagedVersion { id, set, end, .. }: &StagedVersion) -> Result<bool, Failure> {
-        let record = self.record_after(&id.cell, set.written_after())?;
-        // Once it is merged, later versions may change its chunks.
-        if self.visible_record(&id.cell, record.as_deref())?.covers(id.dot) {
-            set.set_written_after(Lsn(0));
+    fn check_restored(&self, version: &StagedVersion) -> Result<bool, Failure> {
+        let Some(stored) = version.to_stored(Lsn(0)) else { return Ok(false) };
+        let is_merged = self.is_merged(version)?;
+        if !is_merged && self.has_all_chunks(&stored)? {
             return Ok(true);
         }
-        let mut range = chunk_range(&id.cell, set.id(), i64::MIN..=i64::MAX);
+        // Later versions may change the chunks of a merged one, and an offline salvage gives them other LSNs.
+        version.set.set_written_after(Lsn(0));
+        Ok(is_merged || self.has_all_chunks(&StoredVersion { written_after: Lsn(0), ..stored })?)
+    }
+
+    fn is_merged(&self, StagedVersion { id, unmerged_at, .. }: &StagedVersion) -> Result<bool, Failure> {
+        let engine = &self.replica.engine;
+        let mut record = None;
+        match BlockingCells(engine).get(&id.cell) {
+            Ok((found, _)) => record = found,
+            // The damage may be why it is not merged. A merge would then be in a later table.
+            Err(_) => {
+                let position = unmerged_at.get().copied().unwrap_or(Lsn(0));
+                engine.scan_after(position, &range_of_cell(&id.cell), PAGE, &mut |_, it| record = Some(it.to_vec()))?;
+            }
+        }
+        Ok(self.visible_record(&id.cell, record.as_deref())?.covers(id.dot))
+    }
+
+    /// Whether all chunks of a version that is not merged can be read. It skips older tables, which may be corrupt.
+    pub(super) fn has_all_chunks(&self, version: &StoredVersion) -> Result<bool, Failure> {
+        let mut range = chunk_range(&version.cell, version.chunk_set, i64::MIN..=i64::MAX);
         let mut chunks = 0;
         let mut count = |_: &[u8], chunk: &[u8]| chunks += u64::from(chunk != CHUNK_TOMBSTONE);
-        while let Some(next) = self.replica.engine.scan_after(set.written_after(), &range, PAGE, &mut count)? {
+        while let Some(next) = self.replica.engine.scan_after(version.written_after, &range, PAGE, &mut count)? {
             range.from = next;
         }
-        Ok(end.get().is_some_and(|end| end.chunks == chunks))
+        Ok(chunks == version.end.chunks)
     }
 }

@@ -7,7 +7,8 @@
 //! value   0x80, which starts no record | version u8: 2 if it has staged versions, else 1
 //!         | unless nothing is locked: ballot, two u64 | message varint | batch varint | databases varint
 //!         | in version 2: varint count of staged versions, each: engine key, prefixed | actor u64 | time u64
-//!           | chunk set u64 | LSN before its chunks u64 | varint count of chunks | header, prefixed
+//!           | chunk set u64 | LSN before its chunks u64 | LSN before its merge u64
+//!           | varint count of chunks | header, prefixed
 //!         | to the end: engine keys, each prefixed
 //! ```
 
@@ -86,7 +87,7 @@ impl Replica {
         if let Some(held) = self.locks.table.lock().held.get(&log) {
             let batch = held.locks.batch.number;
             let cells = held.cells().collect();
-            let staged = self.large_store.staged.stored(log, held.locks.batch);
+            let staged = self.large_store.staged.stored(log, held.locks.batch, &self.engine);
             value = StoredLocks { message, batch, databases: held.databases, staged, cells }.encode();
         }
         // It is admitted on a full disk, where transactions that free space must work.
@@ -185,17 +186,24 @@ mod tests {
         assert_eq!(StoredLocks::decode(&bytes[..bytes.len() - 1]), None);
     }
 
-    fn staged(cell: &[u8], [actor, time, chunk_set, lsn]: [u64; 4], chunks: u64, header: &[u8]) -> StoredVersion {
+    fn staged(
+        cell: &[u8],
+        [actor, time, chunk_set, first, last]: [u64; 5],
+        chunks: u64,
+        header: &[u8],
+    ) -> StoredVersion {
         let dot = Dot::new(Actor::from_bits(actor), Time(time));
         let end = StagedEnd { header: header.to_vec(), chunks };
-        StoredVersion { cell: cell.to_vec(), dot, chunk_set, written_after: Lsn(lsn), end }
+        StoredVersion { cell: cell.to_vec(), dot, chunk_set, written_after: Lsn(first), unmerged_at: Lsn(last), end }
     }
 
     #[test]
     fn the_format_with_staged_versions_matches_golden_file() {
         let message = Sequence { ballot: Ballot::from_words([2, 3]).expect("a ballot"), number: 300 };
-        let staged =
-            vec![staged(b"ab", [4, 5, 6, 0], 9, b"one"), staged(b"cde", [260, 261, 262, 263], 20_000, b"other")];
+        let staged = vec![
+            staged(b"ab", [4, 5, 6, 0, 0], 9, b"one"),
+            staged(b"cde", [260, 261, 262, 263, 264], 20_000, b"other"),
+        ];
         let cells = vec![&b"ab"[..], b"cde"];
         let locks = StoredLocks { message, batch: 7, databases: DatabaseSet(5), staged, cells };
         let bytes = locks.encode();

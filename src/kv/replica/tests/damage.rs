@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use annulus_base::types::Database;
+use annulus_base::types::{Database, Lsn};
 use annulus_env::worker::Worker as _;
 use annulus_model::causality::{Actor, Ballot, Dot, Time};
 
@@ -121,11 +121,15 @@ fn damaged_lock_holder() -> (TestReplica, Sequence, Dot) {
     (node, batch, dot)
 }
 
+fn stored_version(cell: Vec<u8>, dot: Dot, chunk_set: u64) -> StoredVersion {
+    StoredVersion { cell, dot, chunk_set, written_after: Lsn(0), unmerged_at: Lsn(0), end: END }
+}
+
 #[test]
 fn unreadable_result_of_a_transaction_is_not_taken_for_a_lost_one() {
     let (node, batch, dot) = damaged_lock_holder();
     let restore = |cell| {
-        node.replica.large().restore_staged(GLOBAL_LOG, batch, StoredVersion { cell, dot, chunk_set: 1, end: END });
+        node.replica.large().restore_staged(GLOBAL_LOG, batch, stored_version(cell, dot, 1));
     };
     let unreadable = (0..KEYS).map(cell).find(|cell| node.replica.fetch(vec![cell.clone()]).is_err());
     let without_chunks = Replica::cell(Database(0), b"{tag} z");
@@ -146,7 +150,7 @@ fn salvage_drops_only_the_staged_versions_that_may_be_damaged_and_waits_for_them
     let sound = cells.last().expect("a key");
     assert!(node.replica.fetch(vec![unreadable.clone()]).is_err());
     let restore = |cell: &[u8], chunk_set| {
-        let version = StoredVersion { cell: cell.to_vec(), dot, chunk_set, end: END };
+        let version = stored_version(cell.to_vec(), dot, chunk_set);
         node.replica.large().restore_staged(GLOBAL_LOG, batch, version);
     };
     restore(sound, 2);
@@ -157,6 +161,6 @@ fn salvage_drops_only_the_staged_versions_that_may_be_damaged_and_waits_for_them
     let found = node.replica.assess_damage().expect("a sound disk");
     assert!(found.has_collections);
     assert!(node.replica.salvage(&found).expect("a sound disk"));
-    let kept = node.replica.large_store().staged.stored(GLOBAL_LOG, batch);
+    let kept = node.replica.large_store().staged.stored(GLOBAL_LOG, batch, node.replica.engine());
     assert_eq!(Vec::from_iter(kept.iter().map(|version| &version.cell)), [sound]);
 }
