@@ -328,7 +328,7 @@ impl LossRepair {
             records.is_below_floor &= replica.are_losses_below_floor();
         }
         self.left.retain(|node, _| topology.member(*node).is_some());
-        self.absent = self.absent_members(&**transport, topology);
+        self.update_absent(&**transport, topology);
         let mut is_complete = topology.members().len() > 1;
         for node in topology.members().iter().map(|member| member.number).filter(|node| *node != me) {
             self.left.entry(node).or_insert_with(|| self.lost.iter().copied().collect());
@@ -364,13 +364,18 @@ impl LossRepair {
         Ok(())
     }
 
-    fn absent_members(&self, transport: &dyn RepairTransport, topology: &Topology) -> BTreeSet<NodeNumber> {
+    fn update_absent(&mut self, transport: &dyn RepairTransport, topology: &Topology) {
         let is_below_floor = self.records.as_ref().is_some_and(|records| records.is_below_floor);
         let is_absent = |node: &NodeNumber| {
             self.loss.cause == Cause::Salvaged && is_replaced(topology, *node)
                 || is_below_floor && *node != self.me && transport.is_down(*node)
         };
-        topology.members().iter().map(|member| member.number).filter(is_absent).collect()
+        let absent = BTreeSet::from_iter(topology.members().iter().map(|member| member.number).filter(is_absent));
+        // The records of the others may have been refused, because the member that has gone was the bootstrap source.
+        if !absent.is_subset(&self.absent) {
+            self.fetched.retain(|(node, _)| absent.contains(node));
+        }
+        self.absent = absent;
     }
 
     fn stop_waiting_for(&mut self, node: NodeNumber, topology: &Topology) {

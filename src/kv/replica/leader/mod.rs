@@ -315,7 +315,7 @@ impl Replica {
         self.ownership.iter().for_each(|state| state.bootstrap_source.store(0, Ordering::Release));
     }
 
-    /// Makes `node` the bootstrap source, if `only_of` is `None` or has the current one. Returns whether it did. All
+    /// Makes `node` the bootstrap source, unless there is one that is not in `only_of`. Returns whether it did. All
     /// comparisons of the partition must then be repeated.
     pub(crate) fn replace_bootstrap_source(
         &self,
@@ -325,7 +325,8 @@ impl Replica {
     ) -> bool {
         let Some(state) = self.partition_state(partition) else { return false };
         let source = state.bootstrap_source.load(Ordering::Acquire);
-        let is_replaced = only_of.is_none_or(|nodes| nodes.iter().any(|old| source == u64::from(old.0) + 1));
+        let is_replaced = source == BOOTSTRAP_DONE
+            || only_of.is_none_or(|nodes| nodes.iter().any(|old| source == u64::from(old.0) + 1));
         if is_replaced {
             state.bootstrap_source.store(u64::from(node.0) + 1, Ordering::Release);
         }
