@@ -309,8 +309,8 @@ impl Transactions {
                 Err(failure) if is_locked => return Err(failure),
                 // A committed record passes any ballot, so the loader refuses it only for a missing base.
                 Ok(MergeResult::Deposed) if is_locked => self.replica.add_missed_commit(cell),
+                // Unless the ballot is old, a replica without the lock is repaired like one that has missed any other write.
                 Ok(MergeResult::Deposed) => fetch_committed(&self.cluster, cell, &record),
-                // A replica without the lock is repaired like one that has missed any other write.
                 // A lock holder rejects only what is superseded: a repeated record whose key has since been purged, or a delta
                 // whose base a later write has replaced.
                 Ok(MergeResult::Stored(_) | MergeResult::Fenced(_) | MergeResult::MissingBase) | Err(_) => {}
