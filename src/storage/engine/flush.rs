@@ -46,7 +46,7 @@ pub(crate) struct Flusher {
 }
 
 impl Engine {
-    /// Freezes the memtable and flushes all frozen memtables. Blocks, so call it only on the pool.
+    /// Flushes every write that finished before the call. Blocks, so call it only on the pool.
     ///
     /// # Errors
     /// The disk is full or failed.
@@ -71,17 +71,34 @@ impl EngineShared {
 
     fn flush_all(&self, is_forced: bool) -> Result<(), Error> {
         let mut flusher = self.flusher.lock();
-        let mut wants_rotation = true;
-        loop {
+        let active = self.end_generation(is_forced, &mut flusher)?;
+        // Writers may freeze later generations for ever. Those are left to the flush thread.
+        while self.wal.with_buffer(|buffer| buffer.oldest_frozen()).is_some_and(|oldest| oldest.generation < active) {
+            self.flush_step(&mut flusher)?;
             self.make_space(&mut flusher)?;
-            // With too many frozen memtables, rotation has to wait until the oldest is flushed.
-            wants_rotation =
-                wants_rotation && !self.wal.with_buffer(|buffer| !(is_forced || buffer.is_used()) || buffer.rotate());
-            match self.flush_step(&mut flusher)? {
-                JobProgress::Done if wants_rotation => {}
-                JobProgress::Done => return Ok(()),
-                JobProgress::Again => {}
-            }
+        }
+        Ok(())
+    }
+
+    /// Ends the active generation, if it has any write or `is_forced`, and returns the one that is active then.
+    pub(super) fn end_generation(
+        &self,
+        is_forced: bool,
+        flusher: &mut FairMutexGuard<'_, Flusher>,
+    ) -> Result<u64, Error> {
+        let first = self.wal.with_buffer(|buffer| buffer.generation());
+        loop {
+            self.make_space(flusher)?;
+            let active = self.wal.with_buffer(|buffer| {
+                // A writer may be the first to take the place that a flush has freed.
+                let is_ended = buffer.generation() > first || !(is_forced || buffer.is_used()) || buffer.rotate();
+                is_ended.then(|| buffer.generation())
+            });
+            match active {
+                Some(active) => return Ok(active),
+                // Too many memtables are frozen already.
+                None => self.flush_step(flusher)?,
+            };
         }
     }
 
@@ -126,7 +143,7 @@ impl EngineShared {
         }
     }
 
-    pub(super) fn make_space(&self, flusher: &mut FairMutexGuard<'_, Flusher>) -> Result<(), Error> {
+    fn make_space(&self, flusher: &mut FairMutexGuard<'_, Flusher>) -> Result<(), Error> {
         let wants_space = self.wal.wants_space();
         let wants_check = self.tables.read_views().wants_space_check.swap(false, Ordering::Relaxed);
         if wants_space || wants_check || flusher.reserve.space() != DiskSpace::Ample {
@@ -148,7 +165,7 @@ impl EngineShared {
     }
 
     /// Runs one flush step. Returns `Done` if no memtable is waiting to be flushed.
-    pub(super) fn flush_step(&self, flusher: &mut FairMutexGuard<'_, Flusher>) -> Result<JobProgress, Error> {
+    fn flush_step(&self, flusher: &mut FairMutexGuard<'_, Flusher>) -> Result<JobProgress, Error> {
         if self.wal.with_buffer(|buffer| buffer.wants_release()) {
             self.release_kept();
         }

@@ -15,9 +15,7 @@ use std::sync::Arc;
 
 use annulus_base::types::{Lsn, PartitionId};
 use annulus_env::Priority;
-use parking_lot::FairMutexGuard;
 
-use crate::engine::flush::Flusher;
 use crate::engine::recent::skipped_tables;
 use crate::engine::{Engine, EngineShared};
 use crate::error::Error;
@@ -49,7 +47,9 @@ impl Engine {
             let mut flusher = shared.flusher.lock();
             let limit = shared.options.memtable_bytes / COPIED_FRACTION;
             if scope.shards().any(|index| ShardCopy::would_exceed(&shared.shard(index).lock(), limit)) {
-                shared.freeze_shards(scope.shards(), &mut flusher)?;
+                let active = shared.end_generation(true, &mut flusher)?;
+                scope.shards().for_each(|index| shared.shard(index).lock().rotate(active));
+                shared.wake_flush();
             }
             // The tables come first, as for a read view.
             let view = shared.view();
@@ -140,21 +140,6 @@ impl Engine {
 }
 
 impl EngineShared {
-    /// Starts the next generation, and freezes the active entries of `shards`.
-    fn freeze_shards(&self, shards: Range<usize>, flusher: &mut FairMutexGuard<'_, Flusher>) -> Result<(), Error> {
-        let frozen = loop {
-            self.make_space(flusher)?;
-            match self.wal.with_buffer(|buffer| buffer.rotate().then(|| buffer.frozen_generations().pop()).flatten()) {
-                Some(generation) => break generation,
-                // Too many memtables are frozen already.
-                None => self.flush_step(flusher)?,
-            };
-        };
-        shards.for_each(|index| self.shard(index).lock().rotate(frozen + 1));
-        self.wake_flush();
-        Ok(())
-    }
-
     fn check_room_for_image(&self) -> Result<(), Error> {
         self.wal.rejection().map_or_else(|| self.admit(Verdict::Put), Err)?;
         self.tables.check_room_for_image()

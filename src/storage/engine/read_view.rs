@@ -71,23 +71,11 @@ impl Engine {
         let _no_drop = shared.drop_lock.lock();
         let mut flusher = shared.flusher.lock();
         let number = shared.number_view();
-        let view = loop {
-            shared.make_space(&mut flusher)?;
-            let tables = shared.view();
-            let frozen = shared.wal.with_buffer(|buffer| {
-                let is_rotated = !buffer.is_used() || buffer.rotate();
-                is_rotated.then(|| buffer.frozen_generations())
-            });
-            if let Some(generations) = frozen {
-                let memtables = generations.into_iter().rev().map(|generation| shared.frozen(generation)).collect();
-                let mut view = ReadView::of_tables(shared, &tables);
-                view.number = number;
-                view.memtables = memtables;
-                break view;
-            }
-            // Too many memtables are frozen already.
-            shared.flush_step(&mut flusher)?;
-        };
+        shared.end_generation(false, &mut flusher)?;
+        let mut view = ReadView::of_tables(shared, &shared.view());
+        view.number = number;
+        let generations = shared.wal.with_buffer(|buffer| buffer.frozen_generations());
+        view.memtables = generations.into_iter().rev().map(|generation| shared.frozen(generation)).collect();
         drop(flusher);
         shared.wake_flush();
         Ok(view)

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use annulus_base::types::{Database, Lsn, PartitionId, PartitionLayout, Slot};
 use annulus_env::sim::{Cached, SimMachine};
@@ -601,4 +602,49 @@ fn try_fetch_succeeds_once_the_blocks_are_in_the_page_cache() {
     assert_eq!(values, [(&keys[1][..], Some(vec![1; 5000])), (&keys[2], None), (&keys[0], Some(vec![2; 5000]))]);
     assert_eq!(engine.stats().reading.waits, 2, "both blocks came from the device");
     assert!(engine.try_fetch(&keys, 5000).is_none() && engine.try_fetch(&keys[..1], 1).is_some());
+}
+
+/// Returns how many slow disk calls `call` makes while a writer fills every memtable that it can during each of them.
+fn disk_calls_beside_a_writer(call: impl Fn(&Engine)) -> u64 {
+    const WRITER_LIMIT: u64 = 1_000;
+    let machine = SimMachine::new(1);
+    let mut options = Options::new("/data".into(), Durability::None);
+    options.memtable_bytes = 4 << 10;
+    options.stop_runs = WRITER_LIMIT as usize;
+    let engine = Arc::new(Engine::open(&machine.env(), options, Arc::new(KeepAll)).unwrap());
+    let mut written = 0;
+    let mut fill = move |engine: &Engine| {
+        for _ in 0..20 {
+            written += 1;
+            let mut change = |_: Option<&[u8]>, draft: &mut Draft<'_>| {
+                draft.value(1_000).extend_from_slice(&[7; 1_000]);
+                Verdict::Put
+            };
+            // It may stall.
+            let _ = engine.update(&key(1, 0, &written.to_string()), None, &mut change).unwrap();
+        }
+    };
+    let calls = Arc::new(AtomicU64::new(0));
+    fill(&engine);
+    let (counted, writer) = (Arc::clone(&calls), Arc::downgrade(&engine));
+    machine.disk.meanwhile(move || {
+        if counted.fetch_add(1, Ordering::Relaxed) < WRITER_LIMIT {
+            writer.upgrade().inspect(|engine| fill(engine));
+        }
+    });
+    // These use up the places for frozen memtables.
+    (0..8).for_each(|_| drop(engine.read_view().unwrap()));
+    assert!(calls.load(Ordering::Relaxed) > 0);
+    call(&engine);
+    calls.load(Ordering::Relaxed)
+}
+
+#[test]
+fn writers_do_not_keep_a_flush_a_view_or_an_export_from_ending() {
+    let calls = [
+        disk_calls_beside_a_writer(|engine| engine.freeze().unwrap()),
+        disk_calls_beside_a_writer(|engine| drop(engine.read_view().unwrap())),
+        disk_calls_beside_a_writer(|engine| drop(engine.export_image(PartitionId(0)..PartitionId(1), Lsn(0)).unwrap())),
+    ];
+    assert!(calls.iter().all(|calls| *calls < 300), "{calls:?}");
 }

@@ -274,6 +274,11 @@ impl WalBuffer {
         true
     }
 
+    /// The active generation.
+    pub(crate) fn generation(&self) -> u64 {
+        self.current.generation
+    }
+
     /// The generations that are waiting to be flushed, oldest first.
     pub(crate) fn frozen_generations(&self) -> Vec<u64> {
         self.frozen.iter().map(|frozen| frozen.generation).collect()
