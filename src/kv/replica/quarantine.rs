@@ -149,9 +149,10 @@ impl Replica {
         }
     }
 
-    /// Whether the known losses are still all below the purge floor.
-    pub(crate) fn are_losses_below_floor(&self) -> bool {
-        self.quarantine.lock().lost_records.iter().all(|(_, records)| records.is_below_floor)
+    /// Whether the records that `loss` has removed are known, and all known losses are still below the purge floor.
+    pub(crate) fn is_loss_below_floor(&self, loss: SuspectData) -> bool {
+        let known = &self.quarantine.lock().lost_records;
+        known.iter().any(|(mark, _)| *mark == loss) && known.iter().all(|(_, records)| records.is_below_floor)
     }
 
     /// Returns the members for which the salvage of this node's damaged data waits.

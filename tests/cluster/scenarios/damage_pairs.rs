@@ -169,6 +169,34 @@ impl Fixture {
         self.check(&nodes, "ONE");
     }
 
+    /// Waits until a sync of `node` receives more records.
+    #[track_caller]
+    fn await_page(&mut self, node: usize) {
+        let received = |cluster: &mut Cluster| {
+            let info = cluster.ask(node, "INFO cluster");
+            info.lines().find(|line| line.starts_with("exchange_records_received:")).unwrap().to_owned()
+        };
+        let (before, end) = (received(&mut self.cluster), self.cluster.world.elapsed() + 60 * SECOND);
+        while received(&mut self.cluster) == before {
+            assert!(self.cluster.world.elapsed() < end, "node {node} receives nothing");
+            self.cluster.world.advance(SECOND / 50);
+        }
+    }
+
+    /// Kills `leader` when only it has stored the result of `update`.
+    fn strand(&mut self, leader: usize, update: &str) {
+        let others = Vec::from_iter(self.cluster.nodes().into_iter().filter(|other| *other != leader));
+        assert!(self.cluster.ask(leader, "INCR {p}counter").starts_with(':'));
+        others.iter().for_each(|other| self.cluster.inject(Fault::Delay(leader, *other, 40)));
+        let pending = self.cluster.send(leader, update);
+        // The read has been answered, and the write not yet sent.
+        self.cluster.world.advance(SECOND * 6 / 100);
+        others.iter().for_each(|other| self.cluster.inject(Fault::CutOneWay(leader, *other)));
+        self.cluster.world.advance(SECOND / 10);
+        assert!(!pending.is_answered());
+        self.kill(leader);
+    }
+
     /// Waits until the data is below the purge floor, and the floor LSNs have followed.
     fn await_purge(&mut self) {
         self.cluster.world.advance(30 * SECOND);
@@ -373,6 +401,69 @@ fn old_data_is_repaired_without_a_stopped_replica() {
     fixture.find_damage(0);
     fixture.check(&[0, 1], "QUORUM");
     assert_eq!(fixture.cluster.ask(0, "MSETNX {p}new 1 {q}new 1"), ":1\r\n");
+}
+
+/// The lost records are the results of an earlier ballot, and take many pages.
+#[test]
+fn old_data_is_repaired_although_a_replica_dies_twice_during_the_syncs() {
+    let mut fixture = Fixture::new(3, 9222, PURGING, Data::Strings);
+    let [leader, damaged, third] = preference_list(&mut fixture.cluster, TAGS[0]);
+    let values = Vec::from_iter((0..400).map(|index| value(TAGS[0], 1, index).repeat(9)));
+    for (index, value) in values.iter().enumerate() {
+        assert_eq!(fixture.cluster.ask(leader, &format!("APPEND {{p}}new{index} {value}")), ":2880\r\n");
+        fixture.expected.push((format!("GET {{p}}new{index}"), bulk(value)));
+    }
+    fixture.cluster.flush_memtable(damaged);
+    fixture.kill(leader);
+    fixture.cluster.world.advance(4 * SECOND);
+    assert_eq!(fixture.cluster.ask(third, "INCR {p}counter"), ":1\r\n");
+    fixture.restart(leader);
+    fixture.await_purge();
+    fixture.cluster.expect_ok(damaged, "CONFIG SET repair-bandwidth 50KB");
+    damage_texts(&fixture.cluster.world.machine(node_name(damaged)).disk(), &values, &Vec::from_iter(20..380));
+    fixture.scrub(damaged);
+    // The member with the lower number is asked first.
+    let (dying, other) = (leader.min(third), leader.max(third));
+    fixture.await_page(damaged);
+    fixture.kill(dying);
+    fixture.cluster.world.advance(4 * SECOND);
+    fixture.await_page(damaged);
+    fixture.restart(dying);
+    (0..2).for_each(|_| fixture.await_page(damaged));
+    fixture.kill(dying);
+    fixture.check(&[damaged, other], "QUORUM");
+}
+
+/// Two leaders have each left an unacknowledged result. A copy of the earlier one would look agreed, and lose to the other.
+#[test]
+fn salvaged_node_does_not_copy_an_unacknowledged_result() {
+    let mut fixture = Fixture::new(3, 9223, PURGING, Data::Strings);
+    let [first, second, damaged] = preference_list(&mut fixture.cluster, TAGS[0]);
+    fixture.await_purge();
+    fixture.strand(first, "APPEND {p}stranded x");
+    fixture.cluster.inject(Fault::Start(first));
+    fixture.cut_only(&[(first, second), (first, damaged)]);
+    fixture.cluster.world.advance(4 * SECOND);
+    (0..40).for_each(|index| {
+        fixture.cluster.expect_ok(second, &format!("SET {index} {}", value(TAGS[0], 1, index).repeat(20)))
+    });
+    fixture.strand(second, "APPEND {p}stranded y");
+    fixture.damage(damaged, TAGS[0], &[50]);
+    fixture.scrub(damaged);
+    // An ordinary sync would have the key reproposed, if it got there before the salvage.
+    for node in [first, damaged] {
+        fixture.cluster.expect_ok(node, "CONFIG SET repair-bandwidth 10KB");
+    }
+    fixture.cluster.world.advance(4 * SECOND);
+    fixture.cut_only(&[]);
+    fixture.check(&[damaged, first], "QUORUM");
+    let seen = fixture.cluster.ask(damaged, "GET {p}stranded");
+    assert_eq!(seen, bulk("x"));
+    fixture.expect("GET {p}stranded".to_owned(), seen);
+    fixture.kill(first);
+    fixture.restart(second);
+    fixture.cluster.world.advance(5 * SECOND);
+    fixture.check(&[second, damaged], "QUORUM");
 }
 
 /// Returns three nodes. Node 0 has lost writes that node 1 has missed, and node 2, which has them, is stopped.

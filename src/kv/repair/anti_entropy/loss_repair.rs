@@ -149,8 +149,7 @@ impl LossRepair {
             self.count_failure();
             return false;
         }
-        let is_below_floor = self.records.as_ref().is_some_and(|records| records.is_below_floor);
-        if !lost.is_empty() && !is_below_floor && !std::mem::replace(&mut self.has_warned_of_overlap, true) {
+        if !lost.is_empty() && !self.is_below_floor() && !std::mem::replace(&mut self.has_warned_of_overlap, true) {
             tracing::warn!(
                 partition = partition.0,
                 member = topology.member(node).map(|member| member.name.as_str()),
@@ -218,7 +217,8 @@ impl LossRepair {
         // A reproposal would overwrite a write that only the replacement has, and an absent source supplies nothing more.
         let is_pending = topology.partition(partition).is_pending(node);
         let only_of = (!is_pending).then_some(&self.absent);
-        if job.has_refused_locally() && replica.replace_bootstrap_source(partition, node, only_of) {
+        let needs_source = job.has_refused_locally() && !self.is_below_floor();
+        if needs_source && replica.replace_bootstrap_source(partition, node, only_of) {
             tracing::debug!(partition = partition.0, "another member becomes the bootstrap source");
             self.ask_all_again(partition);
             return false;
@@ -226,7 +226,7 @@ impl LossRepair {
         let mut lost = self.lost_keys();
         lost.remove_covered(job.peer());
         let has_supplied_all = !is_pending && !job.peer().is_quarantined && lost.is_empty();
-        if has_supplied_all && !job.peer().is_below_floor && !job.has_refused_locally() {
+        if has_supplied_all && !job.peer().is_below_floor {
             self.restored_to_floor.insert(partition);
         }
         let counts = is_pending || has_supplied_all;
@@ -236,6 +236,10 @@ impl LossRepair {
             self.count_failure();
         }
         counts
+    }
+
+    fn is_below_floor(&self) -> bool {
+        self.records.as_ref().is_some_and(|records| records.is_below_floor)
     }
 
     fn lost_keys(&self) -> MissingKeys {
@@ -325,7 +329,7 @@ impl LossRepair {
         let AntiEntropyParts { replica, transport, .. } = parts;
         let me = self.me;
         if let Some(records) = &mut self.records {
-            records.is_below_floor &= replica.are_losses_below_floor();
+            records.is_below_floor &= replica.is_loss_below_floor(self.loss);
         }
         self.left.retain(|node, _| topology.member(*node).is_some());
         self.update_absent(&**transport, topology);
@@ -365,10 +369,9 @@ impl LossRepair {
     }
 
     fn update_absent(&mut self, transport: &dyn RepairTransport, topology: &Topology) {
-        let is_below_floor = self.records.as_ref().is_some_and(|records| records.is_below_floor);
         let is_absent = |node: &NodeNumber| {
             self.loss.cause == Cause::Salvaged && is_replaced(topology, *node)
-                || is_below_floor && *node != self.me && transport.is_down(*node)
+                || self.is_below_floor() && *node != self.me && transport.is_down(*node)
         };
         let absent = BTreeSet::from_iter(topology.members().iter().map(|member| member.number).filter(is_absent));
         // The records of the others may have been refused, because the member that has gone was the bootstrap source.

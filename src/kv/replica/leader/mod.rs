@@ -295,14 +295,15 @@ impl Replica {
         &self,
         partition: PartitionId,
         mine: &RecordView<'_>,
-        mut versions: impl Iterator<Item = Version<'a>>,
+        versions: impl Iterator<Item = Version<'a>>,
         source_node: Option<NodeNumber>,
     ) -> bool {
         let promised = if Bug::StaleBallotAccepted.is_planted() { None } else { self.leadership.promised(partition) };
         let is_stale = |version: &Version<'_>| version.derivation.is_some_and(|source| Some(source.ballot) < promised);
         let is_new = |version: &Version<'_>| mine.versions().all(|own| own.dot != version.dot);
-        versions.any(|version| is_stale(&version) && is_new(&version))
-            && !source_node.is_some_and(|node| self.is_bootstrap_source(partition, node))
+        let stale = versions.filter(|version| is_stale(version) && is_new(version));
+        let newest = stale.map(|version| version.dot.time).max();
+        newest.is_some_and(|time| !source_node.is_some_and(|node| self.accepts_stale_result(partition, node, time)))
     }
 
     /// Whether `record` has a version that was computed under a ballot below the one promised for `cell`.
@@ -333,7 +334,8 @@ impl Replica {
         is_replaced
     }
 
-    fn is_bootstrap_source(&self, partition: PartitionId, node: NodeNumber) -> bool {
+    /// Whether this replica takes a result of an ended ballot, which was computed at `time`, from `node`.
+    fn accepts_stale_result(&self, partition: PartitionId, node: NodeNumber, time: Time) -> bool {
         let Some(state) = self.partition_state(partition) else { return false };
         if !self.has_gaps(partition) {
             return false;
@@ -341,6 +343,12 @@ impl Replica {
         // A salvage that is cancelled ends the quarantine without the comparisons that check what the source has sent.
         if self.data_loss().is_some_and(|loss| self.is_salvage_pending(loss)) {
             return false;
+        }
+        // Such a repair may end without a replica, so nobody would check a bootstrap source. It needs none, because every
+        // replica has the results up to the floor. *Breaks otherwise:* an unacknowledged result is copied and read, and
+        // then loses to another one on the replica that was down.
+        if !self.is_pending(partition) && self.data_loss().is_some_and(|loss| self.is_loss_below_floor(loss)) {
+            return time <= self.gc.floor(partition);
         }
         let node = u64::from(node.0) + 1;
         let before = state.bootstrap_source.compare_exchange(0, node, Ordering::AcqRel, Ordering::Acquire);
