@@ -141,10 +141,9 @@ impl Replica {
         }
     }
 
-    /// Records that this lock holder does not get a committed record of `cell`, because a salvage may have removed its base
-    /// or its staged chunks. *Breaks otherwise:* the quarantine ends without the other lock holder, which alone has it.
-    pub(crate) fn add_missed_commit(&self, cell: &[u8]) {
-        if self.has_lost(self.partition_of_cell(cell)) {
+    /// Makes the repair of `partition` wait for a replica that is down, even if the lost records are below the purge floor.
+    pub(crate) fn require_all_replicas(&self, partition: PartitionId) {
+        if self.has_lost(partition) {
             self.quarantine.lock().lost_records.iter_mut().for_each(|(_, records)| records.is_below_floor = false);
         }
     }

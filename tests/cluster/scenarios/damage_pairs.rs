@@ -13,37 +13,37 @@ use crate::sim::cluster::{Cluster, Overrides};
 use crate::sim::faults::{Fault, node_name};
 use crate::sim::machine::CrashKind;
 
-const SECOND: Duration = Duration::from_secs(1);
-const PURGING: Overrides = &[("reactors", "1"), ("purge-interval", "1s")];
+pub(super) const SECOND: Duration = Duration::from_secs(1);
+pub(super) const PURGING: Overrides = &[("reactors", "1"), ("purge-interval", "1s")];
 /// The hash tags of two partitions, each with enough strings for many blocks.
-const TAGS: [&str; 2] = ["{p}", "{q}"];
+pub(super) const TAGS: [&str; 2] = ["{p}", "{q}"];
 const STRINGS: u64 = 120;
 const HASHES: u64 = 16;
 
 #[derive(Clone, Copy, PartialEq)]
-enum Data {
+pub(super) enum Data {
     Strings,
     /// The records of large collections lie between the strings, so a salvage forgets some.
     WithHashes,
 }
 
 /// A cluster whose nodes have flushed the data, and what each query must return.
-struct Fixture {
-    cluster: Cluster,
+pub(super) struct Fixture {
+    pub(super) cluster: Cluster,
     expected: Vec<(String, String)>,
 }
 
-fn value(tag: &str, generation: u64, index: u64) -> String {
+pub(super) fn value(tag: &str, generation: u64, index: u64) -> String {
     let key = if tag == TAGS[0] { "string" } else { "list" };
     (0..10).map(|part| element(key, generation, 10 * index + part)).collect()
 }
 
-fn bulk(text: &str) -> String {
+pub(super) fn bulk(text: &str) -> String {
     format!("${}\r\n{text}\r\n", text.len())
 }
 
 impl Fixture {
-    fn new(nodes: usize, seed: u64, settings: Overrides, data: Data) -> Fixture {
+    pub(super) fn new(nodes: usize, seed: u64, settings: Overrides, data: Data) -> Fixture {
         let mut fixture = Fixture { cluster: Cluster::with_nodes(nodes, seed, settings), expected: Vec::new() };
         for tag in TAGS {
             fixture.write_strings(0, "ALL", tag, 0);
@@ -60,7 +60,7 @@ impl Fixture {
         fixture
     }
 
-    fn expect(&mut self, query: String, reply: String) {
+    pub(super) fn expect(&mut self, query: String, reply: String) {
         self.expected.retain(|(other, _)| *other != query);
         self.expected.push((query, reply));
     }
@@ -75,7 +75,7 @@ impl Fixture {
     }
 
     /// Updates the strings of the first partition.
-    fn append_to_strings(&mut self, node: usize, letter: &str) {
+    pub(super) fn append_to_strings(&mut self, node: usize, letter: &str) {
         for index in 0..STRINGS {
             let reply = self.cluster.ask(node, &format!("APPEND {{p}}{index} {letter}"));
             assert!(reply.starts_with(':'), "{reply}");
@@ -86,7 +86,7 @@ impl Fixture {
     }
 
     /// Flips a bit in the strings with these `ranks` in key order. The node has yet to notice.
-    fn damage(&mut self, node: usize, tag: &str, ranks: &[usize]) {
+    pub(super) fn damage(&mut self, node: usize, tag: &str, ranks: &[usize]) {
         self.damage_generation(node, tag, 0, ranks);
     }
 
@@ -106,7 +106,7 @@ impl Fixture {
     }
 
     /// Finds damage that the block cache hides.
-    fn scrub(&mut self, node: usize) {
+    pub(super) fn scrub(&mut self, node: usize) {
         self.cluster.world.with_coordinator(node_name(node), |coordinator| async move {
             let engine = coordinator.replica().engine();
             for mut scrub in engine.table_numbers().into_iter().filter_map(|number| engine.scrub_table(number)) {
@@ -116,13 +116,13 @@ impl Fixture {
     }
 
     /// Empties the block cache of `node`, which would hide damage.
-    fn restart(&mut self, node: usize) {
+    pub(super) fn restart(&mut self, node: usize) {
         self.kill(node);
         self.cluster.inject(Fault::Start(node));
         self.wait_for_notice(node, "epoch");
     }
 
-    fn kill(&mut self, node: usize) {
+    pub(super) fn kill(&mut self, node: usize) {
         self.cluster.inject(Fault::Die(node, CrashKind::Kill));
     }
 
@@ -141,13 +141,13 @@ impl Fixture {
     }
 
     #[track_caller]
-    fn wait_for_notice(&mut self, node: usize, text: &str) {
+    pub(super) fn wait_for_notice(&mut self, node: usize, text: &str) {
         self.wait_until(&[node], |cluster, node| cluster.try_ask(node, "RING").is_some_and(|it| it.contains(text)));
     }
 
     /// Waits until `nodes` are repaired and no partition moves, and checks the data through each at `level`.
     #[track_caller]
-    fn check(&mut self, nodes: &[usize], level: &str) {
+    pub(super) fn check(&mut self, nodes: &[usize], level: &str) {
         self.wait_until(nodes, |cluster, node| {
             let mut has = |command, text| cluster.try_ask(node, command).is_some_and(|reply| reply.contains(text));
             has("RING", "moving-arcs\r\n:0\r\n")
@@ -164,41 +164,13 @@ impl Fixture {
     }
 
     #[track_caller]
-    fn check_all(&mut self) {
+    pub(super) fn check_all(&mut self) {
         let nodes = self.cluster.nodes();
         self.check(&nodes, "ONE");
     }
 
-    /// Waits until a sync of `node` receives more records.
-    #[track_caller]
-    fn await_page(&mut self, node: usize) {
-        let received = |cluster: &mut Cluster| {
-            let info = cluster.ask(node, "INFO cluster");
-            info.lines().find(|line| line.starts_with("exchange_records_received:")).unwrap().to_owned()
-        };
-        let (before, end) = (received(&mut self.cluster), self.cluster.world.elapsed() + 60 * SECOND);
-        while received(&mut self.cluster) == before {
-            assert!(self.cluster.world.elapsed() < end, "node {node} receives nothing");
-            self.cluster.world.advance(SECOND / 50);
-        }
-    }
-
-    /// Kills `leader` when only it has stored the result of `update`.
-    fn strand(&mut self, leader: usize, update: &str) {
-        let others = Vec::from_iter(self.cluster.nodes().into_iter().filter(|other| *other != leader));
-        assert!(self.cluster.ask(leader, "INCR {p}counter").starts_with(':'));
-        others.iter().for_each(|other| self.cluster.inject(Fault::Delay(leader, *other, 40)));
-        let pending = self.cluster.send(leader, update);
-        // The read has been answered, and the write not yet sent.
-        self.cluster.world.advance(SECOND * 6 / 100);
-        others.iter().for_each(|other| self.cluster.inject(Fault::CutOneWay(leader, *other)));
-        self.cluster.world.advance(SECOND / 10);
-        assert!(!pending.is_answered());
-        self.kill(leader);
-    }
-
     /// Waits until the data is below the purge floor, and the floor LSNs have followed.
-    fn await_purge(&mut self) {
+    pub(super) fn await_purge(&mut self) {
         self.cluster.world.advance(30 * SECOND);
     }
 }
@@ -403,69 +375,6 @@ fn old_data_is_repaired_without_a_stopped_replica() {
     assert_eq!(fixture.cluster.ask(0, "MSETNX {p}new 1 {q}new 1"), ":1\r\n");
 }
 
-/// The lost records are the results of an earlier ballot, and take many pages.
-#[test]
-fn old_data_is_repaired_although_a_replica_dies_twice_during_the_syncs() {
-    let mut fixture = Fixture::new(3, 9222, PURGING, Data::Strings);
-    let [leader, damaged, third] = preference_list(&mut fixture.cluster, TAGS[0]);
-    let values = Vec::from_iter((0..400).map(|index| value(TAGS[0], 1, index).repeat(9)));
-    for (index, value) in values.iter().enumerate() {
-        assert_eq!(fixture.cluster.ask(leader, &format!("APPEND {{p}}new{index} {value}")), ":2880\r\n");
-        fixture.expected.push((format!("GET {{p}}new{index}"), bulk(value)));
-    }
-    fixture.cluster.flush_memtable(damaged);
-    fixture.kill(leader);
-    fixture.cluster.world.advance(4 * SECOND);
-    assert_eq!(fixture.cluster.ask(third, "INCR {p}counter"), ":1\r\n");
-    fixture.restart(leader);
-    fixture.await_purge();
-    fixture.cluster.expect_ok(damaged, "CONFIG SET repair-bandwidth 50KB");
-    damage_texts(&fixture.cluster.world.machine(node_name(damaged)).disk(), &values, &Vec::from_iter(20..380));
-    fixture.scrub(damaged);
-    // The member with the lower number is asked first.
-    let (dying, other) = (leader.min(third), leader.max(third));
-    fixture.await_page(damaged);
-    fixture.kill(dying);
-    fixture.cluster.world.advance(4 * SECOND);
-    fixture.await_page(damaged);
-    fixture.restart(dying);
-    (0..2).for_each(|_| fixture.await_page(damaged));
-    fixture.kill(dying);
-    fixture.check(&[damaged, other], "QUORUM");
-}
-
-/// Two leaders have each left an unacknowledged result. A copy of the earlier one would look agreed, and lose to the other.
-#[test]
-fn salvaged_node_does_not_copy_an_unacknowledged_result() {
-    let mut fixture = Fixture::new(3, 9223, PURGING, Data::Strings);
-    let [first, second, damaged] = preference_list(&mut fixture.cluster, TAGS[0]);
-    fixture.await_purge();
-    fixture.strand(first, "APPEND {p}stranded x");
-    fixture.cluster.inject(Fault::Start(first));
-    fixture.cut_only(&[(first, second), (first, damaged)]);
-    fixture.cluster.world.advance(4 * SECOND);
-    (0..40).for_each(|index| {
-        fixture.cluster.expect_ok(second, &format!("SET {index} {}", value(TAGS[0], 1, index).repeat(20)))
-    });
-    fixture.strand(second, "APPEND {p}stranded y");
-    fixture.damage(damaged, TAGS[0], &[50]);
-    fixture.scrub(damaged);
-    // An ordinary sync would have the key reproposed, if it got there before the salvage.
-    for node in [first, damaged] {
-        fixture.cluster.expect_ok(node, "CONFIG SET repair-bandwidth 10KB");
-    }
-    fixture.cluster.world.advance(4 * SECOND);
-    fixture.cut_only(&[]);
-    fixture.check(&[damaged, first], "QUORUM");
-    let seen = fixture.cluster.ask(damaged, "GET {p}stranded");
-    assert_eq!(seen, bulk("x"));
-    fixture.expect("GET {p}stranded".to_owned(), seen);
-    fixture.kill(first);
-    fixture.restart(second);
-    fixture.cluster.world.advance(5 * SECOND);
-    fixture.check(&[second, damaged], "QUORUM");
-}
-
 /// Returns three nodes. Node 0 has lost writes that node 1 has missed, and node 2, which has them, is stopped.
 fn lose_writes_of_stopped_node(seed: u64) -> Fixture {
     let mut fixture = Fixture::new(3, seed, PURGING, Data::Strings);
@@ -657,7 +566,7 @@ impl Fixture {
         self.cluster.world.machine(node_name(node)).set_disk(disk);
     }
 
-    fn cut_only(&mut self, links: &[(usize, usize)]) {
+    pub(super) fn cut_only(&mut self, links: &[(usize, usize)]) {
         self.cluster.inject(Fault::Heal);
         links.iter().for_each(|(one, other)| self.cluster.inject(Fault::Cut(*one, *other)));
     }

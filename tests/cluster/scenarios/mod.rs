@@ -18,6 +18,7 @@ pub(crate) mod clock_faults;
 mod cold_keys;
 mod collection_repair;
 mod command_counts;
+mod damage_ballots;
 mod damage_isolation;
 mod damage_pairs;
 mod damaged_tables;

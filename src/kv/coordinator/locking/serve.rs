@@ -307,8 +307,11 @@ impl Transactions {
                     unmerged.entry(cell.into()).or_insert_with(first);
                 }
                 Err(failure) if is_locked => return Err(failure),
-                // A committed record passes any ballot, so the loader refuses it only for a missing base.
-                Ok(MergeResult::Deposed) if is_locked => self.replica.add_missed_commit(cell),
+                // A committed record passes any ballot, so the loader refuses it only for a missing base. If a salvage has
+                // removed that or the staged chunks, only the other lock holder has the record.
+                Ok(MergeResult::Deposed) if is_locked => {
+                    self.replica.require_all_replicas(self.replica.partition_of_cell(cell));
+                }
                 // Unless the ballot is old, a replica without the lock is repaired like one that has missed any other write.
                 Ok(MergeResult::Deposed) => fetch_committed(&self.cluster, cell, &record),
                 // A lock holder rejects only what is superseded: a repeated record whose key has since been purged, or a delta

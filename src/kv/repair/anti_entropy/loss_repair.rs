@@ -43,6 +43,8 @@ pub(super) struct LossRepair {
     compared: BTreeSet<NodeNumber>,
     /// The syncs, by member and partition, that have found the member quarantined.
     found_quarantined: BTreeSet<(NodeNumber, PartitionId)>,
+    /// The syncs, by partition and member, that have found the member damaged.
+    found_damaged: BTreeSet<(PartitionId, NodeNumber)>,
     /// The partitions that were synced with any member, and are not stored as intact yet.
     synced: BTreeSet<PartitionId>,
     store_at: Duration,
@@ -74,6 +76,7 @@ impl LossRepair {
             left: BTreeMap::new(),
             compared: BTreeSet::new(),
             found_quarantined: BTreeSet::new(),
+            found_damaged: BTreeSet::new(),
             synced: BTreeSet::new(),
             store_at: Duration::ZERO,
             rate: None,
@@ -126,6 +129,7 @@ impl LossRepair {
         let partition = job.partition;
         let placement = topology.partition(partition);
         let peer = job.peer();
+        self.found_damaged.extend(peer.is_partial().then_some((partition, node)));
         let mut lost = self.lost_keys();
         let missing = self.missing.entry(partition).or_insert_with(|| lost.clone());
         lost.remove_covered(peer);
@@ -162,6 +166,24 @@ impl LossRepair {
         self.synced.insert(partition);
         self.rate = Some(self.rate.map_or((now, 0), |(since, count)| (since, count + 1)));
         true
+    }
+
+    /// Records a sync in which a record was refused. If another member is damaged, `node` becomes the bootstrap source.
+    /// *Breaks otherwise:* no majority can read the key to repropose it, and that member's salvage waits for this repair.
+    pub(super) fn add_refusal(&mut self, replica: &Replica, node: NodeNumber, job: &SyncJob) {
+        let partition = job.partition;
+        self.count_failure();
+        self.found_damaged.extend(job.peer().is_partial().then_some((partition, node)));
+        let mut damaged = self.found_damaged.range((partition, NodeNumber(0))..).take_while(|it| it.0 == partition);
+        // Once this node counts without a member, it completes a majority, and that member would not check a source.
+        if job.has_refused_locally()
+            && damaged.any(|(_, other)| *other != node)
+            && replica.repair_progress(self.loss).skipped.is_empty()
+        {
+            replica.require_all_replicas(partition);
+            replica.replace_bootstrap_source(partition, node, None);
+            self.ask_all_again(partition);
+        }
     }
 
     fn ask_all_again(&mut self, partition: PartitionId) {
@@ -270,7 +292,7 @@ impl LossRepair {
         }
     }
 
-    pub(super) fn count_failure(&mut self) {
+    fn count_failure(&mut self) {
         self.failures = self.failures.saturating_add(1);
     }
 

@@ -412,7 +412,7 @@ impl AntiEntropy {
             SyncProgress::Done => self.complete_job(node, queue, job, reason, topology, now),
             SyncProgress::Refused => {
                 if let (SyncReason::DataLoss, Some(repair)) = (reason, &mut self.loss_repair) {
-                    repair.count_failure();
+                    repair.add_refusal(&self.parts.replica, node, job);
                 }
                 queue.postpone(job.partition, reason, now);
             }
