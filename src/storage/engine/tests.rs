@@ -626,7 +626,8 @@ fn disk_calls_beside_a_writer(call: impl Fn(&Engine)) -> u64 {
     };
     let calls = Arc::new(AtomicU64::new(0));
     fill(&engine);
-    let (counted, writer) = (Arc::clone(&calls), Arc::downgrade(&engine));
+    let counted = Arc::clone(&calls);
+    let writer = Arc::downgrade(&engine);
     machine.disk.meanwhile(move || {
         if counted.fetch_add(1, Ordering::Relaxed) < WRITER_LIMIT {
             writer.upgrade().inspect(|engine| fill(engine));

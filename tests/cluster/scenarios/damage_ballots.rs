@@ -76,7 +76,7 @@ fn old_data_is_repaired_although_a_replica_dies_twice_during_the_syncs() {
     fixture.check(&[damaged, other], "QUORUM");
 }
 
-/// Two leaders have each left an unacknowledged result. A copy of the earlier one would look agreed, and lose to the other.
+/// Two leaders have each left an unacknowledged result. If the earlier one were copied, a read would return it before the other wins.
 #[test]
 fn salvaged_node_does_not_copy_an_unacknowledged_result() {
     let mut fixture = Fixture::new(3, 9223, PURGING, Data::Strings);

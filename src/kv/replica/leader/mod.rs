@@ -288,8 +288,8 @@ impl Replica {
     /// Whether any of `versions` is missing from `mine` and was computed under a ballot below the promised one. Call it
     /// under the key's lock.
     ///
-    /// A bootstrapping replica accepts everything from one source node, and checks the versions from all others.
-    /// `source_node` is the sender, if it may act as that source.
+    /// A replica with gaps accepts some of them; see `accepts_stale_result`. `source_node` is the sender, if it may act
+    /// as the bootstrap source.
     #[cold]
     pub(super) fn has_stale_ballot<'a>(
         &self,
