@@ -31,11 +31,13 @@ enum Rule {
     /// The earlier syncs still count when another replica turns out to be quarantined.
     KeepsEarlierSyncs,
     /// A salvaged replica never counts before its repair ends.
-    WaitsForReproposal,
+    WaitsForLocks,
     /// It counts as soon as another replica is replaced.
     CountsAtOnce,
-    /// It refuses the replacement's old ballots once it has taken those of the other replica.
+    /// It takes results of ended ballots from only one of the other replicas.
     KeepsBootstrapSource,
+    /// Its sync counts only once the other replica has accepted its results.
+    WaitsForReproposal,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -106,8 +108,10 @@ struct State {
     replicas: [Replica; 3],
     is_delete: bool,
     is_collection: bool,
-    /// Whether the later write has a ballot. After a replacement, the old replicas take it only from a leader.
+    /// Whether the later write has a ballot that has ended, so that a complete replica takes it only from a leader.
     is_update: bool,
+    /// Whether a transaction has locked the key, and only a leader can release it.
+    is_locked: bool,
     is_below_floor: bool,
     faults: u8,
     max_faults: u8,
@@ -134,15 +138,11 @@ impl State {
         replica.role == Role::Complete || replica.counts_early && self.is_replacing()
     }
 
-    /// Whether a sync of `node` with `peer` needs a reproposal, for which there is no majority.
-    fn needs_leader(&self, node: usize, peer: usize) -> bool {
-        let [mine, theirs] = [self.replicas[node], self.replicas[peer]];
-        let has_no_majority = self.replicas.iter().any(|it| it.role == Role::Salvaged && !it.counts_early);
-        let is_refused =
-            mine.record == Record::Latest && theirs.record < Record::Latest && theirs.role == Role::Complete;
-        let has_other_source = self.rule == Rule::KeepsBootstrapSource && mine.has_complete_source;
-        let refuses = has_other_source && theirs.role == Role::Pending && mine.record < theirs.record;
-        self.is_update && self.is_replacing() && has_no_majority && (is_refused || refuses)
+    /// Whether a leader finds a quorum that can read the key. With two replicas quarantined, that takes all three.
+    fn can_repropose(&self) -> bool {
+        let answering = || self.replicas.iter().filter(|it| it.is_up && it.damage != Damage::Unreadable);
+        let quarantined = self.replicas.iter().filter(|it| it.is_quarantined()).count();
+        answering().filter(|it| self.counts(**it)).count() >= 2 || quarantined >= 2 && answering().count() == 3
     }
 
     fn count_early(&self, node: usize) -> Option<State> {
@@ -153,7 +153,7 @@ impl State {
                 && self.sync(node, peer).is_none_or(|next| next.replicas[node].record == self.replicas[node].record)
         };
         let is_due = match self.rule {
-            Rule::WaitsForReproposal => false,
+            Rule::WaitsForLocks => false,
             Rule::CountsAtOnce => self.is_replacing(),
             _ => {
                 self.is_replacing()
@@ -244,7 +244,7 @@ impl State {
         let is_partial = theirs.damage != Damage::None;
         let fails = mine.damage != Damage::None || is_partial && self.rule == Rule::SyncFails;
         let is_asked = theirs.role != Role::Pending || mine.role == Role::Salvaged;
-        if mine.role == Role::Complete || !is_asked || !theirs.is_up || fails || self.needs_leader(node, peer) {
+        if mine.role == Role::Complete || !is_asked || !theirs.is_up || fails {
             return None;
         }
         let is_hidden = theirs.damage == Damage::Unreadable || is_partial && self.rule == Rule::SkipsReadableKeys;
@@ -254,12 +254,18 @@ impl State {
             mine.record = shown;
         }
         let pushes = !is_hidden && theirs.role != Role::Pending;
-        let mut is_refused = self.rejects(mine, shown, theirs);
+        let needs_leader = self.is_update && !self.can_repropose();
+        let has_other_source = self.rule == Rule::KeepsBootstrapSource && mine.has_complete_source;
+        let mut is_refused =
+            self.rejects(mine, shown, theirs) || needs_leader && has_other_source && shown > mine.record;
         if !is_refused {
             mine.record = mine.record.max(shown);
         }
+        is_refused |= self.is_locked && self.is_replacing() && mine.role == Role::Salvaged && !mine.counts_early;
         if pushes && self.rejects(theirs, mine.record, mine) {
             is_refused = true;
+        } else if pushes && needs_leader && theirs.role == Role::Complete && mine.record > theirs.record {
+            is_refused |= self.rule == Rule::WaitsForReproposal && mine.is_quarantined();
         } else if pushes {
             theirs.record = theirs.record.max(mine.record);
         }
@@ -353,7 +359,8 @@ fn violations(rule: Rule, max_faults: u8) -> Vec<&'static str> {
     ];
     let mut found = Vec::new();
     for (is_delete, is_below_floor, records) in histories {
-        for (is_collection, is_update) in [(false, false), (false, true), (true, true)] {
+        let kinds = [(false, false, false), (false, true, false), (false, true, true), (true, true, false)];
+        for (is_collection, is_update, is_locked) in kinds {
             let replicas = records.map(|record| Replica::new(record, Role::Complete, is_below_floor));
             let start = State {
                 rule,
@@ -361,6 +368,7 @@ fn violations(rule: Rule, max_faults: u8) -> Vec<&'static str> {
                 is_delete,
                 is_collection,
                 is_update: is_update && !is_below_floor,
+                is_locked,
                 is_below_floor,
                 faults: 0,
                 max_faults,
@@ -379,7 +387,13 @@ fn repair_ends_after_two_faults_and_loses_nothing_after_three() {
 
 #[test]
 fn longer_waits_never_end() {
-    for rule in [Rule::SyncFails, Rule::WaitsForOldData, Rule::WaitsForReproposal] {
+    for rule in [
+        Rule::SyncFails,
+        Rule::WaitsForOldData,
+        Rule::WaitsForLocks,
+        Rule::WaitsForReproposal,
+        Rule::KeepsBootstrapSource,
+    ] {
         assert!(violations(rule, 2).contains(&"the repair never ends"), "{}", rule as u8);
     }
 }
@@ -392,7 +406,6 @@ fn shorter_waits_lose_writes() {
         Rule::IgnoresReplacement,
         Rule::TakesNoTurns,
         Rule::CountsAtOnce,
-        Rule::KeepsBootstrapSource,
     ] {
         assert!(violations(rule, 2).contains(&"a write is lost"), "{}", rule as u8);
     }

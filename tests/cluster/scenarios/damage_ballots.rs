@@ -106,13 +106,22 @@ fn salvaged_node_does_not_copy_an_unacknowledged_result() {
     fixture.check(&[second, damaged], "QUORUM");
 }
 
-/// Only one replica can read some updates that the quarantined node has missed, so no leader can repropose them. The
-/// other replica's salvage waits for the quarantine.
-fn miss_updates_that_another_replica_cannot_read(is_loss_old: bool) {
+#[derive(Clone, Copy, PartialEq)]
+enum Case {
+    MissedByQuarantined,
+    MissedByThird,
+    /// The quarantined replica has missed them, and each of the others can read a different part.
+    BothOthersDamaged,
+}
+
+/// One replica has missed updates that their former leader cannot read, so no majority can repropose them. The former
+/// leader's salvage waits for the quarantine of another replica.
+fn miss_updates_that_another_replica_cannot_read(case: Case, is_loss_old: bool) {
     const FEW_HINTS: Overrides = &[("reactors", "1"), ("purge-interval", "1s"), ("hints-max-bytes", "1MB")];
     const THROTTLED: Overrides = &[FEW_HINTS[0], FEW_HINTS[1], FEW_HINTS[2], ("repair-bandwidth", "10KB")];
     let mut fixture = Fixture::new(3, 9222, FEW_HINTS, Data::Strings);
-    let [leader, behind, sound] = preference_list(&mut fixture.cluster, TAGS[0]);
+    let [leader, quarantined, third] = preference_list(&mut fixture.cluster, TAGS[0]);
+    let (behind, current) = if case == Case::MissedByThird { (third, quarantined) } else { (quarantined, third) };
     if is_loss_old {
         fixture.await_purge();
     }
@@ -120,21 +129,25 @@ fn miss_updates_that_another_replica_cannot_read(is_loss_old: bool) {
     fixture.cluster.world.advance(5 * SECOND);
     fixture.write_other_partitions(leader, 200);
     fixture.append_to_strings(leader, "a");
-    fixture.cluster.flush_memtable(leader);
+    let damaged = [(leader, 50), (third, 90)];
+    let damaged = &damaged[..if case == Case::BothOthersDamaged { 2 } else { 1 }];
+    damaged.iter().for_each(|(node, _)| fixture.cluster.flush_memtable(*node));
     fixture.kill(leader);
-    fixture.damage(behind, TAGS[0], &[20]);
-    fixture.cluster.expect_ok(sound, "CONFIG SET repair-bandwidth 10KB");
+    fixture.damage(quarantined, TAGS[0], &[20]);
+    fixture.cluster.expect_ok(current, "CONFIG SET repair-bandwidth 10KB");
     fixture.cluster.set_overrides(THROTTLED);
     fixture.restart(behind);
     fixture.cluster.world.advance(SECOND);
-    assert_eq!(fixture.cluster.ask(sound, "INCR {p}counter"), ":1\r\n");
+    assert_eq!(fixture.cluster.ask(current, "INCR {p}counter"), ":1\r\n");
     fixture.restart(leader);
-    fixture.scrub(behind);
-    fixture.wait_for_notice(behind, "it is quarantined");
+    fixture.scrub(quarantined);
+    fixture.wait_for_notice(quarantined, "it is quarantined");
     // Of two replicas that begin a salvage together, the leader would go first.
     fixture.cluster.world.advance(SECOND / 2);
-    fixture.damage(leader, TAGS[0], &[50]);
-    fixture.scrub(leader);
+    for &(node, rank) in damaged {
+        fixture.damage(node, TAGS[0], &[rank]);
+        fixture.scrub(node);
+    }
     for node in fixture.cluster.nodes() {
         fixture.cluster.expect_ok(node, "CONFIG SET repair-bandwidth 100MB");
     }
@@ -143,10 +156,30 @@ fn miss_updates_that_another_replica_cannot_read(is_loss_old: bool) {
 
 #[test]
 fn repair_of_old_data_takes_missed_updates_from_their_only_readable_replica() {
-    miss_updates_that_another_replica_cannot_read(true);
+    miss_updates_that_another_replica_cannot_read(Case::MissedByQuarantined, true);
 }
 
 #[test]
 fn repair_of_new_data_takes_missed_updates_from_their_only_readable_replica() {
-    miss_updates_that_another_replica_cannot_read(false);
+    miss_updates_that_another_replica_cannot_read(Case::MissedByQuarantined, false);
+}
+
+#[test]
+fn repair_of_old_data_ends_although_another_replica_refuses_updates() {
+    miss_updates_that_another_replica_cannot_read(Case::MissedByThird, true);
+}
+
+#[test]
+fn repair_of_new_data_ends_although_another_replica_refuses_updates() {
+    miss_updates_that_another_replica_cannot_read(Case::MissedByThird, false);
+}
+
+#[test]
+fn repair_of_old_data_takes_missed_updates_from_two_damaged_replicas() {
+    miss_updates_that_another_replica_cannot_read(Case::BothOthersDamaged, true);
+}
+
+#[test]
+fn repair_of_new_data_takes_missed_updates_from_two_damaged_replicas() {
+    miss_updates_that_another_replica_cannot_read(Case::BothOthersDamaged, false);
 }

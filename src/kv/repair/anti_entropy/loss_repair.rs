@@ -43,8 +43,6 @@ pub(super) struct LossRepair {
     compared: BTreeSet<NodeNumber>,
     /// The syncs, by member and partition, that have found the member quarantined.
     found_quarantined: BTreeSet<(NodeNumber, PartitionId)>,
-    /// The syncs, by partition and member, that have found the member damaged.
-    found_damaged: BTreeSet<(PartitionId, NodeNumber)>,
     /// The partitions that were synced with any member, and are not stored as intact yet.
     synced: BTreeSet<PartitionId>,
     store_at: Duration,
@@ -76,7 +74,6 @@ impl LossRepair {
             left: BTreeMap::new(),
             compared: BTreeSet::new(),
             found_quarantined: BTreeSet::new(),
-            found_damaged: BTreeSet::new(),
             synced: BTreeSet::new(),
             store_at: Duration::ZERO,
             rate: None,
@@ -129,7 +126,6 @@ impl LossRepair {
         let partition = job.partition;
         let placement = topology.partition(partition);
         let peer = job.peer();
-        self.found_damaged.extend(peer.is_partial().then_some((partition, node)));
         let mut lost = self.lost_keys();
         let missing = self.missing.entry(partition).or_insert_with(|| lost.clone());
         lost.remove_covered(peer);
@@ -168,21 +164,15 @@ impl LossRepair {
         true
     }
 
-    /// Records a sync in which a record was refused. If another member is damaged, `node` becomes the bootstrap source.
-    /// *Breaks otherwise:* no majority can read the key to repropose it, and that member's salvage waits for this repair.
-    pub(super) fn add_refusal(&mut self, replica: &Replica, node: NodeNumber, job: &SyncJob) {
-        let partition = job.partition;
+    /// Records a sync in which a record was refused. If reproposals keep failing although no member is absent, the repair
+    /// waits for all replicas from now on, and may then take every result. *Breaks otherwise:* no majority can read the key, and
+    /// the salvage of the damaged replica waits for this repair.
+    pub(super) fn add_refusal(&mut self, replica: &Replica, job: &SyncJob, now: Duration) {
         self.count_failure();
-        self.found_damaged.extend(job.peer().is_partial().then_some((partition, node)));
-        let mut damaged = self.found_damaged.range((partition, NodeNumber(0))..).take_while(|it| it.0 == partition);
-        // Once this node counts without a member, it completes a majority, and that member would not check a source.
-        if job.has_refused_locally()
-            && damaged.any(|(_, other)| *other != node)
-            && replica.repair_progress(self.loss).skipped.is_empty()
-        {
-            replica.require_all_replicas(partition);
-            replica.replace_bootstrap_source(partition, node, None);
-            self.ask_all_again(partition);
+        let has_all_members = self.absent.is_empty() && replica.repair_progress(self.loss).skipped.is_empty();
+        if job.has_refused_locally() && self.is_below_floor() && self.is_stalled(now) && has_all_members {
+            tracing::info!("updates that this node has missed cannot be reproposed, so its repair needs all replicas");
+            replica.require_all_replicas(job.partition);
         }
     }
 
@@ -228,21 +218,11 @@ impl LossRepair {
     }
 
     /// Records a sync of the first pass, and returns whether it counts.
-    pub(super) fn add_fetch(
-        &mut self,
-        replica: &Replica,
-        node: NodeNumber,
-        job: &SyncJob,
-        topology: &Topology,
-    ) -> bool {
+    pub(super) fn add_fetch(&mut self, node: NodeNumber, job: &SyncJob, topology: &Topology) -> bool {
         let partition = job.partition;
-        // A reproposal would overwrite a write that only the replacement has, and an absent source supplies nothing more.
         let is_pending = topology.partition(partition).is_pending(node);
-        let only_of = (!is_pending).then_some(&self.absent);
-        let needs_source = job.has_refused_locally() && !self.is_below_floor();
-        if needs_source && replica.replace_bootstrap_source(partition, node, only_of) {
-            tracing::debug!(partition = partition.0, "another member becomes the bootstrap source");
-            self.ask_all_again(partition);
+        // A reproposal would overwrite a write that only the replacement has.
+        if is_pending && job.has_refused_locally() && !self.is_below_floor() {
             return false;
         }
         let mut lost = self.lost_keys();
@@ -350,8 +330,12 @@ impl LossRepair {
     ) -> Result<(), Failure> {
         let AntiEntropyParts { replica, transport, .. } = parts;
         let me = self.me;
-        if let Some(records) = &mut self.records {
-            records.is_below_floor &= replica.is_loss_below_floor(self.loss);
+        if let Some(records) = self.records.as_mut().filter(|records| records.is_below_floor)
+            && !replica.is_loss_below_floor(self.loss)
+        {
+            records.is_below_floor = false;
+            // A member that was down may have been left out.
+            self.left.clear();
         }
         self.left.retain(|node, _| topology.member(*node).is_some());
         self.update_absent(&**transport, topology);
@@ -395,12 +379,7 @@ impl LossRepair {
             self.loss.cause == Cause::Salvaged && is_replaced(topology, *node)
                 || self.is_below_floor() && *node != self.me && transport.is_down(*node)
         };
-        let absent = BTreeSet::from_iter(topology.members().iter().map(|member| member.number).filter(is_absent));
-        // The records of the others may have been refused, because the member that has gone was the bootstrap source.
-        if !absent.is_subset(&self.absent) {
-            self.fetched.retain(|(node, _)| absent.contains(node));
-        }
-        self.absent = absent;
+        self.absent = topology.members().iter().map(|member| member.number).filter(is_absent).collect();
     }
 
     fn stop_waiting_for(&mut self, node: NodeNumber, topology: &Topology) {

@@ -393,7 +393,7 @@ impl AntiEntropy {
             SyncProgress::Failed
         });
         if let (SyncReason::FirstPass, SyncProgress::Refused, Some(repair)) = (reason, &progress, &mut self.loss_repair)
-            && repair.add_fetch(&self.parts.replica, node, job, topology)
+            && repair.add_fetch(node, job, topology)
         {
             queue.repeat(reason);
             return progress;
@@ -412,7 +412,7 @@ impl AntiEntropy {
             SyncProgress::Done => self.complete_job(node, queue, job, reason, topology, now),
             SyncProgress::Refused => {
                 if let (SyncReason::DataLoss, Some(repair)) = (reason, &mut self.loss_repair) {
-                    repair.add_refusal(&self.parts.replica, node, job);
+                    repair.add_refusal(&self.parts.replica, job, now);
                 }
                 queue.postpone(job.partition, reason, now);
             }
@@ -502,7 +502,7 @@ impl AntiEntropy {
                 (SyncReason::DataLoss | SyncReason::FirstPass, _) if topology.partition(partition).is_pending(node) => {
                     job.accepting_partial().pulling_only()
                 }
-                (SyncReason::DataLoss | SyncReason::FirstPass, _) => job.accepting_partial(),
+                (SyncReason::DataLoss | SyncReason::FirstPass, _) => job.accepting_partial().accepting_refusals(),
                 (SyncReason::HashMismatch, Some(part)) => job.within(part.range.clone()),
                 (SyncReason::DroppedHints(_) | SyncReason::Requested(_), _) => job.incremental(&self.parts.replica),
                 (SyncReason::Round(_), _) if !queue.is_full_round() => job.incremental(&self.parts.replica),

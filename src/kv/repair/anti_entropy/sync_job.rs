@@ -23,8 +23,8 @@
 //!
 //! Invariant: a job succeeds only if nothing was refused and the records that each side received are on its stable
 //! storage, whatever the durability mode. This includes the records of an earlier job that failed before its fsyncs.
-//! The exceptions are records that a fence rejects while the local replica has no gaps, and a former replica's records
-//! that are fenced, or have an old ballot or a missing base.
+//! The exceptions are records that a fence rejects while the local replica has no gaps, and records that the member
+//! refuses for an old ballot or a missing base, if the local replica is a former one or repairs a loss.
 
 mod commit;
 
@@ -131,6 +131,8 @@ pub(crate) struct SyncJob {
     peer: PeerCopy,
     /// Whether the job succeeds although the member cannot read some ranges.
     accepts_partial: bool,
+    /// Whether it succeeds although the member refuses records for their ballot or their missing base.
+    accepts_refusals: bool,
     /// The transactions to wait for before the first scan. `None` until they have been looked up.
     blockers: Option<Blockers>,
 }
@@ -216,6 +218,7 @@ impl SyncJob {
             has_skipped: false,
             peer: PeerCopy::default(),
             accepts_partial: false,
+            accepts_refusals: false,
             blockers: None,
         }
     }
@@ -243,6 +246,11 @@ impl SyncJob {
     /// Lets the job succeed without the ranges that the member cannot read. The caller must get them from another.
     pub(crate) fn accepting_partial(self) -> Self {
         SyncJob { accepts_partial: true, ..self }
+    }
+
+    /// Lets the job succeed although the member refuses records. It has them reproposed, which may need this replica's vote.
+    pub(crate) fn accepting_refusals(self) -> Self {
+        SyncJob { accepts_refusals: true, ..self }
     }
 
     /// Sends the member no records.
@@ -683,7 +691,9 @@ impl SyncJob {
                     );
                 }
             }
-            WriteAnswer::Refused(refusal) if refusal.reason == RefusalReason::Deposed => self.has_refused = true,
+            WriteAnswer::Refused(refusal) if refusal.reason == RefusalReason::Deposed => {
+                self.has_refused |= !self.accepts_refusals;
+            }
             WriteAnswer::Refused(_) => self.has_peer_failed = true,
         }
     }

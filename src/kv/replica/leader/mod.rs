@@ -316,24 +316,6 @@ impl Replica {
         self.ownership.iter().for_each(|state| state.bootstrap_source.store(0, Ordering::Release));
     }
 
-    /// Makes `node` the bootstrap source, unless there is one that is not in `only_of`. Returns whether it did. All
-    /// comparisons of the partition must then be repeated.
-    pub(crate) fn replace_bootstrap_source(
-        &self,
-        partition: PartitionId,
-        node: NodeNumber,
-        only_of: Option<&BTreeSet<NodeNumber>>,
-    ) -> bool {
-        let Some(state) = self.partition_state(partition) else { return false };
-        let source = state.bootstrap_source.load(Ordering::Acquire);
-        let is_replaced = source == BOOTSTRAP_DONE
-            || only_of.is_none_or(|nodes| nodes.iter().any(|old| source == u64::from(old.0) + 1));
-        if is_replaced {
-            state.bootstrap_source.store(u64::from(node.0) + 1, Ordering::Release);
-        }
-        is_replaced
-    }
-
     /// Whether this replica takes a result of an ended ballot, which was computed at `time`, from `node`.
     fn accepts_stale_result(&self, partition: PartitionId, node: NodeNumber, time: Time) -> bool {
         let Some(state) = self.partition_state(partition) else { return false };
@@ -344,15 +326,17 @@ impl Replica {
         if self.data_loss().is_some_and(|loss| self.is_salvage_pending(loss)) {
             return false;
         }
-        // Such a repair may end without a replica, so nobody would check a bootstrap source. It needs none, because every
-        // replica has the results up to the floor. *Breaks otherwise:* an unacknowledged result is copied and read, and
+        // Such a repair may end without a replica, whose results it then does not see. It needs only those up to the
+        // floor, which every replica has. *Breaks otherwise:* an unacknowledged result is copied and read, and
         // then loses to another one on the replica that was down.
         if !self.is_pending(partition) && self.data_loss().is_some_and(|loss| self.is_loss_below_floor(loss)) {
             return time <= self.gc.floor(partition);
         }
         let node = u64::from(node.0) + 1;
         let before = state.bootstrap_source.compare_exchange(0, node, Ordering::AcqRel, Ordering::Acquire);
-        before.is_ok() || before == Err(node)
+        // A quarantine ends only when this replica has the greatest result of all, so it needs no reproposal. *Breaks
+        // otherwise:* a damaged replica leaves no majority for one, and its salvage waits for this quarantine.
+        before.is_ok() || before == Err(node) || !self.is_pending(partition) && self.is_quarantined(partition)
     }
 
     /// Records that a full comparison of the partition with `node` has finished, and returns whether it counts. It does
