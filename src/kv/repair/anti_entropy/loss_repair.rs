@@ -165,7 +165,7 @@ impl LossRepair {
     }
 
     /// Records a sync in which a record was refused. If reproposals keep failing although no member is absent, the repair
-    /// waits for all replicas from now on, and may then take every result. *Breaks otherwise:* no majority can read the key, and
+    /// begins again with all replicas, and may then take every result. *Breaks otherwise:* no majority can read the key, and
     /// the salvage of the damaged replica waits for this repair.
     pub(super) fn add_refusal(&mut self, replica: &Replica, job: &SyncJob, now: Duration) {
         self.count_failure();
@@ -330,12 +330,8 @@ impl LossRepair {
     ) -> Result<(), Failure> {
         let AntiEntropyParts { replica, transport, .. } = parts;
         let me = self.me;
-        if let Some(records) = self.records.as_mut().filter(|records| records.is_below_floor)
-            && !replica.is_loss_below_floor(self.loss)
-        {
-            records.is_below_floor = false;
-            // A member that was down may have been left out.
-            self.left.clear();
+        if let Some(records) = &mut self.records {
+            records.is_below_floor &= replica.is_loss_below_floor(self.loss);
         }
         self.left.retain(|node, _| topology.member(*node).is_some());
         self.update_absent(&**transport, topology);

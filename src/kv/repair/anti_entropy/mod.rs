@@ -176,6 +176,8 @@ pub struct AntiEntropy {
     jobs_in_progress: BTreeSet<(NodeNumber, PartitionId)>,
     /// The data loss that the local replica must repair by comparing with all other members.
     data_loss: Option<SuspectData>,
+    /// Whether it is below the purge floor. The repair begins again if that changes, because it may have left out a member.
+    is_loss_below_floor: bool,
     /// Its repair. `None` while a salvage has yet to remove the data.
     loss_repair: Option<LossRepair>,
     /// The last topology epoch seen.
@@ -214,6 +216,7 @@ impl AntiEntropy {
             dropping: None,
             jobs_in_progress: BTreeSet::new(),
             data_loss: None,
+            is_loss_below_floor: false,
             loss_repair: None,
             known_epoch: Epoch(u64::MAX),
             limiter: BandwidthLimiter::default(),
@@ -520,8 +523,10 @@ impl AntiEntropy {
     fn track_data_loss(&mut self, topology: &Topology, now: Duration) {
         let AntiEntropyParts { me, ref replica, .. } = self.parts;
         let data_loss = replica.data_loss();
-        if data_loss != self.data_loss {
+        let is_below_floor = data_loss.is_some_and(|loss| replica.is_loss_below_floor(loss));
+        if data_loss != self.data_loss || is_below_floor != self.is_loss_below_floor {
             self.data_loss = data_loss;
+            self.is_loss_below_floor = is_below_floor;
             let repairable = data_loss.filter(|loss| !replica.is_salvage_pending(*loss));
             self.loss_repair = repairable.map(|loss| LossRepair::new(replica, me, loss, now));
             replica.set_repair_stalled(false);
@@ -529,11 +534,9 @@ impl AntiEntropy {
                 self.rebalancer.reset(topology);
                 self.images.reset();
                 replica.reopen_bootstraps();
-                self.extra_queues.values_mut().for_each(|queue| queue.cancel(|_, _| true));
-            }
-            if data_loss.is_some() {
+                self.extra_queues.values_mut().for_each(|queue| queue.restart(now));
                 for (node, queue) in &mut self.queues {
-                    queue.cancel(|_, _| true);
+                    queue.restart(now);
                     if self.loss_repair.as_ref().is_some_and(|repair| repair.covers_all(topology)) {
                         queue.end_round(me < *node, now);
                     }

@@ -148,6 +148,15 @@ impl PeerQueue {
         }
     }
 
+    /// Cancels all jobs, and ends the backoffs. The damage that a salvage has removed may have caused them.
+    pub(crate) fn restart(&mut self, now: Duration) {
+        self.cancel(|_, _| true);
+        self.backed_off.clear();
+        self.postponed.clear();
+        self.failures = 0;
+        self.not_before = now;
+    }
+
     /// Cancels the jobs whose replica lists have changed.
     pub(crate) fn cancel_outdated(&mut self, topology: &Topology) {
         self.cancel(|job, _| topology.partition(job.partition).changed != job.changed);
