@@ -26,6 +26,9 @@ use crate::repair::anti_entropy::sync_job::SyncJob;
 use crate::repair::is_replaced;
 use crate::replica::{Failure, Replica};
 
+/// After this many syncs with refused records, a reproposal is not expected any more.
+const MAX_REFUSALS: u32 = 3;
+
 /// This node's rebalancing progress, from which moves are completed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RebalanceProgress {
@@ -48,6 +51,8 @@ pub(super) struct Rebalancer {
     synced_quarantined: BTreeMap<(PartitionId, Epoch), BTreeSet<NodeNumber>>,
     /// Those of them that were only damaged, and the keys that none of these could read.
     synced_partly: BTreeMap<(PartitionId, Epoch), (BTreeSet<NodeNumber>, MissingKeys)>,
+    /// In how many syncs this node has refused records, by partition and member.
+    refusals: BTreeMap<(PartitionId, NodeNumber), u32>,
     /// The purge floors of the sources that are not in the ledger yet.
     unstored_floors: BTreeMap<(PartitionId, Epoch), Time>,
     /// Moving partitions that this node must sync with their old replicas.
@@ -84,6 +89,7 @@ impl Rebalancer {
             synced: BTreeMap::new(),
             synced_quarantined: BTreeMap::new(),
             synced_partly: BTreeMap::new(),
+            refusals: BTreeMap::new(),
             unstored_floors: BTreeMap::new(),
             incoming: BTreeSet::new(),
             sources: BTreeMap::new(),
@@ -121,6 +127,7 @@ impl Rebalancer {
         let incoming =
             placements(topology).filter(|(_, placement)| topology.nodes_to_catch_up(placement).contains(&self.me));
         self.incoming = incoming.map(|(partition, _)| partition).collect();
+        self.refusals.retain(|(partition, _), _| self.incoming.contains(partition));
         self.update_all(topology);
     }
 
@@ -274,6 +281,30 @@ impl Rebalancer {
     /// Records that a sync of `partition` has not succeeded.
     pub(super) fn mark_failed(&mut self, partition: PartitionId) {
         self.failed_handovers.extend(self.outgoing.get(&partition));
+    }
+
+    /// Records that this node has refused records of `node`.
+    pub(super) fn add_refusal(&mut self, partition: PartitionId, node: NodeNumber) {
+        *self.refusals.entry((partition, node)).or_default() += 1;
+    }
+
+    /// Forgets the syncs of a partition if this node keeps refusing records of `node`, which must then become the bootstrap
+    /// source. Returns whether it did. *Breaks otherwise:* one survivor of a replacement cannot read a key, so no majority can
+    /// repropose it, and that survivor's salvage waits for the move.
+    pub(super) fn restart_if_refused(&mut self, partition: PartitionId, node: NodeNumber, topology: &Topology) -> bool {
+        let placement = topology.partition(partition);
+        let is_copying =
+            placement.is_pending(self.me) && !self.progress.filled.contains(&(placement.changed, partition));
+        if !is_copying || self.refusals.get(&(partition, node)).is_none_or(|count| *count < MAX_REFUSALS) {
+            return false;
+        }
+        let key = (partition, placement.changed);
+        self.refusals.remove(&(partition, node));
+        self.synced.remove(&key);
+        self.synced_quarantined.remove(&key);
+        self.synced_partly.remove(&key);
+        self.update_due(partition, topology);
+        true
     }
 
     /// The floor that earlier jobs of a move have found, unless it is stored by now.

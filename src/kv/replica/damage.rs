@@ -26,19 +26,29 @@ pub struct Damage {
 }
 
 /// A loss that is confined to known records.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LostRecords {
     /// Key ranges that contain them.
     pub ranges: Vec<ScanRange>,
     /// Whether they are all below the purge floor, so that every complete replica has them.
     pub is_below_floor: bool,
+    /// The partitions whose repair needs all replicas nevertheless.
+    pub(super) need_all_replicas: BTreeSet<PartitionId>,
 }
 
 impl LostRecords {
+    /// Whether any one complete replica can repair `partition`.
+    #[must_use]
+    pub fn needs_one_replica(&self, partition: PartitionId) -> bool {
+        self.is_below_floor && !self.need_all_replicas.contains(&partition)
+    }
+
     /// The loss of both.
     pub(super) fn union(mut self, other: LostRecords) -> LostRecords {
         self.ranges.extend(other.ranges);
-        LostRecords { ranges: self.ranges, is_below_floor: self.is_below_floor && other.is_below_floor }
+        self.is_below_floor &= other.is_below_floor;
+        self.need_all_replicas.extend(other.need_all_replicas);
+        self
     }
 }
 
@@ -80,7 +90,7 @@ impl Replica {
         let is_confined = partitions.len() < usize::from(self.layout().partitions());
         Ok(Damage {
             partitions,
-            records: is_confined.then_some(LostRecords { ranges, is_below_floor }),
+            records: is_confined.then_some(LostRecords { ranges, is_below_floor, need_all_replicas: BTreeSet::new() }),
             has_collections,
             blocks_syncs: level < ProtocolLevel::PARTIAL_SYNCS || tables.iter().any(|table| table.is_metadata_corrupt),
         })

@@ -144,14 +144,16 @@ impl Replica {
     /// Makes the repair of `partition` wait for a replica that is down, even if the lost records are below the purge floor.
     pub(crate) fn require_all_replicas(&self, partition: PartitionId) {
         if self.has_lost(partition) {
-            self.quarantine.lock().lost_records.iter_mut().for_each(|(_, records)| records.is_below_floor = false);
+            for (_, records) in &mut self.quarantine.lock().lost_records {
+                records.need_all_replicas.extend(records.is_below_floor.then_some(partition));
+            }
         }
     }
 
-    /// Whether the records that `loss` has removed are known, and all known losses are still below the purge floor.
-    pub(crate) fn is_loss_below_floor(&self, loss: SuspectData) -> bool {
+    /// See [`LostRecords::needs_one_replica`].
+    pub(crate) fn needs_one_replica(&self, loss: SuspectData, partition: PartitionId) -> bool {
         let known = &self.quarantine.lock().lost_records;
-        known.iter().any(|(mark, _)| *mark == loss) && known.iter().all(|(_, records)| records.is_below_floor)
+        known.iter().any(|(mark, records)| *mark == loss && records.needs_one_replica(partition))
     }
 
     /// Returns the members for which the salvage of this node's damaged data waits.

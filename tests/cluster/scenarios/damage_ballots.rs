@@ -1,7 +1,7 @@
 //! Tests the repair of a damaged node that has lost or missed the results of ended ballots.
 
 use crate::scenarios::damage_pairs::{Data, Fixture, PURGING, SECOND, TAGS, bulk, value};
-use crate::scenarios::damaged_tables::damage_texts;
+use crate::scenarios::damaged_tables::{ONE_REACTOR, damage_texts};
 use crate::scenarios::key_locks_cluster::preference_list;
 use crate::sim::cluster::{Cluster, Overrides};
 use crate::sim::faults::{Fault, node_name};
@@ -112,6 +112,8 @@ enum Case {
     MissedByThird,
     /// The quarantined replica has missed them, and each of the others can read a different part.
     BothOthersDamaged,
+    /// The quarantined replica has missed them, and a fourth node is down.
+    BystanderDown,
 }
 
 /// One replica has missed updates that their former leader cannot read, so no majority can repropose them. The former
@@ -119,7 +121,8 @@ enum Case {
 fn miss_updates_that_another_replica_cannot_read(case: Case, is_loss_old: bool) {
     const FEW_HINTS: Overrides = &[("reactors", "1"), ("purge-interval", "1s"), ("hints-max-bytes", "1MB")];
     const THROTTLED: Overrides = &[FEW_HINTS[0], FEW_HINTS[1], FEW_HINTS[2], ("repair-bandwidth", "10KB")];
-    let mut fixture = Fixture::new(3, 9222, FEW_HINTS, Data::Strings);
+    let nodes = if case == Case::BystanderDown { 4 } else { 3 };
+    let mut fixture = Fixture::new(nodes, 9222, FEW_HINTS, Data::Strings);
     let [leader, quarantined, third] = preference_list(&mut fixture.cluster, TAGS[0]);
     let (behind, current) = if case == Case::MissedByThird { (third, quarantined) } else { (quarantined, third) };
     if is_loss_old {
@@ -127,7 +130,12 @@ fn miss_updates_that_another_replica_cannot_read(case: Case, is_loss_old: bool) 
     }
     fixture.kill(behind);
     fixture.cluster.world.advance(5 * SECOND);
-    fixture.write_other_partitions(leader, 200);
+    fixture.write_other_partitions(leader, if nodes == 3 { 200 } else { 1000 });
+    if case == Case::MissedByThird {
+        // The quarantined node then has a second reason to sync the partition, and those syncs are refused.
+        fixture.write_other_partitions(quarantined, 200);
+        fixture.cluster.expect_ok(quarantined, &format!("SET {{p}}unhinted {}", "v".repeat(1000)));
+    }
     fixture.append_to_strings(leader, "a");
     let damaged = [(leader, 50), (third, 90)];
     let damaged = &damaged[..if case == Case::BothOthersDamaged { 2 } else { 1 }];
@@ -148,10 +156,10 @@ fn miss_updates_that_another_replica_cannot_read(case: Case, is_loss_old: bool) 
         fixture.damage(node, TAGS[0], &[rank]);
         fixture.scrub(node);
     }
-    for node in fixture.cluster.nodes() {
-        fixture.cluster.expect_ok(node, "CONFIG SET repair-bandwidth 100MB");
-    }
-    fixture.check_all();
+    let replicas = [leader, quarantined, third];
+    (0..nodes).filter(|node| !replicas.contains(node)).for_each(|bystander| fixture.kill(bystander));
+    replicas.into_iter().for_each(|node| fixture.cluster.expect_ok(node, "CONFIG SET repair-bandwidth 100MB"));
+    fixture.check(&replicas, "ONE");
 }
 
 #[test]
@@ -182,4 +190,39 @@ fn repair_of_old_data_takes_missed_updates_from_two_damaged_replicas() {
 #[test]
 fn repair_of_new_data_takes_missed_updates_from_two_damaged_replicas() {
     miss_updates_that_another_replica_cannot_read(Case::BothOthersDamaged, false);
+}
+
+#[test]
+fn repair_of_old_data_takes_missed_updates_although_another_node_is_down() {
+    miss_updates_that_another_replica_cannot_read(Case::BystanderDown, true);
+}
+
+/// The move ends all ballots, and no majority can read the damaged keys. The salvages forget collections, so they wait for it.
+fn replace_beside_damaged_updates(damage: &[(usize, usize)]) {
+    let mut fixture = Fixture::new(3, 9224, ONE_REACTOR, Data::WithHashes);
+    fixture.append_to_strings(0, "a");
+    fixture.cluster.world.advance(SECOND);
+    (0..2).for_each(|node| fixture.cluster.flush_memtable(node));
+    fixture.kill(2);
+    for &(node, rank) in damage {
+        fixture.damage(node, TAGS[0], &[rank, rank + 10, rank + 20, rank + 30]);
+        fixture.restart(node);
+    }
+    fixture.replace(2, 1);
+    fixture.check_all();
+}
+
+#[test]
+fn replacement_takes_the_updates_that_the_first_survivor_cannot_read() {
+    replace_beside_damaged_updates(&[(0, 10)]);
+}
+
+#[test]
+fn replacement_takes_the_updates_that_the_second_survivor_cannot_read() {
+    replace_beside_damaged_updates(&[(1, 10)]);
+}
+
+#[test]
+fn replacement_takes_updates_from_two_damaged_survivors() {
+    replace_beside_damaged_updates(&[(0, 10), (1, 80)]);
 }

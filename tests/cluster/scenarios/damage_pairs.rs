@@ -126,7 +126,7 @@ impl Fixture {
         self.cluster.inject(Fault::Die(node, CrashKind::Kill));
     }
 
-    fn replace(&mut self, node: usize, by: usize) {
+    pub(super) fn replace(&mut self, node: usize, by: usize) {
         drop(self.cluster.lose_disk(node, by));
         self.cluster.inject(Fault::Start(node));
     }

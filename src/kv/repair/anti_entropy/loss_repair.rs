@@ -88,6 +88,11 @@ impl LossRepair {
         }
     }
 
+    /// Whether a partition has come to need all replicas. The repair then begins again, because it may have left one out.
+    pub(super) fn is_outdated(&self, replica: &Replica) -> bool {
+        self.records != replica.lost_records(self.loss)
+    }
+
     /// Whether it syncs every partition.
     pub(super) fn covers_all(&self, topology: &Topology) -> bool {
         self.lost.len() == topology.partitions().len()
@@ -149,7 +154,10 @@ impl LossRepair {
             self.count_failure();
             return false;
         }
-        if !lost.is_empty() && !self.is_below_floor() && !std::mem::replace(&mut self.has_warned_of_overlap, true) {
+        if !lost.is_empty()
+            && !self.needs_one_replica(partition)
+            && !std::mem::replace(&mut self.has_warned_of_overlap, true)
+        {
             tracing::warn!(
                 partition = partition.0,
                 member = topology.member(node).map(|member| member.name.as_str()),
@@ -164,15 +172,20 @@ impl LossRepair {
         true
     }
 
-    /// Records a sync in which a record was refused. If reproposals keep failing although no member is absent, the repair
-    /// begins again with all replicas, and may then take every result. *Breaks otherwise:* no majority can read the key, and
+    /// Records a sync in which a record was refused. If reproposals keep failing although no replica is absent, the partition
+    /// needs them all from now on, and may then take every result. *Breaks otherwise:* no majority can read the key, and
     /// the salvage of the damaged replica waits for this repair.
-    pub(super) fn add_refusal(&mut self, replica: &Replica, job: &SyncJob, now: Duration) {
+    pub(super) fn add_refusal(&mut self, replica: &Replica, job: &SyncJob, topology: &Topology, now: Duration) {
+        let partition = job.partition;
         self.count_failure();
-        let has_all_members = self.absent.is_empty() && replica.repair_progress(self.loss).skipped.is_empty();
-        if job.has_refused_locally() && self.is_below_floor() && self.is_stalled(now) && has_all_members {
-            tracing::info!("updates that this node has missed cannot be reproposed, so its repair needs all replicas");
-            replica.require_all_replicas(job.partition);
+        let is_stuck = job.has_refused_locally() && self.is_stalled(now) && replica.is_quarantined(partition);
+        let is_any_absent = topology.partition(partition).nodes().any(|node| self.absent.contains(&node));
+        if is_stuck && self.needs_one_replica(partition) && !is_any_absent {
+            tracing::info!(
+                partition = partition.0,
+                "updates that this node has missed cannot be reproposed, so its repair needs all replicas"
+            );
+            replica.require_all_replicas(partition);
         }
     }
 
@@ -222,7 +235,7 @@ impl LossRepair {
         let partition = job.partition;
         let is_pending = topology.partition(partition).is_pending(node);
         // A reproposal would overwrite a write that only the replacement has.
-        if is_pending && job.has_refused_locally() && !self.is_below_floor() {
+        if is_pending && job.has_refused_locally() && !self.needs_one_replica(partition) {
             return false;
         }
         let mut lost = self.lost_keys();
@@ -240,8 +253,8 @@ impl LossRepair {
         counts
     }
 
-    fn is_below_floor(&self) -> bool {
-        self.records.as_ref().is_some_and(|records| records.is_below_floor)
+    fn needs_one_replica(&self, partition: PartitionId) -> bool {
+        self.records.as_ref().is_some_and(|records| records.needs_one_replica(partition))
     }
 
     fn lost_keys(&self) -> MissingKeys {
@@ -255,7 +268,7 @@ impl LossRepair {
         let placements = self.lost.iter().map(|partition| topology.partition(*partition));
         let mut shared = placements.filter(|it| is_shared(it, self.me, node) && replica.has_lost(it.id)).peekable();
         let is_ready = |placement: &PartitionPlacement| {
-            let is_restored = records.is_below_floor && self.restored_to_floor.contains(&placement.id);
+            let is_restored = records.needs_one_replica(placement.id) && self.restored_to_floor.contains(&placement.id);
             let is_fetched = |other| self.is_fetched(other, placement.id, topology);
             self.needs_own_vote(placement)
                 && (is_restored || is_replaced(topology, node) && placement.nodes().all(is_fetched))
@@ -291,7 +304,7 @@ impl LossRepair {
         let is_replaced = is_replaced(topology, node);
         self.left_with(node, topology).all(|partition| {
             let is_covered = self.missing.get(&partition).is_some_and(MissingKeys::is_empty);
-            records.is_below_floor && self.restored_to_floor.contains(&partition)
+            records.needs_one_replica(partition) && self.restored_to_floor.contains(&partition)
                 || is_replaced && is_covered && has_asked_stand_ins(partition)
         })
     }
@@ -330,9 +343,6 @@ impl LossRepair {
     ) -> Result<(), Failure> {
         let AntiEntropyParts { replica, transport, .. } = parts;
         let me = self.me;
-        if let Some(records) = &mut self.records {
-            records.is_below_floor &= replica.is_loss_below_floor(self.loss);
-        }
         self.left.retain(|node, _| topology.member(*node).is_some());
         self.update_absent(&**transport, topology);
         let mut is_complete = topology.members().len() > 1;
@@ -371,9 +381,10 @@ impl LossRepair {
     }
 
     fn update_absent(&mut self, transport: &dyn RepairTransport, topology: &Topology) {
+        let is_below_floor = self.records.as_ref().is_some_and(|records| records.is_below_floor);
         let is_absent = |node: &NodeNumber| {
             self.loss.cause == Cause::Salvaged && is_replaced(topology, *node)
-                || self.is_below_floor() && *node != self.me && transport.is_down(*node)
+                || is_below_floor && *node != self.me && transport.is_down(*node)
         };
         self.absent = topology.members().iter().map(|member| member.number).filter(is_absent).collect();
     }
@@ -383,7 +394,7 @@ impl LossRepair {
         if partitions.is_empty() {
             return;
         }
-        if self.records.as_ref().is_some_and(|records| !records.is_below_floor) {
+        if partitions.iter().any(|partition| !self.needs_one_replica(*partition)) {
             tracing::warn!(
                 partitions = partitions.len(),
                 member = topology.member(node).map(|member| member.name.as_str()),

@@ -176,8 +176,6 @@ pub struct AntiEntropy {
     jobs_in_progress: BTreeSet<(NodeNumber, PartitionId)>,
     /// The data loss that the local replica must repair by comparing with all other members.
     data_loss: Option<SuspectData>,
-    /// Whether it is below the purge floor. The repair begins again if that changes, because it may have left out a member.
-    is_loss_below_floor: bool,
     /// Its repair. `None` while a salvage has yet to remove the data.
     loss_repair: Option<LossRepair>,
     /// The last topology epoch seen.
@@ -216,7 +214,6 @@ impl AntiEntropy {
             dropping: None,
             jobs_in_progress: BTreeSet::new(),
             data_loss: None,
-            is_loss_below_floor: false,
             loss_repair: None,
             known_epoch: Epoch(u64::MAX),
             limiter: BandwidthLimiter::default(),
@@ -414,8 +411,12 @@ impl AntiEntropy {
             SyncProgress::Done if !self.parts.replica.finish_comparison(job.partition, node) => queue.repeat(reason),
             SyncProgress::Done => self.complete_job(node, queue, job, reason, topology, now),
             SyncProgress::Refused => {
-                if let (SyncReason::DataLoss, Some(repair)) = (reason, &mut self.loss_repair) {
-                    repair.add_refusal(&self.parts.replica, job, now);
+                match (reason, &mut self.loss_repair) {
+                    (SyncReason::DataLoss, Some(repair)) => repair.add_refusal(&self.parts.replica, job, topology, now),
+                    (SyncReason::Move, _) if job.has_refused_locally() => {
+                        self.rebalancer.add_refusal(job.partition, node)
+                    }
+                    _ => {}
                 }
                 queue.postpone(job.partition, reason, now);
             }
@@ -459,7 +460,7 @@ impl AntiEntropy {
         }
         queue.failures = 0;
         queue.deferred.remove(&job.partition);
-        queue.postponed.remove(&job.partition);
+        queue.postponed.remove(job.partition, reason);
         match reason {
             SyncReason::Move if job.peer().is_partial() && !job.peer().is_quarantined => {
                 self.rebalancer.mark_synced_partly(job, node, topology);
@@ -491,6 +492,9 @@ impl AntiEntropy {
         {
             if let SyncReason::Move = reason {
                 self.moves_in_progress.insert(partition);
+                if self.rebalancer.restart_if_refused(partition, node, topology) {
+                    self.parts.replica.set_bootstrap_source(partition, node);
+                }
             }
             self.jobs_in_progress.insert((node, partition));
             let changed = topology.partition(partition).changed;
@@ -523,10 +527,8 @@ impl AntiEntropy {
     fn track_data_loss(&mut self, topology: &Topology, now: Duration) {
         let AntiEntropyParts { me, ref replica, .. } = self.parts;
         let data_loss = replica.data_loss();
-        let is_below_floor = data_loss.is_some_and(|loss| replica.is_loss_below_floor(loss));
-        if data_loss != self.data_loss || is_below_floor != self.is_loss_below_floor {
+        if data_loss != self.data_loss || self.loss_repair.as_ref().is_some_and(|repair| repair.is_outdated(replica)) {
             self.data_loss = data_loss;
-            self.is_loss_below_floor = is_below_floor;
             let repairable = data_loss.filter(|loss| !replica.is_salvage_pending(*loss));
             self.loss_repair = repairable.map(|loss| LossRepair::new(replica, me, loss, now));
             replica.set_repair_stalled(false);

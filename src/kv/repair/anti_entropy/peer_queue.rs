@@ -27,10 +27,25 @@ const REFUSAL_BACKOFF: Duration = Duration::from_millis(500);
 
 /// A partition whose last syncs had refused records.
 #[derive(Default)]
-pub(crate) struct Postponed {
+struct Postponed {
     /// How many in a row.
     times: u32,
-    pub(crate) until: Duration,
+    until: Duration,
+}
+
+/// The postponed partitions. The syncs that repair a loss have their own entry. *Breaks otherwise:* a sync that goes first and
+/// is always refused keeps postponing that repair.
+#[derive(Default)]
+pub(crate) struct Postponements(BTreeMap<(PartitionId, bool), Postponed>);
+
+impl Postponements {
+    pub(crate) fn contains(&self, partition: PartitionId, reason: SyncReason, now: Duration) -> bool {
+        self.0.get(&(partition, reason.repairs_loss())).is_some_and(|postponed| now < postponed.until)
+    }
+
+    pub(crate) fn remove(&mut self, partition: PartitionId, reason: SyncReason) {
+        self.0.remove(&(partition, reason.repairs_loss()));
+    }
 }
 
 /// The anti-entropy state for one member.
@@ -49,7 +64,7 @@ pub(crate) struct PeerQueue {
     pub(crate) retries: VecDeque<u16>,
     /// Partitions that failed, each with the end of its backoff, so that none blocks the others.
     pub(crate) backed_off: BTreeMap<PartitionId, Duration>,
-    pub(crate) postponed: BTreeMap<PartitionId, Postponed>,
+    pub(crate) postponed: Postponements,
     /// Partitions that a preferred pair of members should sync first, each with the time since which it has waited.
     pub(crate) deferred: BTreeMap<PartitionId, Duration>,
     /// When the next round starts.
@@ -83,6 +98,12 @@ pub(crate) enum SyncReason {
     Round(u16),
 }
 
+impl SyncReason {
+    fn repairs_loss(self) -> bool {
+        matches!(self, SyncReason::DataLoss | SyncReason::FirstPass)
+    }
+}
+
 impl PeerQueue {
     /// Creates an idle queue whose rounds start at the partition `first`.
     pub(crate) fn new(first: u16, round_at: Duration, not_before: Duration) -> Self {
@@ -94,7 +115,7 @@ impl PeerQueue {
             first,
             retries: VecDeque::new(),
             backed_off: BTreeMap::new(),
-            postponed: BTreeMap::new(),
+            postponed: Postponements::default(),
             deferred: BTreeMap::new(),
             round_at,
             rounds: 0,
@@ -152,7 +173,7 @@ impl PeerQueue {
     pub(crate) fn restart(&mut self, now: Duration) {
         self.cancel(|_, _| true);
         self.backed_off.clear();
-        self.postponed.clear();
+        self.postponed.0.clear();
         self.failures = 0;
         self.not_before = now;
     }
@@ -181,15 +202,11 @@ impl PeerQueue {
     /// Records that a job has ended with refused records. The member works, so only that partition backs off.
     pub(crate) fn postpone(&mut self, partition: PartitionId, reason: SyncReason, now: Duration) {
         let max_backoff = if matches!(reason, SyncReason::Move) { MOVE_BACKOFF } else { MAX_BACKOFF };
-        let postponed = self.postponed.entry(partition).or_default();
+        let postponed = self.postponed.0.entry((partition, reason.repairs_loss())).or_default();
         postponed.until = now + REFUSAL_BACKOFF.saturating_mul(1 << postponed.times.min(7)).min(max_backoff);
         postponed.times = postponed.times.saturating_add(1);
         self.requeue(reason);
         self.failures = 0;
-    }
-
-    pub(crate) fn is_postponed(&self, partition: PartitionId, now: Duration) -> bool {
-        self.postponed.get(&partition).is_some_and(|postponed| now < postponed.until)
     }
 
     /// Records that a job has succeeded but does not count, so that its partition is synced again.

@@ -17,18 +17,8 @@ impl AntiEntropy {
         topology: &Topology,
         now: Duration,
     ) -> Option<(PartitionId, SyncReason)> {
-        // Sync a moving partition with one member at a time, so that later members send only the differences.
-        let is_moving = |partition: &PartitionId| self.moves_in_progress.contains(partition);
         queue.backed_off.retain(|_, until| now < *until);
-        let is_ready = |partition: &PartitionId| {
-            !is_moving(partition) && !queue.backed_off.contains_key(partition) && !queue.is_postponed(*partition, now)
-        };
-        let is_needed = |partition: &PartitionId| {
-            !self.rebalancer.can_spare(topology.partition(*partition), node, |other| self.parts.is_available(other))
-        };
-        let rebalancer =
-            self.rebalancer.due_with(node).filter(|it| self.images.permits_syncs(*it)).filter(is_ready).find(is_needed);
-        if let Some(partition) = rebalancer {
+        if let Some(partition) = self.next_move(node, queue, topology, now) {
             return Some((partition, SyncReason::Move));
         }
         // A partition always has the same queue, which knows its backoff.
@@ -38,7 +28,9 @@ impl AntiEntropy {
         if let Some(repair) = &self.loss_repair
             && self.first_pass(node, topology).next().is_some()
         {
-            let is_due = |it: &PartitionId| !queue.is_postponed(*it, now) && repair.may_fetch(node, *it, topology);
+            let is_due = |it: &PartitionId| {
+                !queue.postponed.contains(*it, SyncReason::FirstPass, now) && repair.may_fetch(node, *it, topology)
+            };
             let partition = self.first_pass(node, topology).filter(is_own).find(is_due)?;
             return Some((partition, SyncReason::FirstPass));
         }
@@ -48,7 +40,7 @@ impl AntiEntropy {
         let is_due = |partition: &PartitionId| {
             self.is_shared(topology.partition(*partition), node)
                 && !queue.backed_off.contains_key(partition)
-                && queue.postponed.get(partition).is_none_or(|postponed| now >= postponed.until)
+                && !queue.postponed.contains(*partition, SyncReason::HashMismatch, now)
         };
         queue.deferred.retain(|_, since| now < *since + 2 * locality::CROSS_DC_DELAY);
         let is_reachable = |node| node == self.parts.me || self.parts.transport.is_reachable(node);
@@ -67,8 +59,10 @@ impl AntiEntropy {
             return Some((part.partition, SyncReason::HashMismatch));
         }
         if let Some(repair) = self.loss_repair.as_ref()
-            && let Some(partition) =
-                repair.left_with(node, topology).filter(is_own).find(|it| self.is_ready(*it, node, queue, now))
+            && let Some(partition) = repair
+                .left_with(node, topology)
+                .filter(is_own)
+                .find(|it| self.is_ready(*it, SyncReason::DataLoss, node, queue, now))
         {
             return Some((partition, SyncReason::DataLoss));
         }
@@ -78,6 +72,25 @@ impl AntiEntropy {
         }
         let position = self.next_in_round(node, queue, topology, now)?;
         Some((queue.partition_at(position, topology.layout().partitions()), SyncReason::Round(position)))
+    }
+
+    /// A moving partition is synced with one member at a time, so that later members send only the differences.
+    fn next_move(
+        &self,
+        node: NodeNumber,
+        queue: &PeerQueue,
+        topology: &Topology,
+        now: Duration,
+    ) -> Option<PartitionId> {
+        let is_ready = |partition: &PartitionId| {
+            !self.moves_in_progress.contains(partition)
+                && !queue.backed_off.contains_key(partition)
+                && !queue.postponed.contains(*partition, SyncReason::Move, now)
+        };
+        let is_needed = |partition: &PartitionId| {
+            !self.rebalancer.can_spare(topology.partition(*partition), node, |other| self.parts.is_available(other))
+        };
+        self.rebalancer.due_with(node).filter(|it| self.images.permits_syncs(*it)).filter(is_ready).find(is_needed)
     }
 
     /// The partitions that this node has to fetch from `node` before it counts towards their quorums.
@@ -105,7 +118,9 @@ impl AntiEntropy {
         let mut retries = std::mem::take(&mut queue.retries);
         let is_shared =
             |position: &u16| self.is_shared(topology.partition(queue.partition_at(*position, partitions)), node);
-        let is_ready = |position: &u16| self.is_ready(queue.partition_at(*position, partitions), node, queue, now);
+        let is_ready = |position: &u16| {
+            self.is_ready(queue.partition_at(*position, partitions), SyncReason::Round(*position), node, queue, now)
+        };
         let next = (from..partitions).filter(is_shared).find(is_ready);
         let reached = next.unwrap_or(partitions);
         retries.extend(from..reached);
@@ -118,12 +133,19 @@ impl AntiEntropy {
         position
     }
 
-    fn is_ready(&self, partition: PartitionId, node: NodeNumber, queue: &PeerQueue, now: Duration) -> bool {
-        !queue.is_postponed(partition, now) && !self.is_refilled_by_other(partition, node)
+    fn is_ready(
+        &self,
+        partition: PartitionId,
+        reason: SyncReason,
+        node: NodeNumber,
+        queue: &PeerQueue,
+        now: Duration,
+    ) -> bool {
+        !queue.postponed.contains(partition, reason, now) && !self.is_refilled_by_other(partition, node)
     }
 
-    /// Whether this node has lost data and is syncing `partition` with a member other than `node`. Only one member can
-    /// be the bootstrap source, so the same records from `node` would be refused and reproposed.
+    /// Whether this node has lost data and is syncing `partition` with a member other than `node`. Both would send the
+    /// same records.
     fn is_refilled_by_other(&self, partition: PartitionId, node: NodeNumber) -> bool {
         let is_other = |&(other, synced): &(NodeNumber, PartitionId)| {
             synced == partition && other != node && self.parts.transport.is_reachable(other)

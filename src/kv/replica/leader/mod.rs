@@ -316,6 +316,13 @@ impl Replica {
         self.ownership.iter().for_each(|state| state.bootstrap_source.store(0, Ordering::Release));
     }
 
+    /// Makes `node` the bootstrap source. All comparisons of the partition must then be repeated.
+    pub(crate) fn set_bootstrap_source(&self, partition: PartitionId, node: NodeNumber) {
+        if let Some(state) = self.partition_state(partition) {
+            state.bootstrap_source.store(u64::from(node.0) + 1, Ordering::Release);
+        }
+    }
+
     /// Whether this replica takes a result of an ended ballot, which was computed at `time`, from `node`.
     fn accepts_stale_result(&self, partition: PartitionId, node: NodeNumber, time: Time) -> bool {
         let Some(state) = self.partition_state(partition) else { return false };
@@ -329,7 +336,7 @@ impl Replica {
         // Such a repair may end without a replica, whose results it then does not see. It needs only those up to the
         // floor, which every replica has. *Breaks otherwise:* an unacknowledged result is copied and read, and
         // then loses to another one on the replica that was down.
-        if !self.is_pending(partition) && self.data_loss().is_some_and(|loss| self.is_loss_below_floor(loss)) {
+        if !self.is_pending(partition) && self.data_loss().is_some_and(|loss| self.needs_one_replica(loss, partition)) {
             return time <= self.gc.floor(partition);
         }
         let node = u64::from(node.0) + 1;

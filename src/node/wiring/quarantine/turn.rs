@@ -40,7 +40,8 @@ impl SalvagePlan {
                 wait.quarantined.extend(reachable.iter().filter(|node| others.contains(**node, placement)));
             }
             let can_do_without = |node: NodeNumber| {
-                let is_covered = |loss: &LostRecords| loss.is_below_floor || is_replaced(topology, node);
+                let is_covered =
+                    |loss: &LostRecords| loss.needs_one_replica(placement.id) || is_replaced(topology, node);
                 may_hurry && members.is_down(node) && self.loss.as_ref().is_some_and(is_covered)
             };
             wait.absent.extend(absent.into_iter().filter(|node| !can_do_without(*node)));
