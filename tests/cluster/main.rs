@@ -270,6 +270,7 @@
 //! | a loss below the purge floor is repaired without a bootstrap source | `salvaged_node_does_not_copy_an_unacknowledged_result` |
 //! | a quarantined node takes the updates that damage keeps from being reproposed | `repair_of_old_data_takes_missed_updates_from_their_only_readable_replica`, `repair_of_old_data_takes_missed_updates_from_two_damaged_replicas` |
 //! | a move changes its bootstrap source if reproposals fail | `replacement_takes_the_updates_that_the_first_survivor_cannot_read`, `replacement_takes_updates_from_two_damaged_survivors` |
+//! | a move does not wait for ever for an old replica to accept its updates | `replacement_ends_although_only_it_can_read_some_updates` |
 //! | a quarantine does not wait for other replicas to accept its updates | `repair_of_old_data_ends_although_another_replica_refuses_updates` |
 //! | a salvage waits only for the replicas that are quarantined for its partitions | `nodes_with_damage_in_different_partitions_both_repair_it` |
 //! | repaired partitions stay so after a restart, and not after a restore | `progress_of_a_quarantine_survives_a_restart_but_not_a_restore`, `restart_does_not_widen_the_quarantine_after_a_flipped_bit` |

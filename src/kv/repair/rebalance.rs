@@ -29,6 +29,13 @@ use crate::replica::{Failure, Replica};
 /// After this many syncs with refused records, a reproposal is not expected any more.
 const MAX_REFUSALS: u32 = 3;
 
+/// In how many syncs of a partition each side has refused records.
+#[derive(Default)]
+struct Refusals {
+    local: u32,
+    remote: u32,
+}
+
 /// This node's rebalancing progress, from which moves are completed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RebalanceProgress {
@@ -49,10 +56,9 @@ pub(super) struct Rebalancer {
     synced: BTreeMap<(PartitionId, Epoch), BTreeSet<NodeNumber>>,
     /// The members synced with while they were quarantined or damaged. They must be synced again, unless the others suffice.
     synced_quarantined: BTreeMap<(PartitionId, Epoch), BTreeSet<NodeNumber>>,
-    /// Those of them that were only damaged, and the keys that none of these could read.
+    /// Those of them that were not quarantined, and the keys that none of these could read.
     synced_partly: BTreeMap<(PartitionId, Epoch), (BTreeSet<NodeNumber>, MissingKeys)>,
-    /// In how many syncs this node has refused records, by partition and member.
-    refusals: BTreeMap<(PartitionId, NodeNumber), u32>,
+    refusals: BTreeMap<(PartitionId, NodeNumber), Refusals>,
     /// The purge floors of the sources that are not in the ledger yet.
     unstored_floors: BTreeMap<(PartitionId, Epoch), Time>,
     /// Moving partitions that this node must sync with their old replicas.
@@ -283,9 +289,18 @@ impl Rebalancer {
         self.failed_handovers.extend(self.outgoing.get(&partition));
     }
 
-    /// Records that this node has refused records of `node`.
-    pub(super) fn add_refusal(&mut self, partition: PartitionId, node: NodeNumber) {
-        *self.refusals.entry((partition, node)).or_default() += 1;
+    /// Records a sync with `node` in which records were refused.
+    pub(super) fn add_refusal(&mut self, job: &SyncJob, node: NodeNumber) {
+        let refusals = self.refusals.entry((job.partition, node)).or_default();
+        refusals.local = refusals.local.saturating_add(job.has_refused_locally().into());
+        refusals.remote = refusals.remote.saturating_add(job.peer().has_refused.into());
+    }
+
+    /// Whether `node` keeps refusing records of this new replica. Such a sync then counts like one with a damaged member, so
+    /// this node has to ask all the others. *Breaks otherwise:* only this node can still read an update, and the move never ends.
+    pub(super) fn keeps_refusing(&self, partition: PartitionId, node: NodeNumber, topology: &Topology) -> bool {
+        topology.partition(partition).is_pending(self.me)
+            && self.refusals.get(&(partition, node)).is_some_and(|refusals| refusals.remote >= MAX_REFUSALS)
     }
 
     /// Forgets the syncs of a partition if this node keeps refusing records of `node`, which must then become the bootstrap
@@ -295,11 +310,12 @@ impl Rebalancer {
         let placement = topology.partition(partition);
         let is_copying =
             placement.is_pending(self.me) && !self.progress.filled.contains(&(placement.changed, partition));
-        if !is_copying || self.refusals.get(&(partition, node)).is_none_or(|count| *count < MAX_REFUSALS) {
+        let refusals = self.refusals.get_mut(&(partition, node));
+        let Some(refusals) = refusals.filter(|refusals| is_copying && refusals.local >= MAX_REFUSALS) else {
             return false;
-        }
+        };
+        refusals.local = 0;
         let key = (partition, placement.changed);
-        self.refusals.remove(&(partition, node));
         self.synced.remove(&key);
         self.synced_quarantined.remove(&key);
         self.synced_partly.remove(&key);
@@ -352,7 +368,7 @@ impl Rebalancer {
         self.update_filled(partition, topology);
     }
 
-    /// Records a sync with a `node` that has lost nothing, but cannot read some ranges.
+    /// Records a sync with a `node` that has lost nothing, but cannot read some ranges or has refused records.
     pub(super) fn mark_synced_partly(&mut self, job: &SyncJob, node: NodeNumber, topology: &Topology) {
         let key = (job.partition, job.changed);
         let (damaged, missing) = self.synced_partly.entry(key).or_default();

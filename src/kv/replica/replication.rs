@@ -419,14 +419,12 @@ impl Replica {
         let partition = self.options.layout.partition_of(slot);
         let mut op = CellOp::new(self, cells, cell, self.clock.now());
         let applied = op.update(|op, mine, draft| {
-            is_deposed =
-                theirs.may_be_computed() && self.has_stale_ballot(partition, mine, theirs.versions(), Some(node));
-            if is_deposed {
-                return Ok((Outcome::Absent, Verdict::Keep));
-            }
             let theirs = theirs.after_flush(self.flush_time(database));
             let merged = merge(&theirs, mine, PurgeBounds { fence, floor: op.purge_floor() })?;
-            if !merged.plan.adds_to(mine) {
+            // A result that is superseded here is never stored, so it would be refused in every sync.
+            let kept = merged.plan.versions().iter().copied();
+            is_deposed = theirs.may_be_computed() && self.has_stale_ballot(partition, mine, kept, Some(node));
+            if is_deposed || !merged.plan.adds_to(mine) {
                 return Ok((Outcome::Absent, Verdict::Keep));
             }
             op.raise_newest(merged.plan.context().newest_time());

@@ -243,10 +243,10 @@ fn replacement_ends_although_only_the_salvaged_node_has_an_update() {
     fixture.check_all();
 }
 
-/// The salvaged node gets older results from the other survivor first, which makes that its bootstrap source. Its fence
-/// would reject the replacement's records for their old siblings, if those came first.
-fn damage_updates_that_the_replacement_has_copied() -> (Fixture, usize) {
-    let mut fixture = Fixture::new(5, 9218, PURGING, Data::Strings);
+/// The salvaged node gets older results from the other survivor first. Its fence would reject the replacement's records
+/// for their old siblings, if those came first.
+fn damage_updates_that_the_replacement_has_copied(data: Data) -> (Fixture, [usize; 3]) {
+    let mut fixture = Fixture::new(5, 9218, PURGING, data);
     let [lost, damaged, missed] = preference_list(&mut fixture.cluster, TAGS[0]);
     for index in 0..STRINGS {
         let sibling = format!("VSET {{p}}{index} '' {}", value(TAGS[0], 0, index));
@@ -267,22 +267,30 @@ fn damage_updates_that_the_replacement_has_copied() -> (Fixture, usize) {
     }
     fixture.kill(missed);
     fixture.cluster.world.advance(30 * SECOND);
-    fixture.damage(damaged, TAGS[0], &[50]);
+    fixture.damage(damaged, TAGS[0], if data == Data::Strings { &[50] } else { &[10, 30, 50, 70, 90] });
     fixture.restart(damaged);
     fixture.find_damage(damaged);
     fixture.cluster.inject(Fault::Delay(damaged, missed, 20));
     fixture.cluster.inject(Fault::Start(missed));
-    (fixture, damaged)
+    (fixture, [lost, damaged, missed])
 }
 
 #[test]
 fn salvaged_node_takes_the_updates_that_only_the_replacement_has() {
-    damage_updates_that_the_replacement_has_copied().0.check_all();
+    damage_updates_that_the_replacement_has_copied(Data::Strings).0.check_all();
+}
+
+/// The salvage forgets collections, so it waits for the move. The other survivor refuses the updates.
+#[test]
+fn replacement_ends_although_only_it_can_read_some_updates() {
+    damage_updates_that_the_replacement_has_copied(Data::WithHashes).0.check_all();
 }
 
 #[test]
 fn override_after_a_restart_keeps_the_updates_that_only_the_replacement_has() {
-    let (mut fixture, damaged) = damage_updates_that_the_replacement_has_copied();
+    let (mut fixture, [replacement, damaged, missed]) = damage_updates_that_the_replacement_has_copied(Data::Strings);
+    // Otherwise the move would end, and with it the wait for an operator.
+    fixture.cut_only(&[(replacement, missed)]);
     while fixture.cluster.persistence_field(damaged, "tables_damaged") != "0" {
         fixture.cluster.world.advance(SECOND / 200);
     }
@@ -290,6 +298,8 @@ fn override_after_a_restart_keeps_the_updates_that_only_the_replacement_has() {
     fixture.cluster.world.advance(30 * SECOND);
     fixture.assert_quarantined(damaged);
     fixture.cluster.expect_ok(damaged, "RING UNQUARANTINE");
+    fixture.cluster.world.advance(5 * SECOND);
+    fixture.cut_only(&[]);
     fixture.check_all();
 }
 

@@ -12,6 +12,8 @@ pub(crate) struct PeerCopy {
     pub(crate) is_quarantined: bool,
     /// Whether its fence was below the purge floor, so that it may lack old records.
     pub(crate) is_below_floor: bool,
+    /// Whether it has refused a record for its ballot or its missing base.
+    pub(crate) has_refused: bool,
     /// The ranges of its partial responses.
     pub(crate) unreadable: Vec<ScanRange>,
 }

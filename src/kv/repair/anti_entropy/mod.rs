@@ -413,9 +413,7 @@ impl AntiEntropy {
             SyncProgress::Refused => {
                 match (reason, &mut self.loss_repair) {
                     (SyncReason::DataLoss, Some(repair)) => repair.add_refusal(&self.parts.replica, job, topology, now),
-                    (SyncReason::Move, _) if job.has_refused_locally() => {
-                        self.rebalancer.add_refusal(job.partition, node)
-                    }
+                    (SyncReason::Move, _) => self.rebalancer.add_refusal(job, node),
                     _ => {}
                 }
                 queue.postpone(job.partition, reason, now);
@@ -462,7 +460,7 @@ impl AntiEntropy {
         queue.deferred.remove(&job.partition);
         queue.postponed.remove(job.partition, reason);
         match reason {
-            SyncReason::Move if job.peer().is_partial() && !job.peer().is_quarantined => {
+            SyncReason::Move if (job.peer().is_partial() || job.peer().has_refused) && !job.peer().is_quarantined => {
                 self.rebalancer.mark_synced_partly(job, node, topology);
                 queue.backed_off.insert(job.partition, now + MOVE_BACKOFF);
             }
@@ -503,6 +501,8 @@ impl AntiEntropy {
             let job = match (reason, &queue.range) {
                 (SyncReason::Move, _) => {
                     let job = if push_only { job } else { job.accepting_partial() };
+                    let is_refused = self.rebalancer.keeps_refusing(partition, node, topology);
+                    let job = if is_refused { job.accepting_refusals() } else { job };
                     let floor = self.rebalancer.unstored_floor(partition, changed);
                     job.for_move(&self.parts.replica, self.images.copied_until(partition), floor)
                 }

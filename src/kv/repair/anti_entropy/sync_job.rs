@@ -24,7 +24,7 @@
 //! Invariant: a job succeeds only if nothing was refused and the records that each side received are on its stable
 //! storage, whatever the durability mode. This includes the records of an earlier job that failed before its fsyncs.
 //! The exceptions are records that a fence rejects while the local replica has no gaps, and records that the member
-//! refuses for an old ballot or a missing base, if the local replica is a former one or repairs a loss.
+//! refuses for an old ballot or a missing base, if the local replica is a former one or its caller accepts that.
 
 mod commit;
 
@@ -248,7 +248,7 @@ impl SyncJob {
         SyncJob { accepts_partial: true, ..self }
     }
 
-    /// Lets the job succeed although the member refuses records. It has them reproposed, which may need this replica's vote.
+    /// Lets the job succeed although the member refuses records. It has them reproposed, which may be possible only later.
     pub(crate) fn accepting_refusals(self) -> Self {
         SyncJob { accepts_refusals: true, ..self }
     }
@@ -692,6 +692,7 @@ impl SyncJob {
                 }
             }
             WriteAnswer::Refused(refusal) if refusal.reason == RefusalReason::Deposed => {
+                self.peer.has_refused = true;
                 self.has_refused |= !self.accepts_refusals;
             }
             WriteAnswer::Refused(_) => self.has_peer_failed = true,
