@@ -128,6 +128,12 @@ impl RespValue {
             ("OBJECT", RespValue::Integer(_), RespValue::Integer(_)) if command.contains("IDLETIME") => true,
             ("XINFO" | "SIBLINGS", _, _) => self.without_local_fields() == other.without_local_fields(),
             ("HGETALL", RespValue::Array(one), RespValue::Array(other)) => sorted(one, 2) == sorted(other, 2),
+            // A chunked hash can keep the format for field TTLs after it lost the last one, as a listpack does in Redis.
+            ("DUMP", RespValue::Bulk(one), RespValue::Bulk(other))
+                if matches!([one[0], other[0]], [RDB_HASH_WITH_TTLS, RDB_HASH] | [RDB_HASH, RDB_HASH_WITH_TTLS]) =>
+            {
+                nonzero_field_bytes(one) == nonzero_field_bytes(other)
+            }
             ("DUMP", RespValue::Bulk(one), RespValue::Bulk(other)) if matches!(one[0], RDB_SET | RDB_HASH) => {
                 one[0] == other[0] && dump_bytes(one) == dump_bytes(other)
             }
@@ -161,6 +167,15 @@ impl RespValue {
 /// The bytes of a DUMP without its checksum, sorted, because chunked and inline collections order their elements differently.
 fn dump_bytes(dump: &[u8]) -> Vec<u8> {
     let mut bytes = dump[..dump.len() - size_of::<u64>()].to_vec();
+    bytes.sort_unstable();
+    bytes
+}
+
+/// The sorted bytes of the fields in the DUMP of a hash, without zeros, which stand for "no TTL".
+fn nonzero_field_bytes(dump: &[u8]) -> Vec<u8> {
+    let header = if dump[0] == RDB_HASH_WITH_TTLS { 1 + size_of::<u64>() } else { 1 };
+    let mut bytes = dump[header..dump.len() - size_of::<u16>() - size_of::<u64>()].to_vec();
+    bytes.retain(|byte| *byte != 0);
     bytes.sort_unstable();
     bytes
 }
@@ -230,7 +245,12 @@ fn parses_only_complete_replies() {
 fn equivalence_tolerates_only_unspecified_differences() {
     let number = RespValue::Integer;
     let list = |words: &[&str]| RespValue::Array(words.iter().map(|word| RespValue::Bulk((*word).into())).collect());
+    let dump = |value: &[u8]| RespValue::Bulk([value, &[7; 10]].concat());
+    let plain = || dump(b"\x04\x01\x01f\x01v");
     for (command, one, other, expected) in [
+        ("DUMP k", dump(b"\x18\x01\0\0\0\0\0\0\0\x01\0\x01f\x01v"), plain(), true),
+        ("DUMP k", dump(b"\x18\x01\0\0\0\0\0\0\0\x01\x09\x01f\x01v"), plain(), false),
+        ("DUMP k", plain(), dump(b"\x18\x01\0\0\0\0\0\0\0\x01\0\x01f\x01w"), false),
         ("TTL k", number(100), number(99), true),
         ("TTL k", number(100), number(90), false),
         ("TTL k", number(-1), number(1), false),
