@@ -98,6 +98,16 @@ fn a_group_is_set_to_the_smallest_or_the_greatest_id() {
     assert_eq!(ids(&mut client, "XREADGROUP GROUP g c STREAMS s >"), [1]);
 }
 
+#[test]
+fn greatest_id_asks_a_group_for_new_entries() {
+    let server = Server::start();
+    let mut client = server.connect();
+    client.check(&[("XADD s 1 a b", "$3\r\n1-0\r\n"), ("XGROUP CREATE s g 0", "+OK\r\n")]);
+    let read = format!("XREADGROUP GROUP g c BLOCK 1 STREAMS s {0}-{0}", u64::MAX);
+    assert_eq!(ids(&mut client, &read), [1]);
+    client.check(&[(&read, "*-1\r\n")]);
+}
+
 /// Returns the ids in the reply to `line`, without their `-0` suffix.
 fn ids(client: &mut Connection, line: &str) -> Vec<u64> {
     client.line(line).split("\r\n").filter_map(|line| line.strip_suffix("-0")?.parse().ok()).collect()

@@ -95,6 +95,7 @@ pub(crate) use server::slowlog::SlowBatch;
 pub use server::slowlog::SlowLog;
 pub(crate) use streamed::StreamedReply;
 pub(crate) use streamed::remote::FIRST_PAGE_TIMEOUT;
+pub(crate) use streams::ids::asks_for_new_entries;
 pub(crate) use streams::probe::{GroupReader, LAST_ID_PROBE, POLL_IS_DUE, resolve_internal};
 pub(crate) use table::{Command, CommandFlags, CommandGroup, FinishFn, KeyRange, PlanFn};
 pub use token::TokenSigner;

@@ -40,6 +40,14 @@ pub(in crate::command) fn parse_exact(text: &[u8]) -> Result<StreamId> {
     }
 }
 
+/// The one spelling of the greatest ID that reads a consumer's history, which is empty after it.
+pub(super) const END_OF_HISTORY: &[u8] = b"+18446744073709551615-18446744073709551615";
+
+/// Whether an ID of XREADGROUP asks for new entries. Redis stores `>` as the greatest ID, so both do.
+pub(crate) fn asks_for_new_entries(text: &[u8]) -> bool {
+    text == b">" || text != END_OF_HISTORY && parse_exact(text).is_ok_and(|id| id == StreamId::MAX)
+}
+
 /// Parses an ID, or `-` and `+` for the smallest and the greatest ID.
 pub(super) fn parse_or_extreme(text: &[u8]) -> Result<StreamId> {
     match text {

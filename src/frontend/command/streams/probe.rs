@@ -65,8 +65,7 @@ impl<'a> GroupReader<'a> {
 
     /// Returns a read of the consumer's history after the greatest ID, which only records it as seen.
     pub(crate) fn empty_read(self, key: &'a [u8]) -> [&'a [u8]; 7] {
-        let greatest = b"18446744073709551615-18446744073709551615";
-        [b"XREADGROUP", b"GROUP", self.group, self.consumer, b"STREAMS", key, greatest]
+        [b"XREADGROUP", b"GROUP", self.group, self.consumer, b"STREAMS", key, ids::END_OF_HISTORY]
     }
 
     /// Returns the words of a [`CLAIM_PROBE`], if it claims entries.

@@ -327,7 +327,7 @@ fn read_group(current: Option<Current<'_>>, inputs: &Inputs<'_>, draft: &mut Dra
         let [_, count, flags] = inputs.numbers;
         let Some(group) = stream.group(name)? else { return Ok(Effect::Keep) };
         let (now_ms, tag) = (inputs.now_ms, NameTag::new(consumer));
-        if id == b">" {
+        if ids::asks_for_new_entries(id) {
             let min_idle_ms = min_idle.first().map(|word| parse_min_idle(word)).transpose()?;
             let claimed =
                 min_idle_ms.map(|ms| claimable(stream, group.tag(), ms, count as usize, now_ms)).transpose()?;

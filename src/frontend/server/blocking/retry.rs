@@ -15,7 +15,8 @@ use annulus_kv::wire::{CommandVerdict, ErrorClass, ErrorKind};
 use annulus_model::membership::ProtocolLevel;
 
 use crate::command::{
-    BlockingSpec, CommandError, CommandFlags, GroupReader, OwnedArgs, POLL_IS_DUE, ResolvedCommand, resolve_internal,
+    BlockingSpec, CommandError, CommandFlags, GroupReader, OwnedArgs, POLL_IS_DUE, ResolvedCommand,
+    asks_for_new_entries, resolve_internal,
 };
 use crate::server::buffer_pool::BufferSet;
 use crate::server::connection::{Connection, ConnectionClosed};
@@ -105,7 +106,7 @@ impl Connection {
         let is_valid = self.exec_context(work).0.plan(resolved, args).is_ok();
         self.session.levels = levels;
         let mut ids = args.iter().skip(args.count().saturating_sub(command.key_indexes(args).count()));
-        is_valid && (!command.flags.has(CommandFlags::STREAMS) || ids.all(|id| id == b">"))
+        is_valid && (!command.flags.has(CommandFlags::STREAMS) || ids.all(asks_for_new_entries))
     }
 
     /// Retries a blocked command at one key.
