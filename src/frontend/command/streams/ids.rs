@@ -40,7 +40,8 @@ pub(in crate::command) fn parse_exact(text: &[u8]) -> Result<StreamId> {
     }
 }
 
-/// The one spelling of the greatest ID that reads a consumer's history, which is empty after it.
+/// The greatest ID, for the read that records a blocked consumer as seen. The `+` keeps it from meaning `>`, which would
+/// take entries.
 pub(super) const END_OF_HISTORY: &[u8] = b"+18446744073709551615-18446744073709551615";
 
 /// Whether an ID of XREADGROUP asks for new entries. Redis stores `>` as the greatest ID, so both do.
